@@ -123,6 +123,11 @@ class EventQueue:
         self.on_more: Callable[[], None] | None = None
         self.on_room: Callable[[], None] | None = None
 
+    @property
+    def used_share(self) -> float:
+        """The larger of the used shares of the two limits."""
+        return max(self.count / self._events_max, self.size / self._bytes_max)
+
     def put(self, delivery: Delivery, ticket: Ticket) -> None:
         """Take one event. Never waits."""
         if self.full and not self._take_full(ticket):

@@ -230,6 +230,11 @@ class Subscription(Generic[I_co]):
         return self._queue.count
 
     @property
+    def used_share(self) -> float:
+        """The used share of the queue, by events or by bytes, from 0 to 1."""
+        return min(1.0, self._queue.used_share)
+
+    @property
     def closed(self) -> bool:
         """Whether no further event will come in."""
         return self._closed

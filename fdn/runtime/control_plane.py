@@ -147,6 +147,7 @@ class ControlPlane:
         self._greeter.now_known_as(identity)
         pace = {"local": swim.SwimSettings.local, "lan": swim.SwimSettings.lan, "wan": swim.SwimSettings.wan}
         swim_settings = pace[self._settings.pace]()
+        self._ack_timeout_s = swim_settings.ack_timeout_s
         me = claim_of(identity)
         node, pump = NodeId(identity.node), self._pump
         self._own.start(pump.on_other_timer)
@@ -227,6 +228,12 @@ class ControlPlane:
     def view(self) -> View:
         """The cluster as of now, round trips included, for which alone no new view is published."""
         return self._make_view()
+
+    def round_trips(self) -> tuple[dict[str, float], float]:
+        """Return the smoothed round trip to each probed member by name, and a probe's time limit, in seconds."""
+        assert self._swim is not None
+        measured = ((it.name, self._swim.rtt_s(it.node)) for it in self._view.members.values() if it.status == "alive")
+        return {name: rtt_s for name, rtt_s in measured if rtt_s is not None}, self._ack_timeout_s
 
     @property
     def last_view(self) -> View:

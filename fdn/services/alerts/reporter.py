@@ -13,6 +13,7 @@ from fdn.metrics.query import MetricSeries, MetricsQuery
 from fdn.problems import Problem
 from fdn.runtime.loop_call import run_on
 from fdn.runtime.redaction import redacted
+from fdn.services.alerts.early_warnings import EarlyWarnings
 from fdn.services.alerts.recurrences import MEMORY_S, DroppedEvents, crash_loops, leader_changes, loop_stalls
 from fdn.services.alerts.settings import AlertSettings
 from fdn.services.alerts.trends import BURN_WINDOWS_S, GAP_MAX_S
@@ -51,6 +52,7 @@ class VitalsReporter:
         self._compute = compute
         self._tracker = VitalsTracker(kernel.started_at, min(_BATCH_MIN_S, settings.worse_s / 4))
         self._drops = DroppedEvents(kernel.identity.name, kernel.started_at)
+        self._warnings = EarlyWarnings(kernel.identity.name)
         self._of_data_plane: list[Problem] = []
         self._sampling: asyncio.Task[Vitals] | None = None
         self._services: frozenset[str] = frozenset()
@@ -96,6 +98,7 @@ class VitalsReporter:
             *self._of_data_plane,
             *await kernel.problems("control"),
             *loop_stalls(me, kernel.control.stalls, kernel.host.loop.time()),
+            *self._warnings.of_links(*kernel.control.round_trips(), kernel.host.loop.time()),
             *(each for each in repeats if as_witness or each.node == me),
         ]
         return [
@@ -108,10 +111,19 @@ class VitalsReporter:
         if (consumers := kernel.started("consumers")) is not None:
             with contextlib.suppress(Error, TimeoutError):  # the last lag counts while a stream waits for its disk
                 await asyncio.wait_for(consumers.measure(), _PATIENCE_S / 2)
+        queues: dict[str, float] = {}
         for subscription in kernel.events.subscriptions():
+            queues[subscription.pattern] = max(subscription.used_share, queues.get(subscription.pattern, 0.0))
             if subscription.dropped:
                 dropped[subscription.pattern] += subscription.dropped
-        return [*await kernel.problems("data"), *self._drops.judge(dropped, kernel.loop.time())]
+        mailboxes = {
+            name: counts.queued / max(1, service.mailbox_max)
+            for name, counts in kernel.dispatcher.stats().services.items()
+            if (service := kernel.dispatcher.service(name))
+        }
+        now = kernel.loop.time()
+        filling = [*self._warnings.of_mailboxes(mailboxes, now), *self._warnings.of_subscriptions(queues, now)]
+        return [*await kernel.problems("data"), *self._drops.judge(dropped, kernel.loop.time()), *filling]
 
     async def _read_history(self) -> list[MetricSeries]:
         """Read the longest window from the history of metrics, if there is one. Times are on the loop's clock."""

@@ -16,6 +16,7 @@ KINDS: Final = (
     *BUILTIN,
     *("service_slow", "service_impaired", "service_missing", "retry_storm", "traffic_stopped"),
     *("node_unwell", "crash_loop", "node_flapping", "loop_stalls", "leader_changes"),
+    *("backlog_filling", "link_degrading"),
     *("group_behind", "group_without_consumer", "dead_letters"),
     *("subscription_stopped", "subscription_waiting", "subscription_starting"),
     *("stream_copies", "stream_majority", "store_damaged", "store_hanging", "store_full", "rule_refused"),

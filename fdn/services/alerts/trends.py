@@ -15,11 +15,15 @@ FULL: Final = 0.98  # share of a limit that needs no forecast
 GAP_MAX_S: Final = 90  # between two samples; the errors of a longer gap may be long past, and are left out
 
 # The span of a trend, and how far it looks ahead.
-_FORECASTS_S: Final = ((60, 120), (600, 300), (1800, 900), (5400, 2700), (86_400, 21_600))
+_FORECASTS_S: Final = ((15, 30), (60, 120), (180, 240), (600, 540), (1800, 900), (5400, 2700), (86_400, 21_600))
+_SPAN_STEPS_MIN: Final = 5  # a span counts only if the samples are this close, so short spans follow the interval
+_SPIKES: Final = 20  # times the mean height of spikes, by which a noisy series reaches above its level
+_NOISE_GAIN: Final = 1 / 20
+_NOISE_HALVING: Final = 0.005  # the noise at which a sample moves the level by half of its distance
 _LEVEL_MIN: Final = 0.8
 _FALL: Final = 0.03  # a level from which usage falls by this share of the limit was a peak
 _PEAK_MEMORY_S: Final = 8 * 86_400
-_STILL_S: Final = 3600  # without a new high, after which a forecast is withdrawn
+_STILL_S: Final = 3600  # without a new high, after which a forecast is withdrawn; a short trend ends after its span
 _PRESENT_S: Final = 5.0
 _STEADY_SLICE_S: Final = 15.0
 _STEADY_SLICES: Final = 3
@@ -130,35 +134,59 @@ class UsualSpeed:
 
 
 class ResourceTrend:
-    """Forecasts that a resource will be full, if two witnesses agree.
+    """Forecasts that a quantity will reach its limit, if two witnesses agree. Every early warning comes from here.
 
     The first witness is the trend: usage rose in each third of a span, and even the slowest third reaches the limit
-    soon. The second is the level: it is high, and above every peak from which usage came down by itself.
+    soon. The second is the level: it is high, and above every peak from which usage came down by itself. A noisy
+    series is smoothed, and counts as high as its spikes reach. A lone spike counts for nothing.
+
+    Attributes:
+        slope: The rise behind the forecast in force, in shares of the limit a second; 0 without a forecast.
+        span_s: The span in which that rise was measured.
     """
 
     def __init__(self) -> None:
         self._levels = Samples(_FORECASTS_S[-1][0])
-        self._high = self._high_at = self._peak = self._peak_at = 0.0
-        self._slope = 0.0  # of the forecast in force, in shares of the limit a second
+        self._before: tuple[float, float] | None = None  # the last two samples
+        self._at = self._level = self._noise = self._high = self._high_at = self._peak = self._peak_at = 0.0
+        self._is_full = self._was_full = False  # now, and since the last fall
+        self.slope = self.span_s = 0.0
 
-    def add(self, now: float, level: float) -> float | None:
+    def add(self, now: float, share: float) -> float | None:
         """Take the used share of the limit. Return the seconds until it is full, or None if there is no danger."""
+        step_s, self._at = now - self._at, now
+        level, noise = self._smooth(share), self._noise
         self._levels.add(now, level)
         if now - self._peak_at > _PEAK_MEMORY_S:
             self._peak = 0.0
-        if level < self._high - _FALL:
-            if self._peak < self._high < FULL:
+        if level < self._high - _FALL - _SPIKES / 2 * noise:
+            if self._peak < self._high < FULL and not self._was_full:
                 self._peak, self._peak_at = self._high, now
-            self._high, self._slope = level, 0.0
+            self._high, self.slope, self._was_full = level, 0.0, False
         elif level > self._high:
             self._high, self._high_at = level, now
-        if self._high >= FULL:
+        self._is_full = share >= FULL - _FALL * self._is_full
+        if self._is_full:
+            self._was_full = True
             return 0.0
-        if now - self._high_at > _STILL_S:
-            self._slope = 0.0
-        elif level > max(_LEVEL_MIN, self._peak + _FALL):
+        reach = max(share, level + _SPIKES * noise)
+        if now - self._high_at > min(_STILL_S, self.span_s):
+            self.slope = 0.0
+        if now == self._high_at and reach > _LEVEL_MIN and level > self._peak + min(_FALL, (1 - self._peak) / 3):
             for span_s, ahead_s in _FORECASTS_S:
-                if level + (slope := self._levels.slowest_rise(span_s)) * ahead_s >= 1:
-                    self._slope = slope
+                slope = self._levels.slowest_rise(span_s) if span_s >= _SPAN_STEPS_MIN * step_s else 0.0
+                if slope * span_s > 3 * noise and reach + slope * ahead_s >= 1:
+                    self.slope, self.span_s = slope, span_s
                     break
-        return (1 - level) / self._slope if self._slope else None
+        return (1 - min(FULL, max(share, level))) / self.slope if self.slope else None
+
+    def _smooth(self, share: float) -> float:
+        if self._before is None:
+            self._before, self._level = (share, share), share
+        older, last = self._before
+        self._before = last, share
+        middle = sorted((older, last, share))[1]
+        spike = min(last - middle, 2 * middle) if last > middle else 0.0
+        self._noise += _NOISE_GAIN * (spike - self._noise)
+        self._level += (middle - self._level) / (1 + self._noise / _NOISE_HALVING)
+        return self._level

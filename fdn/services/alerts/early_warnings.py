@@ -1,0 +1,97 @@
+"""Early warnings of one member: a bounded queue that fills, and a link that gets slower. Pure."""
+
+import shlex
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+from fdn.problems import Problem
+from fdn.runtime.trends import rough_duration
+from fdn.services.alerts.trends import ResourceTrend
+from fdn.units import format_duration
+
+__all__ = ("EarlyWarnings",)
+
+_WATCHED_FROM: Final = 0.02  # share of the limit; an idle queue and a fast link cost no memory
+_SAME_MOMENT_S: Final = 0.05
+
+
+class _Trends:
+    """One trend for each name that is present."""
+
+    def __init__(self) -> None:
+        self._trends: dict[str, ResourceTrend] = {}
+        self._left_s: dict[str, float | None] = {}
+        self._sampled_at = -_SAME_MOMENT_S
+
+    def rising(self, shares: Mapping[str, float], now: float) -> list[tuple[str, float, ResourceTrend]]:
+        """Take each name's share of its limit. Return the names in danger, each with its seconds left and its trend."""
+        if now - self._sampled_at >= _SAME_MOMENT_S:
+            self._sampled_at, known = now, self._trends
+            watched = (name for name, share in shares.items() if name in known or share >= _WATCHED_FROM)
+            self._trends = {name: known.get(name) or ResourceTrend() for name in watched}
+            self._left_s = {name: trend.add(now, shares[name]) for name, trend in self._trends.items()}
+        return [
+            (name, left_s, self._trends[name])
+            for name, left_s in self._left_s.items()
+            if left_s is not None and name in shares and self._trends[name].slope
+        ]
+
+
+class EarlyWarnings:
+    """Judges the queues and the links of the member `me`."""
+
+    def __init__(self, me: str) -> None:
+        self._me = me
+        self._mailboxes, self._subscriptions, self._links = _Trends(), _Trends(), _Trends()
+
+    def of_mailboxes(self, shares: Mapping[str, float], now: float) -> Iterator[Problem]:
+        """Take the used share of each service's mailbox."""
+        for name, left_s, trend in self._mailboxes.rising(shares, now):
+            outcome = "a full mailbox refuses calls and drops casts"
+            yield self._backlog("mailbox", name, shares[name], left_s, trend, outcome, service=name)
+
+    def of_subscriptions(self, shares: Mapping[str, float], now: float) -> Iterator[Problem]:
+        """Take the used share of each subscription's queue, by pattern."""
+        for name, left_s, trend in self._subscriptions.rising(shares, now):
+            outcome = "a full queue drops events or holds up their publishers"
+            yield self._backlog("event queue", name, shares[name], left_s, trend, outcome)
+
+    def of_links(self, round_trips_s: Mapping[str, float], limit_s: float, now: float) -> Iterator[Problem]:
+        """Take the round trip to each member by name, and the time that a probe waits for its answer."""
+        for peer, left_s, trend in self._links.rising({name: it / limit_s for name, it in round_trips_s.items()}, now):
+            took_s, rise_s = round_trips_s[peer], trend.slope * trend.span_s * limit_s
+            when = f"will pass {format_duration(limit_s)} in about {rough_duration(left_s)}"
+            yield Problem(
+                kind="link_degrading",
+                subject=f"{peer}@{self._me}",
+                sentence=f"the round trip from {self._me} to {peer} {when if left_s else 'is too long for probes'}",
+                reason=f"it takes {format_duration(took_s)}, and rose steadily by at least {format_duration(rise_s)} "
+                f"in {rough_duration(trend.span_s)}; a probe waits for {format_duration(limit_s)}",
+                look=shlex.join(["fdn", "rtt", peer]),
+                numbers={"round_trip_s": took_s, "limit_s": limit_s, **_numbers(left_s, trend)},
+                node=self._me,
+                causes=(f"node_gone:{peer}",),
+            )
+
+    def _backlog(
+        self, noun: str, name: str, share: float, left_s: float, trend: ResourceTrend, outcome: str, service: str = ""
+    ) -> Problem:
+        when = f"will be full in about {rough_duration(left_s)}" if left_s else "has filled up"
+        return Problem(
+            kind="backlog_filling",
+            subject=f"{name}@{self._me}",
+            sentence=f"the {noun} of {name} on {self._me} {when}",
+            reason=f"{share:.0%} are in use, after a steady rise of at least {min(1, trend.slope * trend.span_s):.0%} "
+            f"in {rough_duration(trend.span_s)}; {outcome}",
+            look="fdn advise"
+            if service
+            else f"fdn metrics query fdn_events_pending --where node={self._me} --last 10m",
+            numbers={"used_share": round(share, 3), **_numbers(left_s, trend)},
+            node=self._me,
+            service=service,
+            causes=(f"loop_stalls:{self._me}", *([f"service_slow:{service}"] if service else ())),
+        )
+
+
+def _numbers(left_s: float, trend: ResourceTrend) -> dict[str, float]:
+    return {"left_s": round(left_s, 1), "window_s": trend.span_s}
