@@ -66,6 +66,7 @@ from fdn.runtime.view import Member
 from fdn.services.actors.api import Actors, ActorT, MethodP
 from fdn.services.actors.requests import ActorInfo
 from fdn.services.alerts.api import ProblemReader
+from fdn.services.capacity.requests import CapacityReport
 from fdn.services.code.api import CodeIndex
 from fdn.services.code.outline import CodeDefinition
 from fdn.services.code.requests import CodeAnswer, CodeCaller, IndexShare, ModuleVersion, SourceText
@@ -100,6 +101,7 @@ class SettingOverrides(TypedDict, total=False):
     join_timeout_s: Any
     expect: Any
     data_dir: Any
+    stateless: Any
     key_file: Any
     audit_file: Any
     insecure: Any
@@ -163,6 +165,8 @@ class NodeHandles:
     @property
     def actors(self) -> Actors:
         """Lists, shows, moves and stops the cluster's actors. `kind` is an actor's class, or its name."""
+    async def capacity(self, /, service: str = ..., *, utilization: float | None = ...) -> CapacityReport:
+        """Return the knee of each service, and the instances that the next 7 days need."""
     @property
     def children(self) -> Children:
         """The cluster's supervision trees: `node.children`."""
@@ -274,6 +278,8 @@ class ClientHandles:
     @property
     def actors(self) -> Actors:
         """Lists, shows, moves and stops the cluster's actors. `kind` is an actor's class, or its name."""
+    async def capacity(self, /, service: str = ..., *, utilization: float | None = ...) -> CapacityReport:
+        """Return the knee of each service, and the instances that the next 7 days need."""
     @property
     def children(self) -> Children:
         """The cluster's supervision trees: `node.children`."""
@@ -424,6 +430,8 @@ class BlockingNodeVerbs:
         headers: Mapping[str, str] | None = ...,
     ) -> T:
         """Call a service on one of its instances, and return the result. Calls are load-balanced."""
+    def capacity(self, /, service: str = ..., *, utilization: float | None = ...) -> CapacityReport:
+        """Return the knee of each service, and the instances that the next 7 days need."""
     @overload
     def cast(self, target: str, payload: Any = ...) -> None:
         """Send a one-way message to one instance of a service. The default delivery is at most once."""
@@ -727,6 +735,8 @@ class BlockingClientVerbs:
         self, name: str, parties: int, *, party: str = ..., ttl: Duration | None = ..., timeout: Duration | None = ...
     ) -> BlockingBarrier:
         """Return a reusable barrier."""
+    def capacity(self, /, service: str = ..., *, utilization: float | None = ...) -> CapacityReport:
+        """Return the knee of each service, and the instances that the next 7 days need."""
     @property
     def children(self) -> BlockingChildren:
         """The cluster's supervision trees: `node.children`."""

@@ -366,6 +366,22 @@ PARTS: Final = [
         exports=("fdn.services.metrics.part", "fdn.services.metrics.process"),
     ),
     PartOf(
+        "capacity",
+        "fdn.services.capacity.part:CapacityPart",
+        plane="control",
+        needed=lambda kernel: "capacity" in kernel.settings.parts and kernel.settings.section("capacity").export,
+        settings=("fdn.services.capacity.settings:CapacitySettings",),
+        commands={
+            "capacity": (
+                "fdn.services.capacity.commands",
+                "Show each service's knee, and the instances that next week needs.",
+            )
+        },
+        requests=Requests("fdn.capacity.", "fdn.services.capacity.requests"),
+        handle={"capacity": "fdn.services.capacity.api:capacity"},
+        readings="fdn.services.capacity.readings:capacity_readings",
+    ),
+    PartOf(
         "traces",
         "fdn.services.traces.part:TracesPart",
         plane="control",

@@ -98,6 +98,7 @@ def soak(root: Path, arguments: Sequence[str]) -> int:
         founding,
         half_loss,
         incidents,
+        knees,
         large_cluster,
         large_snapshot,
         merged_metrics,
@@ -116,6 +117,7 @@ def soak(root: Path, arguments: Sequence[str]) -> int:
 
     kinds = {
         "actors": actors.run,
+        "capacity": knees.run,
         "cluster": large_cluster.run,
         "code": code_index.run,
         "consumers": consumer_growth.run,
@@ -178,8 +180,8 @@ VERBS: Final = {
     ),
     "sim": Verb("a scenario in virtual time with many seeds; a failure comes with its replay; --help", _RUN, sim),
     "soak": Verb(
-        "many real nodes; also actors, cluster, code, consumers, cuts, founding, half, incidents, mesh, metrics, "
-        "orders, power-cuts, propagation, snapshot, storm, streams, tasks, tests, topologies, "
+        "many real nodes; also actors, capacity, cluster, code, consumers, cuts, founding, half, incidents, "
+        "mesh, metrics, orders, power-cuts, propagation, snapshot, storm, streams, tasks, tests, topologies, "
         "traces, upgrade, witness",
         _RUN,
         soak,

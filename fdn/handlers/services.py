@@ -195,6 +195,7 @@ class Service:
         ):
             if value < least:
                 raise ConfigError(f"service {name!r}: {field}={value}; expected at least {least}")
+        self.threads = threads
         self.executor = ThreadPoolExecutor(threads, thread_name_prefix=f"fdn-{name}") if threads else None
         self.callees: set[str] = set()  # see `fdn.handlers.callees`
         context = contextvars.copy_context()

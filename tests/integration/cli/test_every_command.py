@@ -95,6 +95,7 @@ PLANS = {
     "alerts history": Plan(),
     "problems": Plan(),
     "problems --watch": Plan(interrupted=130),
+    "capacity": Plan(missing=("nobody",)),
     "model ls": Plan(missing=("nobody",)),
     "metrics ls": Plan(missing=("nobody",)),
     "metrics query": Plan(("fdn_swim_members",), missing=("nobody",)),

@@ -1,0 +1,146 @@
+"""Finds the rate at which an instance saturates, from traffic below that rate. Pure.
+
+Each resource gives one estimate, and the lowest is the knee. Workers and processors follow the utilization law: their
+busy time grows in proportion to the rate. A resource inside the handler shows only as waiting, so a queueing formula
+is fitted to the handler's time (Pollaczek and Khinchine for one server, Sakasegawa for several).
+"""
+
+import math
+import statistics
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from fdn.services.capacity.requests import Bottleneck
+
+__all__ = ("CALLS_MIN", "InstanceShape", "Knee", "LoadSample", "find_knee")
+
+CALLS_MIN: Final = 100
+_SAMPLE_CALLS_MIN: Final = 20
+_SAMPLE_S_MIN: Final = 2.0
+_SPREAD_MIN: Final = 1.5  # between the highest and the lowest rate, for a fit
+_WAIT_SHARE_MIN: Final = 0.15  # of the handler's time at the highest rate
+_UNEXPLAINED_MAX: Final = 0.3  # of the variance of the handler's time
+
+
+class LoadSample(NamedTuple):
+    """One interval of one instance.
+
+    Attributes:
+        calls: The calls and casts that ran.
+        handler_s: The sum of their handlers' times.
+        variation: The squared coefficient of variation of these times.
+        loop_s: The time for which the node's interpreter was busy, with any work.
+    """
+
+    seconds: float
+    calls: int
+    handler_s: float
+    variation: float
+    loop_s: float
+
+    @property
+    def rate(self) -> float:
+        """Calls a second."""
+        return self.calls / self.seconds
+
+
+class InstanceShape(NamedTuple):
+    """The resources of one instance.
+
+    Attributes:
+        workers: The calls that run at once.
+        has_inner_queue: Whether the handler's time includes the wait for a worker, as it does for threads.
+        cores: The cores that the instance may use.
+        worker_cpu_s: The processor time of one call in a worker process.
+    """
+
+    workers: int
+    has_inner_queue: bool = False
+    cores: float = 1.0
+    worker_cpu_s: float = 0.0
+
+
+class Knee(NamedTuple):
+    """The rate at which an instance saturates, and the highest rate that it has served."""
+
+    rate: float
+    bottleneck: Bottleneck
+    peak: float
+
+
+def find_knee(samples: Sequence[LoadSample], shape: InstanceShape) -> Knee | None:
+    """Return the knee, or None with too few calls. `samples` come oldest first."""
+    samples = [it for it in samples if it.seconds > 0]
+    calls = sum(it.calls for it in samples)
+    if calls < CALLS_MIN:
+        return None
+    if samples[0].calls < calls / 4:  # the first interval may hold the processor time of the imports
+        samples, calls = samples[1:], calls - samples[0].calls
+    busy = [it for it in samples if it.calls >= _SAMPLE_CALLS_MIN and it.seconds >= _SAMPLE_S_MIN]
+    mean_s = sum(it.handler_s for it in samples) / calls
+    variability = (1 + min(1.0, min(busy, key=lambda it: it.rate).variation if busy else 1.0)) / 2
+    idle, loop_s = _line([it for it in samples if it.calls or not busy])
+    limits: dict[Bottleneck, float] = {
+        "workers": _ratio(shape.workers, mean_s),
+        "event loop": _ratio(min(1.0, shape.cores) - idle, loop_s),
+        "cores": _ratio(shape.cores - idle, loop_s + min(mean_s, shape.worker_cpu_s)),
+    }
+    if shape.has_inner_queue and busy:
+        used = sum(_utilization(it.handler_s / it.seconds, shape.workers, variability) * it.seconds for it in busy)
+        limits["workers"] = _ratio(sum(it.calls for it in busy), used)
+    if shape.workers > 1 and not shape.has_inner_queue:
+        limits["contention"] = _contention(busy, variability)
+    bottleneck = min(limits, key=limits.__getitem__)
+    peak = max((it.rate for it in busy), default=calls / sum(it.seconds for it in samples))
+    return None if math.isinf(limits[bottleneck]) else Knee(max(limits[bottleneck], peak), bottleneck, peak)
+
+
+def _ratio(amount: float, each: float) -> float:
+    return amount / each if each > 0 else math.inf
+
+
+def _has_spread(samples: Sequence[LoadSample]) -> bool:
+    rates = [it.rate for it in samples if it.seconds >= _SAMPLE_S_MIN]
+    return len(rates) >= 3 and max(rates) > _SPREAD_MIN * min(rates)
+
+
+def _line(samples: Sequence[LoadSample]) -> tuple[float, float]:
+    """Return the interpreter's load without this service, and its seconds for each call."""
+    if _has_spread(samples):
+        whole = [it for it in samples if it.seconds >= _SAMPLE_S_MIN]
+        rates, loads = [it.rate for it in whole], [it.loop_s / it.seconds for it in whole]
+        slope, idle = statistics.linear_regression(rates, loads)
+        if slope > 0 and idle >= 0 and statistics.correlation(rates, loads) ** 2 > 1 - _UNEXPLAINED_MAX:
+            return idle, slope
+    return 0.0, sum(it.loop_s for it in samples) / sum(it.calls for it in samples)
+
+
+def _utilization(present: float, workers: int, variability: float) -> float:
+    """Return the workers' utilization at which `present` calls are running or waiting, on average."""
+    low, high = 0.0, 1.0
+    for _ in range(30):
+        middle = (low + high) / 2
+        expected = workers * middle + variability * middle ** math.sqrt(2 * (workers + 1)) / (1 - middle)
+        low, high = (middle, high) if expected < present else (low, middle)
+    return low
+
+
+def _contention(samples: Sequence[LoadSample], variability: float) -> float:
+    """Return the rate of the single server whose queue explains the rise of the handler's time, or infinity."""
+    if not _has_spread(samples):
+        return math.inf
+    peak, calls = max(it.rate for it in samples), sum(it.calls for it in samples)
+
+    def wait_s(rate: float, capacity: float) -> float:
+        return variability * rate / (capacity * (capacity - rate))
+
+    def fit(capacity: float) -> tuple[float, float]:
+        """Return the squared error, and the handler's time without waiting."""
+        rest = [(it.calls, it.handler_s / it.calls - wait_s(it.rate, capacity)) for it in samples]
+        own_s = sum(count * seconds for count, seconds in rest) / calls
+        return sum(count * (seconds - own_s) ** 2 for count, seconds in rest), own_s
+
+    capacity = min((peak * 1.02**step for step in range(1, 120)), key=fit)
+    (error, own_s), waited_s = fit(capacity), wait_s(peak, capacity)
+    is_explained = error < _UNEXPLAINED_MAX * fit(math.inf)[0] and own_s * capacity > 0.7  # a call includes its turn
+    return capacity if is_explained and waited_s > _WAIT_SHARE_MIN * (own_s + waited_s) else math.inf

@@ -1,0 +1,128 @@
+"""Reads the knees of a node's own services from its history of metrics."""
+
+import collections
+import contextlib
+from collections.abc import Collection, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from fdn.errors import Error
+from fdn.metrics.distribution import Distribution, bound
+from fdn.metrics.forecast import DAY_S
+from fdn.metrics.query import MetricSeries, MetricsQuery
+from fdn.runtime.loop_call import run_on
+from fdn.services.capacity.knee import InstanceShape, LoadSample, find_knee
+from fdn.services.capacity.plan import ROUGH_BELOW, STEP_S
+from fdn.services.capacity.requests import InstanceKnee
+from fdn.services.metrics.part import MetricsPart
+from fdn.transports.offload import offload
+from fdn.workers.limits import cores
+
+if TYPE_CHECKING:
+    from fdn.handlers.services import Service
+    from fdn.kernel import Kernel
+
+__all__ = ("INCOMING", "own_knees")
+
+INCOMING: Final = {"direction": "in", "kind": "ca*"}  # calls and casts
+_PERIODS: Final = ((3600.0, 10.0), (DAY_S, STEP_S))  # the second serves where the last hour was too quiet
+_DURATIONS: Final = "fdn_message_duration_seconds"
+_CPU: Final = "fdn_process_cpu_seconds_total"
+_QUOTA: Final = "fdn_container_cpu_limit_cores"
+_PATIENCE_S: Final = 0.25  # for the user's loop
+
+
+async def own_knees(kernel: "Kernel", metrics: MetricsPart) -> list[InstanceKnee]:
+    """Return the knee of each service of this node, on the control plane's loop."""
+    offered = (kernel.dispatcher.service(name) for name in kernel.dispatcher.callees())
+    services = {it.name: it for it in offered if it is not None}
+    found = {name: InstanceKnee(name, kernel.identity.name) for name in services}
+    pools: Mapping[str, Any] = {}
+    with contextlib.suppress(TimeoutError, RuntimeError, Error):  # the loop is blocked, or the node is not running
+        pools = (await run_on(kernel.loop, kernel.node.stats, _PATIENCE_S)).parts.get("workers", {})
+    for last_s, step_s in _PERIODS:
+        if all(it.load_seen >= ROUGH_BELOW for it in found.values()):
+            break
+        period: dict[str, Any] = {"last_s": last_s, "step_s": step_s, "members": [kernel.identity.node]}
+        names = [_DURATIONS, "fdn_message_errors_total"]
+        series = await metrics.read(MetricsQuery(names, INCOMING, ["service", "error"], **period))
+        series += await metrics.read(MetricsQuery([_CPU, _QUOTA], **period))
+
+        def measure(series: Sequence[MetricSeries] = series) -> None:
+            for knee in _knees(kernel.identity.name, services, pools, series):
+                if (before := found[knee.service]).load_seen < ROUGH_BELOW and knee.load_seen >= before.load_seen:
+                    found[knee.service] = knee
+
+        measure() if kernel.host.loop is kernel.loop else await offload(measure)
+    return list(found.values())
+
+
+def _knees(
+    node: str, services: Mapping[str, "Service"], pools: Mapping[str, Any], series: Sequence[MetricSeries]
+) -> list[InstanceKnee]:
+    inline = {name for name, it in services.items() if all(method.inline for method in it.methods.values())}
+    quota = next((it.max for it in series if it.name == _QUOTA and it.max), cores())
+    knees = []
+    for name, service in services.items():
+        samples = _samples(name, inline, series)
+        pool = pools.get(name, {})
+        if name in inline:
+            workers = 1
+        else:
+            is_threaded = not any(it.is_coroutine or it.is_stream for it in service.methods.values())
+            workers = min(service.concurrency, pool.get("size") or (is_threaded and service.threads) or 2**31)
+        has_queue = name not in inline and workers < service.concurrency
+        knee = find_knee(samples, InstanceShape(workers, has_queue, min(quota, cores()), _worker_cpu_s(pool)))
+        calls = sum(it.calls for it in samples)
+        if knee is None:
+            knees.append(InstanceKnee(name, node, calls))
+        else:
+            bottleneck = "event loop" if name in inline else knee.bottleneck
+            rate = float(f"{knee.rate:.4g}")
+            knees.append(InstanceKnee(name, node, calls, rate, bottleneck, round(knee.peak / knee.rate, 3)))
+    return knees
+
+
+def _samples(service: str, inline: Collection[str], series: Sequence[MetricSeries]) -> list[LoadSample]:
+    """Return the intervals of one service. A plain `def` holds the loop also while it uses no processor."""
+    own: dict[float, Distribution] = {}
+    refused, held_s = collections.Counter[float](), collections.defaultdict[float, float](float)
+    for it in series:
+        name = it.labels.get("service")
+        for point in it.points if name == service or name in inline else ():
+            if point.distribution is not None:
+                held_s[point.at] += point.distribution.sum if name in inline else 0.0
+                if name == service:
+                    own[point.at] = point.distribution
+            elif name == service and it.labels.get("error") in ("Overloaded", "DeadlineExceeded"):
+                refused[point.at] += int(point.value)
+    return [
+        LoadSample(
+            point.seconds if not point.rate else point.value / point.rate,
+            max(0, times.count - refused[point.at]),
+            times.sum,
+            _variation(times),
+            max(point.value, held_s[point.at]),
+        )
+        for it in series
+        if it.name == _CPU
+        for point in it.points
+        for times in (own.get(point.at) or Distribution(),)
+    ]
+
+
+def _variation(times: Distribution) -> float:
+    if not (mean := times.mean):
+        return 0.0
+    return sum(count * (bound(index - 0.5) / mean - 1) ** 2 for index, count in times.positive.items()) / times.count
+
+
+def _worker_cpu_s(pool: Mapping[str, Any]) -> float:
+    """Return the processor time of one call in a pool, or 0 if workers have ended with theirs."""
+    if not pool.get("runs") or pool["started"] != len(pool["pids"]):
+        return 0.0
+    import psutil
+
+    try:
+        return float(sum(sum(psutil.Process(pid).cpu_times()[:2]) for pid in pool["pids"]) / pool["runs"])
+    except psutil.Error:
+        return 0.0
