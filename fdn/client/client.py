@@ -8,6 +8,7 @@ from __future__ import annotations  # evaluating them would slow the start of a 
 
 import atexit
 import contextlib
+import functools
 import os
 import weakref
 from collections.abc import (
@@ -23,6 +24,7 @@ from collections.abc import (
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from fdn.client.agreement import ClientVerbs
+from fdn.client.alarms import Alarms, delay_s
 from fdn.client.core import StartJob, Stop
 from fdn.client.decoded import UNTYPED, Decoded
 from fdn.client.driver import converter
@@ -30,9 +32,8 @@ from fdn.client.environment import DEFAULT_CLUSTER, NO_KEY
 from fdn.client.pending import Pending
 from fdn.client.scopes import handling, meta_of, replied, within_deadline
 from fdn.client.serving import ClientJob
-from fdn.client.signals import Wait
 from fdn.client.streams import ClientService, ClientStream, ClientSubscription, end_task
-from fdn.client.verbs import END, FOREVER, Steps
+from fdn.client.verbs import END, Steps
 from fdn.client.wires import Wires
 from fdn.durations import Duration
 from fdn.errors import ConfigError, Error, may_have_run, raised_by_handler
@@ -96,6 +97,7 @@ class Client(ClientVerbs):
     ) -> None:
         super().__init__(seeds, cluster, timeout, reconnect, key_file)
         self._loop: asyncio.AbstractEventLoop | None = None
+        self._alarms: Alarms  # of the loop
         self._jobs: dict[ClientJob, asyncio.Task[None]] = {}
         self._background: set[asyncio.Task[None]] = set()
         self._is_pumping = False
@@ -162,6 +164,7 @@ class Client(ClientVerbs):
         if context is not None:
             await _terminate(self._loop or asyncio.get_running_loop(), context)
         _open.discard(self)
+        self._alarms.stop()
         self._loop = None
 
     # -- verbs
@@ -278,7 +281,25 @@ class Client(ClientVerbs):
         wishes = meta_of(key, priority)
         if delivery is not None or id is not None or durable:
             return await self._do(self._verbs.publish_surely(subject, payload, headers, wishes, delivery, id, durable))
-        await self._do(self._verbs.publish(subject, payload, headers, wishes))
+        loop = self._bind() if self._core.stream_changes and not headers else None
+        if loop is None or (pending := self._verbs.begin_storing(subject, payload, wishes)) is None:
+            await self._do(self._verbs.publish(subject, payload, headers, wishes))
+            return None
+        woken, alarms = loop.create_future(), self._alarms
+        wake = functools.partial(_wake, woken)
+        alarms.add(wake, pending.deadline_at)
+        pending.signal.add(wake)
+        try:
+            self._pump_soon()
+            await woken
+            if not pending.over or pending.error is not None:
+                await self._do(self._verbs.finish_storing(pending, wishes))
+        finally:
+            alarms.discard(wake)
+            if pending.over:
+                pending.outgoing = None  # see `Core.forget`
+            else:
+                self._forget(pending)
         return None
 
     async def serve(
@@ -343,39 +364,27 @@ class Client(ClientVerbs):
         task.add_done_callback(self._background.discard)
 
     async def _do(self, steps: Steps[T]) -> T:
-        """Run a verb to its end."""
-        loop = self._bind()
+        """Run a verb to its end. At each wait, send what is queued, and go on when the signal fires or time is up."""
+        loop, alarms = self._bind(), self._alarms
         try:
             while True:
-                await self._wait(loop, next(steps))
+                signal, until = next(steps)
+                woken = loop.create_future()
+                wake = functools.partial(_wake, woken)
+                alarms.add(wake, until)
+                signal.add(wake)  # before sending, which may make it fire
+                try:
+                    self._pump_soon()
+                    await woken
+                finally:
+                    signal.discard(wake)
+                    alarms.discard(wake)
         except StopIteration as done:
             result: T = done.value
             return result
         finally:
             steps.close()
             self._pump_soon()
-
-    async def _wait(self, loop: asyncio.AbstractEventLoop, wait: Wait) -> None:
-        """Send what is to be sent, and return when the signal fires, or the time has come."""
-        future = loop.create_future()
-
-        def wake() -> None:
-            if not future.done():
-                future.set_result(None)
-
-        timer = None if wait.until == FOREVER else loop.call_later(self._delay_s(wait.until), wake)
-        wait.signal.add(wake)  # before sending, which may make it fire
-        self._pump_soon()
-        try:
-            await future
-        finally:
-            wait.signal.discard(wake)
-            if timer is not None:
-                timer.cancel()
-
-    def _delay_s(self, until: float) -> float:
-        left_s = until - self._clock()
-        return max(left_s, 1e-6) if left_s > 0 else 0.0  # a shorter timer would not move a virtual clock
 
     def _now(self, act: Callable[..., T], *arguments: Any) -> T:
         """What needs no waiting."""
@@ -385,15 +394,13 @@ class Client(ClientVerbs):
             self._pump_soon()
 
     def _bind(self) -> asyncio.AbstractEventLoop:
-        import asyncio
-
         if self._pid != os.getpid():
             raise Error("this client was made before a fork", hint="make a new one in the child")
-        loop = asyncio.get_running_loop()
+        loop: asyncio.AbstractEventLoop = _asyncio().get_running_loop()
         if loop is not self._loop:
             if self._loop is not None:
                 raise Error("this client belongs to another event loop", hint="make one for each loop")
-            self._loop = loop
+            self._loop, self._alarms = loop, Alarms(loop, self._clock)
             _open.add(self)
         return loop
 
@@ -430,7 +437,7 @@ class Client(ClientVerbs):
                 self._timer.cancel()
             self._timer, self._timer_at = None, deadline
             if deadline is not None:
-                self._timer = self._loop.call_later(self._delay_s(deadline), self._on_time)
+                self._timer = self._loop.call_later(delay_s(deadline, self._clock()), self._on_time)
 
     def _on_time(self) -> None:
         self._timer_at = None
@@ -528,6 +535,19 @@ class Client(ClientVerbs):
 
     def _forget(self, pending: Pending) -> None:
         self._now(self._verbs.forget, pending)
+
+
+@functools.cache
+def _asyncio() -> Any:
+    """Import asyncio at the first use. An import statement would cost a microsecond in every verb."""
+    import asyncio
+
+    return asyncio
+
+
+def _wake(woken: asyncio.Future[None]) -> None:
+    if not woken.done():
+        woken.set_result(None)
 
 
 def _terminate(loop: asyncio.AbstractEventLoop, context: Any) -> asyncio.Future[None]:

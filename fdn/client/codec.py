@@ -3,7 +3,7 @@
 msgpack packs plain values, which have only one encoding. Every other value goes through the node's encoder.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 import msgpack
@@ -36,6 +36,7 @@ _TARGET_LENGTH_MAX: Final = 1024
 # A node drops a whole frame that is nested past Python's recursion limit. msgpack stops at 1024 levels.
 _DEPTH_MAX: Final = 768
 _DEPTH_PADDING: Final = b"\x91" * (1024 - _DEPTH_MAX)
+_SHORT_BYTES_MAX: Final = 256  # of MessagePack's bin 8
 _ENVELOPE_OF_SIX: Final = b"\x96"
 
 
@@ -107,6 +108,8 @@ def encode(value: Any) -> bytes:
     Raises:
         BadRequest: MessagePack cannot hold it, or a frame cannot.
     """
+    if type(value) is bytes and len(value) < _SHORT_BYTES_MAX:  # a packer would cost more than the rest
+        return b"\xc4%c%b" % (len(value), value)
     try:
         try:
             packed = _packed(value)
@@ -134,9 +137,17 @@ def encode(value: Any) -> bytes:
     return packed
 
 
-def envelope(kind: int, to: str, number: int, deadline_ms: int, meta: Mapping[int, Any] | None, body: bytes) -> bytes:
-    """One envelope, whose body is encoded already."""
-    head: bytes = msgpack.packb((kind, to, number, deadline_ms, meta))
+def envelope(
+    kind: int,
+    to: str,
+    number: int,
+    deadline_ms: int,
+    meta: Mapping[int, Any] | None,
+    body: bytes,
+    pack: Callable[[Any], bytes] = msgpack.packb,
+) -> bytes:
+    """One envelope, whose body is encoded already. The envelopes of a batch can share a packer's `pack`."""
+    head = pack((kind, to, number, deadline_ms, meta))
     return _ENVELOPE_OF_SIX + head[1:] + body
 
 
@@ -155,7 +166,7 @@ def decode(frame: bytes, attachments: Sequence[bytes] = ()) -> list[ReceivedEnve
         found = unpack(memoryview(frame)[1:], on_ext)
         if not isinstance(found, list):
             return []
-        has_items = any(isinstance(each, list) and each and each[0] == Kind.ITEM for each in found)
+        has_items = Kind.ITEM in [each[0] for each in found if type(each) is list and each]
         sizes = _body_sizes(frame) if has_items else (0,) * len(found)
     except UNDECODABLE:
         received = _decode_singly(memoryview(frame)[1:])
@@ -191,6 +202,8 @@ def wishes_of(key: str | bytes | None, priority: int) -> dict[int, Any]:
     Raises:
         BadRequest: One of them is not possible.
     """
+    if key is None and priority == 0 and type(priority) is int:
+        return {}
     size = len(key.encode()) if isinstance(key, str) and _is_utf8(key) else len(key) if isinstance(key, bytes) else 0
     if key is not None and not 0 < size <= _KEY_BYTES_MAX:
         raise BadRequest(f"key={key!r}", hint=f"expected UTF-8 text or bytes of 1 to {_KEY_BYTES_MAX} bytes")
@@ -208,13 +221,15 @@ def headers_of(headers: Mapping[str, str] | None) -> Mapping[str, str]:
     Raises:
         BadRequest: They are no map from str to str.
     """
-    untyped: Mapping[Any, Any] = headers or {}
+    if not headers:
+        return {}
+    untyped: Mapping[Any, Any] = headers
     for key, value in untyped.items():
         if not isinstance(key, str) or not isinstance(value, str):
             raise BadRequest(f"header {key!r}: {value!r}", hint="headers are a map from str to str")
         if not _is_utf8(key + value):
             raise BadRequest(f"header {key!r}: {value!r} is not UTF-8", hint="send such bytes in the payload")
-    return headers or {}
+    return headers
 
 
 def _is_utf8(text: str) -> bool:
@@ -262,7 +277,7 @@ def _undecodable(received: ReceivedEnvelope, error: BaseException) -> ReceivedEn
 def _received(fields: Any, size: int) -> ReceivedEnvelope | None:
     if not isinstance(fields, list):
         return None
-    kind, to, number, deadline_ms, meta, body = (fields + [None] * 6)[:6]
+    kind, to, number, deadline_ms, meta, body = fields if len(fields) == 6 else (fields + [None] * 6)[:6]
     if type(kind) is not int or kind < 0 or type(number or 0) is not int or type(deadline_ms or 0) is not int:
         return None
     return ReceivedEnvelope(

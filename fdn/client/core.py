@@ -216,10 +216,11 @@ class Core(Owner):
 
     def forget(self, pending: Pending) -> None:
         """Nobody waits for it any more: the other side is told, unless it has answered. Idempotent."""
+        outgoing, pending.outgoing = pending.outgoing, None  # it refers back, which only the garbage collector frees
         if self._calls.pop(pending.number, None) is None or pending.over:
             return
-        if not pending.sent and pending.outgoing is not None:
-            pending.outgoing.dropped = True
+        if not pending.sent and outgoing is not None:
+            outgoing.dropped = True
         elif self.connection.links[pending.channel].ready:
             self._put(pending.channel, QueuedEnvelope(Kind.CANCEL, "", pending.number))
         pending.fail(Error("this call was given up"))  # for those who still produce its items
@@ -273,7 +274,9 @@ class Core(Owner):
         redelivers: bool = True,
     ) -> None:
         """Send an EVENT, and let the node's word that it has taken it over come to `pending`."""
-        meta = meta_of(headers, {**(wishes or {}), Meta.DELIVERY: [0]} if redelivers else wishes)
+        meta = {**(wishes or {}), Meta.DELIVERY: [0]} if redelivers else wishes
+        if headers:
+            meta = meta_of(headers, meta)
         pending.outgoing = QueuedEnvelope(
             Kind.EVENT, pending.target, pending.number, body, meta=meta, on_sent=pending.on_sent
         )
@@ -417,6 +420,8 @@ class Core(Owner):
     def on_envelope(self, channel: str, received: ReceivedEnvelope, now: float) -> None:
         """One came in."""
         match received.kind:
+            case Kind.ACK if channel == "events" and received.id in self._calls:
+                self._calls.pop(received.id).finish(received.body)
             case Kind.ERROR if received.id == 0:
                 self._on_denied(from_wire(received.body))
             case Kind.REPLY | Kind.ERROR | Kind.ITEM | Kind.END if received.to != _TO_CALLEE:
@@ -427,8 +432,6 @@ class Core(Owner):
                     inbox.put(event_of(received))
             case Kind.CALL | Kind.CAST if channel == "data":
                 self._on_call(received, now)
-            case Kind.ACK if channel == "events" and received.id in self._calls:
-                self._calls.pop(received.id).finish(received.body)
             case Kind.CREDIT if received.to == _TO_CALLEE and received.id in self._calls:
                 self._calls[received.id].on_request_credit(received.body)
             case Kind.CREDIT if received.to == _TO_CALLER and received.id in self._jobs:

@@ -7,6 +7,8 @@ import collections
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+import msgpack
+
 from fdn.client.codec import Kind, batch, envelope
 from fdn.client.signals import Signal
 
@@ -166,7 +168,7 @@ class ClientOutbox:
     ) -> bytes | None:
         """One frame off the head of a queue; None if all that was tried is not to be sent any more."""
         envelopes: list[bytes] = []
-        size = 0
+        size, pack = 0, msgpack.Packer().pack
         while queue and size < _BATCH_BYTES_MAX and len(envelopes) < _ENVELOPES_MAX:
             each = queue.popleft()
             if credit is not None:
@@ -175,7 +177,7 @@ class ClientOutbox:
                 continue
             # Written here, so that the time spent waiting for credit counts.
             left_ms = max(1, int((each.deadline_at - now) * 1000)) if each.deadline_at else 0
-            packed = envelope(each.kind, each.to, each.number, left_ms, each.meta, each.body)
+            packed = envelope(each.kind, each.to, each.number, left_ms, each.meta, each.body, pack)
             envelopes.append(packed)
             size += len(packed)
             if each.on_sent is not None:

@@ -24,7 +24,6 @@ class Pending:
         deadline_at: When the caller gives up.
 
     Attributes:
-        request: The window of the items that the caller streams; closed until the callee is ready for them.
         sent: Whether it may have reached the node.
         over: Whether there is an answer, or there will be none.
         signal: Fires when any of these changes.
@@ -36,13 +35,20 @@ class Pending:
         self.channel = channel
         self.number = number
         self.deadline_at = deadline_at
-        self.request = Outflow((0, 0))
+        self._request: Outflow | None = None
         self.sent = False
         self.over = False
         self.signal = Signal()
         self.outgoing: QueuedEnvelope | None = None
         self._value: Any = None
         self.error: Error | None = None
+
+    @property
+    def request(self) -> Outflow:
+        """The window of the items that the caller streams; closed until the callee is ready for them."""
+        if self._request is None:
+            self._request = Outflow((0, 0))
+        return self._request
 
     def on_sent(self) -> None:
         """It has gone out."""

@@ -6,7 +6,8 @@ the middle is closed, and cleans up behind itself.
 """
 
 import contextlib
-from collections.abc import Callable, Collection, Generator, Iterator, Mapping
+import functools
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, TypeAlias, TypeVar
 
 from fdn.client.codec import Meta, encode, headers_of, valid_target
@@ -45,6 +46,7 @@ _DELIVERIES: Final = ("at_most_once", "at_least_once", "effectively_once")
 _DETAILED: Final = {"detailed": True}
 _NODE_SHARE: Final = 0.9  # of a timeout, so that the node's error arrives before the client gives up
 _NODE_TIMEOUT_S_MAX: Final = 3600.0  # older nodes refuse more
+_SUBJECTS_MAX: Final = 1024  # whose stream is remembered
 _SEQUENCE_MASK: Final = 2**63 - 1
 
 
@@ -66,7 +68,7 @@ class Verbs:
         self.farewells: dict[object, Callable[[], Steps[None]]] = {}  # what `drain` does first, by owner
         self._chance = chance
         self._connection = core.connection
-        self._stored: Patterns[bool] = Patterns()  # the subjects of durable streams
+        self._is_stored: Callable[[str], bool] = lambda subject: False  # whether a durable stream has it
         self._stored_patterns: set[str] = set()
         self._stored_as_of = 0  # a value of `core.stream_changes`
 
@@ -218,12 +220,33 @@ class Verbs:
         """Send an event."""
         valid_subject(subject)
         body, headers = encode(payload), headers_of(headers)
-        yield from self._linked("events", self._deadline_at(None))
+        if not self._has_room("events"):
+            yield from self._linked("events", self._deadline_at(None))
         if (
             not self.core.stream_changes
             or (yield from self._store(subject, body, headers, wishes, None, False)) is None
         ):
             self.core.publish(subject, body, headers, wishes)
+
+    def begin_storing(self, subject: str, payload: Any, wishes: Mapping[int, Any]) -> Pending | None:
+        """Queue an event of a known stream, if that needs no wait. Otherwise return None: use `publish` then.
+
+        It saves the generators of `publish`. Unless the answer is a success, go on with `finish_storing`.
+        """
+        if not self._is_stored(subject) or self._stored_as_of != self.core.stream_changes:
+            return None
+        if not self._has_room("events") or not self._connection.links["events"].has_streams:
+            return None
+        pending = self._new_event(subject)
+        self._send_event(pending, encode(payload), None, {**wishes, Meta.DEDUP_ID: self._id_of(pending)}, False)
+        return pending
+
+    def finish_storing(self, pending: Pending, wishes: Mapping[int, Any]) -> Steps[None]:
+        """Do the rest of `publish` for an event of `begin_storing`."""
+        assert pending.outgoing is not None
+        body, meta = pending.outgoing.body, pending.outgoing.meta or {}
+        if (yield from self._hand_to_stream(pending, body, None, meta, False, False)) is None:
+            self.core.publish(pending.target, body, None, wishes)
 
     def publish_surely(
         self,
@@ -252,8 +275,11 @@ class Verbs:
         yield from self._linked("events", deadline_at)
         published = yield from self._store(subject, body, headers, wishes, id, delivery != _DELIVERIES[0])
         if published is None:
-            yield from self._hand_over(subject, body, headers, wishes, True, deadline_at)
-        return None if id is None else published
+            pending = Pending(subject, "events", self.core.new_number(), deadline_at)
+            yield from self._hand_over(pending, body, headers, wishes, True)
+        if id is None or published is None:
+            return None
+        return Published(published[0], published[1] if id else False)
 
     def _store(
         self,
@@ -263,17 +289,20 @@ class Verbs:
         wishes: Mapping[int, Any] | None,
         id: str | None,
         redelivers: bool,
-    ) -> Steps[Published | None]:
-        """Publish an event of a durable stream, and wait until it is stored. Returns None for other subjects.
+    ) -> Steps[Sequence[Any] | None]:
+        """Publish an event of a durable stream, and wait until it is stored.
 
         An `id` other than None demands a stream; it may be empty.
+
+        Returns:
+            The number of receivers, and whether the event was a duplicate. None for a subject without a stream.
         """
-        is_known = bool(self._stored.matching(subject))
+        is_known = self._is_stored(subject)
         # The client may have moved to a node that knows no stream, or may not have heard of a new stream.
         is_in_doubt = not self._connection.links["events"].has_streams if is_known else id is not None
         if is_in_doubt or self._stored_as_of != self.core.stream_changes:
             refusal = yield from self._learn_streams()
-            is_known = bool(self._stored.matching(subject))
+            is_known = self._is_stored(subject)
             if refusal is not None and (id is not None or is_known):
                 self._stored_as_of = -1
                 raise refusal
@@ -282,17 +311,33 @@ class Verbs:
                 return None
             demand = "id=" if id else "durable=True"
             raise NotFound(f"no stream stores {subject!r}, and {demand} needs one", hint="run `fdn stream create`")
-        # Every event gets an id, because it may have to go to a second node.
-        wishes = {**(wishes or {}), Meta.DEDUP_ID: id or f"{self.core.node}/{self.core.new_number():x}"}
+        pending = self._new_event(subject)
+        wishes = {**(wishes or {}), Meta.DEDUP_ID: id or self._id_of(pending)}
+        return (yield from self._hand_to_stream(pending, body, headers, wishes, redelivers, id is not None))
+
+    def _new_event(self, subject: str) -> Pending:
+        return Pending(subject, "events", self.core.new_number(), self._deadline_at(None))
+
+    def _id_of(self, pending: Pending) -> str:
+        """Return an id for an event that has none. Every stored event needs one, for it may go to a second node."""
+        return f"{self.core.node}/{pending.number:x}"
+
+    def _hand_to_stream(
+        self,
+        pending: Pending,
+        body: bytes,
+        headers: Mapping[str, str] | None,
+        wishes: Mapping[int, Any],
+        redelivers: bool,
+        demands_stream: bool,
+    ) -> Steps[Sequence[Any] | None]:
         try:
-            receipt = yield from self._hand_over(subject, body, headers, wishes, redelivers, self._deadline_at(None))
+            return (yield from self._hand_over(pending, body, headers, wishes, redelivers)) or (0, None)
         except NotFound:
             yield from self._learn_streams()
-            if id is not None or self._stored.matching(subject):
+            if demands_stream or self._is_stored(pending.target):
                 raise
             return None  # the stream has just been deleted
-        receivers, duplicate = receipt or (0, None)
-        return Published(receivers, duplicate if id else False)
 
     def _learn_streams(self) -> Steps[Error | None]:
         """Ask for the subjects of the streams. Returns the reason if the node cannot know them.
@@ -316,9 +361,7 @@ class Verbs:
         if isinstance(answer, list):  # from a node of 2b81f31b
             answer = {"subjects": answer, "complete": bool(answer) or self._connection.links["events"].has_streams}
         self._stored_patterns = {*answer["subjects"], *(() if answer["complete"] else self._stored_patterns)}
-        self._stored, self._stored_as_of = Patterns(), changes
-        for pattern in self._stored_patterns:
-            self._stored.add(pattern, True)
+        self._is_stored, self._stored_as_of = _matcher(self._stored_patterns), changes
         if not answer.get("cut_off"):
             return None
         cut_off = f"{self._connection.endpoint} has not met its cluster, so it cannot know which subjects are stored"
@@ -327,23 +370,20 @@ class Verbs:
 
     def _hand_over(
         self,
-        subject: str,
+        pending: Pending,
         body: bytes,
         headers: Mapping[str, str] | None,
         wishes: Mapping[int, Any] | None,
         redelivers: bool,
-        deadline_at: float,
     ) -> Steps[Any]:
-        sent = False
+        """Send an event, unless it is queued already, and repeat it at other nodes until one has taken it."""
+        sent, deadline_at = False, pending.deadline_at
         while True:
-            pending = Pending(subject, "events", self.core.new_number(), deadline_at)
             try:
-                yield from self._linked("events", deadline_at)
-                with self._asking(pending):
-                    self.core.publish_surely(pending, body, headers, wishes, redelivers)
-                    if not redelivers and pending.outgoing is not None:  # the node's error names the cause
-                        pending.outgoing.deadline_at = self._clock() + node_timeout_s(deadline_at - self._clock())
-                    return (yield from self.answer(pending))
+                if pending.outgoing is None:
+                    yield from self._linked("events", deadline_at)
+                    self._send_event(pending, body, headers, wishes, redelivers)
+                return (yield from self.answer(pending))
             except Error as error:
                 if sent:
                     may_have_run(error)
@@ -352,7 +392,23 @@ class Verbs:
                 sent = sent or pending.sent  # the connection is lost, and the node may have the event
                 if not self.core.reconnects or self._clock() + _RETRY_PAUSE_S >= deadline_at:
                     raise
+            finally:
+                self.core.forget(pending)
             yield from self.sleep(_RETRY_PAUSE_S)
+            pending = Pending(pending.target, "events", self.core.new_number(), deadline_at)
+
+    def _send_event(
+        self,
+        pending: Pending,
+        body: bytes,
+        headers: Mapping[str, str] | None,
+        wishes: Mapping[int, Any] | None,
+        redelivers: bool,
+    ) -> None:
+        self.core.publish_surely(pending, body, headers, wishes, redelivers)
+        if not redelivers and pending.outgoing is not None:  # the node's error names the cause
+            now = self._clock()
+            pending.outgoing.deadline_at = now + node_timeout_s(pending.deadline_at - now)
 
     def flush(self, timeout: Duration | None) -> Steps[None]:
         """Return when the node has all that was published."""
@@ -494,6 +550,11 @@ class Verbs:
 
     # -- waiting
 
+    def _has_room(self, channel: str) -> bool:
+        """Whether `_linked` would return at once."""
+        link = self._connection.links[channel]
+        return link.ready and self._connection.phase is Phase.READY and not link.outbox.full
+
     def _linked(self, channel: str, deadline_at: float) -> Steps[ClientLink]:
         """The channel, ready and with room; connects if need be."""
         failed_rounds = self._connection.failed_rounds
@@ -568,6 +629,14 @@ def node_timeout_s(timeout_s: float) -> float:
 async def resolved(result: Any) -> Any:
     """Await the result of an asyncio client's verb, or pass on the result of a blocking client's verb."""
     return await result if hasattr(result, "__await__") else result
+
+
+def _matcher(patterns: Iterable[str]) -> Callable[[str], bool]:
+    """Return a function that tells whether any of the patterns matches a subject. It raises as `valid_subject`."""
+    known: Patterns[bool] = Patterns()
+    for pattern in patterns:
+        known.add(pattern, True)
+    return functools.lru_cache(_SUBJECTS_MAX)(lambda subject: bool(known.matching(valid_subject(subject))))
 
 
 def _check_match(link: ClientLink) -> None:

@@ -16,6 +16,7 @@ from fdn.calls.client_probe import ClientProbe
 from fdn.context import forwarded_scope, scope_var
 from fdn.errors import BadRequest, Error, Overloaded, to_wire
 from fdn.events.client_receipts import ClientReceipts
+from fdn.events.client_runs import ClientRuns
 from fdn.events.delivery.classes import Promise
 from fdn.events.delivery.courier import Courier
 from fdn.events.delivery.frames import HANDLED, read_message_id
@@ -87,6 +88,7 @@ class EventGateway:
         self._patterns: dict[tuple[Session, int], str] = {}  # of what is in `_forwarding`
         self._tasks: set[asyncio.Task[None]] = set()
         self._storing = 0
+        self._runs = ClientRuns(events, self._default_timeout_s, loop, self._start, self._refuse)
         self._lost = FailureLog(loop, "%d event(s) of clients are lost, the last of %s: %s")
 
     # -- what a client publishes
@@ -106,13 +108,18 @@ class EventGateway:
         """One task a client, for as long as it has something to publish: that keeps the order."""
         gate = self._events.gate
         try:
+            may_run = True  # until an event gets a task, which a run would overtake
             while waiting:
+                has_room = self._storing + self._runs.waiting < self._waiting_max
+                if gate.is_active and may_run and has_room and self._runs.take(session, waiting):
+                    continue
                 envelope, ticket = waiting.popleft()
                 timeout_s = envelope.deadline_ms / 1000 or self._default_timeout_s
                 scope_var.set(forwarded_scope(envelope.meta, self._loop.time() + timeout_s))
                 try:
                     options = options_from_wire(envelope.meta) or self._no_options
                     if (gate.is_active or envelope.id) and await self._begin_storing(session, envelope, ticket):
+                        may_run = False
                         continue
                     if envelope.id and envelope.meta is not None and MetaKey.DELIVERY in envelope.meta:
                         await self._publish_surely(session, envelope, envelope.meta, options or NO_OPTIONS)
@@ -135,7 +142,7 @@ class EventGateway:
         ticket.held += 1
         self._storing += 1
         storing = self._start(self._store(session, envelope, ticket))
-        if self._storing >= self._waiting_max:
+        if self._storing + self._runs.waiting >= self._waiting_max:
             await storing
         return True
 
@@ -306,7 +313,7 @@ class EventGateway:
     @property
     def publishing(self) -> int:
         """Clients whose events are being published, and events that wait for their stream."""
-        return len(self._publishing) + self._storing
+        return len(self._publishing) + self._storing + self._runs.waiting
 
     async def drain(self) -> None:
         """Return when all that clients have published is sent; bound it with a timeout."""

@@ -88,7 +88,7 @@ class Publisher:
         self._sends_per_pass_max = settings.data.sends_per_pass_max
         self._turn_at = self._sends_per_pass_max  # the number of events at which the loop has its turn
         self._sent_to: dict[int, Settled[int]] = {}  # the answers of events that had nothing to wait for
-        self._sent_to_one = settled(1, loop)
+        self._sent_to_none, self._sent_to_one = settled(0, loop), settled(1, loop)
         self._direct_max_of_few = settings.events.direct_max
         self._direct_max = sys.maxsize  # nodes; events for more of them go along the trees
         self._links: dict[str, Link] = {}
@@ -156,26 +156,36 @@ class Publisher:
         Raises:
             As `publish`; and Overloaded: There is no room to a node, and `options.refuse`; the others have got it.
         """
-        route = self._routes.get(subject) or self.route(subject)
+        route = self._routes.get(subject) or self._stored_routes.get(subject) or self.route(subject)
         body = encode(payload)
         if body is not None and len(body) > self._body_bytes_max:
             raise self._too_large(subject, len(body))
         asked = options or NO_OPTIONS
         if route.is_stored or asked.id is not None:
-            is_new = await self._gate.store(subject, body, asked.key, asked.id)
+            gate = self._gate
+            if gate.sink is not None and (stream := gate.sure_stream(subject)):  # saves a coroutine
+                is_new: bool | None = await gate.sink.store(stream, subject, body, asked.key, asked.id or "")
+            else:
+                is_new = await gate.store(subject, body, asked.key, asked.id)
             if is_new is False:
                 return Published(0, duplicate=True)
-            route = self.route(subject)
+            route = self._stored_routes.get(subject) or self.route(subject)
             self._turn_at += bool(is_new)  # the loop has had its turn
-        scope = get_scope()
-        meta = None if scope is None else inherited_meta(scope)
-        deadline_at = 0.0 if scope is None else scope.deadline_at
-        self.published += 1
-        event = Envelope(_EVENT, subject, 0, 0, meta if options is None else options.add_to(meta), body)
-        sent = await self._send_to_all(route, event, deadline_at, options)
+        sent = await self.announce(route, subject, body, options)
         if asked.id is not None:
             return Published(sent)
         return sent if self.published < self._turn_at else await self._after_a_turn(sent)
+
+    def announce(self, route: SubjectRoute, subject: str, body: Any, options: SendOptions | None) -> Awaitable[int]:
+        """Send an encoded event to its subscribers, after any stream has stored it. Return the number of nodes."""
+        self.published += 1
+        if not route.nodes and not route.groups:
+            return self._sent_to_none
+        scope = get_scope()
+        meta = None if scope is None else inherited_meta(scope)
+        deadline_at = 0.0 if scope is None else scope.deadline_at
+        event = Envelope(_EVENT, subject, 0, 0, meta if options is None else options.add_to(meta), body)
+        return self._send_to_all(route, event, deadline_at, options)
 
     def route(self, subject: str) -> SubjectRoute:
         """Who gets the events of a subject.

@@ -7,7 +7,7 @@ missed a stream, every subject is captured and waits. A lone node keeps its even
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from fdn.context import get_scope
@@ -23,13 +23,14 @@ from fdn.transports.wire.envelope import Envelope, Kind
 if TYPE_CHECKING:
     from fdn.runtime.control_plane import ControlPlane
 
-__all__ = ("PART", "EventSink", "StreamGate")
+__all__ = ("PART", "EventSink", "RunEvent", "StreamGate")
 
 _log = logging.getLogger(__name__)
 PART: Final = "streaming"
 _ALONE_S: Final = 5.0  # for which a restarted member waits for its former cluster
 _HOLD_SHARE: Final = 0.8  # of `calls.timeout_s`, so that waiting for a redial fails no event
 _STRAGGLERS_S: Final = 0.1  # for which further records are awaited, if the first ones show no streams
+RunEvent = tuple[str, Any, str | bytes | None, str]  # subject, body, key and id
 
 
 class EventSink(Protocol):
@@ -45,6 +46,13 @@ class EventSink(Protocol):
 
     def store(self, stream: str, subject: str, body: Any, key: str | bytes | None, id: str) -> Awaitable[bool]:
         """Store an event on a majority of the copies. The result is False for a duplicate."""
+
+    def store_run(self, stream: str, events: Sequence[RunEvent], deadline_at: float) -> Awaitable[Collection[int]]:
+        """Store events in one step. The result holds the positions of the duplicates.
+
+        Raises:
+            Error: One of the events is refused at once. None of them is stored.
+        """
 
 
 class StreamGate:
@@ -184,6 +192,10 @@ class StreamGate:
     def stores(self, subject: str) -> bool:
         """Return whether an event of `subject` is stored or refused, because a known or declared stream has it."""
         return self.sink is not None and bool(self.sink.stream_of(subject) or self._declared.matching(subject))
+
+    def sure_stream(self, subject: str) -> str:
+        """Return the name of the stream that stores `subject`; empty if there is none, or the node is unsure."""
+        return "" if self._is_unsure or self.sink is None else self.sink.stream_of(subject)
 
     async def settled(self) -> None:
         """Wait until this node knows every stream that a member knows.

@@ -29,7 +29,7 @@ _PUBLISH_S: Final = 20e-6  # about the time in which a woken task publishes its 
 _HALVED_MIN: Final = 64  # events in flight
 _encode = msgspec.msgpack.Encoder().encode
 _decode_duplicates = msgspec.msgpack.Decoder(frozenset[int]).decode
-_Entry = tuple[NewEvent, asyncio.Future[bool], float]  # with the deadline
+_Entry = tuple[NewEvent | list[NewEvent], asyncio.Future[Any], int, float]  # with the size and the deadline
 
 
 def stored_body(body: Any) -> msgspec.Raw:
@@ -70,15 +70,21 @@ class StreamOutbox:
         self._queue: collections.deque[_Entry] = collections.deque()
         self._sent: list[_Entry] = []
         self._bytes = self._request = 0
+        self._queued_events = 0
         self._is_busy = False
         self._sent_at = 0.0
         self._enough = math.inf  # queued events that leave without waiting for the end of the loop's pass
         self._timer: asyncio.TimerHandle | None = None
         self._expires_at = math.inf
 
-    def waiting(self) -> list[asyncio.Future[bool]]:
+    def waiting(self) -> list[asyncio.Future[Any]]:
         """Return the futures of the unacknowledged events."""
-        return [future for _, future, _ in (*self._sent, *self._queue) if not future.done()]
+        return [future for _, future, _, _ in (*self._sent, *self._queue) if not future.done()]
+
+    def unacknowledged(self) -> int:
+        """Return the number of events that wait."""
+        entries = (*self._sent, *self._queue)
+        return sum(len(it) if isinstance(it, list) else 1 for it, future, _, _ in entries if not future.done())
 
     def put(self, event: NewEvent, deadline_at: float) -> asyncio.Future[bool]:
         """Queue an event. The future's result is False for a duplicate.
@@ -86,17 +92,32 @@ class StreamOutbox:
         Raises:
             Overloaded: The queue is full.
         """
+        return self._put(event, 1, len(event.body) + _EVENT_BYTES, deadline_at)
+
+    def put_run(self, events: list[NewEvent], deadline_at: float) -> asyncio.Future[list[int]]:
+        """Queue events that share one submission and one future. Its result holds the positions of the duplicates.
+
+        Raises:
+            Overloaded: The queue is full, or has no room for all of the events.
+        """
+        size = sum([len(event.body) for event in events]) + len(events) * _EVENT_BYTES
+        if self._bytes + size > self._bytes_max:
+            raise Overloaded(f"stream {self._name} has no room for {len(events)} events", hint="publish them singly")
+        return self._put(events, len(events), size, deadline_at)
+
+    def _put(self, events: NewEvent | list[NewEvent], count: int, size: int, deadline_at: float) -> asyncio.Future[Any]:
         if self._bytes >= self._bytes_max:
             raise Overloaded(
                 f"the events that wait for stream {self._name} fill streaming.pending_bytes_max={self._bytes_max}",
                 hint="await earlier events before you publish more",
             )
         future = self._loop.create_future()
-        self._queue.append((event, future, deadline_at))
-        self._bytes += len(event.body) + _EVENT_BYTES
+        self._queue.append((events, future, size, deadline_at))
+        self._bytes += size
+        self._queued_events += count
         if deadline_at < self._expires_at:
             self._expire_at(deadline_at)
-        if not self._sent and len(self._queue) >= self._enough:
+        if not self._sent and self._queued_events >= self._enough:
             self._submit()
         elif not self._is_busy:
             self._is_busy = True
@@ -115,16 +136,25 @@ class StreamOutbox:
             return
         queue, size = self._queue, 0
         sent = self._sent = []
+        events: list[NewEvent] = []
         while queue and (size < _SUBMISSION_BYTES or not sent):
             entry = queue.popleft()
-            size += len(entry[0].body) + _EVENT_BYTES
-            if not entry[1].done():
-                sent.append(entry)
+            taken = entry[0]
+            size += entry[2]
+            if entry[1].done():
+                self._queued_events -= len(taken) if isinstance(taken, list) else 1
+                continue
+            sent.append(entry)
+            if isinstance(taken, list):
+                events += taken
+            else:
+                events.append(taken)
         self._bytes -= size
+        self._queued_events -= len(events)
         self._is_busy = bool(sent)
         if sent:
             self._sent_at = self._loop.time()
-            submission = Submission(self._boot, next(self._numbers), [entry[0] for entry in sent])
+            submission = Submission(self._boot, next(self._numbers), events)
             try:
                 self._request = self._requests.begin(self._name, "submit", submission, self._on_answer)
             except (ValueError, TypeError, OverflowError) as error:
@@ -132,17 +162,25 @@ class StreamOutbox:
 
     def _on_answer(self, answer: msgspec.Raw | Error) -> None:
         duplicates = () if isinstance(answer, Error) else _decode_duplicates(answer)
-        for position, (_, future, _) in enumerate(self._sent):
+        position = 0
+        for events, future, _, _ in self._sent:
+            result: bool | list[int]
+            if isinstance(events, list):
+                result = [it - position for it in duplicates if 0 <= it - position < len(events)]
+                position += len(events)
+            else:
+                result = position not in duplicates
+                position += 1
             if future.done():
                 continue
             if isinstance(answer, Error):
                 future.set_exception(answer)
             else:
-                future.set_result(position not in duplicates)
-        count, self._sent = len(self._sent) + len(self._queue), []
+                future.set_result(result)
+        count, self._sent = position + self._queued_events, []
         halves = count >= _HALVED_MIN and count * _PUBLISH_S > self._loop.time() - self._sent_at
         self._enough = 1 if count == 1 else count // 2 if halves else math.inf
-        if len(self._queue) >= self._enough and not isinstance(answer, Error):
+        if self._queued_events >= self._enough and not isinstance(answer, Error):
             self._submit()
         self._loop.call_soon(self._submit)  # after the publishers that were woken have queued their next events
 
@@ -155,13 +193,13 @@ class StreamOutbox:
     def _expire(self) -> None:
         now, earliest, why = max(self._loop.time(), self._expires_at), math.inf, self._why_late(self._name)
         for entries, was_sent in ((self._sent, True), (self._queue, False)):
-            for _, future, deadline_at in entries:
+            for _, future, _, deadline_at in entries:
                 if deadline_at > now:
                     earliest = min(earliest, deadline_at)
                 elif not future.done():
                     future.set_exception(self._late(why, was_sent))
         self._expire_at(max(earliest, now + _EXPIRE_S))
-        if self._sent and all(future.done() for _, future, _ in self._sent):
+        if self._sent and all(future.done() for _, future, _, _ in self._sent):
             self._requests.cancel(self._request)
             self._sent = []
             self._submit()

@@ -5,7 +5,7 @@ import contextlib
 import itertools
 import logging
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 import msgspec
@@ -13,6 +13,7 @@ import msgspec
 from fdn._dataclass import dataclass
 from fdn.context import get_scope, inherited_meta
 from fdn.errors import BadRequest, ConfigError, NotFound, Unreachable
+from fdn.events.stream_gate import RunEvent
 from fdn.parts import PARTS, PartOf
 from fdn.port import A, Request
 from fdn.problems import Problem
@@ -123,7 +124,7 @@ class StreamsPart(LogsPart[LedStream]):
             await asyncio.wait(waiting, timeout=self.kernel.settings.stop_timeout_s / 2)
 
     def unfinished(self) -> int:
-        return sum(len(outbox.waiting()) for outbox in self._outboxes.values())
+        return sum(outbox.unacknowledged() for outbox in self._outboxes.values())
 
     async def close(self) -> None:
         for outbox in self._outboxes.values():
@@ -151,6 +152,19 @@ class StreamsPart(LogsPart[LedStream]):
 
     def store(self, stream: str, subject: str, body: Any, key: str | bytes | None, id: str) -> asyncio.Future[bool]:
         """Queue an event for its stream. See `fdn.events.stream_gate.EventSink`."""
+        scope = get_scope()
+        event = self._new_event(subject, body, key, id, None if scope is None else inherited_meta(scope))
+        deadline_at = (scope and scope.deadline_at) or self._loop.time() + self.kernel.settings.calls.timeout_s
+        return (self._outboxes.get(stream) or self._new_outbox(stream)).put(event, deadline_at)
+
+    def store_run(self, stream: str, events: Sequence[RunEvent], deadline_at: float) -> Awaitable[Collection[int]]:
+        """Queue several events for their stream. See `fdn.events.stream_gate.EventSink`."""
+        new = list(itertools.starmap(self._new_event, events))
+        return (self._outboxes.get(stream) or self._new_outbox(stream)).put_run(new, deadline_at)
+
+    def _new_event(
+        self, subject: str, body: Any, key: str | bytes | None, id: str, meta: dict[int, Any] | None = None
+    ) -> NewEvent:
         if self._is_closed:
             raise self._stopped()
         if self._object_to is not None and (denied := self._object_to(self._node, "publish", subject)):
@@ -160,17 +174,14 @@ class StreamsPart(LogsPart[LedStream]):
                 f"payload of {len(body)} bytes for {subject!r} exceeds the limit of {self._event_bytes_max}",
                 hint="publish less at once, or raise streaming.event_bytes_max and data.body_bytes_max",
             )
-        scope = get_scope()
-        meta = None if scope is None else inherited_meta(scope)
         if key is not None:
             meta = {**(meta or {}), int(MetaKey.PARTITION_KEY): key}
-        outbox = self._outboxes.get(stream)
-        if outbox is None:
-            outbox = self._outboxes[stream] = StreamOutbox(
-                stream, self._requests, self._boot, self._numbers, self.settings.pending_bytes_max, self.why_late
-            )
-        deadline_at = (scope and scope.deadline_at) or self._loop.time() + self.kernel.settings.calls.timeout_s
-        return outbox.put(NewEvent(subject, stored_body(body), meta, id), deadline_at)
+        return NewEvent(subject, stored_body(body), meta, id)
+
+    def _new_outbox(self, stream: str) -> StreamOutbox:
+        limit = self.settings.pending_bytes_max
+        self._outboxes[stream] = StreamOutbox(stream, self._requests, self._boot, self._numbers, limit, self.why_late)
+        return self._outboxes[stream]
 
     async def read(
         self,

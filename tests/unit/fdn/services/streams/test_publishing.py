@@ -59,6 +59,40 @@ async def test_a_node_that_starts_while_its_cluster_is_down_stores_late_or_raise
 
 
 @virtual
+async def test_a_clients_burst_keeps_its_order_and_each_event_gets_its_own_answer():
+    async with Cluster() as cluster:
+        node, seen = await cluster.start("store", expect=1, parts={"streaming": {"event_bytes_max": 2048}}), []
+        await node.streams.create("orders", ["orders.>"], copies=1)
+        await node.subscribe("orders.live", lambda payload: seen.append(payload))
+        client = cluster.client()
+        await client.publish("orders.new", 0, id="known")
+        kinds = [{}, {"key": "k"}, {"id": "known"}, {}, {"id": "new"}, {"headers": {"a": "b"}}, {}, {"id": "new"}]
+        answers = await asyncio.gather(*(client.publish("orders.new", n, **it) for n, it in enumerate(kinds, 1)))
+        assert [answers[at].duplicate for at in (2, 4, 7)] == [True, False, True]
+        burst = [("orders.a", 9), ("orders.b", 10), ("orders.a", bytes(3000)), ("orders.live", 11), ("orders.b", 12)]
+        answers = await asyncio.gather(*(client.publish(*it) for it in burst), return_exceptions=True)
+        assert [isinstance(it, fdn.BadRequest) for it in answers] == [False, False, True, False, False]
+        await asyncio.gather(*(client.publish("orders.new", number) for number in range(13, 1300)))
+        assert await stored(node) == [0, 1, 2, 4, 5, 6, 7, *range(9, 1300)]
+        assert seen == [11]
+
+
+@virtual
+async def test_a_clients_burst_is_stored_once_although_its_node_dies():
+    async with Cluster() as cluster:
+        store = await web_and_store(cluster, BOTH)
+        client = cluster.client("web", "store")
+        await client.publish("orders.new", 0)
+        assert client.node_name == "web"
+        cluster.partition(["web"], ["store"])
+        burst = asyncio.gather(*(client.publish("orders.new", number) for number in range(1, 50)))
+        await cluster.advance(0.1)
+        cluster.kill("web")
+        await burst
+        assert sorted(await stored(store)) == list(range(50))
+
+
+@virtual
 async def test_a_client_forgets_a_stream_only_on_proof_of_its_removal():
     async with Cluster(1) as cluster:
         client = cluster.client()

@@ -1,0 +1,137 @@
+"""Stores a client's consecutive events for one stream in one step. A task for each would cost more than storing it.
+
+A run holds only events that no subscription waits for, and that have no meta but an id and a key.
+"""
+
+import asyncio
+import collections
+import contextlib
+from collections.abc import Awaitable, Callable, Collection, Coroutine
+from typing import Any, Final
+
+from fdn.context import Scope, scope_var
+from fdn.errors import BadRequest, Error
+from fdn.events.service import Events
+from fdn.events.stream_gate import RunEvent
+from fdn.messages.payloads import encode
+from fdn.messages.subjects import valid_event_id
+from fdn.runtime.data_plane import Ticket
+from fdn.runtime.send_options import NO_OPTIONS, key_of, options_from_wire
+from fdn.runtime.sessions import Session
+from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
+
+__all__ = ("ClientRuns",)
+
+_EVENTS_MAX: Final = 512
+_BYTES_MAX: Final = 128 * 1024  # a run ends with the event that passes this size
+_DEADLINE_SPREAD: Final = 1.02  # a run has the timeout of its first event; later events may have asked for this more
+_ACK, _DEDUP_ID = int(Kind.ACK), int(MetaKey.DEDUP_ID)  # members of an enum are slow to look up
+_STORED, _DUPLICATE = encode((0, False)), encode((0, True))  # bodies of an ACK: the receivers, and whether it was known
+_Waiting = tuple[Envelope, Ticket]
+
+
+class ClientRuns:
+    """The runs of all clients of one gateway.
+
+    Args:
+        start: Runs a coroutine as a task of the gateway.
+        refuse: Tells a client why its event has failed.
+
+    Attributes:
+        waiting: The number of events in unfinished runs.
+    """
+
+    def __init__(
+        self,
+        events: Events,
+        default_timeout_s: float,
+        loop: asyncio.AbstractEventLoop,
+        start: Callable[[Coroutine[Any, Any, None]], object],
+        refuse: Callable[[Session, Envelope, Error], None],
+    ) -> None:
+        self._events = events
+        self._meters = events.recorder.tables["event.out"]
+        self._default_timeout_s = default_timeout_s
+        self._loop = loop
+        self._start = start
+        self._refuse = refuse
+        self.waiting = 0
+
+    def take(self, session: Session, waiting: collections.deque[_Waiting]) -> bool:
+        """Remove a run from the head of a client's queue, and store it. Return False if no run begins there."""
+        sink, first = self._events.gate.sink, waiting[0][0]
+        stream = self._events.gate.sure_stream(first.to)
+        if sink is None or not stream or self._events.observer is not None:
+            return False
+        events = self._gather(stream, waiting)
+        if not events:
+            return False
+        began = self._events.recorder.now()
+        scope = Scope(deadline_at=self._loop.time() + (first.deadline_ms / 1000 or self._default_timeout_s))
+        try:
+            storing = sink.store_run(stream, events, scope.deadline_at)
+        except Error:
+            return False  # published singly, each event gets its own answer
+        self.waiting += len(events)
+        self._start(self._finish(session, [waiting.popleft() for _ in events], storing, scope, began))
+        return True
+
+    def _gather(self, stream: str, waiting: collections.deque[_Waiting]) -> list[RunEvent]:
+        events: list[RunEvent] = []
+        shortest_ms = waiting[0][0].deadline_ms
+        longest_ms, size, subject = shortest_ms * _DEADLINE_SPREAD, 0, None
+        with contextlib.suppress(BadRequest):
+            for envelope, _ in waiting:
+                meta = envelope.meta or {}
+                key = key_of(meta) if len(meta) == 2 else None
+                if len(meta) != 1 + (key is not None) or not shortest_ms <= envelope.deadline_ms <= longest_ms:
+                    break
+                if envelope.to != subject:
+                    subject = envelope.to
+                    if self._events.gate.sure_stream(subject) != stream or self._is_wanted(subject):
+                        break
+                events.append((subject, envelope.body, key, valid_event_id(meta.get(_DEDUP_ID))))
+                size += len(envelope.body)
+                if size >= _BYTES_MAX or len(events) >= _EVENTS_MAX:
+                    break
+        return events
+
+    def _is_wanted(self, subject: str) -> bool:
+        route = self._events.publisher.route(subject)
+        return bool(route.nodes or route.groups)
+
+    async def _finish(
+        self, session: Session, run: list[_Waiting], storing: Awaitable[Collection[int]], scope: Scope, began: float
+    ) -> None:
+        scope_var.set(scope)
+        try:
+            duplicates = frozenset(await storing)
+        except Error as error:
+            for envelope, _ in run:
+                self._fail(session, envelope, error, scope, began)
+        else:
+            meters, publisher = self._meters, self._events.publisher
+            wanted = set(filter(self._is_wanted, {envelope.to for envelope, _ in run}))  # since the run began
+            for position, (envelope, _) in enumerate(run):
+                receipt = _DUPLICATE if position in duplicates else _STORED
+                if receipt is _STORED and envelope.to in wanted:
+                    options = options_from_wire(envelope.meta) or NO_OPTIONS
+                    try:
+                        route = publisher.route(envelope.to)
+                        receipt = encode((await publisher.announce(route, envelope.to, envelope.body, options), False))
+                    except Error as error:
+                        self._fail(session, envelope, error, scope, began)
+                        continue
+                else:
+                    publisher.published += receipt is _STORED
+                (meters.known.get(envelope.to) or meters[envelope.to]).done(began, scope, "")
+                if envelope.id:
+                    session.answer(Envelope(_ACK, "", envelope.id, 0, None, receipt))
+        finally:
+            self.waiting -= len(run)
+            for _, ticket in run:
+                ticket.release()
+
+    def _fail(self, session: Session, envelope: Envelope, error: Error, scope: Scope, began: float) -> None:
+        self._meters[envelope.to].failed(began, scope, "", error)
+        self._refuse(session, envelope, error)
