@@ -127,6 +127,11 @@ class Autopilot:
             return None
         return _Chooser(self._settings, status, candidates, self, now).choose()
 
+    def give_up(self, node: NodeId) -> None:
+        """End the wait of `dead_after_s` for a member that is dead now."""
+        if node in self._dead_since:
+            self._dead_since[node] -= self._settings.dead_after_s
+
     def well_for(self, node: NodeId, now: float) -> float:
         """Seconds since which it has been in contact and close behind; minus one if it is not."""
         since = self._well_since.get(node)

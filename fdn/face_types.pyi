@@ -75,6 +75,8 @@ from fdn.services.config.api import ClusterConfig
 from fdn.services.config.clients import _C
 from fdn.services.config.model import ValueChange
 from fdn.services.config.requests import ConfigRelease
+from fdn.services.healing.api import Healing
+from fdn.services.healing.requests import HealingHistory, HealingPlan, HealingPolicy
 from fdn.services.models.api import Models
 from fdn.services.models.requests import ModelInfo
 from fdn.services.streams.api import StreamAdmin, _Changes
@@ -173,6 +175,9 @@ class NodeHandles:
     @property
     def code(self) -> CodeIndex:
         """The code that the cluster's members run. Each method raises `NotFound` for a name that matches nothing."""
+    @property
+    def healing(self) -> Healing:
+        """The healer's plan, history and switches. The first `plan` or `history` starts the dry run."""
     @property
     def models(self) -> Models:
         """The state of the cluster's models. To use a model, call its name like any service."""
@@ -288,6 +293,9 @@ class ClientHandles:
         """The code that the cluster's members run. Each method raises `NotFound` for a name that matches nothing."""
     def config(self, section: type[_C]) -> ClusterConfig[_C]:
         """Return a section of the live configuration: `client.config(Shop).now.timeout_s`."""
+    @property
+    def healing(self) -> Healing:
+        """The healer's plan, history and switches. The first `plan` or `history` starts the dry run."""
     @property
     def models(self) -> Models:
         """The state of the cluster's models. To use a model, call its name like any service."""
@@ -484,6 +492,9 @@ class BlockingNodeVerbs:
         """Wait until every message sent with `delivery=` is acknowledged or abandoned."""
     def gate(self, name: str) -> BlockingGate:
         """Return a gate that blocks waiters while it is closed."""
+    @property
+    def healing(self) -> BlockingHealing:
+        """The healer's plan, history and switches. The first `plan` or `history` starts the dry run."""
     @property
     def http(self) -> str:
         """The node's HTTP address as `http://HOST:PORT`; empty if HTTP is off."""
@@ -758,6 +769,9 @@ class BlockingClientVerbs:
     def gate(self, name: str) -> BlockingGate:
         """Return a gate that blocks waiters while it is closed."""
     @property
+    def healing(self) -> BlockingHealing:
+        """The healer's plan, history and switches. The first `plan` or `history` starts the dry run."""
+    @property
     def kv(self) -> BlockingClientKv:
         """The cluster's key-value store: `client.kv.put("color", "red")`."""
     def latch(self, name: str, count: int) -> BlockingLatch:
@@ -1012,6 +1026,16 @@ class BlockingGate:
         """Open the gate. Repeated calls are harmless."""
     def wait(self, *, timeout: Duration | None = ...) -> None:
         """Wait until the gate is open, or raise `DeadlineExceeded` after `timeout`."""
+
+class BlockingHealing:
+    def plan(self, *, timeout: Duration = ...) -> HealingPlan:
+        """Return what the healer would do now, why, and what should change by when."""
+    def history(self, *kinds: str, limit: int = ...) -> HealingHistory:
+        """Return what the remedies `kinds`, or all remedies, have done or would have done, the newest first."""
+    def enable(self, *kinds: str, why: str = ...) -> HealingPolicy:
+        """Turn remedies on: `restart`, `rollback`, `repair`, `replace`, `eject`, `drift` or `all`."""
+    def disable(self, *kinds: str, why: str = ...) -> HealingPolicy:
+        """Turn remedies off. Without `kinds`, or with `all`, turn every remedy and the dry run off."""
 
 class BlockingKv:
     @overload

@@ -301,6 +301,7 @@ PARTS: Final = [
         rows="config",
         stores=("config.*",),
         follows_members=True,
+        exports=("fdn.services.config.requests",),
     ),
     PartOf(
         "dependencies",
@@ -439,6 +440,7 @@ PARTS: Final = [
         handle={"problems": "fdn.services.alerts.api:ProblemReader"},
         record_bytes_max=5,
         rows="alerts",
+        exports=("fdn.services.alerts.requests",),
     ),
     PartOf(
         "retirement",
@@ -452,7 +454,27 @@ PARTS: Final = [
         plane="control",
         commands={"restart": ("fdn.services.restart.commands", "Drain a node, and start it again.")},
         requests=Requests("fdn.restart.", "fdn.services.restart.requests"),
-        exports=("fdn.services.restart.part", "fdn.services.restart.requests"),
+        exports=("fdn.services.restart.commands", "fdn.services.restart.requests"),
+    ),
+    PartOf(
+        "healing",
+        "fdn.services.healing.part:HealingPart",
+        plane="control",
+        needed=lambda kernel: (
+            ("healing" in kernel.settings.parts and kernel.settings.section("healing").enable)
+            or (kernel.identity.folder and (kernel.identity.folder / "healing.on").exists())
+        ),
+        settings=("fdn.services.healing.settings:HealingSettings",),
+        commands={
+            "heal": ("fdn.services.healing.commands", "Show what the healer would do, and turn its remedies on or off.")
+        },
+        page="fdn.services.healing.page",
+        requests=Requests("fdn.heal.", "fdn.services.healing.requests"),
+        handle={"healing": "fdn.services.healing.api:Healing"},
+        record_bytes_max=1,
+        rows="healing",
+        history=("healing.on", "damaged-*"),
+        follows_members=True,
     ),
     PartOf(
         "http_dns",

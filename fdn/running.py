@@ -66,7 +66,13 @@ def run_node(
     """
     restarter = RESTARTERS[node] = restarter or ProcessRestarter(may_exec=False)
     status = run_loop(_Process(node, on_ready, on_hangup, say).run())
-    return RESTART_STATUS if restarter.is_wanted else status
+    if not restarter.is_wanted:
+        return status
+    try:
+        restarter.after_stop()
+    except OSError as error:
+        _log.error("the node restarts, but could not prepare its data directory: %s", error)
+    return RESTART_STATUS
 
 
 def run(*apps: "App", **settings: Any) -> None:

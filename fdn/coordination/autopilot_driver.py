@@ -60,6 +60,10 @@ class AutopilotDriver:
             change.cancel()
         await asyncio.gather(*self._changes, return_exceptions=True)
 
+    def give_up(self, node: str) -> None:
+        """Replace a dead member at the next decision."""
+        self._autopilot.give_up(NodeId(node))
+
     def _look(self) -> None:
         self._timer = self._loop.call_later(_LOOK_S, self._look)
         if not self._may_decide():

@@ -178,6 +178,11 @@ class ConsensusMember:
             with contextlib.suppress(Error):  # they will find out
                 await group.transfer(None, _GOODBYE_S)
 
+    def give_up_voter(self, node: str) -> None:
+        """End the wait of `consensus.dead_after_s` for a dead member."""
+        if self._autopilot is not None:
+            self._autopilot.give_up(node)
+
     def voters_after_stop(self) -> Sequence[str]:
         """Return the voters, or nothing if a graceful stop takes no vote away."""
         if self._has_given_up_vote or (not self._is_leaving and self._change_before_stop()):

@@ -21,8 +21,9 @@ from fdn.processes import leash
 from fdn.processes.cluster import describe_end
 from fdn.processes.interrupt import Interrupt
 from fdn.processes.spawning import spawn
+from fdn.processes.watchdog import WorkerWatchdog
 from fdn.processes.watching import SourceWatch, syntax_errors
-from fdn.restarts import RESTART_STATUS, SUPERVISED
+from fdn.restarts import RESTART_STATUS, SUPERVISED, WATCHDOG, feed_systemd
 from fdn.transports.offload import offload
 
 __all__ = ("INTERRUPTED", "WorkerOptions", "WorkerPlan", "WorkerProcesses", "WorkerReporter", "supervise")
@@ -86,6 +87,7 @@ class Worker:
         self.process: asyncio.subprocess.Process | None = None
         self.ready: Mapping[str, Any] = {}
         self.error: Error | None = None
+        self.watchdog: asyncio.Task[None] | None = None
         self.pumps: list[asyncio.Task[None]] = []
 
     @property
@@ -101,6 +103,8 @@ class Worker:
         if self.process is None:
             return 0
         status = await self.process.wait()
+        if self.watchdog is not None:
+            await asyncio.wait([self.watchdog])
         if self.pumps:  # what it said last comes before what is said of its end
             await asyncio.wait(self.pumps, timeout=_LAST_WORDS_S)
         return status
@@ -242,6 +246,10 @@ class WorkerProcesses:
             else:
                 self._note(f"worker {worker.name} runs again: pid {worker.ready['pid']}, {worker.ready['endpoint']}")
 
+    def _kill_frozen(self, worker: Worker) -> None:
+        self._note(f"worker {worker.name} is frozen, and the healer orders its restart")
+        worker.send(signal.SIGKILL)
+
     async def _report_ends(self) -> None:
         """With `--reload`: say of each worker that it has ended by itself."""
         waiting = {asyncio.create_task(worker.ended()): worker for worker in self.workers if worker.ready}
@@ -262,6 +270,9 @@ class WorkerProcesses:
         ]
         joins = [part for seed in seeds for part in ("--join", seed)] or ([] if self._order.looks else ["--alone"])
         worker.ready, worker.error = {}, None
+        watchdog = WorkerWatchdog(lambda: self._kill_frozen(worker))
+        told = {SUPERVISED: "1", WATCHDOG: f"{os.getpid()}:{watchdog.descriptor}"}
+        process = None
         try:
             worker.process = process = await spawn(
                 leash.command("fdn.cli", "--json", *worker.plan.arguments, *joins),
@@ -270,10 +281,15 @@ class WorkerProcesses:
                 stdout=asyncio.subprocess.PIPE,
                 stderr=asyncio.subprocess.PIPE,
                 limit=_LINE_BYTES_MAX,
-                env={**os.environ, SUPERVISED: str(int(self._order.watch is None))},
+                env={**os.environ, **(told if self._order.watch is None else {SUPERVISED: "0"})},
+                pass_fds=(watchdog.descriptor,),
             )
         except OSError as error:
             raise Error(f"worker {worker.name} cannot be started: {error.strerror or error}") from error
+        finally:
+            if process is None:
+                watchdog.close()
+        worker.watchdog = watchdog.begin(process)
         assert process.stdout is not None
         assert process.stderr is not None
         worker.pumps = [asyncio.create_task(_tell(process.stderr, worker))]
@@ -303,6 +319,7 @@ async def supervise(order: WorkerOptions, voice: WorkerReporter) -> int:
     Raises:
         Error: A worker could not start, and nothing is watched that could change it.
     """
+    feed_systemd()
     workers = WorkerProcesses(order, voice.note)
     watch = None if order.watch is None else SourceWatch(order.watch)
     with Interrupt() as interrupt:

@@ -22,11 +22,13 @@ class Condition:
     Attributes:
         standing: By its checks.
         is_held: Whether somebody has told it to take none.
+        is_ejected: Whether the healer has taken it out of service.
         load: How busy it is, as far as others are told.
     """
 
     standing: ServiceStanding = dataclasses.field(default_factory=ServiceStanding)
     is_held: bool = False
+    is_ejected: bool = False
     load: CoarseLoad = dataclasses.field(default_factory=CoarseLoad)
 
 
@@ -130,8 +132,8 @@ class OwnInstances:
             weight=said.weight,
             endpoint=said.endpoint,
             health=condition.standing.health.value,
-            note=condition.standing.note,
-            ready=condition.standing.is_ready and not condition.is_held,
+            note="the healer has taken it out of service" if condition.is_ejected else condition.standing.note,
+            ready=condition.standing.is_ready and not condition.is_held and not condition.is_ejected,
             load=condition.load.told,
         )
 

@@ -151,6 +151,11 @@ class OwnServices:
         self._own.condition(service).is_held = held
         self._announce_soon()
 
+    def set_ejected(self, service: str, ejected: bool) -> None:
+        """Take a service out for the healer, or put it back. An operator's hold is separate, and stays."""
+        self._own.condition(service).is_ejected = ejected
+        self._announce_soon()
+
     async def close(self) -> None:
         """End every look."""
         for timer in (self._announcing, self._measuring):

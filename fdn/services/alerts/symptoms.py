@@ -299,13 +299,14 @@ def _worse(methods: Mapping[str, Mapping[str, CallBatch]], vitals: Mapping[str, 
                 numbers = {"median_s": batch.median_s, "siblings_median_s": usual_s}
             else:
                 continue
+            ages = {"age_s": round(batch.age_s + batch.span_s, 1), "idle_s": round(batch.age_s, 1)}
             yield Problem(
                 kind="instance_worse",
                 subject=f"{service}@{node}",
                 sentence=f"{service} on {node} {how} than its siblings in its last {counted(batch.calls, 'call')}",
                 reason=f"{method} {reason}",
                 look=shlex.join(["fdn", *look]),
-                numbers=numbers | {"total_calls": batch.calls},
+                numbers=numbers | {"total_calls": batch.calls, **ages},
                 node=node,
                 service=service,
                 sources=(node,),

@@ -114,7 +114,7 @@ class Releaser:
 
         async def step(head: ConfigHead) -> Step:
             first_seen.append((head.last, head.trial is None))
-            if asked.release is None and first_seen[0] != first_seen[-1]:
+            if (asked.release is None and first_seen[0] != first_seen[-1]) or asked.base not in (None, head.last):
                 raise Conflict("the configuration has just changed", hint="name the release to return to")
             if not head.last:
                 raise NotFound("there is no release to undo")

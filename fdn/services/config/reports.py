@@ -202,6 +202,7 @@ def _outliers(rows: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
                     "running": row["value"],
                     "expected": rows[texts.index(usual)]["value"],
                     "reason": f"its {row['layer']} ({row['source']}) differs from {count} of {len(rows)} nodes",
+                    "layer": row["layer"],
                     "majority": 2 * count > len(rows) and not row["secret"],  # `fix` puts no local secret in the store
                 }
 

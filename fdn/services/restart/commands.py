@@ -18,7 +18,7 @@ from fdn.cli.output import note
 from fdn.errors import Conflict, DeadlineExceeded, Error, NotFound, VersionMismatch
 from fdn.services.restart.requests import CheckRestart, RestartNode
 
-__all__ = ("command",)
+__all__ = ("command", "operator_name")
 
 _POLL_S: Final = 0.2
 _RETURN_S: Final = 120.0
@@ -55,7 +55,7 @@ def command(invocation: Invocation, /, why: str, force: bool, dry_run: bool, yes
                 ) from None
             if not dry_run:
                 confirm(f"Node {name} will drain, stop and start again.", yes or not sys.stdin.isatty())
-                outlook = ask(own, RestartNode(why, _user(), force))
+                outlook = ask(own, RestartNode(why, operator_name(), force))
         result = {"node": member["node"], "name": name, "way": outlook.way, "risks": list(outlook.risks)}
         if dry_run:
             invocation.emit(result)
@@ -76,7 +76,8 @@ def _is_back(before: dict[str, Any], now: dict[str, Any]) -> bool:
     return bool(is_new and now["reachable"] and now["state"] == "serving")
 
 
-def _user() -> str:
+def operator_name() -> str:
+    """Return the name of the user who runs the command, for the journal."""
     try:
         return getpass.getuser()
     except (KeyError, OSError):  # a container's user may have no name

@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import contextvars
 import logging
+import math
 import secrets
 from collections.abc import Coroutine, Sequence
 from pathlib import Path
@@ -178,6 +179,11 @@ class LogsPart(Part, Generic[Led]):
 
     def is_safe_to_stop(self) -> StopSafety:
         return safety_of_stop(self)
+
+    def give_up(self, node: str) -> None:
+        """End the wait of `streaming.repair_after_s` for the copies on a node that are unfit now."""
+        self._unfit_since |= {copy: -math.inf for copy in self._unfit_since if node_of(copy) == node}
+        self._review()
 
     async def close(self) -> None:
         self._is_closed = True

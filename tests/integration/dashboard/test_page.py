@@ -37,6 +37,7 @@ PAGES = {
     "actors": ["No node has an actor class"],
     "tasks": ["Tasks"],
     "supervision": ["No tree has been started"],
+    "healing": ["Nothing to do", "Restarts a hung"],
     "locks": ["Nothing is held"],
     "alerts": ["Open alerts", "History"],
     "streams": ["orders.>"],

@@ -1,0 +1,92 @@
+"""A parent's watch over the heartbeats of one worker. A frozen worker cannot ask for its own restart.
+
+A worker beats only while the healer watches. Each beat says which members to ask, and with which request. When the
+beats end, the parent reports that to a member, and kills the worker only if the answer orders it.
+"""
+
+import asyncio
+import contextlib
+import json
+import os
+from collections.abc import Callable
+from typing import Any, Final
+
+from fdn.errors import Error
+
+__all__ = ("WorkerWatchdog",)
+
+_SILENT_S: Final = 4.0
+_REPORT_EVERY_S: Final = 1.5
+_ASK_S: Final = 3.0
+_READ_BYTES: Final = 65_536
+
+
+class WorkerWatchdog:
+    """The pipe of one process's heartbeats. Pass `descriptor` to the child, and then call `begin`.
+
+    Args:
+        kill: Ends the worker.
+    """
+
+    def __init__(self, kill: Callable[[], None]) -> None:
+        self._kill = kill
+        self._loop = asyncio.get_running_loop()
+        self._reading, self.descriptor = os.pipe()
+        self._beat: dict[str, Any] = {}
+        self._beat_at = 0.0
+        self._has_beat = asyncio.Event()
+
+    def begin(self, process: asyncio.subprocess.Process) -> "asyncio.Task[None]":
+        """Return a task that watches until the process has ended, and then closes the pipe."""
+        self._loop.add_reader(self._reading, self._read)
+        task = self._loop.create_task(self._watch_until(process))
+        task.add_done_callback(lambda _: self.close())
+        return task
+
+    def close(self) -> None:
+        """Close both ends of the pipe."""
+        self._loop.remove_reader(self._reading)
+        os.close(self._reading)
+        os.close(self.descriptor)
+
+    def _read(self) -> None:
+        with contextlib.suppress(ValueError):
+            self._beat = json.loads(os.read(self._reading, _READ_BYTES).splitlines()[-1])
+        self._beat_at = self._loop.time()
+        self._has_beat.set()
+
+    async def _watch_until(self, process: asyncio.subprocess.Process) -> None:
+        watching = self._loop.create_task(self._watch())
+        try:
+            await process.wait()
+        finally:
+            watching.cancel()
+            await asyncio.wait([watching])
+
+    async def _watch(self) -> None:
+        while True:
+            if not self._beat.get("seeds"):
+                self._has_beat.clear()
+                await self._has_beat.wait()
+            await asyncio.sleep(_REPORT_EVERY_S)
+            if self._silent_s() > _SILENT_S and await self._report() and self._silent_s() > _SILENT_S:
+                self._kill()
+                return
+
+    def _silent_s(self) -> float:
+        return self._loop.time() - self._beat_at
+
+    async def _report(self) -> bool:
+        """Return whether the first member that answers orders the kill."""
+        from fdn.client.client import Client
+
+        beat = self._beat
+        for seed in beat.get("seeds", ()):
+            with contextlib.suppress(Error):
+                client = Client(
+                    seed, cluster=beat["cluster"], key_file=beat["key_file"], timeout=_ASK_S, reconnect=False
+                )
+                async with client:
+                    payload = beat["payload"] | {"silent_s": self._silent_s()}
+                    return await client.call(beat["request"], payload, channel="coordination") is True
+        return False

@@ -1,0 +1,3 @@
+"""Healing: one node turns the cluster's problems into a plan, and carries out the remedies that are enabled."""
+
+__all__ = ()

@@ -1,0 +1,155 @@
+"""`fdn heal`: the healer's plan and history, and the switches of its remedies."""
+
+import sys
+import time
+from typing import Final
+
+import click
+
+from fdn.cli.connection import ask, connected
+from fdn.cli.examples import examples
+from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.output import printable
+from fdn.port import plain
+from fdn.runtime.trends import rough_duration
+from fdn.services.healing.requests import (
+    DisableHealing,
+    EnableHealing,
+    HealingPolicy,
+    HealingStep,
+    ReadHealingHistory,
+    ReadHealingPlan,
+)
+from fdn.services.healing.settings import REMEDY_KINDS, remedy_kinds
+from fdn.services.restart.commands import operator_name
+
+__all__ = ("command",)
+
+_PLAN_S: Final = 20.0
+_kinds = click.argument(
+    "kinds",
+    metavar="[KIND]...",
+    nargs=-1,
+    shell_complete=lambda context, parameter, typed: [it for it in (*REMEDY_KINDS, "all") if it.startswith(typed)],
+)
+_why = click.option("--why", default="", help="The reason, for the journal.")
+
+
+@examples("fdn heal plan", "fdn heal history", "fdn heal enable restart", "fdn heal disable")
+@click.group("heal")
+def command() -> None:
+    """Show what the healer would do, and turn its remedies on or off."""
+
+
+@examples("fdn heal plan", "fdn heal plan --json")
+@command.command("plan")
+@output_options
+@target_options
+@click.pass_obj
+def plan(invocation: Invocation, /) -> None:
+    """Show what would be done now, why, and what should change by when.
+
+    The first look starts the dry run, which `fdn heal history` reports. It changes nothing else.
+    """
+    with connected(invocation) as client:
+        found = ask(client, ReadHealingPlan(watch=True), timeout=max(_PLAN_S, invocation.timeout_s))
+    if invocation.is_json:
+        invocation.emit(plain(found))
+        return
+    lines = [f"{_state(found.policy)}; the budget allows {found.budget_left} more actions"]
+    lines += [f"stopped: {found.stopped}"] * bool(found.stopped)
+    if (running := found.running) is not None:
+        lines += _lines(running, f"action {running.number} runs since {_clock(running.at)}")
+    for step in found:
+        unless = "is next" if step.enabled else f"would run after `fdn heal enable {step.remedy}`"
+        lines += _lines(step, f"waits: {step.obstacle}" if step.obstacle else unless)
+    _write([*lines, *["nothing to do"] * (not found and running is None)])
+
+
+@examples("fdn heal history", "fdn heal history restart --limit 5 --json")
+@command.command("history")
+@output_options
+@target_options
+@click.option("--limit", type=click.IntRange(1), default=20, show_default=True, help="The number of actions to list.")
+@_kinds
+@click.pass_obj
+def history(invocation: Invocation, /, limit: int, kinds: tuple[str, ...]) -> None:
+    """Show what the healer has done, and what disabled remedies would have done."""
+    asked = ReadHealingHistory(remedy_kinds(kinds), limit, watch=True)
+    with connected(invocation) as client:
+        found = ask(client, asked)
+    if invocation.is_json:
+        invocation.emit(plain(found))
+        return
+    lines = [f"the healer {found.summary}", *(f"  {kind}: {text}" for kind, text in found.remedies.items())]
+    for it in found:
+        lines += ["", f"{it.number}  {_clock(it.at)}  {it.outcome}  {'' if it.enabled else 'would '}{it.action}"]
+        lines += [f"  why:    {it.why}", *[f"  result: {it.result}"] * bool(it.result)]
+    _write(lines)
+
+
+@examples(
+    "fdn heal enable restart", "fdn heal enable eject rollback --why 'right for two weeks'", "fdn heal enable all"
+)
+@command.command("enable")
+@output_options
+@target_options
+@_why
+@_kinds
+@click.pass_obj
+def enable(invocation: Invocation, /, why: str, kinds: tuple[str, ...]) -> None:
+    """Turn remedies on. All are off by default.
+
+    KIND is restart, rollback, repair, replace, eject, drift or all. Without a KIND, only the dry run starts.
+    """
+    _switch(invocation, EnableHealing(remedy_kinds(kinds), operator_name(), why))
+
+
+@examples("fdn heal disable", "fdn heal disable restart --why maintenance")
+@command.command("disable")
+@output_options
+@target_options
+@_why
+@_kinds
+@click.pass_obj
+def disable(invocation: Invocation, /, why: str, kinds: tuple[str, ...]) -> None:
+    """Turn remedies off. Without a KIND, turn everything off.
+
+    Ejected instances return at once. A restart that has begun goes on.
+    """
+    _switch(invocation, DisableHealing(remedy_kinds(kinds), operator_name(), why))
+
+
+def _switch(invocation: Invocation, request: EnableHealing | DisableHealing) -> None:
+    with connected(invocation) as client:
+        policy = ask(client, request)
+    if invocation.is_json:
+        invocation.emit(plain(policy))
+    else:
+        _write([_state(policy)])
+
+
+def _state(policy: HealingPolicy) -> str:
+    if not policy.watching:
+        return "healing is off"
+    return f"enabled: {', '.join(policy.enabled)}" if policy.enabled else "dry run: no remedy is enabled"
+
+
+def _lines(step: HealingStep, state: str) -> list[str]:
+    return [
+        "",
+        f"{step.remedy}  {step.action}",
+        f"  why:    {step.why}",
+        f"  expect: within {rough_duration(step.within_s)}, {step.expect}",
+        f"  undo:   {step.undo or 'none'}",
+        f"  state:  {state}",
+    ]
+
+
+def _clock(at: float) -> str:
+    is_today = time.localtime(at)[:3] == time.localtime()[:3]
+    return time.strftime("%H:%M:%S" if is_today else "%Y-%m-%d %H:%M:%S", time.localtime(at))
+
+
+def _write(lines: list[str]) -> None:
+    sys.stdout.write("".join(f"{printable(line)}\n" for line in lines))

@@ -1,0 +1,217 @@
+"""The remedies for nodes and their data: `restart`, `repair` and `replace`."""
+
+import functools
+import shutil
+from pathlib import Path
+from typing import Final
+
+from fdn.errors import Conflict, Error
+from fdn.problems import Problem
+from fdn.restarts import RESTARTERS
+from fdn.runtime.view import NodeState
+from fdn.services.healing.planning import Situation, process_of
+from fdn.services.healing.remedy import AUTHOR, Remedy
+from fdn.services.healing.requests import HealingAction, HealingStep
+from fdn.services.restart.requests import CheckRestart, RestartNode
+
+__all__ = ("RepairRemedy", "ReplaceRemedy", "RestartRemedy")
+
+_CONFIRM_S: Final = 2.0
+_LEAKS: Final = ("memory", "descriptors")
+_STORES: Final = {"streams": "streaming", "partitions": "partitions"}  # the stem of a store's files, and its part
+_SHORTFALLS: Final = ("stream_copies", "partition_copies")
+_OUTAGES: Final = ("stream_majority", "partition_majority")
+_ASKED_MAX: Final = 3  # nodes whose safety one plan checks
+
+
+class RestartRemedy(Remedy):
+    """Restarts a node that is wedged, frozen or leaking. A frozen node's supervisor fetches the order."""
+
+    KIND = "restart"
+
+    async def precondition(self, situation: Situation) -> list[HealingStep]:
+        found: dict[str, list[Problem]] = {}
+        for problem in situation.of_kind("node_frozen", "node_gone", "resource_full"):
+            if problem.node in situation.members and self._is_cured_by_restart(problem, situation):
+                found.setdefault(problem.node, []).append(problem)
+        steps = []
+        for index, (name, problems) in enumerate(found.items()):
+            member = situation.members[name]
+            is_hung = member.status == "dead" or member.state is NodeState.WEDGED
+            step = self.step(
+                problems,
+                situation,
+                _CONFIRM_S,
+                target=name,
+                node=name,
+                basis=process_of(member),
+                action=f"restart {name}, which gets no work any more" if is_hung else f"drain and restart {name}",
+                expect=f"{name} serves again, without {problems[0].id}",
+                obstacle=await self._obstacle(name, situation) if index < _ASKED_MAX else "other nodes come first",
+            )
+            steps.append(step)
+        return steps
+
+    def actors(self, action: HealingAction, situation: Situation) -> list[str]:
+        return [] if f"node_frozen:{action.node}" in action.problems else [action.node]
+
+    async def act(self, action: HealingAction) -> None:
+        if self._is_own_process(action):
+            await self.ask(RestartNode(f"action {action.number}: {action.why}", AUTHOR))
+
+    def check(self, action: HealingAction, situation: Situation) -> bool | None:
+        member = situation.members.get(action.node)
+        if member is None or process_of(member) == action.basis:
+            return None
+        return super().check(action, situation) if member.reachable and member.state is NodeState.SERVING else None
+
+    def _is_cured_by_restart(self, problem: Problem, situation: Situation) -> bool:
+        member = situation.members[problem.node]
+        if problem.kind == "resource_full":
+            is_near = problem.numbers.get("left_s", 0.0) <= self.settings.leak_lead_s
+            return is_near and member.status == "alive" and problem.subject.partition("@")[0] in _LEAKS
+        if member.status == "dead":  # the members and the supervisor must agree
+            return problem.kind == "node_frozen"
+        return problem.kind == "node_gone"
+
+    def _is_own_process(self, action: HealingAction) -> bool:
+        return process_of(self.kernel.control.view().members[self.kernel.identity.node]) == action.basis
+
+    async def _obstacle(self, name: str, situation: Situation) -> str:
+        """Return why a node may not be stopped, or cannot be started again."""
+        if outages := situation.of_kind(*_OUTAGES):
+            return f"{name} is not safe to stop: {outages[0].sentence}"
+        if (member := situation.members[name]).status == "dead":
+            return ""
+        if leaving := [it.name for it in situation.members.values() if it.state is NodeState.DRAINING and it.reachable]:
+            return f"{leaving[0]} is draining"
+        try:
+            outlook = await self.ask(CheckRestart(), member.node)
+        except Error as error:
+            return f"{name} does not say whether it is safe to stop: {error.message}"
+        if not outlook.way:
+            return f"nothing would start {name} again: it runs neither under `fdn run` nor under a supervisor"
+        return f"{name} is not safe to stop: it stops with {'; '.join(outlook.risks)}" if outlook.risks else ""
+
+
+class ReplaceRemedy(Remedy):
+    """Ends the wait for a dead node, so that the usual repairs give its vote and copies to other members."""
+
+    KIND = "replace"
+
+    async def precondition(self, situation: Situation) -> list[HealingStep]:
+        steps, living = [], [it.standing for it in situation.members.values() if it.reachable and it.standing]
+        for gone in situation.of_kind("node_gone"):
+            if (member := situation.members.get(gone.node)) is None or member.status != "dead":
+                continue
+            short = [it for it in situation.of_kind(*_SHORTFALLS) if gone.id in it.causes]
+            stores = sum(it.storage == "disk" and not it.witness for it in living)
+            curable = [it for it in short if it.numbers.get("wanted_copies", 3) <= stores]
+            has_vote = member.node in _voters(situation)
+            has_learner = any(it.role == "learner" for it in living)
+            lost = ["vote"] * (has_vote and has_learner) + ["copies"] * bool(curable)
+            if lost or short or (has_vote and "consensus:margin" in situation.problems):
+                what = " and ".join(lost or ["vote"] * has_vote + ["copies"] * bool(short))
+                step = self.step(
+                    [gone, *(curable or short)],
+                    situation,
+                    self.settings.replace_after_s,
+                    target=member.name,
+                    node=member.name,
+                    basis=process_of(member),
+                    action=f"give the {what} of {member.name} to other members",
+                    expect=f"the cluster has its full redundancy without {member.name}",
+                    obstacle="" if lost else "no spare member can take over; start another node with a data_dir",
+                )
+                steps.append(step)
+        return steps
+
+    def actors(self, action: HealingAction, situation: Situation) -> list[str]:
+        return _living(situation)
+
+    async def act(self, action: HealingAction) -> None:
+        node = action.basis.rpartition("/")[0]
+        _give_up_copies(self, node)
+        if (consensus := self.kernel.consensus.awake) is not None:
+            consensus.give_up_voter(node)
+
+    def check(self, action: HealingAction, situation: Situation) -> bool | None:
+        has_learner = any(
+            it.reachable and it.standing and it.standing.role == "learner" for it in situation.members.values()
+        )
+        is_vote_lost = action.problems[0] in situation.problems and action.basis.rpartition("/")[0] in _voters(
+            situation
+        )
+        return None if (is_vote_lost and has_learner) or situation.problems.keys() & action.problems[1:] else True
+
+
+class RepairRemedy(RestartRemedy):
+    """Sets a damaged store aside during a restart, so that the intact copies refill it."""
+
+    KIND = "repair"
+
+    async def precondition(self, situation: Situation) -> list[HealingStep]:
+        damaged = [it for it in situation.of_kind("store_damaged") if it.subject.partition("@")[0] in _STORES]
+        return [
+            self.step(
+                [it],
+                situation,
+                _CONFIRM_S,
+                target=it.subject,
+                node=it.node,
+                basis=process_of(situation.members[it.node]),
+                action=f"restart {it.node} with its damaged store in damaged-{it.subject.partition('@')[0]}/",
+                expect="the intact copies refill the store, and no copy is missing",
+                obstacle=await self._obstacle(it.node, situation),
+            )
+            for it in damaged[:_ASKED_MAX]
+            if it.node in situation.members
+        ]
+
+    def actors(self, action: HealingAction, situation: Situation) -> list[str]:
+        return _living(situation)
+
+    async def act(self, action: HealingAction) -> None:
+        _give_up_copies(self, action.basis.rpartition("/")[0])
+        if not self._is_own_process(action):
+            return
+        folder, stem = self.kernel.identity.folder, action.target.partition("@")[0]
+        if folder is None or stem not in _STORES:
+            raise Conflict(f"node {action.node} has no store {stem}", hint="see `fdn problems`")
+        await super().act(action)
+        RESTARTERS[self.kernel.node].after_stop = functools.partial(_set_aside, folder, stem)
+
+    def check(self, action: HealingAction, situation: Situation) -> bool | None:
+        is_whole = not situation.of_kind(*_OUTAGES) and not self._lacks_copy(action)
+        return super().check(action, situation) if is_whole else None
+
+    def _lacks_copy(self, action: HealingAction) -> bool:
+        """The list of problems excuses missing copies after an orderly stop, so look at the catalog."""
+        logs = self.kernel.started(_STORES[action.target.partition("@")[0]])
+        rows = [] if logs is None else list(logs.catalog.rows.values())
+        mine = (copy for row in rows for copy in row.copies if logs.name_of(copy) == action.node)
+        return any(copy not in logs.health.fit for copy in mine)
+
+
+def _living(situation: Situation) -> list[str]:
+    return [name for name, member in situation.members.items() if member.reachable]
+
+
+def _voters(situation: Situation) -> tuple[str, ...]:
+    leaders = [it.standing for it in situation.members.values() if it.reachable and it.standing and it.standing.voters]
+    return max(leaders, key=lambda it: it.term).voters if leaders else ()
+
+
+def _give_up_copies(remedy: Remedy, node: str) -> None:
+    for logs in filter(None, map(remedy.kernel.started, _STORES.values())):
+        remedy.kernel.loop.call_soon_threadsafe(logs.give_up, node)
+
+
+def _set_aside(folder: Path, stem: str) -> None:
+    """Move a store's files, the database first. Only the last damaged store is kept, and incident files stay."""
+    aside = folder / f"damaged-{stem}"
+    shutil.rmtree(aside, ignore_errors=True)
+    aside.mkdir(mode=0o700)
+    for path in sorted(folder.glob(f"{stem}.*")):
+        if path.suffix != ".jsonl":
+            path.rename(aside / path.name)

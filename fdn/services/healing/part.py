@@ -1,0 +1,260 @@
+"""Healing as a part of a node. It runs on the control plane, so it works while user code blocks the user's loop.
+
+While the healer watches, every member follows the policy and gossips one byte, which makes new members load the part.
+The leader of consensus is the healer. A file in the data directory brings the part back after a restart of all nodes.
+"""
+
+import asyncio
+import contextlib
+import contextvars
+import logging
+from collections.abc import Awaitable, Callable, Iterator
+from typing import TYPE_CHECKING, Any, Final
+
+from msgspec.structs import replace
+
+from fdn.coordination.desired import DesiredRows
+from fdn.errors import Conflict, Corrupt, Error, NoQuorum
+from fdn.parts import PartOf
+from fdn.problems import Problem
+from fdn.restarts import RESTARTERS
+from fdn.runtime.part import Part
+from fdn.runtime.responding import answers
+from fdn.runtime.view import Member, View
+from fdn.services.healing import requests
+from fdn.services.healing.healer import Healer
+from fdn.services.healing.node_remedies import RepairRemedy, ReplaceRemedy, RestartRemedy
+from fdn.services.healing.planning import process_of, summary_of
+from fdn.services.healing.requests import HealingHistory, HealingPlan, HealingPolicy
+from fdn.services.healing.sensors import FrozenReports
+from fdn.services.healing.service_remedies import DriftRemedy, EjectRemedy, RollbackRemedy
+from fdn.services.healing.settings import REMEDY_KINDS, HealingSettings, remedy_kinds
+from fdn.services.healing.store import HealingRows, HealingStore
+from fdn.transports.offload import offload
+
+if TYPE_CHECKING:
+    from fdn.kernel import Kernel
+
+__all__ = ("HealingPart",)
+
+_log = logging.getLogger(__name__)
+_REMEDIES: Final = (RestartRemedy, RollbackRemedy, RepairRemedy, ReplaceRemedy, EjectRemedy, DriftRemedy)
+_MARK: Final = "healing.on"
+_STORE_S: Final = 2.0
+_BEAT_S: Final = 1.0
+_SEEDS_MAX: Final = 3
+_BY_MAX: Final = 100
+
+
+class HealingPart(Part):
+    """Answers `fdn.heal.*`, carries orders out, and runs the healer while this node decides."""
+
+    def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
+        super().__init__(kernel, declared)
+        self._settings: HealingSettings = kernel.settings.section("healing")
+        self._store = HealingStore(DesiredRows(self._ask_store, timeout_s=_STORE_S), kernel.identity.node)
+        self._remedies = {kind.KIND: kind(kernel, self._settings) for kind in _REMEDIES}
+        self._healer = Healer(self, self._settings, self._store, self._remedies, self._decides)
+        self._frozen = FrozenReports(kernel)
+        self._policy: HealingPolicy | None = None
+        self._is_watching = asyncio.Event()
+        self._is_ready = False
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._marking = asyncio.Lock()
+
+    def on_ready(self) -> None:
+        self._is_ready = True
+        self._follow()
+
+    def on_view(self, view: View) -> None:
+        self._follow()
+
+    def problems(self) -> Iterator[Problem]:
+        yield from self._frozen.problems()
+        yield from self._healer.drift.problems()
+        if self._healer.halt is not None and self._is_watching.is_set() and self._decides():
+            yield self._healer.halt
+
+    async def close(self) -> None:
+        self._is_ready = False
+        for task in self._tasks.values():
+            task.cancel()
+        await asyncio.gather(*self._tasks.values(), return_exceptions=True)
+        for remedy in self._remedies.values():
+            remedy.on_disabled()
+        if (restarter := RESTARTERS.get(self.kernel.node)) is not None:
+            restarter.beat({})
+
+    # -- operators
+
+    @answers(requests.ReadHealingPlan)
+    async def _plan(self, asked: requests.ReadHealingPlan) -> HealingPlan:
+        rows, has_majority = await self._read(watch=asked.watch)
+        if asked.watch and self._healer_member() is None:
+            await self._healer.drift.measure()
+        plan = await self._healer.plan(await self._healer.observe(rows, has_majority=has_majority))
+        healer = self._healer_member()
+        return replace(plan, healer=healer.name if healer and has_majority else "")
+
+    @answers(requests.ReadHealingHistory)
+    async def _history(self, asked: requests.ReadHealingHistory) -> HealingHistory:
+        kinds = remedy_kinds(asked.kinds) or REMEDY_KINDS
+        rows, has_majority = await self._read(watch=asked.watch)
+        if not has_majority and not rows.stored:
+            raise NoQuorum("the healer's history cannot be read without a majority", hint="see `fdn journal`")
+        actions = [it for it in reversed(rows.actions) if it.remedy in kinds]
+        of_kind = {kind: [it for it in actions if it.remedy == kind] for kind in kinds}
+        return HealingHistory(
+            actions[: asked.limit], summary_of(actions), {kind: summary_of(it) for kind, it in of_kind.items() if it}
+        )
+
+    @answers(requests.EnableHealing, requests.DisableHealing)
+    async def _switch(self, asked: requests.EnableHealing | requests.DisableHealing) -> HealingPolicy:
+        kinds, by = remedy_kinds(asked.kinds), (self.signed(asked.by) or self.kernel.identity.name)[:_BY_MAX]
+        is_on = isinstance(asked, requests.EnableHealing)
+        is_off = not is_on and kinds in ((), REMEDY_KINDS)
+
+        def change(former: HealingPolicy | None) -> HealingPolicy:
+            former = former or self._first_policy()
+            enabled = {*former.enabled, *kinds} if is_on else set() if is_off else {*former.enabled} - {*kinds}
+            ordered = tuple(kind for kind in REMEDY_KINDS if kind in enabled)
+            return HealingPolicy(ordered, is_on or (former.watching and not is_off), by, asked.why)
+
+        policy = await self._store.change_policy(change)
+        text = f"enabled remedies: {', '.join(policy.enabled) or 'none'}" if policy.watching else "healing is off"
+        self.kernel.journal.write("healing", "policy", text, cause=asked.why, actor=by)
+        self._take_policy(policy)
+        return policy
+
+    async def _read(self, *, watch: bool) -> tuple[HealingRows, bool]:
+        """Return the rows, and whether a majority has confirmed them."""
+        if not watch and not self.kernel.identity.cluster_id:  # a page must not be the reason why consensus begins
+            return HealingRows(), True
+        try:
+            rows = await self._store.read()
+            if watch and rows.policy is None:
+                self._take_policy(await self._store.change_policy(lambda former: former or self._first_policy()))
+                rows = replace(rows, policy=self._policy)
+        except Corrupt:
+            raise
+        except Error:
+            with contextlib.suppress(Error):
+                return await self._store.read("local"), False
+            return HealingRows(self._policy), False
+        return rows, True
+
+    # -- the acting node
+
+    @answers(requests.CarryOut)
+    async def _carry_out(self, order: requests.CarryOut) -> None:
+        action, holder = await self._store.standing_order()
+        wanted = (order.number, "undoing" if order.undo else "running", order.healer)
+        if action is None or (action.number, action.outcome, holder) != wanted:
+            raise Conflict(f"action {order.number} is not in force", hint="`fdn heal history` shows its outcome")
+        remedy = self._remedies[action.remedy]
+        await (remedy.undo(action) if order.undo else remedy.act(action))
+
+    @answers(requests.ReportFrozen)
+    async def _take_report(self, report: requests.ReportFrozen) -> bool:
+        self._frozen.take(report)
+        if self._policy is None or "restart" not in self._policy.enabled:
+            return False
+        action, holder = await self._store.standing_order()
+        return bool(action and holder and (action.remedy, action.basis) == ("restart", report.process))
+
+    # -- the loops
+
+    def _first_policy(self) -> HealingPolicy:
+        return HealingPolicy(remedy_kinds(self._settings.enable), watching=True)
+
+    def _follow(self) -> None:
+        if self._is_ready and not self._tasks and (self.kernel.identity.cluster_id or self._settings.enable):
+            self._spawn("policy", self._follow_policy)
+            self._spawn("healer", self._heal)
+            if (restarter := RESTARTERS.get(self.kernel.node)) is not None and restarter.has_watchdog:
+                self._spawn("beats", self._beat)
+
+    async def _follow_policy(self) -> None:
+        while self._settings.enable and self._policy is None:
+            try:
+                self._take_policy(await self._store.change_policy(lambda former: former or self._first_policy()))
+            except Error:
+                await asyncio.sleep(self._settings.interval_s)
+        await self._store.follow_policy(self._take_policy)
+
+    def _take_policy(self, policy: HealingPolicy | None) -> None:
+        is_first, was_watching, self._policy = self._policy is None, self._is_watching.is_set(), policy
+        is_watching = policy is not None and policy.watching
+        for kind, remedy in self._remedies.items():
+            if policy is None or kind not in policy.enabled:
+                remedy.on_disabled()
+        (self._is_watching.set if is_watching else self._is_watching.clear)()
+        self._follow()
+        if (is_watching != was_watching or is_first) and self._tasks:
+            self.publish_record(b"\x01" * is_watching)
+            self._spawn(f"mark {is_watching}", self._mark)
+
+    async def _mark(self) -> None:
+        if (folder := self.kernel.identity.folder) is None:
+            return
+        path = folder / _MARK
+        async with self._marking:
+            try:
+                await offload(lambda: path.touch(0o600) if self._is_watching.is_set() else path.unlink(missing_ok=True))
+            except OSError as error:
+                _log.warning("%s cannot be changed: %s", path, error)
+
+    async def _heal(self) -> None:
+        while True:
+            await self._is_watching.wait()
+            decided = self._decides()
+            await asyncio.sleep(self._settings.interval_s)
+            if (
+                self._decides() if self._is_watching.is_set() else decided
+            ):  # one more round after the switch ends the open actions
+                try:
+                    await self._healer.round()
+                except Error as error:
+                    _log.debug("the healer rests: %s", error)
+                except Exception as error:
+                    self.kernel.host.loop.call_exception_handler({"message": "the healer failed", "exception": error})
+
+    async def _beat(self) -> None:
+        """Tell the supervisor that this process runs, and which members it can ask if the heartbeats end."""
+        kernel, restarter = self.kernel, RESTARTERS[self.kernel.node]
+        while True:
+            await self._is_watching.wait()
+            members = kernel.control.last_view.members
+            others = [it for it in members.values() if it.reachable and not it.me and not it.is_outdated]
+            seeds = [it.endpoints["coordination"] for it in sorted(others, key=lambda it: not _leads(it))[:_SEEDS_MAX]]
+            report = requests.ReportFrozen(kernel.identity.name, process_of(members.get(kernel.identity.node)))
+            login = {"cluster": kernel.settings.cluster, "key_file": kernel.settings.key_file}
+            restarter.beat({"seeds": seeds, "request": report.NAME, "payload": report.to_payload(), **login})
+            await asyncio.sleep(_BEAT_S)
+            if not self._is_watching.is_set():
+                restarter.beat({})
+
+    def _healer_member(self) -> Member | None:
+        """Return the leader of consensus, or another member if the leader cannot heal."""
+        view, allows = self.kernel.control.last_view, self.kernel.allows
+        able = [it for node in self.records(view) if (it := view.members[node]).status == "alive"]
+        able = [it for it in able if allows is None or allows(it.node, "admin", "heal.act")]
+        return min(able, key=lambda it: (-it.standing.term if it.standing and _leads(it) else 0, it.name), default=None)
+
+    def _decides(self) -> bool:
+        healer = self._healer_member()
+        return not self._is_watching.is_set() or (healer is not None and healer.me)
+
+    async def _ask_store(self, request: str, payload: Any) -> Any:
+        return await self.kernel.consensus.ask_store(request, payload)
+
+    def _spawn(self, name: str, work: Callable[[], Awaitable[None]]) -> None:
+        async def run() -> None:
+            await work()
+
+        if self._is_ready and (name not in self._tasks or self._tasks[name].done()):
+            self._tasks[name] = asyncio.create_task(run(), name="fdn-healing", context=contextvars.Context())
+
+
+def _leads(member: Member) -> bool:
+    return member.standing is not None and member.standing.role == "leader"

@@ -1,0 +1,139 @@
+"""The limits that all remedies share, and the summary of the history. Pure."""
+
+import shlex
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from fdn.problems import Problem
+from fdn.runtime.trends import rough_duration
+from fdn.runtime.view import Member
+from fdn.services.healing.requests import HealingAction, HealingPlan, HealingPolicy, HealingStep
+from fdn.services.healing.settings import HealingSettings
+
+__all__ = ("FRESH_S", "Situation", "halt_problem", "plan_of", "process_of", "summary_of")
+
+FRESH_S: Final = 60.0  # for which a batch of calls speaks for the present
+_ILLNESSES: Final = (
+    *("node_gone", "node_unwell", "node_frozen", "resource_full", "instance_worse"),
+    *("store_damaged", "store_hanging", "store_full"),
+)
+_NAMES_MAX: Final = 5
+
+
+class Situation(msgspec.Struct, frozen=True, kw_only=True):
+    """Everything that one decision rests on.
+
+    Attributes:
+        now: Seconds since 1970.
+        problems: The list of problems, by id.
+        missing: The names of the members whose own problems are unknown.
+        members: The members that have not left, by name.
+        actions: The ledger, oldest first.
+        has_majority: Whether a majority has confirmed the policy and the ledger.
+    """
+
+    now: float
+    problems: Mapping[str, Problem]
+    missing: frozenset[str] = frozenset()
+    members: Mapping[str, Member]
+    policy: HealingPolicy = HealingPolicy()
+    actions: Sequence[HealingAction] = ()
+    has_majority: bool = True
+
+    def of_kind(self, *kinds: str) -> list[Problem]:
+        """Return the problems of these kinds."""
+        return [it for it in self.problems.values() if it.kind in kinds and not it.of_rule]
+
+    def taken(self, window_s: float, remedy: str = "", target: str = "") -> list[HealingAction]:
+        """Return the real actions that began within `window_s`: all, or those of one remedy on one target."""
+        recent = (it for it in self.actions if it.enabled and self.now - it.at < window_s)
+        return [it for it in recent if not remedy or (it.remedy, it.target) == (remedy, target)]
+
+    @property
+    def settled_at(self) -> float:
+        """The end of the last real action. Older evidence may show the fault that this action has mended."""
+        return max((it.ended_at for it in self.actions if it.enabled), default=0.0)
+
+    @property
+    def running(self) -> HealingAction | None:
+        """The real action without an outcome."""
+        return next((it for it in self.actions if it.enabled and not it.ended_at), None)
+
+
+def process_of(member: Member | None) -> str:
+    """Return a name for a member's present process, which each restart changes."""
+    return "" if member is None else f"{member.node}/{member.incarnation[0]}"
+
+
+def plan_of(steps: Iterable[HealingStep], situation: Situation, settings: HealingSettings) -> HealingPlan:
+    """Apply the shared limits to the steps that the remedies propose."""
+    halt, running = _halt(situation, settings), situation.running
+    left = max(0, settings.actions_max - len(situation.taken(settings.window_s)))
+    spent = f"the budget of {settings.actions_max} actions in {rough_duration(settings.window_s)} is spent"
+    busy = f"action {running.number} runs, and the healer does one thing at a time" if running else ""
+    planned = []
+    for step in steps:
+        if running is not None and (running.remedy, running.target) == (step.remedy, step.target):
+            continue
+        enabled = step.remedy in situation.policy.enabled
+        own = step.obstacle or _silence(step, situation) or _pause(step, situation, settings)
+        obstacle = halt or own or ((busy or spent * (not left)) if enabled else "")
+        planned.append(replace(step, enabled=enabled, obstacle=obstacle))
+    return HealingPlan(planned, situation.policy, running, halt or spent * (not left), left)
+
+
+def halt_problem(plan: HealingPlan) -> Problem | None:
+    """Return a problem if the healer has stopped while an enabled remedy has work."""
+    held = [it for it in plan if it.enabled and plan.stopped and it.obstacle == plan.stopped]
+    if not held:
+        return None
+    return Problem(
+        kind="healing_stopped",
+        sentence=f"the healer has stopped: {plan.stopped}",
+        reason=f"it would {held[0].action}",
+        look=shlex.join(["fdn", "heal", "plan"]),
+        numbers={"waiting_steps": len(held)},
+        hold_s=None,
+    )
+
+
+def summary_of(actions: Sequence[HealingAction]) -> str:
+    """Return one sentence about the real actions and the dry run."""
+    outcomes, sentences = [it.outcome for it in actions], []
+    if real := sum(it.enabled for it in actions):
+        undone = f", undone {_times(outcomes.count('undone'))}" * ("undone" in outcomes)
+        sentences.append(f"acted {_times(real)}, helped {_times(outcomes.count('helped'))}{undone}")
+    if dry := len(actions) - real:
+        undecided = f", {outcomes.count('watching')} not judged yet" * ("watching" in outcomes)
+        sentences.append(f"would have acted {_times(dry)}, rightly {_times(outcomes.count('right'))}{undecided}")
+    return "; ".join(sentences) or "has not acted, and would not have"
+
+
+def _halt(situation: Situation, settings: HealingSettings) -> str:
+    if not situation.has_majority or "consensus:majority" in situation.problems:
+        return "consensus has no majority"
+    present = (it for it in situation.of_kind(*_ILLNESSES) if it.numbers.get("idle_s", 0.0) < FRESH_S)
+    ill = sorted({it.node for it in present if not it.silenced}.intersection(situation.members))
+    if len(ill) > max(1, settings.ill_share_max * len(situation.members)):
+        names = ", ".join(ill[:_NAMES_MAX]) + (", ..." if ill[_NAMES_MAX:] else "")
+        return f"too much looks ill: {len(ill)} of {len(situation.members)} members ({names})"
+    return ""
+
+
+def _silence(step: HealingStep, situation: Situation) -> str:
+    silenced = (key for key in step.problems if key in situation.problems and situation.problems[key].silenced)
+    return next((f"an operator has silenced {key}" for key in silenced), "")
+
+
+def _pause(step: HealingStep, situation: Situation, settings: HealingSettings) -> str:
+    if not (earlier := situation.taken(settings.window_s, step.remedy, step.target)):
+        return ""
+    left_s = earlier[-1].ended_at + settings.pause_s * 2 ** min(len(earlier) - 1, 20) - situation.now
+    return f"action {earlier[-1].number} did the same; the pause ends in {rough_duration(left_s)}" if left_s > 0 else ""
+
+
+def _times(count: int) -> str:
+    return {1: "once", 2: "twice"}.get(count, f"{count} times")

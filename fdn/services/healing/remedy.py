@@ -1,0 +1,84 @@
+"""The base class of the remedies."""
+
+import abc
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, ClassVar, Final
+
+from fdn.port import A, Request
+from fdn.problems import Problem
+from fdn.runtime.trends import rough_duration
+from fdn.services.healing.planning import Situation
+from fdn.services.healing.requests import HealingAction, HealingStep
+from fdn.services.healing.settings import HealingSettings
+
+if TYPE_CHECKING:
+    from fdn.kernel import Kernel
+
+__all__ = ("AUTHOR", "Remedy")
+
+AUTHOR: Final = "healer"
+_ASK_S: Final = 4.0
+_PROBLEMS_MAX: Final = 20
+_EVIDENCE_MAX: Final = 3
+_WHY_MAX: Final = 700
+
+
+class Remedy(abc.ABC):
+    """One way to end a kind of problem. All methods run on the control plane's loop.
+
+    The healer calls `precondition`, `actors` and `check`. Each acting node checks the fence, and calls `act` or `undo`.
+    A new healer repeats its predecessor's order, so `act` and `undo` must be harmless the second time.
+    """
+
+    KIND: ClassVar[str]
+
+    def __init__(self, kernel: "Kernel", settings: HealingSettings) -> None:
+        self.kernel = kernel
+        self.settings = settings
+
+    @abc.abstractmethod
+    async def precondition(self, situation: Situation) -> list[HealingStep]:
+        """Return a step for each target whose problems call for this remedy. A step that must wait has an obstacle."""
+
+    def actors(self, action: HealingAction, situation: Situation) -> list[str]:
+        """Return the names of the members that get the order."""
+        return [action.node]
+
+    @abc.abstractmethod
+    async def act(self, action: HealingAction) -> None:
+        """Carry the action out on this node."""
+
+    def check(self, action: HealingAction, situation: Situation) -> bool | None:
+        """Return True if the action has helped, False if it does harm, and None while neither is known."""
+        is_unknown = bool(action.node) and action.node in situation.missing
+        return None if is_unknown or any(key in situation.problems for key in action.problems) else True
+
+    async def undo(self, action: HealingAction) -> None:
+        """Take the action back on this node. Only a step with the text `undo` gets this call."""
+        raise NotImplementedError
+
+    def on_disabled(self) -> None:  # noqa: B027
+        """End what this node still does for the remedy. The node also calls this when it stops."""
+
+    # -- for subclasses
+
+    def step(self, problems: Sequence[Problem], situation: Situation, after_s: float, **fields: Any) -> HealingStep:
+        """Return a step with the evidence of `problems`. It waits until the first has lasted for `after_s`."""
+        first = problems[0]
+        why = "; ".join(it.sentence + f" ({it.reason})" * bool(it.reason) for it in problems[:_EVIDENCE_MAX])
+        if not fields.get("obstacle") and situation.now - first.since < after_s:
+            fields["obstacle"] = f"the problem must last for {rough_duration(after_s)}"
+        return HealingStep(
+            remedy=self.KIND,
+            why=why[:_WHY_MAX],
+            within_s=self.settings.check_s,
+            problems=tuple(it.id for it in problems[:_PROBLEMS_MAX]),
+            numbers=first.numbers,
+            since=first.since,
+            **fields,
+        )
+
+    async def ask(self, request: Request[A], node: str = "") -> A:
+        """Send a request to the member with the id `node`, or to this node."""
+        control, node = self.kernel.control, node or self.kernel.identity.node
+        return request.read_answer(await control.ask(node, request.NAME, request.to_payload(), _ASK_S))

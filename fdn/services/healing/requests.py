@@ -1,0 +1,205 @@
+"""The `fdn.heal.*` requests, and the plan and history that they return."""
+
+from collections.abc import Iterator
+from typing import Annotated, Final, Literal
+
+import msgspec
+
+from fdn.parts import Permission
+from fdn.port import Request, request
+
+__all__ = (
+    "CarryOut",
+    "DisableHealing",
+    "EnableHealing",
+    "HealingAction",
+    "HealingHistory",
+    "HealingPlan",
+    "HealingPolicy",
+    "HealingStep",
+    "ReadHealingHistory",
+    "ReadHealingPlan",
+    "ReportFrozen",
+)
+
+_READ: Final = Permission("admin", "heal.read")
+_SET: Final = Permission("admin", "heal.set")
+_ACT: Final = Permission("admin", "heal.act")
+_Text = Annotated[str, msgspec.Meta(max_length=300)]
+
+
+class HealingStep(msgspec.Struct, frozen=True, kw_only=True):
+    """One application of a remedy.
+
+    Attributes:
+        remedy: `restart`, `rollback`, `repair`, `replace`, `eject` or `drift`.
+        target: What the remedy acts on, such as `n2`, `orders@n2` or `release 17`.
+        action: What the healer does.
+        why: The evidence: the sentences and reasons of the problems.
+        expect: What should change.
+        within_s: The seconds within which it should change.
+        undo: What the healer does if nothing changes; empty if the action cannot be undone.
+        problems: The ids of the problems that the step answers.
+        numbers: The figures of the first problem.
+        since: The start of the first problem, in seconds since 1970.
+        node: The name of the member that the step is about, if there is one.
+        service: The name of the service that the step is about, if there is one.
+        path: The configuration path that the step is about, if there is one.
+        basis: What the step was planned against: the node's process, or the number of the last release.
+        lasts_s: Seconds after which the action ends by itself; 0 for a lasting action.
+        obstacle: Why the step must wait; empty if only a disabled remedy would keep it from running.
+        enabled: Whether the remedy is enabled.
+    """
+
+    remedy: str
+    target: str
+    action: str
+    why: str
+    expect: str
+    within_s: float
+    undo: str = ""
+    problems: tuple[str, ...] = ()
+    numbers: dict[str, float] = {}
+    since: float = 0.0
+    node: str = ""
+    service: str = ""
+    path: str = ""
+    basis: str = ""
+    lasts_s: float = 0.0
+    obstacle: str = ""
+    enabled: bool = False
+
+
+class HealingAction(HealingStep, frozen=True, kw_only=True):
+    """A step that the healer has taken, or would have taken if the remedy had been `enabled`.
+
+    Attributes:
+        number: Counts the cluster's actions.
+        at: The start, in seconds since 1970.
+        by: The name of the member that decided.
+        outcome: For an enabled remedy `running`, `undoing`, `helped`, `undone`, `failed` or `stopped`. For a disabled
+            remedy `watching`, `right` or `needless`.
+        result: The evidence for the outcome.
+        ended_at: The time of the outcome, in seconds since 1970; 0 before it.
+    """
+
+    number: int
+    at: float
+    by: str
+    outcome: Literal["running", "undoing", "helped", "undone", "failed", "stopped", "watching", "right", "needless"]
+    result: str = ""
+    ended_at: float = 0.0
+
+
+class HealingPolicy(msgspec.Struct, frozen=True):
+    """What the operators have decided.
+
+    Attributes:
+        enabled: The remedies that the healer carries out.
+        watching: Whether the healer runs. It then also records what the other remedies would have done.
+        by: The operator who made the last change.
+        why: That operator's reason.
+    """
+
+    enabled: tuple[str, ...] = ()
+    watching: bool = False
+    by: str = ""
+    why: str = ""
+
+
+class HealingPlan(msgspec.Struct, frozen=True):
+    """What the healer would do now. It iterates over its steps, and is false if there is none.
+
+    Attributes:
+        steps: The most urgent first.
+        policy: The enabled remedies.
+        running: The action whose effect the healer is checking.
+        stopped: Why the healer begins no action at all; empty if it may.
+        budget_left: The number of actions that the budget still allows.
+        healer: The name of the member that decides; empty without one.
+    """
+
+    steps: list[HealingStep] = []
+    policy: HealingPolicy = HealingPolicy()
+    running: HealingAction | None = None
+    stopped: str = ""
+    budget_left: int = 0
+    healer: str = ""
+
+    def __iter__(self) -> Iterator[HealingStep]:
+        return iter(self.steps)
+
+    def __len__(self) -> int:
+        return len(self.steps)
+
+
+class HealingHistory(msgspec.Struct, frozen=True):
+    """The healer's record. It iterates over its actions.
+
+    Attributes:
+        actions: The newest first.
+        summary: One sentence, such as `would have acted 3 times, rightly twice`.
+        remedies: That sentence for each remedy with a record.
+    """
+
+    actions: list[HealingAction] = []
+    summary: str = ""
+    remedies: dict[str, str] = {}
+
+    def __iter__(self) -> Iterator[HealingAction]:
+        return iter(self.actions)
+
+    def __len__(self) -> int:
+        return len(self.actions)
+
+
+@request("fdn.heal.plan", _READ)
+class ReadHealingPlan(Request[HealingPlan]):
+    """Asks for the plan. With `watch`, a cluster whose operators have decided nothing begins its dry run."""
+
+    watch: bool = False
+
+
+@request("fdn.heal.history", _READ)
+class ReadHealingHistory(Request[HealingHistory]):
+    """Asks for the newest actions of `kinds`, or of all remedies. `watch` begins the dry run, as the plan's does."""
+
+    kinds: tuple[_Text, ...] = ()
+    limit: Annotated[int, msgspec.Meta(ge=1)] = 50
+    watch: bool = False
+
+
+@request("fdn.heal.enable", _SET, audited=True)
+class EnableHealing(Request[HealingPolicy]):
+    """Enables remedies, and starts the healer. Without `kinds`, the healer only watches."""
+
+    kinds: tuple[_Text, ...] = ()
+    by: _Text = ""
+    why: _Text = ""
+
+
+@request("fdn.heal.disable", _SET, audited=True)
+class DisableHealing(Request[HealingPolicy]):
+    """Disables remedies. Without `kinds`, it disables all of them and stops the healer."""
+
+    kinds: tuple[_Text, ...] = ()
+    by: _Text = ""
+    why: _Text = ""
+
+
+@request("fdn.heal.act", _ACT, audited=True)
+class CarryOut(Request[None]):
+    """The healer's order. The acting node reads the action from the store, and checks that `healer` has the lease."""
+
+    number: int = 0
+    healer: str = ""
+    undo: bool = False
+
+
+@request("fdn.heal.frozen", _ACT)
+class ReportFrozen(Request[bool]):
+    """A supervisor's report that its child has sent no heartbeat. The answer says whether to kill the child."""
+
+    name: _Text = ""
+    process: _Text = ""
+    silent_s: Annotated[float, msgspec.Meta(ge=0, le=1e9)] = 0.0

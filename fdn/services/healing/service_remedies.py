@@ -1,0 +1,213 @@
+"""The remedies for services and their configuration: `eject`, `rollback` and `drift`."""
+
+import asyncio
+import contextlib
+from typing import TYPE_CHECKING, Final
+
+from fdn.errors import Error
+from fdn.messages.offers import decode_offers
+from fdn.problems import Problem
+from fdn.runtime.trends import rough_duration
+from fdn.services.config.requests import ConfigHistory, ConfigRelease, FixConfig, RollbackConfig
+from fdn.services.healing.planning import FRESH_S, Situation
+from fdn.services.healing.remedy import AUTHOR, Remedy
+from fdn.services.healing.requests import HealingAction, HealingStep
+from fdn.services.healing.settings import HealingSettings
+
+if TYPE_CHECKING:
+    from fdn.kernel import Kernel
+
+__all__ = ("DriftRemedy", "EjectRemedy", "RollbackRemedy")
+
+_CONFIRM_S: Final = 5.0
+_WATCH_S: Final = 10.0  # for which the remaining instances must bear the load
+_DOUBLINGS_MAX: Final = 4
+_DATING_S: Final = 7.0  # by which the windows of errors can date a problem too early
+_COINCIDENT_S: Final = 30.0
+_REGRESSIONS: Final = ("error_budget", "service_slow")
+_NODE_FAULTS: Final = ("node_gone", "node_unwell", "node_frozen", "crash_loop", "partition")
+
+
+class EjectRemedy(Remedy):
+    """Takes an instance out of service for all callers. Its own node brings it back when the time is over."""
+
+    KIND = "eject"
+
+    def __init__(self, kernel: "Kernel", settings: HealingSettings) -> None:
+        super().__init__(kernel, settings)
+        self._returns: dict[str, asyncio.TimerHandle] = {}  # by service
+
+    async def precondition(self, situation: Situation) -> list[HealingStep]:
+        steps = []
+        for problem in situation.of_kind("instance_worse"):
+            earlier = situation.taken(self.settings.window_s, self.KIND, problem.subject)
+            back_at = max((it.at + it.lasts_s for it in earlier if it.outcome == "helped"), default=0.0)
+            ready, total = self._instances(problem.service)
+            # An instance that is out gets no calls, so its problem outlives the fault.
+            age_s = problem.numbers.get("age_s", 0.0)
+            if problem.node not in ready or situation.now - age_s < max(back_at, situation.settled_at):
+                continue
+            lasts_s = self.settings.eject_s * 2 ** min(len(earlier), _DOUBLINGS_MAX)
+            obstacle = ""
+            if 2 * (len(ready) - 1) < total:
+                obstacle = f"only {len(ready) - 1} of {total} instances would remain"
+            elif f"service_slow:{problem.service}" in situation.problems:
+                obstacle = "all instances are slow"
+            elif problem.numbers.get("idle_s", 0.0) > FRESH_S:
+                obstacle = "the instance has had too few calls in the last minute"
+            step = self.step(
+                [problem],
+                situation,
+                _CONFIRM_S,
+                target=problem.subject,
+                node=problem.node,
+                service=problem.service,
+                lasts_s=lasts_s,
+                action=f"take {problem.subject} out of service for {rough_duration(lasts_s)}, then try it again",
+                expect=f"the other {len(ready) - 1} instances take its calls, and none gets slower or fails",
+                undo="put the instance back at once",
+                obstacle=obstacle,
+            )
+            steps.append(step)
+        return steps
+
+    async def act(self, action: HealingAction) -> None:
+        if action.service not in self._returns:
+            self._set_ejected(action.service, True)
+            self._returns[action.service] = self.kernel.host.loop.call_later(action.lasts_s, self._back, action.service)
+
+    def check(self, action: HealingAction, situation: Situation) -> bool | None:
+        troubles = situation.of_kind(*_REGRESSIONS, "service_gone", "instance_worse")
+        of_service = [it for it in troubles if it.service == action.service and it.id not in action.problems]
+        if any(it.since > action.at for it in of_service):
+            return False
+        is_out = action.node not in self._instances(action.service)[0]
+        is_failing = any(it.kind != "instance_worse" for it in of_service)
+        return True if is_out and not is_failing and situation.now - action.at >= _WATCH_S else None
+
+    async def undo(self, action: HealingAction) -> None:
+        self._back(action.service)
+
+    def on_disabled(self) -> None:
+        for service in list(self._returns):
+            self._back(service)
+
+    def _back(self, service: str) -> None:
+        if (timer := self._returns.pop(service, None)) is not None:
+            timer.cancel()
+            self._set_ejected(service, False)
+            target = f"{service}@{self.kernel.identity.name}"
+            self.kernel.journal.write("healing", target, f"{target} is in service again", actor=AUTHOR)
+
+    def _set_ejected(self, service: str, is_ejected: bool) -> None:
+        self.kernel.loop.call_soon_threadsafe(self.kernel.own_services.set_ejected, service, is_ejected)
+
+    def _instances(self, service: str) -> tuple[set[str], int]:
+        """Return the names of the nodes whose instance takes calls, and the number of all instances."""
+        view, ready, total = self.kernel.control.last_view, set(), 0
+        for node, encoded in view.offers.items():
+            offers = decode_offers(encoded)
+            total += any(it.name == service for it in (*offers.services, *offers.aside))
+            if view.members[node].reachable and any(it.name == service for it in offers.services):
+                ready.add(view.members[node].name)
+        return ready, total
+
+
+class _ConfigRemedy(Remedy):
+    """A remedy that the healer's own node carries out, with one release at most. `basis` is the release before it."""
+
+    def actors(self, action: HealingAction, situation: Situation) -> list[str]:
+        return [self.kernel.identity.name]
+
+    async def undo(self, action: HealingAction) -> None:
+        last = await self._last_release()
+        if last is not None and last.author == AUTHOR and last.number == int(action.basis) + 1:
+            await self.ask(RollbackConfig(base=last.number, author=AUTHOR, why=f"action {action.number} did not help"))
+
+    async def _last_release(self) -> ConfigRelease | None:
+        if self.kernel.started("config") is None:
+            return None
+        return next(iter(await self.ask(ConfigHistory(limit=1))), None)
+
+
+class RollbackRemedy(_ConfigRemedy):
+    """Takes the last release of the configuration back, if a regression began soon after it."""
+
+    KIND = "rollback"
+
+    async def precondition(self, situation: Situation) -> list[HealingStep]:
+        regressions, last = [it for it in situation.of_kind(*_REGRESSIONS) if self._is_unexplained(it, situation)], None
+        if regressions:
+            with contextlib.suppress(Error):
+                last = await self._last_release()
+        # A release on trial has its own judge.
+        if last is None or last.state != "stable" or last.author == AUTHOR or not last.changes:
+            return []
+        blamed = [it for it in regressions if -_DATING_S <= it.since - last.at <= self.settings.blame_s]
+        if not blamed:
+            return []
+        paths = ", ".join(it.path for it in last.changes[:3]) + (", ..." if last.changes[3:] else "")
+        step = self.step(
+            blamed,
+            situation,
+            _CONFIRM_S + max(0.0, last.at - blamed[0].since),
+            target=f"release {last.number}",
+            service=blamed[0].service,
+            basis=str(last.number),
+            action=f"take back release {last.number} by {last.author or 'an unnamed author'} ({paths})",
+            expect=f"{', '.join(it.id for it in blamed[:3])} ends",
+            undo=f"release the values of release {last.number} again",
+        )
+        return [step]
+
+    async def act(self, action: HealingAction) -> None:
+        why = f"action {action.number}: {action.why}"[:400]
+        await self.ask(RollbackConfig(base=int(action.basis), author=AUTHOR, why=why))
+
+    def _is_unexplained(self, problem: Problem, situation: Situation) -> bool:
+        """Return whether a regression is serious, and neither a node's fault nor an earlier action explains it."""
+        faults = situation.of_kind(*_NODE_FAULTS)
+        return (
+            (problem.kind == "service_slow" or problem.level == "critical")
+            and problem.since + _DATING_S > situation.settled_at
+            and not any(cause.partition(":")[0] in _NODE_FAULTS for cause in problem.causes)
+            and not any(abs(it.since - problem.since) < _COINCIDENT_S for it in faults)
+        )
+
+
+class DriftRemedy(_ConfigRemedy):
+    """Corrects the drift of one path, as `fdn config drift --fix` does."""
+
+    KIND = "drift"
+
+    async def precondition(self, situation: Situation) -> list[HealingStep]:
+        by_path: dict[str, list[Problem]] = {}
+        for problem in situation.of_kind("config_drift"):
+            by_path.setdefault(problem.subject.rpartition("@")[0], []).append(problem)
+        if not by_path:
+            return []
+        try:
+            last = await self._last_release()
+        except Error:
+            return []
+        return [
+            self.step(
+                problems,
+                situation,
+                self.settings.drift_after_s,
+                target=path,
+                path=path,
+                basis=str(last.number if last else 0),
+                action=f"reload {path} on {', '.join(it.node for it in problems[:3])}, and release the value of most "
+                "nodes if it still differs",
+                expect=f"all nodes run the expected value of {path}",
+                undo="take that release back",
+                obstacle=""
+                if all(it.numbers.get("mendable") for it in problems)
+                else "an operator must choose the value",
+            )
+            for path, problems in by_path.items()
+        ]
+
+    async def act(self, action: HealingAction) -> None:
+        await self.ask(FixConfig(path=action.path, author=AUTHOR, why=f"action {action.number}: {action.why}"[:400]))

@@ -1,0 +1,69 @@
+"""The `healing` section of the settings."""
+
+import difflib
+import re
+from collections.abc import Iterable
+from typing import ClassVar, Final
+
+from fdn._dataclass import dataclass
+from fdn.errors import BadRequest, ConfigError
+from fdn.settings.fields import Seconds, duration, within
+
+__all__ = ("REMEDY_KINDS", "HealingSettings", "remedy_kinds")
+
+# In the order of their urgency.
+REMEDY_KINDS: Final = ("restart", "rollback", "repair", "replace", "eject", "drift")
+
+
+def remedy_kinds(typed: Iterable[str]) -> tuple[str, ...]:
+    """Return the remedies that an operator has named. `all` names every remedy.
+
+    Raises:
+        BadRequest: A word names no remedy.
+    """
+    words = {word for text in typed for word in re.split(r"[\s,;]+", text.lower()) if word}
+    for word in sorted(words - {"all", *REMEDY_KINDS}):
+        near = difflib.get_close_matches(word, REMEDY_KINDS, n=1)
+        hint = f'did you mean "{near[0]}"? ' if near else ""
+        raise BadRequest(f'no remedy is named "{word[:40]}"', hint=f"{hint}there are {', '.join(REMEDY_KINDS)} and all")
+    return tuple(kind for kind in REMEDY_KINDS if kind in words or "all" in words)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HealingSettings:
+    """`healing`: the limits of the healer. Give the same section to every node."""
+
+    KEY: ClassVar[str] = "healing"
+
+    # Remedies that a new cluster begins with, or "all". `fdn heal enable` and `fdn heal disable` overrule this list.
+    enable: tuple[str, ...] = ()
+    # Seconds between two looks at the list of problems.
+    interval_s: Seconds = duration(2.0, 0.1, 60.0)
+    # Number of actions that the healer may begin within `window_s`.
+    actions_max: int = within(10, 0, 200)
+    # Seconds for which an action counts against the budget, and as a repeat.
+    window_s: Seconds = duration(3600.0, 1.0, 7 * 86_400.0)
+    # Seconds before a remedy is repeated on the same target. Each repeat within `window_s` doubles the pause.
+    pause_s: Seconds = duration(30.0, 0.0, 86_400.0)
+    # Share of the members above which too much looks ill, and the healer stops. One ill member never stops it.
+    ill_share_max: float = within(0.34, 0.0, 1.0)
+    # Seconds within which an action must show its effect. Afterwards it counts as failed, and is undone.
+    check_s: Seconds = duration(60.0, 1.0, 86_400.0)
+    # Seconds for which a problem must outlast a remedy that is not enabled, so that the remedy counts as right.
+    right_after_s: Seconds = duration(15.0, 1.0, 86_400.0)
+    # Seconds for which `eject` first takes an instance out of service. Each repeat doubles it, up to 16 times.
+    eject_s: Seconds = duration(60.0, 15.0, 86_400.0)
+    # Seconds for which a node must be dead before `replace` gives its votes and copies to other members.
+    replace_after_s: Seconds = duration(10.0, 1.0, 86_400.0)
+    # Seconds after a release within which `rollback` blames a new regression on that release.
+    blame_s: Seconds = duration(120.0, 1.0, 86_400.0)
+    # Seconds before a leak reaches its limit, from which `restart` acts on the forecast.
+    leak_lead_s: Seconds = duration(900.0, 0.0, 86_400.0)
+    # Seconds for which a value must differ before `drift` corrects it.
+    drift_after_s: Seconds = duration(15.0, 0.0, 7 * 86_400.0)
+
+    def __post_init__(self) -> None:
+        try:
+            remedy_kinds(self.enable)
+        except BadRequest as error:
+            raise ConfigError(f"healing.enable: {error.message}", hint=error.hint) from None

@@ -1,0 +1,168 @@
+"""The healer on a virtual clock: each remedy, the dry run, and the shared limits."""
+
+import asyncio
+import contextlib
+
+import pytest
+
+import fdn
+from fdn.settings import ConsensusSettings
+from fdn.testing import Cluster, virtual
+
+ROUND_ROBIN = {"pay": fdn.Policy(balance="round-robin")}
+
+
+class Shop(fdn.Config):
+    is_broken: bool = False
+    batch: int = 16
+
+
+def make_app(delays: dict[str, float], served: list[str]) -> fdn.App:
+    app = fdn.App("shop")
+
+    @app.service("pay")
+    async def pay(node: fdn.Node) -> None:
+        served.append(node.name)
+        await asyncio.sleep(delays.get(node.name, 0.002))
+        if node.config(Shop).now.is_broken or delays.get("database"):
+            raise OSError("broken")
+
+    return app
+
+
+@contextlib.asynccontextmanager
+async def shop(count: int = 3, **settings):
+    """Yield a cluster under steady calls, each node's delay, and the names of the nodes that have served."""
+    delays, served = {}, []
+    async with Cluster(count, app=make_app(delays, served), services=ROUND_ROBIN, **settings) as cluster:
+
+        async def call() -> None:
+            while True:
+                with contextlib.suppress(fdn.Error):
+                    await cluster[0].call("pay")
+                await asyncio.sleep(0.08)
+
+        calling = asyncio.create_task(call())
+        try:
+            yield cluster, delays, served
+        finally:
+            calling.cancel()
+            await asyncio.wait([calling])
+
+
+async def outcome(cluster: Cluster, wanted: str, node: int = 0):
+    """Return the newest action, once it has the outcome `wanted`."""
+    for _ in range(60):
+        await cluster.advance(2)
+        actions = (await cluster[node].healing.history()).actions
+        if actions and actions[0].outcome == wanted:
+            return actions[0]
+    raise AssertionError((wanted, actions, await cluster[node].healing.plan(), await cluster[node].problems.ls()))
+
+
+@virtual
+async def test_a_slow_instance_is_first_only_planned_then_ejected_and_tried_again():
+    async with shop(parts={"healing": {"eject_s": 20}}) as (cluster, delays, served):
+        healing = cluster[0].healing
+        assert not await healing.plan()
+        delays["n2"] = 0.1
+        await outcome(cluster, "right")
+        (step,) = await healing.plan()
+        assert (step.remedy, step.target, step.enabled, step.obstacle) == ("eject", "pay@n2", False, "")
+        assert (await healing.history()).summary == "would have acted once, rightly once"
+        assert "n2" in served[-5:]
+
+        await healing.enable(" Eject,")
+        action = await outcome(cluster, "helped")
+        assert "n2" not in served[-50:]
+        journal = [it for node in cluster.nodes for it in node._journal.recent(("healing",), 0)]
+        assert any(it.cause == action.why and "begins" in it.text for it in journal)
+        delays.clear()
+        await cluster.advance(35)
+        assert "n2" in served[-5:]
+        assert len(await healing.history()) == 2
+
+
+@virtual
+async def test_the_switch_brings_an_ejected_instance_back():
+    async with shop(parts={"healing": {"enable": ["all"]}}) as (cluster, delays, served):
+        delays["n3"] = 0.1
+        await outcome(cluster, "running")
+        await cluster.advance(1)
+        assert not (await cluster[1].healing.disable()).watching
+        await outcome(cluster, "stopped")
+        assert "n3" in served[-5:]
+        assert not (await cluster[0].healing.plan()).policy.watching
+
+
+@pytest.mark.parametrize("is_to_blame", [True, False])
+@virtual
+async def test_a_release_before_a_regression_is_taken_back_and_restored_if_that_does_not_help(is_to_blame):
+    async with shop(parts={"healing": {"enable": ["all"], "check_s": 20}}) as (cluster, delays, _):
+        config = cluster[0].config(Shop)
+        await cluster.advance(10)
+        await config.set(is_broken=is_to_blame, batch=99)
+        delays["database"] = not is_to_blame
+        action = await outcome(cluster, "helped" if is_to_blame else "undone")
+        assert (action.target, config.now.batch) == ("release 1", 16 if is_to_blame else 99)
+        await cluster.advance(6)
+        assert len(await cluster[0].healing.history()) == 1
+
+
+@virtual
+async def test_drift_is_corrected(tmp_path):
+    async with Cluster(2) as cluster:
+        (tmp_path / "odd.toml").write_text("[config.shop]\nbatch = 1\n")
+        odd = await cluster.start("n3", parts={"config": {"values_file": str(tmp_path / "odd.toml")}})
+        assert [node.config(Shop).now.batch for node in cluster.nodes] == [16, 16, 1]
+        await cluster[0].healing.enable("drift")
+        assert (await outcome(cluster, "helped")).problems == ("config_drift:shop.batch@n3",)
+        assert odd.config(Shop).now.batch == 16
+
+
+@virtual
+async def test_a_dead_healers_vote_and_copy_are_replaced_and_its_late_order_is_refused():
+    slow = {"streaming": {"repair_after_s": 3600}, "healing": {"enable": ["replace"]}}
+    async with Cluster(4, parts=slow, consensus=ConsensusSettings(voters_target=3, dead_after_s=3600)) as cluster:
+        await cluster[0].streams.create("orders", "orders.>")
+        await cluster.advance(10)
+        former = cluster[(await cluster[0].healing.plan()).healer]
+        other = next(index for index, it in enumerate(cluster.nodes) if it is not former)
+        cluster.kill(former)
+        action = await outcome(cluster, "running", other)
+        with pytest.raises(fdn.Conflict, match="not in force"):
+            await cluster[other].ask(cluster[other].name, "fdn.heal.act", {"number": 1, "healer": former.id})
+        assert "vote" in action.action
+        await outcome(cluster, "helped", other)
+        await cluster.advance(5)
+        assert [it.id for it in await cluster[other].problems.ls()] == [f"node_gone:{former.name}"]
+
+
+@pytest.mark.parametrize(
+    ("healing", "slow", "obstacle"),
+    [({"actions_max": 0}, ["n2"], "the budget of 0 actions"), ({}, ["n2", "n3"], "too much looks ill: 2 of 5")],
+)
+@virtual
+async def test_the_healer_stops_at_its_limits_and_says_so(healing, slow, obstacle):
+    async with shop(5, parts={"healing": {"enable": ["all"], **healing}}) as (cluster, delays, _):
+        delays.update(dict.fromkeys(slow, 0.1))
+        await cluster.advance(35)
+        plan = await cluster[0].healing.plan()
+        assert [it.obstacle[: len(obstacle)] for it in plan] == [obstacle] * len(slow)
+        assert "healing_stopped" in [it.id for it in await cluster[0].problems.ls()]
+        assert not await cluster[0].healing.history()
+
+
+@virtual
+async def test_a_minority_plans_and_does_nothing():
+    async with Cluster(3) as cluster:
+        await cluster[0].healing.enable("all")
+        await cluster.advance(10)
+        cluster.partition(["n1"], ["n2"], ["n3"])
+        await cluster.advance(30)
+        assert (await cluster[0].healing.plan()).stopped == "consensus has no majority"
+        cluster.heal()
+        await cluster.advance(20)
+        assert not await cluster[0].healing.history()
+        with pytest.raises(fdn.BadRequest, match='did you mean "restart"'):
+            await cluster[0].healing.enable("restrat")
