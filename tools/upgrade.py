@@ -1,18 +1,24 @@
 """`soak upgrade`: a rolling upgrade from a released commit, the way back, and the upgrade again, under traffic.
 
-Three nodes make calls, write keys, work off a job queue, and publish to a stream with a consumer group. The
-configuration gets a release after each restart. The last upgrade is confirmed, and followed by one more restart.
+`fdn upgrade run` drives every restart. Three nodes make calls, write keys, work off a job queue, and publish to a
+stream with a consumer group. A client calls with `retry`. The configuration gets a release after each direction. The
+last upgrade is confirmed, and followed by one more restart.
 """
 
 import argparse
+import contextlib
 import json
 import shutil
 import sys
+import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+import fdn
+from fdn.runtime.view import FIRST_VERSION
+from fdn.sync import Client
 from fdn.testing import NodeProcess, ProcessCluster, eventually
 from tools.against import unpacked
 
@@ -21,13 +27,15 @@ __all__ = ("run",)
 _ROOT: Final = Path(__file__).parents[1]
 _KINDS: Final = ("calls", "keys", "jobs", "events")
 _WAIT_S: Final = 90.0
+# The operator's command asks this process, which owns the nodes, and waits until the node runs again.
+_RESTART: Final = "echo {node} > asked && mv asked restart && while [ -e restart ]; do sleep 0.1; done"
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Run the soak and print its figures. Returns 1 if anything acknowledged is lost, or an event is stored twice."""
+    """Run the soak and print its figures. Returns 1 for a loss, an event stored twice, or a failed call."""
     parser = argparse.ArgumentParser(prog="python3 -m tools soak upgrade", description=__doc__)
     parser.add_argument("--against", default="2b81f31b", metavar="COMMIT", help="the former version (2b81f31b)")
-    parser.add_argument("--seconds", type=float, default=2.0, help="of traffic after each restart (2)")
+    parser.add_argument("--seconds", type=float, default=2.0, help="that health is watched after each restart (2)")
     parser.add_argument("--folder", type=Path, help="keep logs, records and data in this new folder")
     parser.add_argument("--json", action="store_true", help="print JSON instead of a table")
     options = parser.parse_args(arguments)
@@ -40,7 +48,7 @@ def run(arguments: Sequence[str]) -> int:
         result = _Rollout(cluster, old, options.seconds).run()
     table = "\n".join(f"{name:16}{value}" for name, value in result.items())
     print(json.dumps(result, indent=2) if options.json else table)
-    return int(bool(result["lost"] or result["stored_twice"]))
+    return int(bool(result["lost"] or result["stored_twice"] or result["failed_calls"]))
 
 
 class _Rollout:
@@ -51,6 +59,8 @@ class _Rollout:
         self._trees = {"old": str(old), "new": cluster.environment["PYTHONPATH"]}
         self._traffic_s = traffic_s
         self._restarts = 0
+        self._answered = 0
+        self._failures: list[str] = []
 
     def run(self) -> dict[str, Any]:
         cluster = self._cluster
@@ -64,18 +74,52 @@ class _Rollout:
         self._settle()
         pause.unlink()
         states = [self._state()]
-        for tree in ("new", "old", "new"):
-            for node in cluster.nodes:
-                self._restart(node, tree)
-            states.append(self._state())
-        self._command("upgrade", "confirm", "--yes")
-        self._restart(cluster[0], "new")
+        with self._calling():
+            for tree, version in (("new", fdn.__version__), ("old", FIRST_VERSION), ("new", fdn.__version__)):
+                self._roll(tree, "--to", version)
+                states.append(self._state())
+            self._command("upgrade", "confirm", "--yes")
+            self._roll("new", "--node", cluster[0].name)
         states.append(self._state())
         assert states[:2] == states[2:4] != states[3:], f"the versions did not change as planned: {states}"
         pause.touch()
         result = self._tally()
         self._command("raft", "verify")
-        return result | {"restarts": self._restarts, "states": states}
+        assert self._answered, "the client made no call"
+        calls = {"failed_calls": len(self._failures), "client_calls": self._answered, "failures": self._failures[:5]}
+        return result | calls | {"restarts": self._restarts, "states": states}
+
+    @contextlib.contextmanager
+    def _calling(self) -> Iterator[None]:
+        def call(client: Client) -> None:
+            while not is_over.wait(0.02):
+                try:
+                    client.call("echo.say", "hello", retry=3)
+                    self._answered += 1
+                except fdn.Error as error:
+                    self._failures.append(repr(error))
+
+        is_over, endpoints = threading.Event(), [node.endpoint for node in self._cluster.nodes]
+        with Client(*endpoints, cluster=self._cluster.name, timeout=20, key_file="") as client:
+            (thread := threading.Thread(target=call, args=(client,))).start()
+            try:
+                yield
+            finally:
+                is_over.set()
+                thread.join()
+
+    def _roll(self, tree: str, *selection: str) -> None:
+        cluster, asked, log = self._cluster, self._cluster.folder / "restart", self._cluster.folder / "upgrade.log"
+        options = ("--watch", str(self._traffic_s), "--timeout", "30s", "--join", cluster[0].endpoint, "--json")
+        command = cluster.spawn("upgrade", "run", *options, *selection, "--", _RESTART, errors=log)
+        while command.poll() is None:
+            if asked.exists():
+                self._restart(cluster[asked.read_text("utf-8").strip()], tree)
+                asked.unlink()
+            time.sleep(0.05)
+        output = command.communicate()[0]
+        assert command.returncode == 0, f"fdn upgrade run has failed: {output}{log.read_text('utf-8')}"
+        self._check_traffic(cluster[0])
 
     def _restart(self, node: NodeProcess, tree: str) -> None:
         print(f"soak: {node.name} restarts with the {tree} version", file=sys.stderr, flush=True)
@@ -84,7 +128,8 @@ class _Rollout:
         node.start()
         self._cluster.environment["PYTHONPATH"] = self._trees["new"]
         self._restarts += 1
-        self._settle()
+
+    def _check_traffic(self, node: NodeProcess) -> None:
         before = {kind: len(self._lines(f"{kind}.acknowledged")) for kind in _KINDS}
         self._command("config", "set", f"rollout.step={self._restarts}")
         with node.client() as client:
@@ -93,7 +138,6 @@ class _Rollout:
                 lambda: all(client.call(f"echo.step@{it.name}") == self._restarts for it in self._cluster.nodes),
                 _WAIT_S,
             )
-        time.sleep(self._traffic_s)
         eventually(
             "all traffic flows", lambda: all(len(self._lines(f"{it}.acknowledged")) > before[it] for it in before)
         )

@@ -40,7 +40,7 @@ COMMANDS: Final[Mapping[str, tuple[str, str]]] = {
     "discover": ("fdn.cli.discover", "Look for the nodes of a cluster, and say how each was found."),
     "migrate": ("fdn.cli.migrate", "Convert the settings of other systems to fdn settings."),
     "leave": ("fdn.cli.leave", "Drain a node, and make it leave the cluster and exit."),
-    "upgrade": ("fdn.cli.upgrade", "Show the members' versions, and confirm an upgrade."),
+    "upgrade": ("fdn.cli.upgrade", "Restart the nodes one at a time, and confirm an upgrade."),
     "service": ("fdn.cli.service", "List, call and inspect the cluster's services."),
     "request": ("fdn.cli.request", "Call a service; short for `fdn service call`."),
     "pub": ("fdn.cli.pub", "Publish events."),

@@ -18,6 +18,7 @@ from typing import NamedTuple
 import click
 import pytest
 
+import fdn
 from fdn.cli.root import root, run
 from fdn.testing import NodeProcess, ProcessCluster, first_line
 
@@ -85,6 +86,8 @@ PLANS = {
     "heal enable": Plan(),
     "heal disable": Plan(),
     "restart": Plan(("n2", "--dry-run"), missing=("nobody",)),
+    "upgrade plan": Plan(missing=("--node", "nobody")),
+    "upgrade run": Plan(("--to", fdn.__version__), missing=("--node", "nobody")),
     "upgrade status": Plan(),
     "upgrade confirm": Plan(("--yes",)),
     "service ls": Plan(),

@@ -1,0 +1,133 @@
+"""Decides from one look at a cluster which node restarts next, whether it may stop, and what has become worse. Pure."""
+
+import fnmatch
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Final
+
+import msgspec
+
+__all__ = ("ClusterHealth", "HealthBaseline", "MemberHealth", "ReplicatedLog")
+
+_ORDER: Final = ("stateless", "member", "learner", "witness", "voter", "leader")
+
+
+class MemberHealth(msgspec.Struct, frozen=True):
+    """One member.
+
+    Attributes:
+        role: `stateless`, `member`, `learner`, `witness`, `voter` or `leader`.
+        boot: Text that changes with each start of the member.
+        fault: Why the member does not serve; empty if it does.
+    """
+
+    name: str
+    version: str
+    role: str
+    boot: str
+    host: str = ""
+    is_running: bool = True
+    has_disk: bool = True
+    fault: str = ""
+
+
+class ReplicatedLog(msgspec.Struct, frozen=True):
+    """The log of consensus, a stream, or a partition.
+
+    Attributes:
+        holders: The names of the voters or copies.
+        lagging: The holders that have not caught up.
+        outage: Why the log does not answer; empty if it does.
+    """
+
+    name: str
+    holders: Sequence[str]
+    lagging: Collection[str] = ()
+    outage: str = ""
+
+
+class HealthBaseline(msgspec.Struct, frozen=True):
+    """What worked, and what was wrong, before the first restart. `problems` is None if no node could list them."""
+
+    serving: list[str]
+    services: dict[str, list[str]]
+    problems: list[str] | None
+
+
+class ClusterHealth(msgspec.Struct, frozen=True):
+    """One look at the cluster.
+
+    Attributes:
+        members: By name.
+        services: The names of the nodes with a working instance, by service.
+        problems: Level and sentence by id; None if the answering node cannot list problems.
+    """
+
+    members: Mapping[str, MemberHealth]
+    logs: Sequence[ReplicatedLog] = ()
+    services: Mapping[str, Collection[str]] = {}
+    problems: Mapping[str, tuple[str, str]] | None = None
+
+    def in_order(self, names: Collection[str]) -> list[str]:
+        """Order restarts: nodes that are down first, then those that hold least, and the leader last."""
+        chosen = [self.members[name] for name in names]
+        return [it.name for it in sorted(chosen, key=lambda it: (it.is_running, _ORDER.index(it.role), it.name))]
+
+    def baseline(self) -> HealthBaseline:
+        """Return what later looks are compared with."""
+        problems = self.problems and {key for key, (level, _) in self.problems.items() if level != "notice"}
+        services = {service: sorted(nodes) for service, nodes in self.services.items()}
+        return HealthBaseline(sorted(self._serving()), services, None if problems is None else sorted(problems))
+
+    def obstacles(self, name: str) -> list[str]:
+        """Return why a node must not stop yet. A node that is down has no obstacle."""
+        if name not in self.members or not self.members[name].is_running:
+            return []
+        found, serving = [], self._serving()
+        for log in self.logs:
+            others = [it for it in log.holders if it != name]
+            unfit = [it for it in others if it not in serving or it in log.lagging]
+            if log.outage:
+                found.append(f"{log.name}: {log.outage}")
+            elif name in log.holders and unfit and 2 * (len(others) - len(unfit)) <= len(log.holders):
+                lacks = (f"{it} {'has not caught up' if it in serving else 'does not serve'}" for it in unfit)
+                found.append(f"{log.name} would lose its majority: {', '.join(lacks)}")
+        return found
+
+    def interruptions(self, name: str) -> list[str]:
+        """Return what pauses while a node is down, however long the restart waits."""
+        # A voter passes its vote on, or gives it up, if any other member can hold the log.
+        has_heir = any(it.name != name and it.is_running and it.role != "stateless" for it in self.members.values())
+        logs = [it.name for it in self.logs if name in it.holders and len(it.holders) < 3]
+        logs = [it for it in logs if it != "consensus" or not has_heir]
+        services = [f"service {service}" for service, nodes in self.services.items() if [*nodes] == [name]]
+        return [*dict.fromkeys("tasks and actors" if it.startswith("partition ") else it for it in logs), *services]
+
+    def would_lose_data(self, name: str) -> bool:
+        """Return whether a node holds the only copy of consensus, in memory."""
+        return not self.members[name].has_disk and "consensus" in self.interruptions(name)
+
+    def regressions(self, before: HealthBaseline, ignored: Collection[str] = ()) -> dict[str, str]:
+        """Return what is worse than `before`, by id. `ignored` holds ids, kinds, and patterns of ids."""
+        return {
+            key: sentence
+            for key, sentence in self._worse(before)
+            if not any(fnmatch.fnmatchcase(key, it) or key.startswith((f"{it}:", f"{it}@")) for it in ignored)
+        }
+
+    def _worse(self, before: HealthBaseline) -> Iterator[tuple[str, str]]:
+        serving = self._serving()
+        for name in before.serving:
+            if name not in serving:
+                fault = self.members[name].fault if name in self.members else "it is no member"
+                yield f"node:{name}", f"{name} does not serve: {fault}"
+        for service, nodes in before.services.items():
+            for name in serving.intersection(nodes).difference(self.services.get(service, ())):
+                yield f"service:{service}@{name}", f"{name} has no working instance of {service}"
+        # Without a former list, a warning may be as old as the cluster.
+        levels = ("critical",) if before.problems is None else ("critical", "warning")
+        for key, (level, sentence) in (self.problems or {}).items():
+            if level in levels and key not in (before.problems or ()):
+                yield key, sentence
+
+    def _serving(self) -> set[str]:
+        return {name for name, it in self.members.items() if not it.fault}

@@ -1,0 +1,112 @@
+"""`fdn upgrade plan | run | status`: the decisions, and real nodes that restart."""
+
+import json
+import signal
+
+import pytest
+from msgspec.structs import replace
+
+import fdn
+from fdn.cli.rolling.command_line import RestartCommand
+from fdn.cli.rolling.health import ClusterHealth, MemberHealth, ReplicatedLog
+from fdn.testing import ProcessCluster, eventually
+
+ROLES = {"a": "leader", "b": "voter", "c": "voter", "w": "stateless"}
+WELL = ClusterHealth(
+    {name: MemberHealth(name, "0.2.0", role, f"{name}/1") for name, role in ROLES.items()},
+    [ReplicatedLog("consensus", "abc"), ReplicatedLog("stream audit", "c")],
+    {"shop": {"w"}, "echo": {"a", "b"}},
+    {"task_backlog:mail": ("warning", "Mail waits")},
+)
+APP = """
+import pathlib
+
+import fdn
+
+app = fdn.App("shop")
+if not pathlib.Path("broken").exists():
+
+    @app.service("echo")
+    class Echo:
+        async def say(self, text: str) -> str:
+            return text
+"""
+
+
+def without(name):
+    gone = replace(WELL.members[name], is_running=False, fault="its status is dead")
+    return replace(WELL, members={**WELL.members, name: gone})
+
+
+def test_workers_restart_first_and_the_leader_last():
+    assert WELL.in_order(ROLES) == ["w", "b", "c", "a"]
+    assert without("a").in_order(ROLES)[0] == "a"
+    assert [WELL.interruptions(name) for name in "acw"] == [[], ["stream audit"], ["service shop"]]
+
+
+def test_a_node_waits_while_a_majority_depends_on_it():
+    assert not any(map(WELL.obstacles, ROLES))
+    assert without("b").obstacles("a") == ["consensus would lose its majority: b does not serve"]
+    assert without("b").obstacles("w") == without("b").obstacles("b") == []
+    lagging = replace(WELL, logs=[ReplicatedLog("stream orders", "abc", ["c"])])
+    assert lagging.obstacles("a") == ["stream orders would lose its majority: c has not caught up"]
+    assert lagging.obstacles("c") == []
+
+
+def test_only_what_is_new_counts_as_worse():
+    problems = {**WELL.problems, "error_budget:echo": ("critical", "Calls fail"), "x": ("notice", "Harmless")}
+    worse = replace(without("c"), services={"echo": {"a", "b"}}, problems=problems)
+    assert not WELL.regressions(WELL.baseline())
+    assert [*worse.regressions(WELL.baseline())] == ["node:c", "service:shop@w", "error_budget:echo"]
+    assert not worse.regressions(WELL.baseline(), ["node:*", "service:shop", "error_budget"])
+    assert not WELL.regressions(replace(WELL, problems=None).baseline())  # an old release lists no problems
+
+
+@pytest.mark.parametrize("name", ["-f", "a b", "a;b", "$(a)", ""])
+def test_a_name_that_is_more_than_text_enters_no_command(name):
+    member = MemberHealth(name, "", "member", "", "::1")
+    with pytest.raises(fdn.BadRequest, match="may read as an option or as code"):
+        RestartCommand(["restart {node}"]).words_for(member)
+    assert RestartCommand(["ssh", "{host}", "${node}"]).words_for(member) == ["ssh", "::1", "${node}"]
+
+
+@pytest.mark.long
+def test_a_run_halts_at_a_broken_version_survives_ctrl_c_and_resumes(tmp_path):
+    (tmp_path / "shop.py").write_text(APP)
+    with ProcessCluster(tmp_path) as cluster:
+        cluster.environment["FDN_CLUSTER"] = cluster.name
+        keeper = cluster.start(1, "--expect", "1")[0]
+        cluster.environment["FDN_STATELESS"] = "true"
+        cluster.start(2, app="shop:app")
+        cluster.settle()
+        target = ("--json", "--join", keeper.endpoint, "--timeout", "30s")
+
+        def upgrade(verb, *words):
+            done = cluster.command("upgrade", verb, *target, *words, timeout_s=180)
+            return done.returncode, json.loads(done.stdout or done.stderr)
+
+        assert [(it["node"], it["role"]) for it in upgrade("plan")[1]] == [
+            ("n2", "stateless"),
+            ("n3", "stateless"),
+            ("n1", "leader"),
+        ]
+        (tmp_path / "broken").touch()
+        status, run = upgrade("run", "--stateless", "--watch", "0", "--grace", "1s")
+        assert (status, run["done"], run["left"]) == (9, [], ["n2", "n3"])
+        assert "n2 has no working instance of echo" in run["reason"]
+        assert upgrade("status")[1]["run"] == run
+        assert upgrade("run")[0] == 8
+
+        (tmp_path / "broken").unlink()
+        slow = "touch began-{node}; while [ ! -e go ]; do sleep 0.1; done; touch ended"
+        process = cluster.spawn("upgrade", "run", "--again", "--stateless", *target, "--", slow)
+        eventually("the command runs", (tmp_path / "began-n2").exists)
+        process.send_signal(signal.SIGINT)
+        (tmp_path / "go").touch()
+        assert json.loads(process.communicate(timeout=60)[0])["state"] == "interrupted"
+        assert (process.returncode, (tmp_path / "ended").exists()) == (130, True)
+
+        status, run = upgrade("run", "--resume", "--watch", "0")
+        assert (status, run["done"]) == (0, ["n2", "n3"])
+        with keeper.client() as client:
+            assert client.call("echo.say@n2", "back") == "back"
