@@ -28,7 +28,10 @@ def clipped(text: str, characters_max: int) -> str:
 
 
 class LogLine(msgspec.Struct, frozen=True, gc=False):
-    """One formatted record. `callees` is the set whose identity tells which service has logged it."""
+    """One formatted record. `callees` is the set whose identity tells which service has logged it.
+
+    `template` is the message without its arguments; empty if it has none.
+    """
 
     number: int
     at: float
@@ -37,6 +40,7 @@ class LogLine(msgspec.Struct, frozen=True, gc=False):
     message: str
     trace_id: bytes
     callees: set[str] | None
+    template: str = ""
 
 
 class LogRing:
@@ -74,7 +78,8 @@ class LogRing:
             text = record.exc_text or logging.Formatter().formatException(record.exc_info)
             message += "\n" + clipped(text[-_CHARACTERS_MAX:], _CHARACTERS_MAX)
         rest = clipped(record.name, 200), message, b"" if scope is None else scope.trace_id, callees_var.get()
-        self.lines.append(LogLine(next(self._numbers), record.created, record.levelno, *rest))
+        template = record.msg[:_CHARACTERS_MAX] if record.args and isinstance(record.msg, str) else ""
+        self.lines.append(LogLine(next(self._numbers), record.created, record.levelno, *rest, template))
 
 
 LOG_RING: Final = LogRing()

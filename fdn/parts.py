@@ -443,6 +443,12 @@ PARTS: Final = [
         exports=("fdn.services.alerts.requests",),
     ),
     PartOf(
+        "doctor",
+        "fdn.services.doctor.part:DoctorPart",
+        plane="control",
+        requests=Requests("fdn.doctor.", "fdn.services.doctor.requests"),
+    ),
+    PartOf(
         "retirement",
         "fdn.services.retirement.part:RetirementPart",
         commands={"retire": ("fdn.services.retirement.commands", "Move a node's votes and copies away, for good.")},

@@ -20,14 +20,14 @@ from fdn.transports.channel import Channel
 from fdn.transports.endpoint import Endpoint
 from fdn.units import format_size
 
-__all__ = ("CheckResult", "Verdict", "examine")
+__all__ = ("FDS_FAIL", "FDS_WARN", "SHM_WARN", "CheckResult", "Verdict", "examine")
 
 _PYTHON: Final = (3, 11)
 _LIBZMQ: Final = (4, 3, 4)
 # Four channels both ways are eight connections a pair, each a descriptor: with 1024 a node can hold some hundred peers.
-_FDS_WARN: Final = 4096
-_FDS_FAIL: Final = 256
-_SHM_WARN: Final = 64 * 1024 * 1024
+FDS_WARN: Final = 4096
+FDS_FAIL: Final = 256
+SHM_WARN: Final = 64 * 1024 * 1024
 
 
 class Verdict(enum.StrEnum):
@@ -126,8 +126,8 @@ def _descriptors() -> CheckResult:
     if soft == resource.RLIM_INFINITY:
         return CheckResult("file descriptors", Verdict.OK, "no limit")
     highest = "no limit" if hard == resource.RLIM_INFINITY else str(hard)
-    verdict = Verdict.FAIL if soft < _FDS_FAIL else Verdict.WARN if soft < _FDS_WARN else Verdict.OK
-    hint = f"ulimit -n {_FDS_WARN} before starting a node, or LimitNOFILE= in its systemd unit"
+    verdict = Verdict.FAIL if soft < FDS_FAIL else Verdict.WARN if soft < FDS_WARN else Verdict.OK
+    hint = f"ulimit -n {FDS_WARN} before starting a node, or LimitNOFILE= in its systemd unit"
     detail = f"at most {soft}" + (f", can be raised to {highest}" if soft != hard else "")
     return CheckResult("file descriptors", verdict, detail, "" if verdict is Verdict.OK else hint)
 
@@ -151,7 +151,7 @@ def _shared_memory(folder: Path) -> CheckResult:
     if not os.access(folder, os.W_OK):
         return CheckResult("shared memory", Verdict.WARN, f"{folder} is not writable", f"chmod 1777 {folder}")
     free = shutil.disk_usage(folder).free
-    if free < _SHM_WARN:
+    if free < SHM_WARN:
         hint = "free some, or give the container more: docker run --shm-size=1g"
         return CheckResult("shared memory", Verdict.WARN, f"{format_size(free)} free in {folder}", hint)
     return CheckResult("shared memory", Verdict.OK, f"{format_size(free)} free in {folder}")

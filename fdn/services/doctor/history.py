@@ -1,0 +1,45 @@
+"""Reduces log lines and journal entries to what fdn itself has worded. Pure.
+
+A pattern cannot recognise every secret, so this module keeps known text instead of removing suspicious text.
+"""
+
+import logging
+import re
+from collections.abc import Collection
+from typing import Any, Final
+
+from fdn.keys.sealed import MASK
+from fdn.log_ring import LogLine
+from fdn.runtime.journal import JournalEntry
+from fdn.runtime.redaction import redacted
+
+__all__ = ("journal_row", "log_row")
+
+_FIELD: Final = re.compile(r"(%[-#0 +.\d]*[a-z])")
+_FRAME: Final = re.compile(r'^  File "(?:[^"\n]*/)?([^"/\n]+)", line (\d+), in ([\w<>]+)$', re.MULTILINE)
+_STATUSES: Final = ("", "alive", "suspect", "dead", "left")
+_WORDED_BY_FDN: Final = ("member", "leader", "stream", "partition")  # other kinds may quote values
+
+
+def log_row(line: LogLine, names: Collection[str]) -> dict[str, Any]:
+    """Return a line of fdn's own loggers. Of its arguments, only numbers and `names` remain."""
+    pieces = _FIELD.split(line.template)
+    texts, fields = [it.replace("%%", "%") for it in pieces[::2]], pieces[1::2]
+    message, rest = texts[0], line.message.removeprefix(texts[0])
+    for field, text in zip(fields, texts[1:], strict=True):
+        value, _, rest = rest.partition(text or "\n")
+        is_number = field[-1] in "dfg" and value.replace(".", "", 1).lstrip("-").isdecimal()
+        message += (value if is_number or value in names or value in _STATUSES else MASK) + text
+    return {
+        "at": line.at,
+        "level": logging.getLevelName(line.level).lower(),
+        "logger": line.logger,
+        "message": redacted(message),
+        "frames": [f"{file}:{number} {function}" for file, number, function in _FRAME.findall(line.message)],
+    }
+
+
+def journal_row(entry: JournalEntry) -> dict[str, Any]:
+    """Return an entry without its cause and actor."""
+    row = {"at": entry.at, "kind": entry.kind, "level": entry.level}
+    return row | {"subject": entry.subject, "text": redacted(entry.text)} if entry.kind in _WORDED_BY_FDN else row

@@ -1,0 +1,114 @@
+"""Examines this node's machine, and collects the findings of all members."""
+
+import contextlib
+import hashlib
+import importlib
+import os
+import platform
+import shutil
+import stat
+from typing import Any, Final
+
+import msgspec
+
+from fdn import __version__
+from fdn.errors import Error
+from fdn.keys.sealed import MASK
+from fdn.log_ring import LOG_RING
+from fdn.runtime.part import Part
+from fdn.runtime.responding import answers
+from fdn.runtime.view import Member
+from fdn.services.doctor.history import journal_row, log_row
+from fdn.services.doctor.requests import ClusterCheckup, ExamineCluster, ExamineNode, KeyCheckup, NodeCheckup
+from fdn.services.metrics.process import process_readings
+from fdn.settings import Settings
+from fdn.settings.node import setting_fields, value_of
+from fdn.transports.offload import offload
+
+__all__ = ("DoctorPart",)
+
+_HISTORY_MAX: Final = 200  # log lines, and journal entries
+
+
+class DoctorPart(Part):
+    """Loaded by the first request. It has no task and stores nothing."""
+
+    @answers(ExamineNode)
+    async def _examine(self, request: ExamineNode) -> NodeCheckup:
+        kernel = self.kernel
+        standing = kernel.control.view().members[kernel.identity.node].standing
+        role = "stateless" if kernel.settings.stateless else standing.role if standing else ""
+        found = await offload(_machine, kernel.settings)
+        history = self._history() if request.with_history else {}
+        return msgspec.structs.replace(found, role=role, keys=self._keys(), history=history)
+
+    @answers(ExamineCluster)
+    async def _examine_all(self, request: ExamineCluster) -> ClusterCheckup:
+        wall, clocks = self.kernel.wall, dict[str, tuple[float, float]]()
+
+        def read_clock(_: None, member: Member, info: Any) -> None:
+            if isinstance(info, dict) and isinstance(theirs := info.get("time"), float):
+                clocks[member.name] = theirs - wall(), theirs - asked_at
+
+        asked_at = wall()
+        await self.ask_all("fdn.node.info", merge=read_clock, timeout_s=request.timeout_s / 3)
+        asked = await self.ask_all(ExamineNode(request.with_history), timeout_s=request.timeout_s * 2 / 3)
+        nodes, missing = {}, {name: str(why.reason) for name, why in asked.missing.items() if why.reason != "left"}
+        missing |= {name: "outdated" for name, why in missing.items() if why == "failed" and self._is_older(name)}
+        for name, answer in asked.answers.items():
+            try:
+                nodes[name] = ExamineNode().read_answer(answer)
+            except Error:
+                missing[name] = "failed"
+        return ClusterCheckup(nodes, clocks, missing)
+
+    def _is_older(self, name: str) -> bool:
+        member = self.kernel.control.view().named(name)
+        return member is not None and member.version != __version__
+
+    def _keys(self) -> KeyCheckup | None:
+        if self.kernel.access is None:
+            return None
+        keyring = self.kernel.access.keyring
+        held = keyring.authorized
+        digest = hashlib.sha256("\n".join(sorted(held.lines)).encode()).hexdigest()[:12]
+        own = held.owner(keyring.public)
+        return KeyCheckup(held.revision, digest, own.until if own else "")
+
+    def _history(self) -> dict[str, list[dict[str, Any]]]:
+        kernel = self.kernel
+        names = {text for it in kernel.control.view().members.values() for text in (it.name, it.node)}
+        lines = [it for it in list(LOG_RING.lines) if it.logger.partition(".")[0] == "fdn" and it.template]
+        return {
+            "logs": [log_row(line, names) for line in lines[-_HISTORY_MAX:]],
+            "journal": [journal_row(entry) for entry in kernel.journal.entries()[-_HISTORY_MAX:]],
+        }
+
+
+def _machine(settings: Settings) -> NodeCheckup:
+    """Read the machine. It blocks."""
+    readings = {
+        name.removeprefix("fdn_"): float(value)
+        for name, each in process_readings(settings.data_dir).items()
+        if isinstance(value := each.series[()], int | float)
+    }
+    mode = None
+    with contextlib.suppress(OSError):
+        readings["shared_memory_free_bytes"] = shutil.disk_usage("/dev/shm").free
+    with contextlib.suppress(OSError):
+        mode = stat.S_IMODE(os.stat(settings.data_dir).st_mode)
+    versions = {"fdn": __version__, "Python": platform.python_version()}
+    # By name: only the transport may depend on zmq, and a Python may lack sqlite3.
+    with contextlib.suppress(ImportError):
+        versions["libzmq"] = importlib.import_module("zmq").zmq_version()
+        versions["SQLite"] = importlib.import_module("sqlite3").sqlite_version
+    return NodeCheckup(versions, readings, _changed(settings), data_mode=mode)
+
+
+def _changed(settings: Settings) -> dict[str, Any]:
+    defaults, changed = Settings(), {}
+    for key, field in setting_fields():
+        if (value := value_of(settings, key)) != value_of(defaults, key):
+            is_plain = isinstance(value, int | float) or value in field.metadata.get("choices", ())
+            changed[key] = value if is_plain else MASK
+    return changed | {"preset": settings.pace}

@@ -1,0 +1,70 @@
+"""The `fdn.doctor.*` requests. No answer holds text that a user, a setting or an exception has supplied."""
+
+from typing import Annotated, Any
+
+import msgspec
+
+from fdn.parts import Permission
+from fdn.port import Request, request
+
+__all__ = ("ClusterCheckup", "ExamineCluster", "ExamineNode", "KeyCheckup", "NodeCheckup")
+
+_DOCTOR = Permission("admin", "doctor")
+
+
+class KeyCheckup(msgspec.Struct, frozen=True):
+    """A node's authorised set: its revision, a digest of its lines, and the end of the node's own authorisation."""
+
+    revision: int
+    digest: str
+    until: str = ""
+
+
+class NodeCheckup(msgspec.Struct, frozen=True):
+    """What one node finds on its machine.
+
+    Attributes:
+        versions: By program: fdn, Python, libzmq and SQLite.
+        readings: The process's metrics, by name without `fdn_`.
+        settings: The settings that differ from their defaults. Free text is replaced by `***`.
+        role: The role in consensus, or `stateless`.
+        data_mode: The permission bits of `data_dir`; None without one.
+        keys: None without keys.
+        history: With `ExamineNode.with_history`: the `logs` and the `journal`.
+    """
+
+    versions: dict[str, str]
+    readings: dict[str, float]
+    settings: dict[str, Any]
+    role: str = ""
+    data_mode: int | None = None
+    keys: KeyCheckup | None = None
+    history: dict[str, list[dict[str, Any]]] = {}
+
+
+class ClusterCheckup(msgspec.Struct, frozen=True):
+    """The findings of all members, by name.
+
+    Attributes:
+        clocks: The least and the most seconds by which each member's clock is ahead of the answering node's.
+        missing: The reason for each member without findings; `outdated` for an earlier release.
+    """
+
+    nodes: dict[str, NodeCheckup]
+    clocks: dict[str, tuple[float, float]]
+    missing: dict[str, str]
+
+
+@request("fdn.doctor.node", _DOCTOR)
+class ExamineNode(Request[NodeCheckup]):
+    """Asks a member for its own findings."""
+
+    with_history: bool = False
+
+
+@request("fdn.doctor.all", _DOCTOR)
+class ExamineCluster(Request[ClusterCheckup]):
+    """Asks a member for the findings of all members."""
+
+    with_history: bool = False
+    timeout_s: Annotated[float, msgspec.Meta(gt=0, le=3600)] = 2.0
