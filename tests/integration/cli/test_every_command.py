@@ -69,6 +69,8 @@ PLANS = {
     "deploy k8s": Plan(("shop.app:app", "--image", "shop:1"), talks=False),
     "deploy compose": Plan(("shop.app:app", "--image", "shop:1"), talks=False),
     "deploy systemd": Plan(("shop.app:app",), talks=False),
+    "deploy grafana": Plan(talks=False),
+    "deploy prometheus": Plan(talks=False),
     "new app": Plan(("shop",), talks=False),
     "new service": Plan(("billing",), talks=False, before=(("new", "app", "shop"),), folder="shop"),
     "node run": Plan(ALONE, talks=False, interrupted=0),

@@ -161,7 +161,8 @@ def test_a_missing_right_a_wrong_token_and_a_selector_without_a_match_are_named(
 
 @pytest.mark.parametrize("against", ["real"], indirect=True)
 def test_the_manifest_becomes_restricted_pods_that_discovery_finds(against, capsys):
-    assert run_command(["deploy", "k8s", "shop.app:app", "--image", "shop:1.0"]) == 0
+    shape = "--workers 2 --autoscale orders --memory 1Gi --cpu 2 --metrics --dashboard"
+    assert run_command(["deploy", "k8s", "shop.app:app", "--image", "shop:1.0", *shape.split()]) == 0
     documents = capsys.readouterr().out.split("\n---\n")
 
     async def main(namespace):
@@ -172,7 +173,7 @@ def test_the_manifest_becomes_restricted_pods_that_discovery_finds(against, caps
             path = f"/api{'s' * ('/' in version)}/{version}/namespaces/shop/{kind.lower()}s?fieldValidation=Strict"
             await namespace.send("POST", path, document, "application/yaml")
         pods = "/api/v1/namespaces/shop/pods"
-        await until(lambda: namespace.send("GET", pods), lambda listed: len(listed["items"]) == 3)
+        await until(lambda: namespace.send("GET", pods), lambda listed: len(listed["items"]) == 4)  # no autoscaler runs
         await namespace.grant("list", "watch")
         strategies = namespace.strategy("app=shop"), namespace.strategy("app=shop&of=pods")
         assert "no pod with an address" in (await strategies[1].look()).notes[0]

@@ -17,6 +17,7 @@ from tools import components
 
 ROOT = Path(__file__).parents[3]
 APP = "shop.app:app"
+FULL = {"workers": 4, "memory": 2**29, "cpu": 0.5, "metrics": True, "dashboard": True}
 
 
 def settings(env: dict[str, str]) -> Settings:
@@ -28,7 +29,8 @@ def settings(env: dict[str, str]) -> Settings:
 
 @pytest.mark.parametrize("version", ["1.29", "1.33", "1.37"])
 def test_kubernetes_knows_every_field(version: str) -> None:
-    for manifest in yaml.safe_load_all(kubernetes(APP, "shop", "registry.example.org:5000/shop:1.0", 3)):
+    text = kubernetes(APP, "shop", "registry.example.org:5000/shop:1.0", 3, autoscale="orders", **FULL)
+    for manifest in yaml.safe_load_all(text):
         kubernetes_validate.validate(manifest, version, strict=True)
 
 
@@ -47,6 +49,26 @@ def test_a_pod_finds_its_settings() -> None:
     assert grace_s > found.drain_timeout_s + found.stop_timeout_s
 
 
+def test_a_new_image_of_the_workers_changes_no_state_node():
+    def sets(image):
+        made = yaml.safe_load_all(kubernetes(APP, "shop", image, 3, state_image="shop:1", autoscale="orders", **FULL))
+        return [it["spec"] for it in made if it["kind"] == "StatefulSet"]
+
+    (state, workers), (state_after, workers_after) = sets("shop:1"), sets("shop:2")
+    assert (state == state_after, workers == workers_after) == (True, False)
+    assert not {"volumeClaimTemplates", "replicas"} & workers.keys()
+    keeper, worker = (it["template"]["spec"]["containers"][0] for it in (state, workers))
+    assert (keeper["command"][3:], worker["command"][3:]) == ([], [APP])
+    assert worker["resources"]["limits"] == {"cpu": "500m", "memory": "512Mi"}
+    own, theirs = (
+        settings({it["name"]: it["value"].replace("$(POD_IP)", "10.0.0.5") for it in node["env"] if "value" in it})
+        for node in (keeper, worker)
+    )
+    assert (own.expect, own.stateless, own.section("dashboard").listen) == (3, False, "*:7390")
+    assert (theirs.stateless, theirs.data_dir, theirs.discovery) == (True, "", own.discovery)
+    assert theirs.section("capacity").export
+
+
 def test_a_container_finds_its_settings() -> None:
     made = yaml.safe_load(compose(APP, "shop", "shop:1", 3))
     assert [*made["services"]] == ["shop-1", "shop-2", "shop-3"]
@@ -54,11 +76,14 @@ def test_a_container_finds_its_settings() -> None:
     assert (found.name, found.advertise, len(found.join), found.expect) == ("shop-2", "shop-2", 3, 3)
 
 
-def test_docker_compose_takes_it(tmp_path: Path) -> None:
+@pytest.mark.parametrize("more", [{}, FULL])
+def test_docker_compose_takes_it(tmp_path: Path, more: dict[str, Any]) -> None:
     missing = components.missing_program("docker-compose", ROOT)
     if missing:
         pytest.skip(missing)
-    (tmp_path / "compose.yaml").write_text(compose("", "fdn", "shop:1", 3))
+    (tmp_path / "compose.yaml").write_text(compose("", "fdn", "shop:1", 3, **more))
+    for service in yaml.safe_load((tmp_path / "compose.yaml").read_text())["services"].values():
+        settings({"FDN_ADVERTISE": "worker"} | service["environment"])
     program = components.program("docker-compose", ROOT)
     done = subprocess.run([program, "config", "--quiet"], cwd=tmp_path, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (0, "")
@@ -70,12 +95,14 @@ def test_systemd_takes_it(tmp_path, monkeypatch, folder):
         pytest.skip(missing)
     (tmp_path / folder / ".venv/bin").mkdir(parents=True)
     monkeypatch.chdir(tmp_path / folder)
-    monkeypatch.setattr("fdn.deployment._HOMES", (tmp_path,))
+    monkeypatch.setattr("fdn.deployment.units._HOMES", (tmp_path,))
     Path(".venv/bin/fdn").touch(0o755)
     unit = tmp_path / "shop.service"
     unit.write_text(systemd(APP, "shop", ".venv/bin/fdn", "."))
     assert unit.read_text().count("BindReadOnlyPaths=") == 1
-    command = [components.program("systemd-analyze", ROOT), "verify", unit]
+    for role in ("state", "worker"):
+        (tmp_path / f"{role}.service").write_text(systemd(APP, "shop", ".venv/bin/fdn", ".", role, **FULL))
+    command = [components.program("systemd-analyze", ROOT), "verify", *tmp_path.glob("*.service")]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (0, "")
 
@@ -119,6 +146,10 @@ def test_the_name_is_that_of_the_package() -> None:
         lambda: kubernetes("shop", "shop", "shop:1", 3),
         lambda: kubernetes(APP, "Shop", "shop:1", 3),
         lambda: compose(APP, "shop", "shop\nprivileged: true", 3),
+        lambda: kubernetes(APP, "shop", "shop:1", 3, autoscale="orders"),
+        lambda: kubernetes(APP, "shop", "shop:1", 3, workers=2, autoscale='a"}'),
+        lambda: compose(APP, "shop", "shop:1", 3, memory=512),
+        lambda: systemd(APP, "shop", "fdn", workers=2),
         lambda: systemd("a:b\nExecStartPre=/bin/sh", "shop", "fdn"),
         lambda: systemd(APP, "shop", "fdn", "/srv\nUser=root"),
     ],

@@ -22,6 +22,22 @@ def test_a_file_is_printed(arguments: tuple[str, ...], begins: str, capsys: pyte
     assert json.loads(capsys.readouterr().out) == {"text": out}
 
 
+def test_one_description_serves_every_platform(tmp_path, capsys):
+    file = tmp_path / "deploy.toml"
+    file.write_text('app = "shop:app"\nimage = 1.5\nworkers = 4\nmemory = "512Mi"\ncpu = 0.5\nmetrics = true\n')
+    for words, expected in (
+        (["k8s", "--workers", "7"], ("replicas: 7", "limits: {cpu: 500m, memory: 512Mi}", 'image: "1.5"')),
+        (["compose"], ("replicas: 4", "mem_limit: 512m", "FDN_METRICS__PUBLIC")),
+        (["systemd", "--role", "worker"], ("run shop:app", "MemoryMax=512M", "CPUQuota=50%", "FDN_STATELESS=true")),
+    ):
+        assert run(["deploy", *words, "--file", str(file)]) == 0
+        out = capsys.readouterr().out
+        assert [text for text in expected if text not in out] == []
+    file.write_text("wokers = 4")
+    assert run(["deploy", "k8s", "--file", str(file)]) == 2
+    assert 'unknown key "wokers"' in capsys.readouterr().err
+
+
 def test_an_image_has_to_be_named(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["deploy", "k8s"]) == 2
     assert "--image" in capsys.readouterr().err
@@ -31,7 +47,7 @@ def test_the_unit_runs_in_the_folder_of_the_app_and_a_closed_folder_is_named(tmp
     (tmp_path / "shop.py").touch()
     tmp_path.chmod(0o700)
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("fdn.deployment._HOMES", (tmp_path,))
+    monkeypatch.setattr("fdn.deployment.units._HOMES", (tmp_path,))
     assert run(["deploy", "systemd", "shop:app"]) == 0
     out, err = capsys.readouterr()
     assert f"WorkingDirectory={tmp_path}\n" in out

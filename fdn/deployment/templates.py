@@ -1,0 +1,25 @@
+"""Fills the templates of deployment files."""
+
+import json
+import re
+import string
+from collections.abc import Iterable
+
+__all__ = ("filled", "flow_list")
+
+_CONDITION = re.compile(r"\?(!?)(\w+) ")
+
+
+def filled(template: str, **values: object) -> str:
+    """Insert each `$name`. A line that begins with `?name ` stays only if that value is true; `?!name ` inverts it."""
+    lines = [
+        line[found.end() :] if found else line
+        for line in template.splitlines(keepends=True)
+        if (found := _CONDITION.match(line)) is None or bool(values[found[2]]) != bool(found[1])
+    ]
+    return string.Template("".join(lines)).substitute(values)
+
+
+def flow_list(words: Iterable[str]) -> str:
+    """Return a YAML list whose entries stay text."""
+    return json.dumps(list(words), ensure_ascii=False)
