@@ -114,6 +114,7 @@ def soak(root: Path, arguments: Sequence[str]) -> int:
         witness,
     )
     from tools import soak as soaker
+    from tools.everything import command as everything
 
     kinds = {
         "actors": actors.run,
@@ -122,6 +123,7 @@ def soak(root: Path, arguments: Sequence[str]) -> int:
         "code": code_index.run,
         "consumers": consumer_growth.run,
         "cuts": cuts.run,
+        "everything": everything.run,
         "founding": founding.run,
         "half": half_loss.run,
         "incidents": incidents.run,
@@ -180,8 +182,8 @@ VERBS: Final = {
     ),
     "sim": Verb("a scenario in virtual time with many seeds; a failure comes with its replay; --help", _RUN, sim),
     "soak": Verb(
-        "many real nodes; also actors, capacity, cluster, code, consumers, cuts, founding, half, incidents, "
-        "mesh, metrics, orders, power-cuts, propagation, snapshot, storm, streams, tasks, tests, topologies, "
+        "many real nodes; also actors, capacity, cluster, code, consumers, cuts, everything, founding, half, "
+        "incidents, mesh, metrics, orders, power-cuts, propagation, snapshot, storm, streams, tasks, tests, topologies, "
         "traces, upgrade, witness",
         _RUN,
         soak,

@@ -1,0 +1,28 @@
+"""The verdicts of `soak everything` can fail."""
+
+import pytest
+
+from tools.everything.slopes import slope_of
+from tools.everything.traffic import judge
+
+
+@pytest.mark.parametrize(
+    ("promised", "effects", "lost", "doubled"),
+    [
+        (["event/1 * 0.1"], ["event/1 7 0.2", "event/1 7 0.3"], 0, 0),
+        (["event/1 * 0.1"], ["event/1 7 0.2", "event/1 8 0.3"], 0, 1),
+        (["event/1 * 0.1"], ["event/2 7 0.2"], 1, 0),
+        (["actor/1 4 0.1"], ["actor/1 5 0.1"], 0, 1),
+        (["event/1 never-ended:Unreachable 0.1"], ["event/1 7 0.2"], 1, 0),
+    ],
+)
+def test_a_promise_needs_exactly_one_effect(promised, effects, lost, doubled):
+    found = judge(promised, effects)
+    assert (found["lost"], found["doubled"]) == (lost, doubled)
+
+
+def test_only_a_steady_rise_has_an_interval_above_zero():
+    hours = [1, 2, 3, 4, 5]
+    assert slope_of(hours, [2, 4, 5, 4, 5]) == {"mean": 4, "per_hour": 0.6, "low": -0.299, "high": 1.499}
+    assert slope_of(hours, [1, 2.1, 2.9, 4, 5])["low"] > 0
+    assert slope_of(hours[:2], [1, 2]) is None

@@ -1,0 +1,91 @@
+"""The samples of a long run, and its verdict."""
+
+import contextlib
+import json
+import statistics
+from pathlib import Path
+from typing import Any, Final
+
+from tools.everything.slopes import slope_of
+from tools.everything.traffic import RATES, ClientTraffic, judge
+
+__all__ = ("ENVIRONMENT", "REMEDIES", "LapRecord", "disk_mb", "has_failed", "summarize")
+
+# Smaller rings and logs than the defaults, so that they fill during the warm-up and later growth is a leak.
+ENVIRONMENT: Final = {
+    "FDN_PARTITIONS__LOG_BYTES": "128KiB",
+    "FDN_JOURNAL__ENTRIES_PER_KIND": "20",
+    "FDN_TRACES__SPANS_MAX": "2048",
+    "FDN_TRACES__KEPT_BYTES_MAX": "256KiB",
+    "FDN_DEBUG__LOG_LINES_MAX": "100",
+    "FDN_CONFIG__RELEASES_MAX": "20",
+}
+REMEDIES: Final = "all"
+_AVAILABILITY_MIN: Final = 0.999
+
+
+class LapRecord:
+    """The resources in each lap of faults.
+
+    Attributes:
+        laps: For each lap, the hour of its end, the median of each resource, and the first attempts' 99th percentile.
+    """
+
+    def __init__(self) -> None:
+        self.laps: list[dict[str, float]] = []
+        self._samples: list[dict[str, float]] = []
+
+    def sample(self, **resources: float) -> None:
+        """Keep one reading of the resources."""
+        self._samples.append(resources)
+
+    def end_lap(self, hour: float, traffic: ClientTraffic) -> None:
+        """Fold the lap's readings and latencies into one row."""
+        latencies, traffic.latencies = sorted(traffic.latencies), []
+        row = {name: statistics.median(it[name] for it in self._samples) for name in self._samples[0]}
+        row |= {"hour": hour, "p99_ms": 1000 * latencies[len(latencies) * 99 // 100]}
+        self.laps.append({name: round(value, 3) for name, value in row.items()})
+        self._samples.clear()
+
+
+def disk_mb(folder: Path) -> float:
+    """Return the size of all files below a folder."""
+    total = 0
+    for path in folder.rglob("*"):
+        with contextlib.suppress(FileNotFoundError):
+            total += path.stat().st_size
+    return total / 1e6
+
+
+def summarize(traffic: ClientTraffic, scale: float, record: LapRecord, warm_up_h: float) -> dict[str, Any]:
+    """Judge the files in the working directory, and fit the slopes of the laps that ended after the warm-up."""
+    tried, warm = traffic.tried.total(), [lap for lap in record.laps if lap["hour"] > warm_up_h]
+    hours = [lap["hour"] for lap in warm]
+    slopes = {name: slope_of(hours, [lap[name] for lap in warm]) for name in record.laps[0] if name != "hour"}
+    notifications = [json.loads(line)["event"] for line in _lines("notifications")]
+    return {
+        "hours": record.laps[-1]["hour"],
+        "operations_per_s": round(scale * sum(RATES.values()), 2),
+        "operations": dict(traffic.tried),
+        **judge(_lines("promised"), _lines("effects")),
+        "availability": round(1 - traffic.failed.total() / tried, 5),
+        "within_1_s": round(1 - traffic.slow / tried, 5),
+        "failed": dict(traffic.failed),
+        "alerts_fired": notifications.count("firing"),
+        "alerts_resolved": notifications.count("resolved"),
+        "warm_up_h": round(warm_up_h, 2),
+        "slopes": slopes,
+        "growing": [name for name, slope in slopes.items() if slope and slope["low"] > 0],
+        "laps": record.laps,
+    }
+
+
+def has_failed(result: dict[str, Any]) -> bool:
+    """Return whether the run has missed a target."""
+    is_available = result["availability"] >= _AVAILABILITY_MIN
+    return bool(result["lost"] or result["doubled"] or result["growing"] or result["errors"] or not is_available)
+
+
+def _lines(name: str) -> list[str]:
+    file = Path(f"{name}.txt")
+    return file.read_text().splitlines() if file.exists() else []

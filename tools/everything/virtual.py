@@ -1,0 +1,85 @@
+"""The run in virtual time: real nodes and real files in one process, on the in-memory network, with every heartbeat."""
+
+import asyncio
+import collections
+import logging
+import math
+import random
+import sys
+from pathlib import Path
+from typing import Any, Final
+
+import psutil
+
+from fdn.config_file import load
+from fdn.context import clock_var
+from fdn.testing import Cluster
+from fdn.testing.clock import VirtualLoop
+from tools.everything.app import app
+from tools.everything.report import ENVIRONMENT, LapRecord, disk_mb, summarize
+from tools.everything.traffic import TIMEOUT_S, ClientTraffic
+
+__all__ = ("run_virtual",)
+
+_NAMES: Final = ("n1", "n2", "n3")  # the first node is never restarted, so that a leak in it shows
+_HARM_S: Final = 30.0
+_CALM_S: Final = 1170.0
+# Heartbeats are nearly all the work of a virtual hour, so the nodes use those of a wide-area network.
+_SLOW_HEARTBEATS: Final = {
+    "FDN_PRESET": "wan",
+    "FDN_CONSENSUS__HEARTBEAT_INTERVAL_S": "0.6",
+    "FDN_CONSENSUS__ELECTION_TIMEOUT_S": "2",
+}
+_KINDS: Final = ("kill", "cut", "rolling_restart")
+
+
+def run_virtual(hours: float, scale: float, warm_up_h: float, seed: int) -> dict[str, Any]:
+    """Cause three faults in each virtual hour. The working directory gets records and data."""
+    logging.getLogger("fdn").addHandler(logging.FileHandler("nodes.log"))
+    with asyncio.Runner(loop_factory=lambda: VirtualLoop(busy_s_max=math.inf)) as runner:
+        return runner.run(_play(hours, scale, warm_up_h, seed))
+
+
+async def _play(hours: float, scale: float, warm_up_h: float, seed: int) -> dict[str, Any]:
+    loop, rng = asyncio.get_running_loop(), random.Random(seed)
+    record, caused, errors = LapRecord(), collections.Counter[str](), list[str]()
+    clock_var.set(loop.time)
+    loop.set_exception_handler(lambda _, fault: errors.append(f"{fault['message']}: {fault.get('exception')!r}"))
+    settings = load(env=ENVIRONMENT | _SLOW_HEARTBEATS | {"FDN_ALERTS__NOTIFY": "always"}, files=()).settings
+    async with Cluster(app=app, seed=seed, settings=settings) as cluster:
+        for name in _NAMES:
+            await cluster.start(name, data_dir=f"{name}.data")
+        await cluster.settle()
+        traffic, stop = ClientTraffic(cluster.client(timeout=TIMEOUT_S), scale), asyncio.Event()
+        sending, began = asyncio.create_task(traffic.run(stop)), loop.time()
+        while loop.time() - began < 3600 * hours:
+            for kind in _KINDS:
+                await asyncio.sleep(_CALM_S)
+                own = psutil.Process()
+                record.sample(
+                    memory_mb=own.memory_info().rss / 1e6, descriptors=own.num_fds(), disk_mb=disk_mb(Path("n1.data"))
+                )
+                await _cause(kind, cluster, rng)
+                caused[kind] += 1
+            record.end_lap((loop.time() - began) / 3600, traffic)
+            print(f"soak: {traffic.failed.total()} failed; {record.laps[-1]}", file=sys.stderr)
+        stop.set()
+        await sending
+        await asyncio.sleep(_HARM_S)  # for the handlers of the last events
+    return summarize(traffic, scale, record, warm_up_h) | {"faults": dict(caused), "errors": errors[:10]}
+
+
+async def _cause(kind: str, cluster: Cluster, rng: random.Random) -> None:
+    if kind == "kill":
+        cluster.kill(name := rng.choice(_NAMES[1:]))
+        await asyncio.sleep(_HARM_S)
+        await cluster.start(name)
+    elif kind == "cut":
+        cluster.partition([rng.choice(_NAMES)])
+        await asyncio.sleep(_HARM_S)
+        cluster.heal()
+    else:
+        for name in _NAMES[1:]:
+            await cluster[name].stop()
+            await cluster.start(name)
+            await asyncio.sleep(_HARM_S / 2)
