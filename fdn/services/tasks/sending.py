@@ -27,6 +27,7 @@ __all__ = ("TaskSender",)
 _A = TypeVar("_A")
 _WAIT_S: Final = 20.0
 _OUTAGE_S_MAX: Final = 60.0  # that a wait for a result outlasts
+_REPEAT_S_MIN: Final = 1.0
 _PAUSE_S: Final = 0.1
 _POLLS_UNPACED: Final = 256
 _IDS_UNPACED: Final = 64
@@ -50,10 +51,15 @@ class TaskSender:
         return port.kept(cls, cls)
 
     async def ask(self, request: Request[_A], timeout_s: float | None = None) -> _A:
-        """Send an idempotent request. Repeat it within the face's timeout while a client's node is lost."""
+        """Send an idempotent request. Repeat it if a client's node is lost, or gives up before the face's timeout."""
+        ends_at = self._port.wall() + (timeout_s or self._port.timeout_s)
         for tries in itertools.count(1):
             try:
                 return await self._port.ask(request, timeout_s)
+            except DeadlineExceeded:
+                if (timeout_s := ends_at - self._port.wall()) < _REPEAT_S_MIN:
+                    raise
+                continue
             except Unreachable as error:
                 if not error.transient or tries > 3:
                     raise

@@ -387,3 +387,14 @@ def test_a_wrong_option_fails_at_the_decorator(options: dict[str, Any], text: st
 def named(function: Callable[..., Any]) -> Callable[..., Any]:
     function.__name__ = "work"
     return function
+
+
+@virtual
+async def test_a_submission_outlasts_an_outage_within_the_clients_timeout():
+    async with Cluster(3, expect=3) as cluster:
+        client = cluster.client(0, timeout=60)
+        await client.submit("mail")
+        await cluster.advance(10)
+        cluster.partition([0])
+        asyncio.get_running_loop().call_later(20, cluster.heal)
+        assert await (await client.submit("mail")).status() == "waiting"
