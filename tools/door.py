@@ -183,8 +183,8 @@ VERBS: Final = {
     "sim": Verb("a scenario in virtual time with many seeds; a failure comes with its replay; --help", _RUN, sim),
     "soak": Verb(
         "many real nodes; also actors, capacity, cluster, code, consumers, cuts, everything, founding, half, "
-        "incidents, mesh, metrics, orders, power-cuts, propagation, snapshot, storm, streams, tasks, tests, topologies, "
-        "traces, upgrade, witness",
+        "incidents, mesh, metrics, orders, power-cuts, propagation, snapshot, storm, streams, tasks, tests, "
+        "topologies, traces, upgrade, witness",
         _RUN,
         soak,
     ),
