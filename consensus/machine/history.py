@@ -4,7 +4,6 @@ It is this node's own and no part of the state: how far back it reaches may diff
 was loaded it begins there. Who asks for more is told, and reads everything anew.
 """
 
-import bisect
 import collections
 from collections.abc import Sequence
 
@@ -83,12 +82,11 @@ class History:
         """
         if revision < self._oldest:
             raise Compacted(revision, self._oldest)
-        first = bisect.bisect_left(self._changes, revision, key=_revision)
-        wanted = (self._changes[at] for at in range(first, len(self._changes)))
-        if exact:
-            return [change for change in wanted if change.key == prefix]
-        return [change for change in wanted if change.key.startswith(prefix)]
-
-
-def _revision(change: KeyChange) -> int:
-    return change.revision
+        found = []
+        for change in reversed(self._changes):  # most readers are up to date
+            if change.revision < revision:
+                break
+            if change.key == prefix if exact else change.key.startswith(prefix):
+                found.append(change)
+        found.reverse()
+        return found

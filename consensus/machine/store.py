@@ -60,6 +60,11 @@ class Store:
             ClaimRefused: It makes no sense as things are.
         """
         limits = self._limits
+        if len(txn.then) == 1 and not txn.when and not txn.otherwise and type(put := txn.then[0]) is Put:
+            key_bytes, value_bytes = len(put.key.encode()), len(put.value)  # the commonest transaction
+            fits = 0 < key_bytes <= limits.key_bytes_max and value_bytes <= limits.value_bytes_max
+            if fits and self._bytes + key_bytes + value_bytes <= limits.bytes_max:
+                return
         if max(len(txn.when), len(txn.then), len(txn.otherwise)) > limits.operations_max:
             raise TooMuch(f"a transaction may have {limits.operations_max} conditions and as many operations")
         for operation in (*txn.when, *txn.then, *txn.otherwise):
@@ -80,20 +85,19 @@ class Store:
 
     def carry_out(self, txn: Txn, revision: int, session: int) -> tuple[TxnResult, list[KeyChange]]:
         """Do it; `check` has passed."""
-        holds = all(map(self.holds, txn.when))
+        holds = not txn.when or all(map(self.holds, txn.when))
         changes: list[KeyChange] = []
         rows: list[tuple[KeyValue, ...]] = []
         for operation in txn.then if holds else txn.otherwise:
-            match operation:
-                case Put():
-                    rows.append(self._put(operation, revision, session, changes))
-                case Delete():
-                    rows.append(self._delete(operation, revision, changes))
-                case Get():
-                    rows.append(self.get(operation))
-                case Add():
-                    rows.append(self._add(operation, revision, session, changes))
-        return TxnResult(holds, tuple(rows), revision), _merged(changes)
+            if isinstance(operation, Put):
+                rows.append(self._put(operation, revision, session, changes))
+            elif isinstance(operation, Delete):
+                rows.append(self._delete(operation, revision, changes))
+            elif isinstance(operation, Get):
+                rows.append(self.get(operation))
+            else:
+                rows.append(self._add(operation, revision, session, changes))
+        return TxnResult(holds, tuple(rows), revision), changes if len(changes) < 2 else _merged(changes)
 
     def holds(self, condition: Compare) -> bool:
         """Whether it does."""
@@ -182,11 +186,12 @@ class Store:
         before = self._rows.get(row.key)
         if before is None:
             bisect.insort(self._keys, row.key)
+            self._bytes += _weight(row)
         else:
-            self._bytes -= _weight(before)
-            self._disown(before)
+            self._bytes += len(row.value) - len(before.value)
+            if before.session:
+                self._disown(before)
         self._rows[row.key] = row
-        self._bytes += _weight(row)
         if row.session:
             self._owned.setdefault(row.session, set()).add(row.key)
 
@@ -251,8 +256,6 @@ def _weight(row: KeyValue) -> int:
 
 def _merged(changes: list[KeyChange]) -> list[KeyChange]:
     """A transaction that touches a key twice has changed it once, from what it was to what it is."""
-    if len(changes) < 2:
-        return changes
     merged: dict[str, KeyChange] = {}
     for change in changes:
         first = merged.get(change.key)

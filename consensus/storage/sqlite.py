@@ -50,6 +50,7 @@ _NO_FLOOR: Final = (LogIndex(0), Term(0))
 
 _PRAGMAS: Final = (f"page_size={_PAGE_BYTES}", "wal_autocheckpoint=0", f"journal_size_limit={_WAL_BYTES_KEPT}")
 _INSERT: Final = "INSERT INTO log VALUES (?, ?, ?, ?, ?)"
+_INSERT_ROWS_MAX: Final = 32  # each number of rows is a statement that the connection caches
 _SCHEMA: Final = (
     "CREATE TABLE facts (one INTEGER PRIMARY KEY CHECK (one = 1), packed BLOB NOT NULL, checksum BLOB NOT NULL)",
     "CREATE TABLE log (position INTEGER PRIMARY KEY, term INTEGER, kind INTEGER, data BLOB, link BLOB)",
@@ -378,11 +379,13 @@ class SqliteStorage:
             facts = msgspec.structs.replace(facts, sequence=facts.sequence + 1)
         elif first != last.last_index + 1:
             raise LogCorrupted(f"entry {first} cannot follow {last.last_index}")
-        rows = []
-        for entry in entries:
-            before = link(before, entry)
-            rows.append((entry.index, entry.term, int(entry.kind), entry.data, before))
-        database.executemany(_INSERT, rows)
+        # Not `executemany`, which gives up the interpreter lock for each row, and must then wait for it.
+        for start in range(0, len(entries), _INSERT_ROWS_MAX):
+            values: list[int | bytes] = []
+            for entry in (rows := entries[start : start + _INSERT_ROWS_MAX]):
+                before = link(before, entry)
+                values += entry.index, entry.term, int(entry.kind), entry.data, before
+            database.execute(_INSERT + ", (?, ?, ?, ?, ?)" * (len(rows) - 1), values)
         return facts, msgspec.structs.replace(last, last_index=entries[-1].index, link=before)
 
     def _compact(self, database: sqlite3.Connection, facts: _Facts, snapshot: Snapshot) -> _Facts:

@@ -1,5 +1,5 @@
 """The way of questions to consensus from the user's loop to the control plane's, and of answers back: once a pass of
-each, however many there are.
+each, however many there are. The commands of a busy writer bypass the control plane: see `fdn.coordination.direct`.
 """
 
 import asyncio
@@ -13,8 +13,10 @@ from fdn.errors import Error
 from fdn.runtime.plane_thread import PlaneHost
 
 if TYPE_CHECKING:
+    from fdn.coordination.direct import DirectCommands
     from fdn.coordination.lazy_consensus import LazyConsensus
     from fdn.coordination.lease_keeper import HeldLease
+    from fdn.runtime.data_links import DataLinks
 
 __all__ = ("Bridge",)
 
@@ -26,9 +28,16 @@ class Bridge:
         host: Where the control plane runs.
         consensus: Lives on the control plane's loop.
         loop: The user's.
+        links: For a direct link to the leader, which is used where the control plane has a thread of its own.
     """
 
-    def __init__(self, host: PlaneHost, consensus: "LazyConsensus", loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(
+        self, host: PlaneHost, consensus: "LazyConsensus", loop: asyncio.AbstractEventLoop, links: "DataLinks"
+    ) -> None:
+        self._links = links
+        self._direct: DirectCommands | None = None
+        self._unanswered: set[asyncio.Future[Answer]] = set()  # commands, on either way
+        self._was_lone = False  # whether the latest answer came alone
         self._host = host
         self._consensus = consensus
         self._loop = loop
@@ -38,7 +47,18 @@ class Bridge:
 
     def do(self, operation: Operation, timeout_s: float) -> "asyncio.Future[Answer]":
         """Have it carried out, once."""
-        return self._put((self._loop.create_future(), None, operation, timeout_s, 0.0))
+        future: asyncio.Future[Answer] = self._loop.create_future()
+        is_lone = self._was_lone and not self._unanswered  # then it need not wait for the others of this pass
+        self._unanswered.add(future)
+        self._was_lone = False
+        if (
+            is_lone
+            and not self._asked
+            and self._direct is not None
+            and self._direct.try_send([(future, operation, timeout_s)])
+        ):
+            return future
+        return self._put((future, None, operation, timeout_s, 0.0))
 
     def ask(
         self, about: QuestionKind, body: bytes, timeout_s: float, max_age_s: float = 0.0
@@ -103,10 +123,35 @@ class Bridge:
 
     def _hand_over(self) -> None:
         asked, self._asked = self._asked, []
-        self._host.post(self._take, asked)
+        commands = [(future, what, timeout_s) for future, about, what, timeout_s, _ in asked if about is None]
+        # Commands take one way at a time, so that they keep their order.
+        if commands and (direct := self._direct_way()) is not None:
+            is_free = len(self._unanswered) == len(direct) + len(commands)
+            if is_free and direct.try_send(commands):
+                asked = [each for each in asked if each[1] is not None]
+        if asked:
+            self._host.post(self._take, asked)
+
+    def _direct_way(self) -> "DirectCommands | None":
+        member = self._consensus.awake
+        if self._direct is None and member is not None and self._host.loop is not self._loop and not self._links.closed:
+            from fdn.coordination.direct import DirectCommands  # here, because it imports all of consensus
+
+            self._direct = DirectCommands(
+                member.requester,
+                self._host,
+                self._links,
+                self._loop,
+                self._settle,
+                lambda it: functools.partial(self._done, it),
+            )
+            self._links.on_close.append(self._direct.close)
+        return self._direct
 
     def _settle(self, answered: Sequence[tuple["asyncio.Future[Answer]", Answer | Error]]) -> None:
+        self._was_lone = len(answered) == 1
         for future, answer in answered:
+            self._unanswered.discard(future)
             if future.done():
                 continue  # the caller was cancelled
             if isinstance(answer, Error):

@@ -68,6 +68,7 @@ _log = logging.getLogger("fdn.coordination.seat")
 _LEASE_BEATS: Final = 2  # so that it holds until the next heartbeat is answered, however late that is
 _GOODBYE_S: Final = 0.5
 _FOUNDING_S: Final = 0.5
+_DIRECT: Final = "\0"  # before a requester's id: its answers go over its direct link
 _UNUSED: Final = "it has not begun: consensus starts at its first use, such as `fdn kv put KEY VALUE`"
 _VOLATILE: Final = "; if they have ended without a data_dir, stop all nodes and start them again"
 
@@ -309,7 +310,7 @@ class ConsensusMember:
         if isinstance(message, Answers):
             self.requester.on_answers(message.answers)
         else:
-            self._on_questions(sender, message.questions)
+            self._on_questions(sender, message.questions, _DIRECT + sender if message.is_direct else sender)
 
     def on_lost(self, node: str, detail: str) -> None:
         """The connection to a member ended, or it is held dead."""
@@ -414,13 +415,15 @@ class ConsensusMember:
     # -- founding
 
     def _found_if_due(self) -> None:
-        if self._opening is not None or self._identity.cluster_id or self._closed:
+        if self._is_opening() or self._identity.cluster_id or self._closed:
             return
         decision = self._consensus.founding.decide()
         try:
             self._consensus.founding.back(decision.backs)
         except OSError as error:
             self._consensus.report(STORAGE, storage_failed(error))
+            return
+        if self._is_opening():  # `back` has published a view, for which this method has run already
             return
         if self._settings.expect and self._founding_timer is None and not decision.voters:
             self._founding_timer = self._loop.call_later(_FOUNDING_S, self._look_again)  # a seed's answer is no view
@@ -429,6 +432,9 @@ class ConsensusMember:
             self._opening.add_done_callback(self._on_opened)
         elif decision.founder:
             self._control.send(decision.founder, PROTOCOL, encode(Questions(())))  # an empty batch asks it to found
+
+    def _is_opening(self) -> bool:
+        return self._opening is not None
 
     def _look_again(self) -> None:
         self._founding_timer = None
@@ -613,7 +619,7 @@ class ConsensusMember:
 
     # -- questions
 
-    def _on_questions(self, sender: str, questions: Sequence[Question]) -> None:
+    def _on_questions(self, sender: str, questions: Sequence[Question], reply_to: str = "") -> None:
         if not questions:
             self.begin()
             return
@@ -623,7 +629,7 @@ class ConsensusMember:
         if self._consensus.restrict is not None:
             questions = self._allowed(sender, questions, self._consensus.restrict(sender))
         if self._responder is not None and self._holds_data():
-            self._responder.answer(sender, questions)
+            self._responder.answer(reply_to or sender, questions)
         elif sender == self._me and all(it.about is QuestionKind.LOCAL_READ for it in questions):
             self._loop.call_soon(self._send_answers, sender, list(map(self._copy.answer, questions)))
         else:
@@ -652,6 +658,10 @@ class ConsensusMember:
     def _send_answers(self, requester: str, answers: list[Answer]) -> None:
         if requester == self._me:
             self.requester.on_answers(answers)
+        elif requester.startswith(_DIRECT):
+            node = requester.removeprefix(_DIRECT)
+            if not self._control.links.send_direct(node, PROTOCOL, encode(Answers(tuple(answers)))):
+                self._send_answers(node, answers)
         else:
             send_fitting(
                 answers,

@@ -208,6 +208,7 @@ class Questions(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """All that one pass of the loop brought."""
 
     questions: tuple[Question, ...]
+    is_direct: bool = False  # whether they came over the requester's direct link, which then takes the answers
 
 
 class Answers(msgspec.Struct, frozen=True, array_like=True, tag=True):

@@ -6,6 +6,8 @@ Dissertation section 6.3. A session is opened with the first such request and re
 
 import asyncio
 import collections
+import functools
+import itertools
 import logging
 import math
 import secrets
@@ -29,7 +31,7 @@ from fdn.coordination.messages import Answer, Question, QuestionKind
 from fdn.coordination.session import SessionRequests
 from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Error, NoQuorum, NotLeader, Overloaded, from_wire
 
-__all__ = ("Done", "LeaderRoutes", "Requester", "error_of", "new_handle", "settle")
+__all__ = ("Done", "LeaderRoutes", "Requester", "SentCommand", "error_of", "new_handle", "settle")
 
 _log = logging.getLogger("fdn.coordination.asker")
 _LOOK_S: Final = 0.05  # between two looks at what is unanswered
@@ -66,8 +68,21 @@ class LeaderRoutes(Protocol):
         """Consensus is wanted, and nobody leads: see to it that it begins, if it never has."""
 
 
+class SentCommand(msgspec.Struct):
+    """A command that the user's loop has sent to the leader; see `fdn.coordination.direct`."""
+
+    question: Question
+    operation: Operation
+    session: SessionRequests
+    sequence: int
+    sent_to: str
+    sent_at: float
+    ends_at: float
+    future: "asyncio.Future[Answer]"
+
+
 class _Asked:
-    __slots__ = ("done", "ends_at", "patience_s", "question", "sent_at", "sent_to", "times")
+    __slots__ = ("done", "ends_at", "is_direct", "patience_s", "question", "sent_at", "sent_to", "times")
 
     def __init__(self, question: Question, ends_at: float, done: Done) -> None:
         self.question = question
@@ -78,6 +93,7 @@ class _Asked:
         self.sent_to = ""
         self.sent_at = 0.0
         self.times = 0
+        self.is_direct = False  # whether its only attempt came from the user's loop
 
     def is_overdue(self, now: float) -> bool:
         if self.sent_to and self.patience_s == math.inf:
@@ -98,6 +114,11 @@ class Requester:
         on_told: Called behind the `done`s of answers that came together.
         is_telling: True while a call of `on_told` is about to follow.
         on_overdue: Called every 50 ms while an answer is overdue.
+        session: This node's session, while it has one. Any thread may read this and the following attributes.
+        addressee: The node that got the latest question for the leader; empty after a change of leaders.
+        numbers: The ids of questions.
+        sent_directly: The commands of the user's loop, by id. The thread that pops a command must see to its answer.
+        done_for: Returns the `done` of such a command, for its future.
     """
 
     def __init__(
@@ -116,14 +137,17 @@ class Requester:
         self._ttl_s = session_ttl_s
         self._max = unanswered_max
         self._is_well = is_well
-        self._numbers = 0
+        self.numbers = itertools.count(1)
+        self.addressee = ""
+        self.sent_directly: dict[int, SentCommand] = {}
+        self.done_for: Callable[[asyncio.Future[Answer]], Done]
         self._asked: dict[int, _Asked] = {}
         self._fresh: list[_Asked] = []
         self._is_corked = False
         self.is_telling = False
         self._hint = ""  # whom the last one that does not lead has named
         self._timer: asyncio.TimerHandle | None = None
-        self._session: SessionRequests | None = None
+        self.session: SessionRequests | None = None
         self._is_opening = False
         self._held: collections.deque[tuple[Operation, float, Done]] = collections.deque()  # wait for the session
         self._renewal: asyncio.TimerHandle | None = None
@@ -139,12 +163,11 @@ class Requester:
         self._ask(about, body, self._loop.time() + timeout_s, done, max_age_s)
 
     def _ask(self, about: QuestionKind, body: bytes, ends_at: float, done: Done, max_age_s: float = 0.0) -> "_Asked":
-        self._numbers += 1
-        asked = _Asked(Question(self._numbers, about, body, max_age_s), ends_at, done)
+        asked = _Asked(Question(next(self.numbers), about, body, max_age_s), ends_at, done)
         if self._closed or len(self._asked) >= self._max:
             self._loop.call_soon(done, self._refusal())
             return asked
-        self._asked[self._numbers] = asked
+        self._asked[asked.question.id] = asked
         if not self._fresh and not self._is_corked:
             self._loop.call_soon(self._send_fresh)
         self._fresh.append(asked)
@@ -161,8 +184,10 @@ class Requester:
         self._do(operation, self._loop.time() + timeout_s, done)
 
     def _do(self, operation: Operation, ends_at: float, done: Done) -> None:
-        session = self._session
-        if session is None or session.full or self._closed:
+        session = self.session
+        sequence, acknowledged = (0, 0) if session is None or self._closed else session.reserve(1)
+        if session is None or not sequence:
+            self._take_over()  # a blocked user's loop must not keep the window full
             if len(self._held) >= self._max or self._closed:
                 self._loop.call_soon(done, self._refusal())
                 return
@@ -170,29 +195,38 @@ class Requester:
             self._open_session()
             self._look_later()
             return
-        sequence = session.begin()
         try:
-            body = encode_command(Do(session.handle, sequence, session.acknowledged, operation))
+            body = encode_command(Do(session.handle, sequence, acknowledged, operation))
         except (TypeError, ValueError, OverflowError) as error:
             session.end(sequence)
             hint = "use UTF-8 text for keys and names, and numbers within 64 bits"
             self._loop.call_soon(done, BadRequest(f"the operation cannot be encoded: {error}", hint=hint))
             return
+        asked: _Asked = self._ask(
+            QuestionKind.COMMAND, body, ends_at, lambda it: self._on_done(asked, operation, session, sequence, done, it)
+        )
 
-        def answered(answer: Answer | Error) -> None:
-            session.end(sequence)
-            if isinstance(answer, Answer) and isinstance(answer.result, Failure):
-                failure = answer.result
-                if failure.code is FailureCode.NO_SESSION:
-                    self._on_session_gone(session)
-                    if asked.times == 1:  # it has reached one log at most, and was refused there
-                        self._do(operation, ends_at, done)
-                        return
-                answer = error_of(failure)
-            done(answer)
-            self._release_held()
-
-        asked = self._ask(QuestionKind.COMMAND, body, ends_at, answered)
+    def _on_done(
+        self,
+        asked: _Asked,
+        operation: Operation,
+        session: SessionRequests,
+        sequence: int,
+        done: Done,
+        answer: Answer | Error,
+    ) -> None:
+        session.end(sequence)
+        asked.done = done  # ends a reference cycle, which only the garbage collector would free
+        if isinstance(answer, Answer) and isinstance(answer.result, Failure):
+            failure = answer.result
+            if failure.code is FailureCode.NO_SESSION:
+                self._on_session_gone(session)
+                if asked.times == 1:  # it has reached one log at most, and was refused there
+                    self._do(operation, asked.ends_at, done)
+                    return
+            answer = error_of(failure)
+        done(answer)
+        self._release_held()
 
     def cork(self) -> None:
         """Hold new requests back until `flush`, which saves a pass of the loop."""
@@ -203,6 +237,26 @@ class Requester:
         self._is_corked = False
         if self._fresh:
             self._send_fresh()
+
+    # -- the commands of the user's loop
+
+    def take_direct(self) -> list[SentCommand]:
+        """Remove the commands from `sent_directly`, and return them. Any thread may call it."""
+        return [it for id in list(self.sent_directly) if (it := self.sent_directly.pop(id, None)) is not None]
+
+    def repeat_direct(self) -> None:
+        """Send the commands again whose answers would have come over a direct link that has ended."""
+        self._take_over()
+        self._send([asked for asked in self._asked.values() if asked.is_direct])
+
+    def _take_over(self, commands: Iterable[SentCommand] | None = None) -> None:
+        """Treat commands of the user's loop as if this loop had sent them; by default all of them."""
+        for it in self.take_direct() if commands is None else commands:
+            done = self.done_for(it.future)
+            asked = self._asked[it.question.id] = _Asked(it.question, it.ends_at, done)
+            asked.done = functools.partial(self._on_done, asked, it.operation, it.session, it.sequence, done)
+            asked.sent_to, asked.sent_at, asked.times, asked.is_direct = it.sent_to, it.sent_at, 1, True
+            self._look_later()
 
     # -- what is answered
 
@@ -217,6 +271,8 @@ class Requester:
 
     def _take(self, answers: Iterable[Answer]) -> None:
         for answer in answers:
+            if self.sent_directly and (command := self.sent_directly.pop(answer.id, None)) is not None:
+                self._take_over([command])
             asked = self._asked.get(answer.id)
             if asked is None:
                 continue  # answered twice, or too late
@@ -241,6 +297,9 @@ class Requester:
         """Another node leads, or the way to it has changed."""
         leader = self._routes.leader()
         self._hint = ""
+        if leader != self.addressee:
+            self.addressee = ""
+            self._take_over()
         if leader:
             self._logged = ""
             moved = [it for it in self._asked.values() if it.sent_to != leader]
@@ -248,6 +307,9 @@ class Requester:
 
     def on_lost(self, node: str) -> None:
         """The connection to a node was lost, and with it what was on the way."""
+        if node == self.addressee:
+            self.addressee = ""
+            self._take_over()
         for asked in self._asked.values():
             if asked.sent_to == node:
                 asked.sent_to = ""
@@ -256,13 +318,14 @@ class Requester:
         """End the session, if it can be done at once, and answer whoever waits. Idempotent."""
         if self._closed:
             return
-        session, self._session = self._session, None
+        session, self.session = self.session, None
         if session is not None and self._routes.leader():
             ended = asyncio.Event()
             body = encode_command(CloseSession(session.handle))
             self.ask(QuestionKind.COMMAND, body, _GOODBYE_S, lambda answer: ended.set())
             await ended.wait()
         self._closed = True
+        self._take_over()
         for timer in (self._timer, self._renewal):
             if timer is not None:
                 timer.cancel()
@@ -287,7 +350,8 @@ class Requester:
                 self._send_to(holder, its)
             asked = [one for one in asked if one.question.about not in _ASKED_ANYBODY]
         if asked:
-            self._send_to(self._hint or self._routes.leader(), asked)
+            self.addressee = self._hint or self._routes.leader()
+            self._send_to(self.addressee, asked)
 
     def _send_to(self, node: str, asked: Sequence[_Asked]) -> None:
         if not node:
@@ -295,7 +359,7 @@ class Requester:
             return
         now = self._loop.time()
         for one in asked:  # before: a question to this node may be answered at once
-            one.sent_to, one.sent_at = node, now
+            one.sent_to, one.sent_at, one.is_direct = node, now, False
             one.times += 1
         if not self._routes.ask(node, [one.question for one in asked]):
             for one in asked:
@@ -316,6 +380,7 @@ class Requester:
         for held in [held for held in self._held if held[1] <= now]:
             self._held.remove(held)
             held[2](self.late(False))
+        self._release_held()  # the user's loop may have made room in the session's window
         self._send([it for it in self._asked.values() if not it.sent_to or now - it.sent_at > it.patience_s])
         if any(it.is_overdue(now) for it in self._asked.values()):
             self.on_overdue()
@@ -343,7 +408,7 @@ class Requester:
     # -- the session
 
     def _open_session(self) -> None:
-        if self._session is not None or self._is_opening or self._closed:
+        if self.session is not None or self._is_opening or self._closed:
             return
         self._is_opening = True
 
@@ -358,7 +423,7 @@ class Requester:
                 elif self._held:
                     self._open_session()  # those that are late are told so by `_look`
                 return
-            self._session = SessionRequests(answer.result)
+            self.session = SessionRequests(answer.result)
             self._renew_later()
             self._release_held()
 
@@ -366,14 +431,14 @@ class Requester:
         self.ask(QuestionKind.COMMAND, encode_command(opening), self._ttl_s, opened)
 
     def _release_held(self) -> None:
-        while self._held and self._session is not None and not self._session.full:
+        while self._held and self.session is not None and not self.session.full:
             self._do(*self._held.popleft())
 
     def _renew_later(self) -> None:
         self._renewal = self._loop.call_later(self._ttl_s / _RENEWALS, self._renew)
 
     def _renew(self) -> None:
-        session = self._session
+        session = self.session
         if session is None or self._closed:
             return
         self._renew_later()
@@ -387,9 +452,9 @@ class Requester:
         self.ask(QuestionKind.RENEW, _encode(session.handle), min(self._ttl_s / _RENEWALS, _RENEW_TIMEOUT_S), renewed)
 
     def _on_session_gone(self, session: SessionRequests) -> None:
-        if self._session is session:
+        if self.session is session:
             _log.warning("the session of this node has ended: it was not renewed for %g s", self._ttl_s)
-            self._session = None
+            self.session = None
             if self._renewal is not None:
                 self._renewal.cancel()
 

@@ -1,5 +1,6 @@
 """One session's requests: their numbers, and up to which of them the answers have come."""
 
+import threading
 from typing import Final
 
 __all__ = ("WINDOW", "SessionRequests")
@@ -8,7 +9,7 @@ WINDOW: Final = 256  # as many answers as a session's state keeps, see `MachineL
 
 
 class SessionRequests:
-    """See the module.
+    """The numbers of one session. Both loops of a node may use it.
 
     Args:
         handle: What the session goes by.
@@ -21,6 +22,7 @@ class SessionRequests:
         self.handle = handle
         self._next = 1
         self._open: dict[int, None] = {}  # without their answer, the oldest first
+        self._lock = threading.Lock()
 
     @property
     def full(self) -> bool:
@@ -30,15 +32,30 @@ class SessionRequests:
     @property
     def acknowledged(self) -> int:
         """All up to here are answered."""
-        return next(iter(self._open), self._next) - 1
+        with self._lock:
+            return next(iter(self._open), self._next) - 1
 
     def begin(self) -> int:
         """The number of a new request."""
-        sequence = self._next
-        self._next += 1
-        self._open[sequence] = None
+        with self._lock:
+            sequence = self._next
+            self._next += 1
+            self._open[sequence] = None
         return sequence
+
+    def reserve(self, count: int) -> tuple[int, int]:
+        """Begin `count` requests. Return the first number, or 0 if the window lacks room, and `acknowledged`."""
+        with self._lock:
+            first = self._next
+            acknowledged = next(iter(self._open), first) - 1
+            if first + count - 1 - acknowledged > WINDOW:
+                return 0, acknowledged
+            self._next += count
+            for sequence in range(first, first + count):
+                self._open[sequence] = None
+        return first, acknowledged
 
     def end(self, sequence: int) -> None:
         """A request has its answer, or its requester has given up."""
-        self._open.pop(sequence, None)
+        with self._lock:
+            self._open.pop(sequence, None)

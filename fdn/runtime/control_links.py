@@ -9,6 +9,8 @@ import random
 from collections.abc import Callable, Mapping
 from typing import Protocol
 
+import msgspec
+
 from fdn.runtime.facts import DialFailed, Fact, HandshakeRefused, LinkDown, LinkUp, SettingsDiffer
 from fdn.runtime.greeting import Greeter
 from fdn.runtime.link import Link
@@ -27,9 +29,13 @@ from fdn.transports.transport import (
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.handshake import Hello, Identity, Refused, RefusedCode, Welcome
 
-__all__ = ("CONTROL_CHANNELS", "ControlLinks", "LinksOwner")
+__all__ = ("CONTROL_CHANNELS", "DIRECT_FEATURE", "DIRECT_LANE", "ControlLinks", "LinksOwner")
 
 CONTROL_CHANNELS = (Channel.COORDINATION, Channel.GOSSIP)
+DIRECT_FEATURE = "direct"  # a member's user loop may dial `coordination` too, and is answered on that connection
+DIRECT_LANE = 1
+_DIRECT_BYTES_MAX = 128 * 1024  # of an answer there; any frame limit is higher
+_CORE = int(Kind.CORE)
 _ASIDES_MAX = 64
 _SILENT_MAX = 1024  # addresses of which we remember why nobody answers
 _PASSING_MAX = 1024  # links to members that are no neighbours, for a request or a probe
@@ -195,6 +201,13 @@ class ControlLinks:
         self.unsent += 1
         return False
 
+    def send_direct(self, node: str, protocol: str, body: bytes) -> bool:
+        """Answer a member on its direct link. Returns False if it has none, or the message does not fit."""
+        session = self._sessions.on_lane(Channel.COORDINATION, node, DIRECT_LANE)
+        if session is None or len(body) > _DIRECT_BYTES_MAX:
+            return False
+        return session.listener.send(session.source, Envelope(_CORE, protocol, 0, 0, None, msgspec.Raw(body)))
+
     def said_endpoint(self, node: str, channel: Channel) -> str:
         """Where a node says that it listens, by the newest HELLO of its open sessions; empty if there is none."""
         identity = self._sessions.identity_of(node)
@@ -320,7 +333,7 @@ class ControlLinks:
                 self._owner.on_envelope(session, envelope)
 
     def _on_session(self, session: Session) -> None:
-        if session.is_client:
+        if session.is_client or session.lane == DIRECT_LANE:
             return
         identity = session.hello.identity
         session.answer = lambda envelope: self._answer(session, envelope)

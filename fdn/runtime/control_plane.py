@@ -19,7 +19,7 @@ from fdn.runtime.broadcasting import BROADCAST, Broadcasting
 from fdn.runtime.cluster_view import make_view
 from fdn.runtime.control_bulk import BULK, BULK_FEATURE, ControlBulk
 from fdn.runtime.control_interface import ControlLayer, ControlPlaneStats, DataPlaneSide, TopologyDecider
-from fdn.runtime.control_links import ControlLinks
+from fdn.runtime.control_links import DIRECT_FEATURE, ControlLinks
 from fdn.runtime.control_requests import ControlRequests
 from fdn.runtime.duplicates import DuplicateWatch, lives_elsewhere
 from fdn.runtime.greeting import Greeter
@@ -62,7 +62,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 def features(settings: Settings) -> tuple[str, ...]:
     """What HELLO and WELCOME of this plane say that we speak."""
-    always = (BULK_FEATURE, OVERLAY_FEATURE)
+    always = (BULK_FEATURE, OVERLAY_FEATURE, DIRECT_FEATURE)
     return (*always, RELAY_FEATURE) if settings.relay.enabled else always
 
 

@@ -12,7 +12,7 @@ from fdn.runtime.data_routes import DataRoutes, Relays
 from fdn.runtime.facts import Fact, HandshakeRefused, LinkDown, LinkUp
 from fdn.runtime.greeting import Greeter
 from fdn.runtime.lanes import Lanes
-from fdn.runtime.link import Link, LinkState
+from fdn.runtime.link import Link, LinkOwner, LinkState
 from fdn.runtime.relaying import Relaying
 from fdn.runtime.sessions import Session
 from fdn.runtime.view import EMPTY_VIEW
@@ -46,6 +46,7 @@ class DataLinks:
         closed: No new link is made any more.
         relaying: What goes over others, and what we pass on for them.
         strays: Envelopes that came back on links of ours, where nothing should.
+        on_close: Callbacks that `close` calls first.
         on_peer_lost: Called with a node id and a reason when calls in flight to it cannot be answered any more.
         on_refused: Called with a node id, the CALL, CAST, EVENT or ITEM (of a request stream) that it did not take
             because it had no room for large messages, and an error.
@@ -90,6 +91,8 @@ class DataLinks:
         self._routes = DataRoutes(loop)
         self._asides: dict[Session, Link] = {}  # to where a member says that it is, while membership knows it elsewhere
         self._trials: dict[str, Link] = {}  # direct attempts, while a member is talked to over others for want of one
+        self._private: set[Link] = set()
+        self.on_close: list[Callable[[], None]] = []
         self.view = EMPTY_VIEW
         self.closed = False
         self.strays = 0
@@ -127,6 +130,8 @@ class DataLinks:
 
     def close(self) -> None:
         """Say goodbye on all links. Idempotent."""
+        while self.on_close:
+            self.on_close.pop()()
         for link in self._all():
             link.close(goodbye="stopping")
         self.relaying.close()
@@ -141,7 +146,7 @@ class DataLinks:
             link.judge_key()
 
     def _all(self) -> list[Link]:
-        return [*self.every(), *self._trials.values(), *self._asides.values()]
+        return [*self.every(), *self._trials.values(), *self._asides.values(), *self._private]
 
     def forget(self, node: str) -> None:
         """Nothing is sent to this node any more, or it is found elsewhere."""
@@ -212,6 +217,24 @@ class DataLinks:
             )
         return self.link(node, channel)
 
+    def private_link(self, node: str, channel: Channel, lane: int, owner: LinkOwner) -> Link:
+        """Make a direct link to another member, which only `owner` uses. End it with `close_private`.
+
+        Raises:
+            Unreachable: There is no direct route to such a member, or this node is stopping.
+        """
+        member = self.view.members.get(node)
+        if member is None or member.me or member.via or self.closed or channel.value not in member.endpoints:
+            raise Unreachable(f"there is no direct route to node {node}")
+        link = self._new_link(node, channel, member.endpoints[channel.value], lane, self._transport, owner)
+        self._private.add(link)
+        return link
+
+    def close_private(self, link: Link) -> None:
+        """Close a link of `private_link`."""
+        self._private.discard(link)
+        link.close(goodbye="not needed")
+
     def is_member(self, node: str) -> bool:
         """Whether a node is alive, or suspected."""
         member = self.view.members.get(node)
@@ -269,7 +292,15 @@ class DataLinks:
         relays = self._routes.of(node)
         return self.relaying.transport(node, relays) if relays else self._transport
 
-    def _new_link(self, node: str, channel: Channel, endpoint: str, lane: int, transport: Transport) -> Link:
+    def _new_link(
+        self,
+        node: str,
+        channel: Channel,
+        endpoint: str,
+        lane: int,
+        transport: Transport,
+        owner: LinkOwner | None = None,
+    ) -> Link:
         return Link(
             transport=transport,
             channel=channel,
@@ -277,12 +308,12 @@ class DataLinks:
             peer=node,
             kept=False,
             greeter=self._greeter,
-            owner=self,
+            owner=self if owner is None else owner,
             settings=self._settings.links,
             loop=self._loop,
             rng=self._rng,
             lane=lane,
-            compresses=self._compresses[channel],
+            compresses=self._compresses.get(channel, False),
         )
 
     def _lanes_behind(self, first: Link) -> Lanes:

@@ -210,6 +210,13 @@ class Sessions:
         latest = [sessions[-1] for channel in Channel if (sessions := self._by_peer.get((channel, peer)))]
         return next((session.hello.identity for session in latest if not session.is_client), None)
 
+    def on_lane(self, channel: Channel, peer: str, lane: int) -> Session | None:
+        """Return a member's newest session on one lane of a channel."""
+        for session in reversed(self._by_peer.get((channel, peer), ())):
+            if session.lane == lane and not session.is_client:
+                return session
+        return None
+
     def has(self, channel: Channel, peer: str) -> bool:
         """Whether a session of this peer is open on this channel."""
         return (channel, peer) in self._by_peer

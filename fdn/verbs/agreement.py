@@ -83,7 +83,7 @@ class AgreementVerbs(SharedVerbs, Assembly):
 
         if self._state != "starting":  # a service's `__init__` may make locks and counters; each use checks again
             self._check_running()
-        return Bridge(self._host, self._consensus, self._loop)
+        return Bridge(self._host, self._consensus, self._loop, self._data.links)
 
     @functools.cached_property
     def _claim_service(self) -> "MemberClaimService":
