@@ -3,7 +3,6 @@
 import asyncio
 import collections
 import contextlib
-import json
 import os
 import random
 import subprocess
@@ -22,7 +21,7 @@ from fdn.cli.connection import ask
 from fdn.services.partitions.requests import ListPartitions
 from fdn.testing import NodeProcess, ProcessCluster, eventually
 from tools.everything.app import SLOW
-from tools.everything.report import ENVIRONMENT, REMEDIES, LapRecord, disk_mb, summarize
+from tools.everything.report import ENVIRONMENT, LapRecord, count_remedies, disk_mb, summarize
 from tools.everything.traffic import TIMEOUT_S, ClientTraffic
 
 __all__ = ("run_real",)
@@ -35,7 +34,7 @@ _SMALL_DISK: Final = "size=256m"
 _SETTINGS: Final = """
 cluster = "test"
 [alerts]
-command = "sh -c '{ cat; echo; } | grep . >> notifications.txt'"
+notify = "always"
 """
 
 
@@ -48,7 +47,6 @@ class _ClusterFaults:
         self.workers = cluster.start(
             3, "--config", "worker.toml", app="tools.everything.app:app", names=("worker1", "worker2", "worker3")
         )
-        self.command("heal", "enable", REMEDIES)
 
     def lap(self) -> Iterator[tuple[str, Callable[[], None]]]:
         """Yield the kind and the action of each fault."""
@@ -150,7 +148,8 @@ def run_real(minutes: float, scale: float, warm_up_h: float, seed: int) -> dict[
                 record.end_lap((time.monotonic() - began) / 3600, traffic)
                 print(f"soak: {record.laps[-1]}", file=sys.stderr)
         time.sleep(_CALM_S)  # for the handlers of the last events
-        healed = json.loads(faults.command("heal", "history", "--json"))
+        with faults.stores[0].client() as client:
+            healed = count_remedies(client.healing.history(limit=300))
     found = {"faults": dict(caused), "healing": healed, "errors": errors}
     return summarize(traffic, scale, record, warm_up_h) | found
 

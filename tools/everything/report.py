@@ -1,17 +1,18 @@
 """The samples of a long run, and its verdict."""
 
+import collections
 import contextlib
-import json
 import statistics
 from pathlib import Path
 from typing import Any, Final
 
+from fdn.services.healing.requests import HealingHistory
 from tools.everything.slopes import slope_of
 from tools.everything.traffic import RATES, ClientTraffic, judge
 
-__all__ = ("ENVIRONMENT", "REMEDIES", "LapRecord", "disk_mb", "has_failed", "summarize")
+__all__ = ("ENVIRONMENT", "LapRecord", "count_remedies", "disk_mb", "has_failed", "summarize")
 
-# Smaller rings and logs than the defaults, so that they fill during the warm-up and later growth is a leak.
+# Rings and logs are smaller than by default, so that they fill during the warm-up and later growth is a leak.
 ENVIRONMENT: Final = {
     "FDN_PARTITIONS__LOG_BYTES": "128KiB",
     "FDN_JOURNAL__ENTRIES_PER_KIND": "20",
@@ -19,8 +20,9 @@ ENVIRONMENT: Final = {
     "FDN_TRACES__KEPT_BYTES_MAX": "256KiB",
     "FDN_DEBUG__LOG_LINES_MAX": "100",
     "FDN_CONFIG__RELEASES_MAX": "20",
+    "FDN_HEALING__ENABLE": "all",
+    "FDN_HEALING__ACTIONS_MAX": "60",
 }
-REMEDIES: Final = "all"
 _AVAILABILITY_MIN: Final = 0.999
 
 
@@ -48,6 +50,11 @@ class LapRecord:
         self._samples.clear()
 
 
+def count_remedies(history: HealingHistory) -> dict[str, int]:
+    """Count the healer's actions by remedy and outcome."""
+    return dict(collections.Counter(f"{it.remedy}: {it.outcome}" for it in history.actions if it.enabled))
+
+
 def disk_mb(folder: Path) -> float:
     """Return the size of all files below a folder."""
     total = 0
@@ -62,7 +69,7 @@ def summarize(traffic: ClientTraffic, scale: float, record: LapRecord, warm_up_h
     tried, warm = traffic.tried.total(), [lap for lap in record.laps if lap["hour"] > warm_up_h]
     hours = [lap["hour"] for lap in warm]
     slopes = {name: slope_of(hours, [lap[name] for lap in warm]) for name in record.laps[0] if name != "hour"}
-    notifications = [json.loads(line)["event"] for line in _lines("notifications")]
+    logs = "".join(file.read_text(errors="replace") for file in Path().glob("*.log"))
     return {
         "hours": record.laps[-1]["hour"],
         "operations_per_s": round(scale * sum(RATES.values()), 2),
@@ -71,8 +78,8 @@ def summarize(traffic: ClientTraffic, scale: float, record: LapRecord, warm_up_h
         "availability": round(1 - traffic.failed.total() / tried, 5),
         "within_1_s": round(1 - traffic.slow / tried, 5),
         "failed": dict(traffic.failed),
-        "alerts_fired": notifications.count("firing"),
-        "alerts_resolved": notifications.count("resolved"),
+        "alerts_fired": logs.count("FIRING "),
+        "alerts_resolved": logs.count("RESOLVED "),
         "warm_up_h": round(warm_up_h, 2),
         "slopes": slopes,
         "growing": [name for name, slope in slopes.items() if slope and slope["low"] > 0],

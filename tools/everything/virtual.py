@@ -16,7 +16,7 @@ from fdn.context import clock_var
 from fdn.testing import Cluster
 from fdn.testing.clock import VirtualLoop
 from tools.everything.app import app
-from tools.everything.report import ENVIRONMENT, LapRecord, disk_mb, summarize
+from tools.everything.report import ENVIRONMENT, LapRecord, count_remedies, disk_mb, summarize
 from tools.everything.traffic import TIMEOUT_S, ClientTraffic
 
 __all__ = ("run_virtual",)
@@ -66,7 +66,9 @@ async def _play(hours: float, scale: float, warm_up_h: float, seed: int) -> dict
         stop.set()
         await sending
         await asyncio.sleep(_HARM_S)  # for the handlers of the last events
-    return summarize(traffic, scale, record, warm_up_h) | {"faults": dict(caused), "errors": errors[:10]}
+        healed = count_remedies(await cluster[0].healing.history(limit=300))
+    found = {"faults": dict(caused), "healing": healed, "errors": errors[:10]}
+    return summarize(traffic, scale, record, warm_up_h) | found
 
 
 async def _cause(kind: str, cluster: Cluster, rng: random.Random) -> None:
