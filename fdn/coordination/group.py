@@ -89,6 +89,7 @@ class Group:
         send: Sends an encoded message to a peer, if there is a way to it; never waits.
         loop: The control plane's.
         rng: Chance.
+        changes_max: The number of recent changes that are kept for watches.
         boottime: Seconds of a clock that goes on while the machine sleeps; leases do not survive a jump between it and
             the loop's.
         disk_wait_s: Real seconds for which the loop may block for the write of a lone entry.
@@ -114,6 +115,7 @@ class Group:
         *,
         settings: RaftSettings | None = None,
         limits: MachineLimits | None = None,
+        changes_max: int = 10_000,
         boottime: Callable[[], float],
         disk_wait_s: float = 0.0,
         on_changed: Callable[[Changed], None] = lambda changed: None,
@@ -133,6 +135,7 @@ class Group:
         limits = limits or MachineLimits()
         self._machine = Machine(
             limits,
+            changes_max=changes_max,
             on_session=self._on_session,
             on_line=self._on_line,
         )

@@ -269,6 +269,10 @@ class ConsensusSettings:
     # voter or learner answers these reads. 0 disables the cache.
     copy_bytes_max: int = within(64 * _MIB, 0, 1 * _GIB)
 
+    # Entries after which a snapshot replaces the log. A tenth of this number stays, for lagging followers and watches.
+    # Lower saves memory and disk, and writes more snapshots.
+    log_entries: int = within(100_000, 100, 10_000_000)
+
     def __post_init__(self) -> None:
         check_section(self, self.KEY)
         if self.election_timeout_s < 2 * self.heartbeat_interval_s:

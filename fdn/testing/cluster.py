@@ -341,6 +341,7 @@ class Cluster:
         if place is None:
             self.nodes.append(node)
         else:
+            del self._plugs[self.nodes[place]]
             self.nodes[place] = node
         return node
 

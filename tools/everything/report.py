@@ -14,6 +14,7 @@ __all__ = ("ENVIRONMENT", "LapRecord", "count_remedies", "disk_mb", "has_failed"
 
 # Rings and logs are smaller than by default, so that they fill during the warm-up and later growth is a leak.
 ENVIRONMENT: Final = {
+    "FDN_CONSENSUS__LOG_ENTRIES": "500",
     "FDN_PARTITIONS__LOG_BYTES": "128KiB",
     "FDN_JOURNAL__ENTRIES_PER_KIND": "20",
     "FDN_TRACES__SPANS_MAX": "2048",

@@ -1,9 +1,11 @@
 """Clusters in one loop: what befalls their nodes, and that a seed tells the whole story."""
 
 import asyncio
+import gc
 import os
 import subprocess
 import sys
+import weakref
 from pathlib import Path
 
 import pytest
@@ -252,3 +254,14 @@ def test_a_long_advance_is_simulated_if_the_processor_time_allows(monkeypatch: p
 
     monkeypatch.setattr("fdn.testing.cluster._ALWAYS_SIMULATED_S", 100)
     virtual(sleeps_end)()
+
+
+@virtual
+async def test_a_restart_frees_the_former_node():
+    async with Cluster(2) as cluster:
+        former = weakref.ref(cluster[1])
+        cluster.kill(1)
+        await cluster.start(1)
+        await cluster.advance(120)
+        gc.collect()
+        assert former() is None
