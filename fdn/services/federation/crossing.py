@@ -4,18 +4,18 @@ It stays with the gateways that it was given, and never looks for further nodes:
 here. When its node is lost, everything fails at once; who owns it makes another.
 """
 
-import asyncio
 import time
 from collections.abc import AsyncIterable, Mapping
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from fdn.client.client import Client
-from fdn.client.signals import Wait
 from fdn.client.streams import ClientStream
+from fdn.client.verbs import Steps
 from fdn.errors import Error, Unreachable
 
 __all__ = ("Crossing",)
 
+T = TypeVar("T")
 _LOOK_S: Final = 0.05
 
 
@@ -79,7 +79,17 @@ class Crossing(Client):
         """The gate only relays calls, so their errors keep `retryable`."""
         return error if isinstance(error, Error) else super()._failure(error)
 
-    async def _wait(self, loop: asyncio.AbstractEventLoop, wait: Wait) -> None:
-        await super()._wait(loop, wait)
-        if self._given_up is not None and wait.signal is self._core.connection.changed:
-            raise self._given_up  # or it would dial anew, for as long as its deadline allows
+    async def _do(self, steps: Steps[T]) -> T:
+        return await super()._do(self._unless_abandoned(steps))
+
+    def _unless_abandoned(self, steps: Steps[T]) -> Steps[T]:
+        try:
+            while True:
+                yield (wait := next(steps))
+                if self._given_up is not None and wait.signal is self._core.connection.changed:
+                    raise self._given_up  # or it would dial anew, for as long as its deadline allows
+        except StopIteration as done:
+            result: T = done.value
+            return result
+        finally:
+            steps.close()
