@@ -32,6 +32,9 @@ StateDirectory=$state
 StateDirectoryMode=0700
 Restart=on-failure
 RestartSec=1
+# The node sends keep-alives, so systemd restarts a frozen process.
+WatchdogSec=120
+NotifyAccess=main
 # Only the main process gets SIGTERM. It drains, and hands its work and its leadership over.
 KillMode=mixed
 # drain_timeout_s, stop_timeout_s, and a little

@@ -96,7 +96,8 @@ class ClusterHealth(msgspec.Struct, frozen=True):
     def interruptions(self, name: str) -> list[str]:
         """Return what pauses while a node is down, however long the restart waits."""
         # A voter passes its vote on, or gives it up, if any other member can hold the log.
-        has_heir = any(it.name != name and it.is_running and it.role != "stateless" for it in self.members.values())
+        heirs = [it for it in self.members.values() if it.is_running and it.role not in ("stateless", "witness")]
+        has_heir = any(it.name != name and it.has_disk >= self.members[name].has_disk for it in heirs)
         logs = [it.name for it in self.logs if name in it.holders and len(it.holders) < 3]
         logs = [it for it in logs if it != "consensus" or not has_heir]
         services = [f"service {service}" for service, nodes in self.services.items() if [*nodes] == [name]]
