@@ -51,6 +51,7 @@ class NodeOptions:
         discover: tuple[str, ...] = (),
         alone: bool,
         insecure: bool,
+        stateless: bool = False,
         **flags: str | None,
     ) -> "NodeOptions":
         """From what click hands over.
@@ -63,7 +64,7 @@ class NodeOptions:
         sources = tuple(filter(None, discover))  # an empty one says that there are none, whatever a file says
         if alone and sources:
             raise click.UsageError("--alone conflicts with --discover: leave one of them out")
-        given: dict[str, object] = {**flags, "insecure": insecure or None}
+        given: dict[str, object] = {**flags, "insecure": insecure or None, "stateless": stateless or None}
         if alone or join:
             given["join"] = join
         if alone or discover:
@@ -82,13 +83,13 @@ class NodeOptions:
 
     def arguments(self, **instead: str) -> list[str]:
         """The same options on a command line, but for whom to join; `instead` replaces some, and drops empty ones."""
-        lists = ("join", "discovery.sources", "insecure")
+        lists = ("join", "discovery.sources", "insecure", "stateless")
         given = {key: value for key, value in self.flags.items() if key not in lists and value} | instead
         words = [f"--{key.replace('_', '-')}={value}" for key, value in given.items() if value]
         sources = self.flags.get("discovery.sources")
         if isinstance(sources, tuple):
             words += [f"--discover={source}" for source in sources or ("",)]
-        words += ["--insecure"] if self.flags.get("insecure") else []
+        words += [f"--{flag}" for flag in ("insecure", "stateless") if self.flags.get(flag)]
         words += [f"--config={self.config}"] if self.config is not None else []
         return words + ([f"--context={self.context}"] if self.context else [])
 
@@ -130,6 +131,7 @@ def node_options(command: _Command) -> _Command:
         ),
         click.option("--preset", type=click.Choice(["local", "lan", "wan"]), help="Timings of the failure detector."),
         click.option("--expect", metavar="N", help="Start consensus once N nodes with this value have met."),
+        click.option("--stateless", is_flag=True, help="Never vote, and hold no copy of the cluster's state."),
         click.option(
             "--key-file", metavar="FILE", help="The node's secret key; enables encryption and authentication."
         ),

@@ -76,8 +76,7 @@ def test_a_run_halts_at_a_broken_version_survives_ctrl_c_and_resumes(tmp_path):
     with ProcessCluster(tmp_path) as cluster:
         cluster.environment["FDN_CLUSTER"] = cluster.name
         keeper = cluster.start(1, "--expect", "1")[0]
-        cluster.environment["FDN_STATELESS"] = "true"
-        cluster.start(2, app="shop:app")
+        cluster.start(2, "--stateless", app="shop:app")
         cluster.settle()
         target = ("--json", "--join", keeper.endpoint, "--timeout", "30s")
 
