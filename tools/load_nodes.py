@@ -113,7 +113,7 @@ async def _offer(
     order: str,
     rates: Sequence[float],
     step_s: float,
-    timeout_s: float,
+    limit_s: float,
     policy: dict[str, Any] | None = None,
     priorities: Sequence[int] = (0,),
 ) -> dict[str, Any]:
@@ -126,7 +126,7 @@ async def _offer(
 
     async def call(due_at: float, priority: int) -> None:
         with contextlib.suppress(fdn.Error):
-            await node.call(SERVICE, timeout=timeout_s, policy=chosen, priority=priority)
+            await node.call(SERVICE, timeout=limit_s, policy=chosen, priority=priority)
             answers[int((loop.time() - began) / step_s)].append((priority, loop.time() - due_at))
 
     async with asyncio.TaskGroup() as calls:
@@ -141,7 +141,7 @@ async def _offer(
             {
                 "offered": counts,
                 "answered": collections.Counter(priority for priority, _ in answers[step]),
-                "median_s": statistics.median([took_s for _, took_s in answers[step]] or [timeout_s]),
+                "median_s": statistics.median([took_s for _, took_s in answers[step]] or [limit_s]),
             }
             for step, counts in enumerate(offered)
         ]

@@ -58,7 +58,7 @@ def _storm(name: str, trigger_s: int, after_s: int) -> dict[str, Any]:
     seconds, over = _CALM_S + trigger_s + after_s, _CALM_S + trigger_s
     priorities = [int(_URGENT), *3 * [int(_USUAL), int(_BULK)]]
     with pair("waiting") as (instance, caller):
-        plan = {"rates": [_RATE] * seconds, "step_s": 1, "timeout_s": _TIMEOUT_S, "priorities": priorities}
+        plan = {"rates": [_RATE] * seconds, "step_s": 1, "limit_s": _TIMEOUT_S, "priorities": priorities}
         caller.tell("offer", policy=_POLICIES[name], **plan)
         time.sleep(_CALM_S)
         instance.ask("set", 30, slow=_SLOW)
