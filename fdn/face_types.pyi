@@ -88,6 +88,8 @@ from fdn.services.supervision.requests import ChildDeath, ChildInfo, RestartPoli
 from fdn.services.tasks.api import _P, _R, TaskRun, Tasks, _AlsoGiven, _Given, _SubmitOptions, _TaskFilters, _Ts
 from fdn.services.tasks.requests import StepInfo, TaskCounts, TaskInfo, TaskState
 from fdn.services.tasks.submission import StartTime
+from fdn.services.tuning.api import SelfTuning
+from fdn.services.tuning.requests import TuningStatus
 from fdn.settings import Settings
 from fdn.settings.policy import Policy
 from fdn.sync import BlockingDurableSubscription, ClientStream, ClientSubscription
@@ -260,6 +262,9 @@ class NodeHandles:
     @property
     def tasks(self) -> Tasks:
         """Finds, counts, cancels and retries the cluster's stored tasks: `node.tasks`."""
+    @property
+    def tuning(self) -> SelfTuning:
+        """The cluster's self-tuning. The setting `tuning.enabled` selects the nodes that take part."""
 
 class ClientHandles:
     @overload
@@ -378,6 +383,9 @@ class ClientHandles:
     @property
     def tasks(self) -> Tasks:
         """Finds, counts, cancels and retries the cluster's stored tasks: `node.tasks`."""
+    @property
+    def tuning(self) -> SelfTuning:
+        """The cluster's self-tuning. The setting `tuning.enabled` selects the nodes that take part."""
 
 class BlockingNodeVerbs:
     @overload
@@ -715,6 +723,9 @@ class BlockingNodeVerbs:
     @property
     def topology(self) -> BlockingTopology:
         """The cluster's topology, which can be inspected and changed at run time."""
+    @property
+    def tuning(self) -> BlockingSelfTuning:
+        """The cluster's self-tuning. The setting `tuning.enabled` selects the nodes that take part."""
     def wait_stopped(self) -> None:
         """Wait until the node has stopped for any reason, including `fdn leave`."""
     def withdraw(self, name: str) -> None:
@@ -940,6 +951,9 @@ class BlockingClientVerbs:
     @property
     def tasks(self) -> BlockingTasks:
         """Finds, counts, cancels and retries the cluster's stored tasks: `node.tasks`."""
+    @property
+    def tuning(self) -> BlockingSelfTuning:
+        """The cluster's self-tuning. The setting `tuning.enabled` selects the nodes that take part."""
 
 class BlockingActors:
     def ls(
@@ -1430,6 +1444,16 @@ class BlockingTopology:
         """Return the advisor's `recommended` topology, and the estimated `costs` of each topology."""
     def history(self) -> list[dict[str, Any]]:
         """Return this node's topology changes, oldest first: dicts of `age_s`, `epoch`, `topology` and `said`."""
+
+class BlockingSelfTuning:
+    def status(self) -> TuningStatus:
+        """Return the tuned values, the known kinds of load, and each attempt with its evidence."""
+    def off(self) -> TuningStatus:
+        """Stop self-tuning. The nodes return to the defaults within seconds, and the known loads are kept."""
+    def on(self) -> TuningStatus:
+        """Resume self-tuning."""
+    def reset(self) -> TuningStatus:
+        """Forget all loads, and start again from the defaults."""
 
 class BlockingClusterConfig(Generic[_C_]):
     now: _C_

@@ -498,6 +498,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
                 mailbox_max=calls.mailbox_max if mailbox_max is None else mailbox_max,
                 threads=threads,
                 retries=retries,
+                is_tunable=concurrency is None,
             )
         )
         self._own_services.begin(description, checks)

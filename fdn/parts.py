@@ -301,7 +301,7 @@ PARTS: Final = [
         rows="config",
         stores=("config.*",),
         follows_members=True,
-        exports=("fdn.services.config.requests",),
+        exports=("fdn.services.config.api", "fdn.services.config.declaring", "fdn.services.config.requests"),
     ),
     PartOf(
         "dependencies",
@@ -381,6 +381,16 @@ PARTS: Final = [
         requests=Requests("fdn.capacity.", "fdn.services.capacity.requests"),
         handle={"capacity": "fdn.services.capacity.api:capacity"},
         readings="fdn.services.capacity.readings:capacity_readings",
+    ),
+    PartOf(
+        "tuning",
+        "fdn.services.tuning.part:TuningPart",
+        needed=lambda kernel: "tuning" in kernel.settings.parts and kernel.settings.section("tuning").enabled,
+        settings=("fdn.services.tuning.settings:TuningSettings",),
+        commands={"tune": ("fdn.services.tuning.commands", "Show, stop and resume the self-tuning of fdn's limits.")},
+        requests=Requests("fdn.tuning.", "fdn.services.tuning.requests"),
+        handle={"tuning": "fdn.services.tuning.api:SelfTuning"},
+        rows="tuning",
     ),
     PartOf(
         "traces",

@@ -106,6 +106,7 @@ def soak(root: Path, arguments: Sequence[str]) -> int:
         orders,
         power_cuts,
         propagation,
+        self_tuning,
         storm,
         task_soak,
         topologies,
@@ -138,6 +139,7 @@ def soak(root: Path, arguments: Sequence[str]) -> int:
         "tasks": task_soak.run,
         "topologies": topologies.run,
         "traces": traces.run,
+        "tuning": self_tuning.run,
         "upgrade": upgrade.run,
         "witness": witness.run,
     }
@@ -184,7 +186,7 @@ VERBS: Final = {
     "soak": Verb(
         "many real nodes; also actors, capacity, cluster, code, consumers, cuts, everything, founding, half, "
         "incidents, mesh, metrics, orders, power-cuts, propagation, snapshot, storm, streams, tasks, tests, "
-        "topologies, traces, upgrade, witness",
+        "topologies, traces, tuning, upgrade, witness",
         _RUN,
         soak,
     ),

@@ -102,8 +102,8 @@ class Caller(PendingCalls):
         self._body_bytes_max = settings.data.body_bytes_max
         self._large_bytes = min(settings.data.chunk_bytes, self._body_bytes_max)
         self._chunk_bytes = data_limits(settings).chunk_bytes
-        self._sends_per_pass_max = settings.data.sends_per_pass_max
-        self._turn_at = self._sends_per_pass_max  # the number of casts at which the loop has its turn
+        self.sends_per_pass_max = settings.data.sends_per_pass_max
+        self._turn_at = self.sends_per_pass_max  # the number of casts at which the loop has its turn
         self._sent = settled(None, loop)
         self._run = CLOSED_RUN  # which the last casts have joined
         self._run_route: Route | None = None  # of those that may join it, too
@@ -467,7 +467,7 @@ class Caller(PendingCalls):
             await self._give_turn()
 
     async def _give_turn(self) -> None:
-        self._turn_at = self._n_casts + self._sends_per_pass_max
+        self._turn_at = self._n_casts + self.sends_per_pass_max
         await loop_pass()
 
     async def pause(self, seconds: float) -> None:

@@ -188,7 +188,7 @@ class StreamCaller:
         self._observer = caller.recorder.beside(caller.observer)
         self._node = node
         self._loop = loop
-        self._window: Window = (settings.calls.stream_window_items, settings.calls.stream_window_bytes)
+        self.window: Window = (settings.calls.stream_window_items, settings.calls.stream_window_bytes)
         self._open_max = settings.calls.in_flight_max
         self._open: dict[int, OpenCall] = {}
         self._closed = False
@@ -396,7 +396,7 @@ class StreamCaller:
         def grant(window: Window) -> None:
             send_exempt(Envelope(Kind.CREDIT, REPLY_STREAM, call_id, 0, None, encode(window)))
 
-        received = StreamReceiver(self._window, grant, self._loop)
+        received = StreamReceiver(self.window, grant, self._loop)
         call = OpenCall(to, node, who, call_id, received, send_exempt, self._cancel)
         if items is not None:
             items_outlet = observed_items(self._observer, outlet(), to, node)
@@ -406,7 +406,7 @@ class StreamCaller:
         return call
 
     def _envelope(self, call: OpenCall, body: Any, has_items: bool, meta: dict[int, Any]) -> Envelope:
-        meta = {**current_meta(), int(MetaKey.WINDOW): self._window, **meta}
+        meta = {**current_meta(), int(MetaKey.WINDOW): self.window, **meta}
         if has_items:
             meta[int(MetaKey.REQUEST_STREAM)] = True
         return Envelope(Kind.CALL, call.to, call.call_id, 0, meta, body)

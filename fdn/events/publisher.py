@@ -85,8 +85,8 @@ class Publisher:
         self._timeout_s = settings.calls.timeout_s
         self._body_bytes_max = settings.data.body_bytes_max
         self._large_bytes = min(settings.data.chunk_bytes, self._body_bytes_max)
-        self._sends_per_pass_max = settings.data.sends_per_pass_max
-        self._turn_at = self._sends_per_pass_max  # the number of events at which the loop has its turn
+        self.sends_per_pass_max = settings.data.sends_per_pass_max
+        self._turn_at = self.sends_per_pass_max  # the number of events at which the loop has its turn
         self._sent_to: dict[int, Settled[int]] = {}  # the answers of events that had nothing to wait for
         self._sent_to_none, self._sent_to_one = settled(0, loop), settled(1, loop)
         self._direct_max_of_few = settings.events.direct_max
@@ -258,7 +258,7 @@ class Publisher:
         raise error
 
     async def _after_a_turn(self, sent: int) -> int:
-        self._turn_at = self.published + self._sends_per_pass_max
+        self._turn_at = self.published + self.sends_per_pass_max
         await loop_pass()
         return sent
 

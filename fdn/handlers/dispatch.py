@@ -185,6 +185,17 @@ class Dispatcher(QueuedJobs):
         """How busy each service is: what it has to do, for each worker that it may have."""
         return {name: workers.load for name, workers in self._workers.items() if not self._services[name].system}
 
+    def set_default_concurrency(self, concurrency: int) -> None:
+        """Resize the services that chose no `concurrency` of their own."""
+        for service in self._services.values():
+            if service.is_tunable:
+                service.concurrency = concurrency
+                self._workers[service.name].resize(concurrency)
+
+    def lacks_default_workers(self) -> bool:
+        """Return whether all workers wait in their handlers, in a service that chose no `concurrency`."""
+        return any(it.is_tunable and self._workers[it.name].is_exhausted for it in self._services.values())
+
     # -- the data plane calls these
 
     def on_call(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:

@@ -159,6 +159,7 @@ class Service:
         relay: Does the jobs of `target`, a function, which then only stands for them.
         system: It is the node's own (`fdn.*`): every node has it, so nobody is told.
         yields: Another service of its name may take its place.
+        is_tunable: Whether `concurrency` is the node's default, which self-tuning may change.
 
     Raises:
         ConfigError: The name is not one, there is nothing to serve, or a handler's signature cannot be served.
@@ -178,11 +179,13 @@ class Service:
         relay: Relay | None = None,
         system: bool = False,
         yields: bool = False,
+        is_tunable: bool = False,
     ) -> None:
         self.name = name if system else valid_name(name)
         self.system = system
         self.counts = ServiceCounts()
         self.yields = yields
+        self.is_tunable = is_tunable and not threads
         self.retries = valid_retries(retries, target)
         self.version = version
         self.capabilities = tuple(sorted(capabilities))

@@ -166,6 +166,11 @@ class Workers:
         return (len(self._running) + self.queued) / self._concurrency
 
     @property
+    def is_exhausted(self) -> bool:
+        """Whether jobs are queued, and nearly all workers wait in a handler."""
+        return bool(self._jobs) and len(self._running) >= 0.75 * self._concurrency
+
+    @property
     def full(self) -> bool:
         """Whether `put` would not take a job."""
         return self._room() <= 0
@@ -205,6 +210,12 @@ class Workers:
         if not self._awake:
             self._wake_one()
         return True
+
+    def resize(self, concurrency: int) -> None:
+        """Change the number of tasks. A surplus task ends after its job."""
+        self._concurrency = concurrency
+        if self._jobs and not self._awake:
+            self._wake_one()
 
     def cancel(self, job: WorkItem) -> bool:
         """Cancel a job's handler at the point where it waits. False if it does not wait now."""
@@ -255,6 +266,8 @@ class Workers:
             while not self._closing:
                 while self._jobs:
                     await self._run_some(task)
+                    if len(self._tasks) > self._concurrency:
+                        return
                 self._awake -= 1
                 rest = self._loop.create_future()
                 self._resting.append(rest)

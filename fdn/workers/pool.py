@@ -133,6 +133,15 @@ class WorkerPool:
                 if sum(worker.is_usable for worker in self._workers) < self._kept:
                     self._idle.append(await self._start_worker())
 
+    def grow(self, threads: int) -> None:
+        """Let a pool of threads run at least this number of calls at once."""
+        if self._threads is not None and threads > self.size and not self._is_closed:
+            self._threads.shutdown(wait=False)
+            self._threads = ThreadPoolExecutor(threads, f"fdn-{self.name}")
+            for _ in range(threads - self.size):
+                self._slots.release()
+            self.size = threads
+
     async def wait_idle(self) -> None:
         """Return when the running and waiting calls have ended."""
         async with contextlib.AsyncExitStack() as held:

@@ -12,7 +12,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 # Partitions replicate with the code of streams.
-BUILT_ON = {"streams": ("partitions", "tasks", "actors", "supervision")}
+BUILT_ON = {"config": ("tuning",), "streams": ("partitions", "tasks", "actors", "supervision")}
 PROGRAM = """
 import asyncio, contextlib, fdn, hello
 from fdn.cli.root import COMMANDS, run

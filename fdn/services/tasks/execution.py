@@ -63,6 +63,7 @@ class TaskExecutor:
 
     Attributes:
         slots: The number of calls that may run at once.
+        setting: The setting that gives `slots`, or empty if the task has chosen the number.
     """
 
     def __init__(self, definition: TaskDefinition, settings: TaskSettings) -> None:
@@ -70,7 +71,14 @@ class TaskExecutor:
         self._is_async = is_async_handler(definition.function)
         chosen = definition.pool.processes or definition.pool.threads or definition.slots
         self.slots = chosen or (settings.slots if self._is_async else settings.threads)
+        self.setting = "" if chosen else "tasks.slots" if self._is_async else "tasks.threads"
         self._pool: WorkerPool | None = None
+
+    def resize(self, slots: int) -> None:
+        """Change `slots`, and provide the threads for them."""
+        self.slots = slots
+        if self._pool is not None:
+            self._pool.grow(2 * slots)
 
     def reporter(self, report: Callable[..., None]) -> Callable[..., object]:
         """Return a function that runs `report` on the loop, wherever the task's function calls it."""

@@ -4,6 +4,7 @@ import asyncio
 import dataclasses
 import logging
 import math
+from collections import Counter
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -100,6 +101,21 @@ class TasksPart(Part):
             return kernel.allows is None or kernel.allows(node, act, subject)
 
         return TaskLeader(table, self._settings, kernel.wall, self._generation_of, allows)
+
+    # -- self-tuning
+
+    def set_default_slots(self, slots: int, threads: int) -> None:
+        """Resize the tasks that chose no `slots`, `threads` or `processes` of their own."""
+        for runner in self._runners.values():
+            runner.set_default_slots(slots, threads)
+
+    def full_settings(self) -> set[str]:
+        """Return the settings whose slots are mostly taken."""
+        return {runner.full_setting for runner in self._runners.values()} - {""}
+
+    def run_counts(self) -> "dict[str, Counter[str]]":
+        """Return each task's runs on this node, by outcome."""
+        return {name: runner.outcomes for name, runner in self._runners.items()}
 
     # -- the node's life
 

@@ -138,6 +138,17 @@ class TaskRunner:
         """The number of runs that go on, or whose report is on its way."""
         return len(self._held)
 
+    @property
+    def full_setting(self) -> str:
+        """The setting that gives this runner's slots, while most of them are taken; otherwise empty."""
+        return self._executor.setting if self._slots and self.held >= 0.75 * self._slots else ""
+
+    def set_default_slots(self, slots: int, threads: int) -> None:
+        """Follow new values of `tasks.slots` and `tasks.threads`, from the next pull on."""
+        if self._slots and (setting := self._executor.setting):
+            self._slots = slots if setting == "tasks.slots" else threads
+            self._executor.resize(self._slots)
+
     def start(self) -> None:
         """Pull tasks, with the present number of slots."""
         if self._pulling is not None:

@@ -1,0 +1,94 @@
+"""`fdn tune`: shows, stops and resumes self-tuning."""
+
+import getpass
+from typing import Final, Literal
+
+import click
+
+from fdn.cli.connection import ask, connected
+from fdn.cli.examples import examples
+from fdn.cli.gathered import clock, echo
+from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.output import Column
+from fdn.port import plain
+from fdn.services.tuning.requests import GetTuning, SwitchTuning
+
+__all__ = ("command",)
+
+_SETTINGS: Final = (Column("setting"), Column("value"), Column("default"), Column("low"), Column("high"))
+_LOADS: Final = (
+    Column("name", "LOAD"),
+    Column("gain", show=lambda gain: f"{gain:+.0%}" if gain else "none"),
+    Column("values", show=lambda values: " ".join(f"{key}={it}" for key, it in values.items()) or "defaults"),
+)
+_ATTEMPTS: Final = (
+    Column("at", "TIME", show=lambda at: clock(at)[:-4]),
+    Column("load"),
+    Column("setting"),
+    Column("before"),
+    Column("tried"),
+    Column("kept"),
+    Column("evidence"),
+)
+
+
+@examples("fdn tune status", "fdn tune history", "fdn tune off")
+@click.group("tune")
+def command() -> None:
+    """Show, stop and resume the self-tuning of fdn's own pools, windows and batches."""
+
+
+@examples("fdn tune status", "fdn tune status --json")
+@command.command("status")
+@output_options
+@target_options
+@click.pass_obj
+def status(invocation: Invocation, /) -> None:
+    """Show what self-tuning does now, the tuned values, and the gain for each kind of load."""
+    with connected(invocation) as client:
+        found = plain(ask(client, GetTuning()))
+    if invocation.printer.is_json:
+        invocation.emit(found)
+        return
+    echo(found["summary"] + (f" Node {found['decider']} decides." if found["decider"] else ""), "")
+    invocation.emit(found["settings"], *_SETTINGS)
+    if found["loads"]:
+        echo("")
+        invocation.emit(found["loads"], *_LOADS)
+
+
+@examples("fdn tune history")
+@command.command("history")
+@output_options
+@target_options
+@click.pass_obj
+def history(invocation: Invocation, /) -> None:
+    """List the values that self-tuning has tried, each with its measurement."""
+    with connected(invocation) as client:
+        loads = plain(ask(client, GetTuning()))["loads"]
+    rows = [{"load": load["name"], **attempt} for load in loads for attempt in load["attempts"]]
+    invocation.emit(sorted(rows, key=lambda row: row["at"]), *_ATTEMPTS)
+
+
+def _switch(to: Literal["on", "off", "reset"], text: str) -> None:
+    @examples(f"fdn tune {to}")
+    @command.command(to, help=text)
+    @output_options
+    @target_options
+    @click.pass_obj
+    def switch(invocation: Invocation, /) -> None:
+        with connected(invocation) as client:
+            found = plain(ask(client, SwitchTuning(to, _user())))
+        invocation.emit(found) if invocation.printer.is_json else echo(found["summary"])
+
+
+def _user() -> str:
+    try:
+        return getpass.getuser()
+    except (OSError, KeyError):  # a container's user may have no name
+        return ""
+
+
+_switch("on", "Resume self-tuning on the nodes that have the setting tuning.enabled.")
+_switch("off", "Stop self-tuning, and return to the defaults. The known loads are kept.")
+_switch("reset", "Forget all loads, and start again from the defaults.")

@@ -1,0 +1,50 @@
+"""The settings that self-tuning may change, and their bounds.
+
+Lanes, stripes and the links' credit are absent on purpose: each link adapts those itself, and no quantity has two
+tuners.
+"""
+
+from typing import Final, NamedTuple
+
+from fdn.settings import Settings, value_of
+
+__all__ = ("KNOBS", "STEP", "Knob")
+
+STEP: Final = 4  # the factor between two values
+
+
+class Knob(NamedTuple):
+    """One setting.
+
+    Attributes:
+        is_pool: Whether work demonstrably waits for this limit when it is pressed.
+    """
+
+    setting: str
+    default: int
+    low: int
+    high: int
+    is_pool: bool
+
+    @property
+    def field(self) -> str:
+        """The name in the section of the live configuration."""
+        return self.setting.replace(".", "_")
+
+
+def _knob(setting: str, steps_down: int, steps_up: int, *, is_pool: bool = False) -> Knob:
+    default = int(value_of(Settings(), setting))
+    return Knob(setting, default, default // STEP**steps_down, default * STEP**steps_up, is_pool)
+
+
+KNOBS: Final = {
+    knob.setting: knob
+    for knob in (
+        _knob("calls.concurrency", 0, 2, is_pool=True),
+        _knob("tasks.slots", 0, 2, is_pool=True),
+        _knob("tasks.threads", 0, 2, is_pool=True),
+        _knob("calls.stream_window_bytes", 0, 2),
+        _knob("calls.stream_window_items", 0, 2),
+        _knob("data.sends_per_pass_max", 2, 1),
+    )
+}

@@ -1,0 +1,130 @@
+"""Self-tuning as a part. A node without `tuning.enabled` loads it only to report its work, and changes nothing."""
+
+import asyncio
+import contextlib
+import contextvars
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from fdn.coordination.desired import DesiredRows
+from fdn.errors import ConfigError, Conflict
+from fdn.parts import PartOf
+from fdn.runtime.part import Part
+from fdn.runtime.responding import answers
+from fdn.services.tuning import requests
+from fdn.services.tuning.judging import ClusterActivity, merged
+from fdn.services.tuning.knobs import KNOBS
+from fdn.services.tuning.local import TunedNode
+from fdn.services.tuning.settings import TuningSettings
+from fdn.services.tuning.store import TuningStore
+from fdn.services.tuning.tuner import Tuner, tuned_values
+
+if TYPE_CHECKING:
+    from fdn.kernel import Kernel
+    from fdn.services.config.api import LiveConfig
+
+__all__ = ("TuningPart",)
+
+_ENABLE: Final = "set tuning.enabled = true, or FDN_TUNING__ENABLED=true, on the nodes to tune"
+_WRITES_MAX: Final = 5
+
+
+class TuningPart(Part):
+    """Follows the tuned values, samples this node, and runs a `Tuner`."""
+
+    def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
+        super().__init__(kernel, declared)
+        self._settings: TuningSettings = kernel.settings.section("tuning")
+        self._rows = DesiredRows(lambda name, payload: kernel.host.run(kernel.consensus.ask_store(name, payload)))
+        self._config: LiveConfig[Any] | None = None
+        self._tasks: list[asyncio.Task[None]] = []
+
+    async def start(self) -> None:
+        self._node = TunedNode(self.kernel, is_enabled=self._settings.enabled)
+        if self._settings.enabled:
+            from fdn.services.tuning.section import TunedValues  # here, because a node may adopt each imported section
+
+            self._config = self.kernel.node.config(TunedValues)
+
+    def on_ready(self) -> None:
+        if self._config is not None:
+            tuner = Tuner(self.kernel, self._store(), self._config, self._sample_all)
+            for work in (self._follow(self._config), tuner.run()):
+                self._tasks.append(asyncio.create_task(work, name="fdn-tuning", context=contextvars.Context()))
+
+    async def close(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    @answers(requests.SampleActivity)
+    async def _sample(self, request: requests.SampleActivity) -> requests.NodeActivity:
+        if self._config is not None:
+            self._node.apply(tuned_values(self._config.now))
+        return self._node.sample()
+
+    @answers(requests.GetTuning)
+    async def _status(self, request: requests.GetTuning) -> requests.TuningStatus:
+        return self._described(await self._read())
+
+    @answers(requests.SwitchTuning)
+    async def _switch(self, request: requests.SwitchTuning) -> requests.TuningStatus:
+        author = self.signed(request.author) or self.kernel.identity.name
+        for writes_left in reversed(range(_WRITES_MAX)):
+            state = (store := await self._read()).state
+            if not (store.holder or self._settings.enabled):
+                if request.to == "on":
+                    raise ConfigError("no running node has self-tuning enabled", hint=_ENABLE)
+                if state == requests.TuningState():
+                    return self._described(store)
+            if request.to != "on":
+                state.values, state.switches = {}, 0
+            if request.to == "reset":
+                state.loads = []
+            else:
+                state.stopped = "" if request.to == "on" else f"{author} has turned it off"
+            state.is_changing, state.summary = True, ""
+            with contextlib.suppress(*[Conflict] if writes_left else []):
+                await store.write(decides=False)
+                break
+        text = "self-tuning forgets all loads" if request.to == "reset" else f"self-tuning is turned {request.to}"
+        self.kernel.journal.write("tuning", "tuning", text, actor=author)
+        return self._described(store)
+
+    def _store(self) -> TuningStore:
+        return TuningStore(self._rows, self.kernel.identity.node)
+
+    async def _read(self) -> TuningStore:
+        store = self._store()
+        if self.kernel.identity.cluster_id or self._settings.enabled:  # a question must not begin consensus
+            await store.read()
+        return store
+
+    def _described(self, store: TuningStore) -> requests.TuningStatus:
+        state, decider = store.state, self.kernel.view().members.get(store.holder)
+        settings = [
+            requests.TunedSetting(key, it.default, state.values.get(key, it.default), it.low, it.high)
+            for key, it in KNOBS.items()
+        ]
+        rest = decider.name if decider else "", settings, state.loads
+        if state.stopped:
+            return requests.TuningStatus(
+                "off", f"Self-tuning is off: {state.stopped}. `fdn tune on` resumes it.", *rest
+            )
+        if not (store.holder or self._settings.enabled):
+            return requests.TuningStatus("off", f"Self-tuning is off: {_ENABLE}.", *rest)
+        is_trying = state.is_changing and bool(state.summary)
+        return requests.TuningStatus("trying" if is_trying else "watching", state.summary or "Measuring.", *rest)
+
+    async def _follow(self, config: "LiveConfig[Any]") -> None:
+        async for snapshot in config.watch():
+            self._node.apply(tuned_values(snapshot))
+
+    async def _sample_all(self) -> ClusterActivity:
+        asked = await self.ask_all(requests.SampleActivity(), timeout_s=max(2.0, self._settings.sample_s))
+        nodes = []
+        for answer in asked.answers.values():
+            with contextlib.suppress(msgspec.ValidationError):
+                nodes.append(msgspec.convert(answer, requests.NodeActivity))
+        return merged(nodes)

@@ -1,0 +1,195 @@
+"""The decider's loop: measure, stage one value, measure again, and keep the value or take it back."""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from fdn.errors import BadRequest, Conflict, Error
+from fdn.services.tuning.judging import ClusterActivity, TuningVerdict, judge, load_for, may_switch_in_s, next_move
+from fdn.services.tuning.knobs import KNOBS
+from fdn.services.tuning.requests import KnownLoad, TuningAttempt
+from fdn.services.tuning.settings import TuningSettings
+from fdn.services.tuning.store import TuningStore
+
+if TYPE_CHECKING:
+    from fdn.kernel import Kernel
+    from fdn.services.config.api import LiveConfig
+
+__all__ = ("Tuner", "tuned_values")
+
+_log = logging.getLogger(__name__)
+_SAMPLES: Final = 5  # in one measurement
+_FIRST: Final = 0.25  # the share of the nodes that get a value first
+_TRIAL_SAMPLES: Final = 3
+_LOADS_MAX: Final = 16
+_ATTEMPTS_MAX: Final = 24
+_SWITCHES_MAX: Final = 12
+
+
+def tuned_values(snapshot: Any) -> dict[str, int]:
+    """Return a snapshot of the section `fdn_tuning` by setting."""
+    return {setting: getattr(snapshot, knob.field) for setting, knob in KNOBS.items()}
+
+
+class Tuner:
+    """Runs on every enabled node, and acts on the node that holds the lease.
+
+    The state is marked before each change of the configuration, so a successor takes an unfinished attempt back.
+
+    Args:
+        sample: Asks all members for their work since the last sample.
+    """
+
+    def __init__(
+        self,
+        kernel: "Kernel",
+        store: TuningStore,
+        config: "LiveConfig[Any]",
+        sample: Callable[[], Awaitable[ClusterActivity]],
+    ) -> None:
+        self._kernel, self._store, self._config, self._sample = kernel, store, config, sample
+        self._settings: TuningSettings = kernel.settings.section("tuning")
+
+    async def run(self) -> None:
+        """Never returns."""
+        while True:
+            try:
+                if await self._round():
+                    continue
+            except Conflict as error:
+                _log.debug("self-tuning begins again: %s", error)
+                await asyncio.sleep(self._settings.sample_s)
+                continue
+            except Error as error:
+                _log.debug("self-tuning waits: %s", error)
+            except Exception:
+                _log.exception("a round of self-tuning failed")
+            await asyncio.sleep(_SAMPLES * self._settings.sample_s)
+
+    async def _round(self) -> bool:
+        """Take one step. Returns whether the next should follow at once."""
+        store = self._store
+        await store.read()
+        state = store.state
+        if not store.holder and self._kernel.is_ready():
+            await store.write()
+        if store.holder != self._kernel.identity.node:
+            return False
+        if state.is_changing:
+            await self._settle("self-tuning returns to its last decision")
+        if state.stopped:
+            return False
+        samples = await self._measure()
+        if not self._runs(state.values):
+            state.stopped = "an operator has changed the section fdn_tuning"
+            await store.write()
+            self._journal("tuning", "self-tuning stops", cause=state.stopped, level="warning")
+            return False
+        if (load := load_for(samples, state.loads)) is None:
+            return await self._say("There is too little work to measure.")
+        if load.values != state.values:
+            return await self._recall(load)
+        if not state.loads or state.loads[0] is not load:
+            self._make_present(load)
+            await store.write()
+        if move := next_move(load, samples, self._kernel.wall(), self._settings.retry_s):
+            await self._attempt(load, samples, *move)
+            return True
+        if load.values:
+            return await self._say(f"The load ({load.name}) has gained {load.gain:.0%}. Nothing more can be gained.")
+        why = "no other value helped" if load.attempts else "no tunable limit holds it back"
+        return await self._say(f"Nothing can be gained for the load ({load.name}): {why}.")
+
+    async def _recall(self, load: KnownLoad) -> bool:
+        """Change to the values of another load. A new load starts from the defaults."""
+        state, now = self._store.state, self._kernel.wall()
+        if may_switch_in_s(state, now):
+            return await self._say(f"The load ({load.name}) waits for its values, because the load changes often.")
+        is_recent = now - state.switched_at < self._settings.retry_s
+        state.switches, state.switched_at = min(_SWITCHES_MAX, state.switches + 1) if is_recent else 1, now
+        state.values, state.summary = dict(load.values), f"The load has changed to {load.name}."
+        self._make_present(load)
+        text = f"self-tuning changes to {'the remembered values' if load.values else 'the defaults'}"
+        await self._settle(f"{text} for {load.name}")
+        self._journal("tuning", text, cause=f"the load has changed to {load.name}")
+        return True
+
+    async def _attempt(self, load: KnownLoad, before: Sequence[ClusterActivity], setting: str, tried: int) -> None:
+        state, gain_min = self._store.state, self._settings.gain_min
+        old = load.values.get(setting, KNOBS[setting].default)
+        state.is_changing, state.summary = True, f"Trying {setting} = {tried} for the load ({load.name})."
+        await self._store.write()
+        if refusal := await self._stage(setting, tried, f"self-tuning tries {setting} for {load.name}"):
+            verdict = TuningVerdict(0.0, refusal)
+        else:
+            after = await self._measure()
+            verdict = judge(before, after, gain_min)
+            if verdict.gain and not KNOBS[setting].is_pool:  # the offered load may have risen meanwhile
+                await self._release(state.values, f"self-tuning checks the gain of {setting}")
+                verdict = min(verdict, judge(await self._measure(), after, gain_min))
+        attempt = TuningAttempt(self._kernel.wall(), setting, old, tried, bool(verdict.gain), verdict.evidence)
+        load.attempts = [*load.attempts, attempt][-_ATTEMPTS_MAX:]
+        if verdict.gain:
+            load.values[setting] = state.values[setting] = tried
+            load.gain = round((1 + load.gain) * (1 + verdict.gain) - 1, 3)
+        text = f"self-tuning {'keeps' if verdict.gain else 'rejects'} {setting} = {tried}"
+        state.summary = f"{text.capitalize()}."
+        await self._settle(text)
+        self._journal(setting, text, cause=verdict.evidence)
+
+    async def _stage(self, setting: str, value: int, why: str) -> str:
+        """Give a value to some nodes, and then to all. Returns the evidence if the trial was reverted."""
+        values, watch_s = {KNOBS[setting].field: value}, _TRIAL_SAMPLES * self._settings.sample_s
+        try:
+            release = await self._config.set(values, why=why, first=_FIRST, watch=watch_s)
+        except BadRequest:  # a trial needs two enabled nodes
+            release = await self._config.set(values, why=why)
+        while release.state == "trial":
+            await asyncio.sleep(self._settings.sample_s / 2)
+            await self._store.check()
+            release = next((it for it in await self._config.history(3) if it.number == release.number), release)
+        return release.evidence if release.state == "reverted" else ""
+
+    async def _settle(self, why: str) -> None:
+        """Store the state, and make the configuration follow it."""
+        state = self._store.state
+        state.is_changing = True
+        await self._store.write()
+        await self._release(state.values, why)
+        state.is_changing = False
+        await self._store.write()
+
+    async def _release(self, values: Mapping[str, int], why: str) -> None:
+        if any(it.state == "trial" for it in await self._config.history(1)):
+            raise Conflict("a value is on trial")
+        if not self._runs(values):
+            unset = [knob.field for setting, knob in KNOBS.items() if setting not in values]
+            fields = {KNOBS[setting].field: value for setting, value in values.items() if setting in KNOBS}
+            await self._config.set(fields, unset=unset, why=why)
+
+    def _runs(self, values: Mapping[str, int]) -> bool:
+        running = tuned_values(self._config.now)
+        return all(running[setting] == values.get(setting, knob.default) for setting, knob in KNOBS.items())
+
+    async def _measure(self) -> list[ClusterActivity]:
+        samples = []
+        for _ in range(_SAMPLES + 1):
+            await asyncio.sleep(self._settings.sample_s)
+            await self._store.check()
+            samples.append(await self._sample())
+        return samples[1:]  # the first lets the last change settle
+
+    def _make_present(self, load: KnownLoad) -> None:
+        state = self._store.state
+        state.loads = [load, *(it for it in state.loads if it is not load)][:_LOADS_MAX]
+
+    async def _say(self, summary: str) -> bool:
+        if summary != self._store.state.summary:
+            self._store.state.summary = summary
+            await self._store.write()
+        return False
+
+    def _journal(self, subject: str, text: str, *, cause: str, level: str = "info") -> None:
+        _log.info("%s: %s", text, cause)
+        self._kernel.journal.write("tuning", subject, text, cause=cause, actor=self._kernel.identity.name, level=level)
