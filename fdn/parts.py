@@ -79,6 +79,8 @@ class PartOf(NamedTuple):
         stores: Patterns of the part's files in the data directory. Such a part implements `hand_over`,
             `is_safe_to_stop` and `problems`.
         history: Patterns of the part's files that describe only this node's past, and end with the node.
+        backup: The subclass of `fdn.runtime.backup_hooks.PartBackup`, as `module:Class`.
+        no_backup: Why a part that has `stores`, `rows` or a table in the partitions needs no `backup`.
     """
 
     name: str
@@ -104,6 +106,8 @@ class PartOf(NamedTuple):
     rows: str = ""
     stores: tuple[str, ...] = ()
     history: tuple[str, ...] = ()
+    backup: str = ""
+    no_backup: str = ""
 
 
 def resolve(reference: str) -> Any:
@@ -130,7 +134,8 @@ ADMIN: Final = Permission("admin")
 # Prefixes of system services that no node forwards for a client, because they lie behind a permission check.
 MEMBERS_ONLY: Final = ("fdn.replica.",)
 _LOG_MODULES: Final = (
-    "consumers.requests batch_table checksums holder logs messages placement problems records replication store"
+    "consumers.requests batch_table checksums holder log_backup logs messages placement problems records replication "
+    "store"
 )
 
 # Parts close in reverse order. List a part after the parts that it uses.
@@ -173,7 +178,10 @@ PARTS: Final = [
         },
         protocols=("fdn.raft", "fdn.consensus", "fdn.detour", "fdn.acknowledged"),
         stores=("consensus*",),
+        backup="fdn.coordination.backup:ConsensusBackup",
         exports=(
+            "fdn.coordination.backup",
+            "fdn.coordination.counter",
             "fdn.coordination.claim_ages",
             "fdn.coordination.decider",
             "fdn.coordination.desired",
@@ -194,6 +202,7 @@ PARTS: Final = [
             **_each("fdn", "quorum.load quorum.store eventual.root eventual.store", ADMIN),
         },
         stores=("copies.*",),
+        backup="fdn.coordination.leaderless.backup:LeaderlessBackup",
         protocols=("fdn.eventual",),
         owns=("fdn.coordination.leaderless", "fdn.coordination.eventual", "fdn.coordination.quorum"),
     ),
@@ -219,6 +228,7 @@ PARTS: Final = [
         handle={"streams": "fdn.services.streams.api:StreamAdmin"},
         rows="streams",
         stores=("streams.*",),
+        backup="fdn.services.streams.backup:StreamsBackup",
     ),
     PartOf(
         "consumers",
@@ -255,14 +265,16 @@ PARTS: Final = [
         record_bytes_max=22,
         rows="partitions",
         stores=("partitions.*",),
+        backup="fdn.services.partitions.backup:PartitionsBackup",
         follows_members=True,
-        exports=("fdn.services.partitions.part", "fdn.services.partitions.tenant"),
+        exports=("fdn.services.partitions.backup", "fdn.services.partitions.part", "fdn.services.partitions.tenant"),
     ),
     PartOf(
         "supervision",
         "fdn.services.supervision.part:SupervisionPart",
         settings=("fdn.services.supervision.settings:SupervisionSettings",),
         page="fdn.services.supervision.page",
+        backup="fdn.services.supervision.backup:SupervisionBackup",
         requests=Requests("fdn.child.", "fdn.services.supervision.requests"),
         handle={"spawn": "fdn.services.supervision.api:spawn", "children": "fdn.services.supervision.api:Children"},
         drains_before="calls",
@@ -274,6 +286,7 @@ PARTS: Final = [
         settings=("fdn.services.tasks.settings:TaskSettings",),
         commands={"task": ("fdn.services.tasks.commands", "List, inspect, submit, retry and cancel background tasks.")},
         page="fdn.services.tasks.page",
+        backup="fdn.services.tasks.backup:TasksBackup",
         requests=Requests("fdn.task.", "fdn.services.tasks.requests"),
         handle={"submit": "fdn.services.tasks.api:submit", "tasks": "fdn.services.tasks.api:Tasks"},
         readings="fdn.services.tasks.readings:task_readings",
@@ -300,6 +313,7 @@ PARTS: Final = [
         record_bytes_max=28,
         rows="config",
         stores=("config.*",),
+        backup="fdn.services.config.backup:ConfigBackup",
         follows_members=True,
         exports=("fdn.services.config.api", "fdn.services.config.declaring", "fdn.services.config.requests"),
     ),
@@ -346,6 +360,7 @@ PARTS: Final = [
         settings=("fdn.services.actors.settings:ActorSettings",),
         commands={"actor": ("fdn.services.actors.commands", "List, show, move and stop actors.")},
         page="fdn.services.actors.page",
+        backup="fdn.services.actors.backup:ActorsBackup",
         requests=Requests("fdn.actors.", "fdn.services.actors.requests"),
         handle={"actor": "fdn.services.actors.api:actor", "actors": "fdn.services.actors.api:Actors"},
         drains_before="calls",
@@ -450,6 +465,7 @@ PARTS: Final = [
         handle={"problems": "fdn.services.alerts.api:ProblemReader"},
         record_bytes_max=5,
         rows="alerts",
+        backup="fdn.services.alerts.backup:AlertsBackup",
         exports=("fdn.services.alerts.requests",),
     ),
     PartOf(
@@ -457,6 +473,25 @@ PARTS: Final = [
         "fdn.services.doctor.part:DoctorPart",
         plane="control",
         requests=Requests("fdn.doctor.", "fdn.services.doctor.requests"),
+    ),
+    PartOf(
+        "backup",
+        "fdn.services.backup.part:BackupPart",
+        needed=lambda kernel: (
+            "backup" in kernel.settings.parts
+            or (kernel.identity.folder and (kernel.identity.folder / "backup.restoring").exists())
+        ),
+        settings=("fdn.services.backup.settings:BackupSettings",),
+        commands={
+            "backup": ("fdn.services.backup.commands.backup", "Write one file of everything that the cluster stores."),
+            "restore": ("fdn.services.backup.commands.restore", "Fill a new cluster from a backup."),
+        },
+        requests=Requests("fdn.backup.", "fdn.services.backup.requests"),
+        record_bytes_max=1,
+        follows_members=True,
+        rows="backup",
+        history=("backup.*",),
+        no_backup="its rows describe the backups and restores of this cluster only",
     ),
     PartOf(
         "retirement",
@@ -489,6 +524,7 @@ PARTS: Final = [
         handle={"healing": "fdn.services.healing.api:Healing"},
         record_bytes_max=1,
         rows="healing",
+        no_backup="its actions concern this cluster's nodes, and an operator turns its remedies on for each cluster",
         history=("healing.on", "damaged-*"),
         follows_members=True,
     ),

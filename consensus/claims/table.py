@@ -1,5 +1,6 @@
 """All lines of a machine: what is asked of them, and what happens to them when a session ends."""
 
+import bisect
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Final
 
@@ -126,6 +127,22 @@ class ClaimTable:
             for claim in line.claims():
                 self._bytes += _weight(claim)
                 self._owned.setdefault(claim.session, {})[claim.number] = line
+
+    def refill(self, name: str, after: int, items: Collection[Item], index: int) -> int:
+        """Replace a queue's waiting items above the number `after`. Returns the number of its waiting items.
+
+        Raises:
+            ClaimRefused: The items exceed a limit, and nothing has changed.
+        """
+        line = self._lines.get((ClaimKind.QUEUE, name)) or ClaimQueue(ClaimKind.QUEUE, name)
+        kept = bisect.bisect_right(line.items, after, key=lambda item: item.number)
+        added = sum(map(_weight, items)) - sum(map(_weight, line.items[kept:]))
+        self._check(line, max((item.value for item in items), key=len, default=b""), added)
+        self._hold(line)
+        line.items[kept:] = items
+        self._bytes += added
+        self._admit(line, index)
+        return len(line.items)
 
     # -- operations
 

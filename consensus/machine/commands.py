@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import msgspec
 
-from fdn.consensus.claims import Claim, ClaimKind, LineOperation
+from fdn.consensus.claims import Claim, ClaimKind, Item, LineOperation
 from fdn.consensus.errors import RemoteProtocolError
 from fdn.consensus.identity import LogIndex
 
@@ -34,7 +34,9 @@ __all__ = (
     "Operator",
     "Property",
     "Put",
+    "RefillQueue",
     "Result",
+    "SkipRevisions",
     "Subscriptable",
     "Txn",
     "TxnResult",
@@ -192,7 +194,21 @@ class Txn(msgspec.Struct, frozen=True, array_like=True, tag=_name):
     guards: tuple[Guard, ...] = ()
 
 
-Operation: TypeAlias = Txn | LineOperation
+class SkipRevisions(msgspec.Struct, frozen=True, array_like=True, tag=_name):
+    """Make every later revision, and so every later fencing token, exceed `floor`. Only a restore sends this."""
+
+    floor: int
+
+
+class RefillQueue(msgspec.Struct, frozen=True, array_like=True, tag=_name):
+    """Replace a queue's waiting items above the number `after` with `items`. Only a restore sends this."""
+
+    name: str
+    after: int
+    items: tuple[Item, ...]
+
+
+Operation: TypeAlias = Txn | LineOperation | SkipRevisions | RefillQueue
 
 
 class OpenSession(msgspec.Struct, frozen=True, array_like=True, tag=_name):

@@ -20,7 +20,9 @@ from fdn.consensus.machine.commands import (
     KeyValue,
     OpenSession,
     Operation,
+    RefillQueue,
     Result,
+    SkipRevisions,
     Txn,
     decode_command,
 )
@@ -33,6 +35,7 @@ from fdn.consensus.raft.messages import Entry, EntryKind
 __all__ = ("Machine", "MachineState", "read_state")
 
 _FORMAT: Final = 1
+_REVISION_MAX: Final = 2**52 - 2**48  # of a skip; session handles begin at 2**52
 _PIECE_BYTES: Final = 64 * 1024
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -46,7 +49,11 @@ class _Head(msgspec.Struct, frozen=True, array_like=True):
     lines: int = 0
 
 
-_heads = msgspec.msgpack.Decoder(_Head)
+class _RestoredHead(_Head, frozen=True):
+    skipped: int = 0  # written only after a restore, so that all versions make equal snapshots before one
+
+
+_heads = msgspec.msgpack.Decoder(_RestoredHead)
 _sessions = msgspec.msgpack.Decoder(MachineSession)
 _rows = msgspec.msgpack.Decoder(KeyValue)
 _lines = msgspec.msgpack.Decoder(ClaimQueue)
@@ -60,6 +67,7 @@ class MachineState:
     sessions: list[MachineSession]
     lines: list[ClaimQueue]
     store: Store
+    skipped: int = 0
 
 
 def read_state(pieces: Iterable[bytes], limits: MachineLimits) -> MachineState:
@@ -83,7 +91,7 @@ def read_state(pieces: Iterable[bytes], limits: MachineLimits) -> MachineState:
         raise RemoteProtocolError("the snapshot cannot be read: it ends too early") from None
     except (msgspec.MsgspecError, ValueError) as error:
         raise RemoteProtocolError(f"the snapshot cannot be read: {error}") from error
-    return MachineState(head.index, sessions, lines, store)
+    return MachineState(head.index, sessions, lines, store, head.skipped)
 
 
 class Machine:
@@ -96,7 +104,8 @@ class Machine:
         on_line: See `ClaimTable`.
 
     Attributes:
-        index: Of the last entry that was applied; the revision of the state.
+        index: The revision of the state: the index of the last applied entry, plus `skipped`.
+        skipped: The number of revisions that restores have left out.
         history: What changed.
         lines: Locks and all that is like them: to be read only.
     """
@@ -109,6 +118,7 @@ class Machine:
         on_line: OnLine = lambda line, settled: None,
     ) -> None:
         self.index = LogIndex(0)
+        self.skipped = 0
         self.history = History(changes_max)
         self._limits = limits
         self._store = Store(limits)
@@ -130,15 +140,19 @@ class Machine:
         """Read, without the log. How fresh that is depends on what Raft's `Read` said before."""
         return self._store.get(wanted)
 
+    def rows(self) -> Iterator[KeyValue]:
+        """Return all rows as they are now, in the order of their keys. Later entries do not show."""
+        return self._store.dump()
+
     def apply(self, entry: Entry) -> Result:
         """Carry out a committed entry; they come in order, without gaps.
 
         Returns:
             For whoever asked. An entry that is not a command has nothing to say.
         """
-        if entry.index != self.index + 1:
-            raise ValueError(f"entry {entry.index} cannot be applied after {self.index}")
-        self.index = entry.index
+        if entry.index + self.skipped != self.index + 1:
+            raise ValueError(f"entry {entry.index} cannot be applied after {self.index - self.skipped}")
+        self.index = LogIndex(self.index + 1)
         if entry.kind is not EntryKind.COMMAND:
             return None
         try:
@@ -151,9 +165,9 @@ class Machine:
             case Do():
                 result, changes = self._do(command)
             case OpenSession():
-                result = self._sessions.open(entry.index, command)
-                if entry.index in self._sessions:
-                    self._on_session(entry.index, command.ttl_s)
+                result = self._sessions.open(self.index, command)
+                if self.index in self._sessions:
+                    self._on_session(self.index, command.ttl_s)
             case CloseSession(session=handle):
                 session = self._sessions.of(handle)
                 changes = self._end((session.number,), expired=False) if session is not None else []
@@ -170,6 +184,8 @@ class Machine:
         lasts if there is much. Answers are kept, and told, in the order in which the log gave them.
         """
         head = _Head(_FORMAT, self.index, len(self._sessions), len(self._store), len(self.lines))
+        if self.skipped:
+            head = _RestoredHead(*msgspec.structs.astuple(head), self.skipped)  # type: ignore[call-arg]
         packed = [_encode(head), *map(_encode, self._sessions), *map(_encode, self.lines)]
         return _pieces(packed, self._store.dump())
 
@@ -186,7 +202,7 @@ class Machine:
         self._sessions.load(state.sessions)
         self.lines.load(state.lines)
         self._store = state.store
-        self.index = state.index
+        self.index, self.skipped = state.index, state.skipped
         self.history.reset(state.index)
 
     def _do(self, command: Do) -> tuple[Result, list[KeyChange]]:
@@ -205,6 +221,10 @@ class Machine:
                     return Failure(FailureCode.FENCED, "the session of the claim has ended, or never existed"), []
                 operation = msgspec.structs.replace(operation, session=owner.number)
             if not isinstance(operation, Txn):
+                if isinstance(operation, SkipRevisions):
+                    return self._skip(operation.floor), []
+                if isinstance(operation, RefillQueue):
+                    return self.lines.refill(operation.name, operation.after, operation.items, self.index), []
                 return self.lines.carry_out(operation, self.index, session), []
             self._store.check(operation)
         except TooMuch as error:
@@ -217,6 +237,13 @@ class Machine:
                     FailureCode.FENCED, f"nobody holds {guard.kind} {guard.name!r} with token {guard.token} any more"
                 ), []
         return self._store.carry_out(operation, self.index, session)
+
+    def _skip(self, floor: int) -> Result:
+        if floor > _REVISION_MAX:
+            return Failure(FailureCode.TOO_MUCH, f"revisions may skip to {_REVISION_MAX} at most")
+        if floor > self.index:
+            self.index, self.skipped = LogIndex(floor), self.skipped + floor - self.index
+        return int(self.index)
 
     def _end(self, sessions: Iterable[LogIndex], *, expired: bool) -> list[KeyChange]:
         """They end together, so that nothing is handed from one of them to the next."""

@@ -123,6 +123,8 @@ def find_command(ctx: click.Context, words: Sequence[str]) -> tuple[list[str], c
         if word == "help":
             rest = [*rest[1:], "--help"]
             continue
+        if word not in names and (default := getattr(command, "default_command", "")) and not word.isalpha():
+            word, rest = default, [default, *rest]
         if word not in names:
             typed = [*path, word, *rest[1:]]
             known = _longest(typed, {*ALIASES, *ADVICE})
@@ -133,6 +135,8 @@ def find_command(ctx: click.Context, words: Sequence[str]) -> tuple[list[str], c
                 advice = ADVICE.get(known) or _nearest(word, names, path)
                 if path and known in ADVICE:
                     advice = f"{advice}; {_nearest(word, names, path)}"
+                if hasattr(command, "default_command"):
+                    advice = f"{advice}; for a file of that name, write ./{rest[0]}"
                 unknown = max(" ".join([*path, rest[0]]), known, key=len)
                 raise click.UsageError(f'there is no command "{unknown}"; {advice}', ctx)
             word = synonyms[0]

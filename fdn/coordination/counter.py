@@ -1,14 +1,17 @@
 """Numbers that all nodes count on."""
 
 import asyncio
+from typing import Final
 
-from fdn.consensus.machine import Add
+from fdn.consensus.machine import Add, KeyValue
 from fdn.coordination.kv import Kv
 from fdn.durations import Duration
 from fdn.errors import BadRequest
 from fdn.handle import Handle
 
-__all__ = ("Counter", "Sequence")
+__all__ = ("RESTORED_MIN", "Counter", "Sequence")
+
+RESTORED_MIN: Final = 2**50  # only a restore makes revisions this large
 
 
 class Counter(Handle):
@@ -27,8 +30,10 @@ class Counter(Handle):
 
     async def add(self, amount: int = 1, *, timeout: Duration | None = None) -> int:
         """Add `amount`, and return the new value. A counter starts at 0."""
-        result = await self._kv.txn(then=[Add(self._key, amount)], timeout=timeout)
-        return int(result.rows[0][0].value)
+        return int((await self._added(amount, timeout)).value)
+
+    async def _added(self, amount: int, timeout: Duration | None = None) -> KeyValue:
+        return (await self._kv.txn(then=[Add(self._key, amount)], timeout=timeout)).rows[0][0]
 
     async def get(self, *, timeout: Duration | None = None) -> int:
         """Return the current value."""
@@ -37,7 +42,10 @@ class Counter(Handle):
 
 
 class Sequence(Handle):
-    """A generator of unique numbers from 1. A stopped process leaves the rest of its block as a gap."""
+    """A generator of unique numbers from 1. A stopped process leaves the rest of its block as a gap.
+
+    In a restored cluster, the numbers continue above all numbers that the backed-up cluster can have given out.
+    """
 
     _NEEDS_TURNS = True
 
@@ -55,10 +63,15 @@ class Sequence(Handle):
     async def next(self) -> int:
         """Return the next number. Reserving a block can raise the errors of `fdn.Kv`."""
         if self._block == 1:
-            return await self._counter.add()
+            return await self._reserve()
         async with self._taking:
             for number in self._left:
                 return number
-            last = await self._counter.add(self._block)
+            last = await self._reserve()
             self._left = iter(range(last - self._block + 1, last + 1))
             return next(self._left)
+
+    async def _reserve(self) -> int:
+        """Return the last number of a new block. A key that was created after a restore counts from its revision."""
+        row = await self._counter._added(self._block)
+        return int(row.value) + (row.created if row.created >= RESTORED_MIN else 0)

@@ -110,7 +110,7 @@ class Sweeper:
             for change in changes:
                 self._due.pop(change.key, None)
                 if change.now is not None:
-                    self._note(change.now, is_fresh=change.revision > self._replayed)
+                    self._note(change.now, is_fresh=change.revision - self._machine.skipped > self._replayed)
         if len(self._heap) > 2 * len(self._due) + _BATCH_KEYS:
             self._heap = sorted((at, key) for key, at in self._due.items())
         self._arm()

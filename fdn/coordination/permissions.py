@@ -8,6 +8,7 @@ import msgspec
 from fdn.consensus.claims import Enter, Leave, Push, Resize, Tell
 from fdn.consensus.errors import RemoteProtocolError
 from fdn.consensus.machine import Add, Delete, Do, Get, Operation, Put, Txn, decode_command
+from fdn.consensus.machine.commands import RefillQueue, SkipRevisions
 from fdn.coordination.messages import LineFor, Question, QuestionKind, WatchFor
 from fdn.coordination.rows import EXPIRIES
 from fdn.errors import Error
@@ -66,6 +67,8 @@ def _of_operation(operation: Operation) -> Iterator[tuple[str, str]]:
                         yield "write", each.key.removeprefix(EXPIRIES)  # an expiry belongs to its key
             for guard in operation.guards:
                 yield "hold", f"{guard.kind.value}/{guard.name}"
+        case SkipRevisions() | RefillQueue():
+            yield "admin", "backup.restore"
         case Push():
             yield "hold", f"queue/{operation.name}"
         case Resize():

@@ -25,6 +25,7 @@ KINDS: Final = (
     *("task_backlog", "task_failures", "task_without_node", "task_node_refused"),
     *("model_load_failed", "model_load_slow", "model_run_slow", "model_fallback"),
     *("node_frozen", "config_drift", "healing_stopped"),
+    *("backup_failed", "backup_old", "restore_unfinished"),
     *("restart_storm", "tree_failed", "child_without_node"),
     *("actor_mailbox_full", "actor_state_full", "actor_state_unreadable", "actor_node_full", "actor_alarm_failing"),
     *("queue_backlog", "queue_failed_items", "lock_held", "timer_failing", "events_dropped", "subscription_failing"),

@@ -76,6 +76,7 @@ class PartitionsPart(LogsPart[LedPartition]):
     """
 
     NOUN = "partition"
+    BACKUP_SERVER = "fdn.services.partitions.backup:PartitionBackupServer"
     MESSAGES = msgspec.msgpack.Decoder(PartitionMessage)
 
     def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
@@ -241,7 +242,8 @@ class PartitionsPart(LogsPart[LedPartition]):
         return LedPartition(copy, loaded, stored, self.settings.pending_bytes_max, self.kernel.wall, holder.touch)
 
     def _on_leading(self, led: LedPartition) -> None:
-        self._host.on_leading(led)
+        if not led.copy.row.restoring:
+            self._host.on_leading(led)
         self._steward.changed.set()
 
     def _on_row(self, former: StreamRow, row: StreamRow) -> None:

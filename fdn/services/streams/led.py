@@ -93,7 +93,8 @@ class LedStream:
     def first(self) -> int:
         """The oldest retained sequence number; `last + 1` in an empty stream."""
         row = self.copy.row
-        return max(self.base.last, row.purged, self.last - (row.policy.events_max or self.last)) + 1
+        removed = row.before(self.last, row.policy.events_max) if row.policy.events_max else 0
+        return row.outside_gaps(max(self.base.last, row.purged, removed) + 1)
 
     @property
     def size(self) -> int:
@@ -135,6 +136,7 @@ class LedStream:
             limit: The maximum number of events.
             wait_s: The longest wait for an event, at the end of the stream.
         """
+        start = self.copy.row.outside_gaps(start)
         if wait_s > 0 and max(start, self.first) > self.last and not self.ended:
             await self._wait(min(wait_s, _WAIT_S_MAX))
         first, last, limit = self.first, self.last, max(1, min(limit, 2**31))
@@ -151,7 +153,7 @@ class LedStream:
                 await asyncio.sleep(_DISK_LAG_S)
         events = [event for batch in batches for event in events_of(batch)]
         if events:
-            events, start = events[start - events[0].sequence :], events[-1].sequence + 1
+            events, start = events[max(0, start - events[0].sequence) :], events[-1].sequence + 1
         if pattern != ">":
             wanted = {subject for subject in {event.subject for event in events} if overlap(pattern, subject)}
             events = [event for event in events if event.subject in wanted]

@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic
 import msgspec
 
 from fdn.coordination.desired import DesiredRows
-from fdn.errors import BadRequest, Corrupt, DeadlineExceeded, Error, Unreachable
+from fdn.errors import BadRequest, Corrupt, DeadlineExceeded, Denied, Error, Unreachable, to_wire
 from fdn.messages.payloads import decode
 from fdn.messages.reporting import FailureLog
-from fdn.parts import PartOf
+from fdn.parts import PartOf, resolve
 from fdn.runtime.data_plane import Origin, Ticket
 from fdn.runtime.hand_over import PendingMove, StopSafety, is_retiring
 from fdn.runtime.part import Part
@@ -49,7 +49,7 @@ from fdn.services.streams.settings import StreamingSettings
 from fdn.services.streams.store import StreamStore
 from fdn.transports.channel import Channel
 from fdn.transports.errors import OversizedEnvelope
-from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.envelope import NIL, Envelope, Kind
 
 if TYPE_CHECKING:
     from fdn.kernel import Kernel
@@ -79,6 +79,7 @@ class LogsPart(Part, Generic[Led]):
     Attributes:
         NOUN: What messages call one log. It also names the protocol, the rows and the request for the catalog.
         MESSAGES: Decodes the protocol's messages.
+        BACKUP_SERVER: The subclass of `LogBackupServer`, as `module:Class`.
         is_behind: Whether a member knows a newer declaration.
         health: The state of the members' stores.
         faults: The `StoreFault` of each member that has one, by node id.
@@ -86,6 +87,7 @@ class LogsPart(Part, Generic[Led]):
     """
 
     NOUN: ClassVar[str]
+    BACKUP_SERVER: ClassVar[str]
     MESSAGES: ClassVar["msgspec.msgpack.Decoder[Any]"]
 
     def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
@@ -116,6 +118,8 @@ class LogsPart(Part, Generic[Led]):
         self._tasks: set[asyncio.Task[Any]] = set()
         self._dropped = FailureLog(self._loop, f"%d {self.NOUN} message(s) were dropped, the last with %s: %s")
         self._pieces = PieceJoiner()
+        self._backup_server: Any = None
+        self._backup_requests: set[tuple[str, int]] = set()
         self._messages_sent = 0
         self._is_started = self._is_closed = False
 
@@ -237,6 +241,8 @@ class LogsPart(Part, Generic[Led]):
         row, up = self.catalog.row(name), self.health.up
         if reason := outage(self, row):
             return reason
+        if row.restoring:
+            return "its restore is unfinished; see `fdn backup status`"
         if row.leader in up:
             return f"its leader {self.name_of(row.leader)} is slow, cut off or restarting"
         return "it has no leader, and a failover needs a majority of the consensus voters"
@@ -439,6 +445,10 @@ class LogsPart(Part, Generic[Led]):
                 self.watch.on_answer(sender)
         elif isinstance(message, LeaderRequest) and message.request == DOUBT:
             self.watch.on_doubt(message.stream)
+        elif isinstance(message, LeaderRequest) and message.request == "backup":
+            if (sender, message.number) not in self._backup_requests:
+                self._backup_requests.add((sender, message.number))
+                self._spawn(self._answer_backup(sender, message))
         elif isinstance(message, LeaderRequest):
             self._on_request(sender, message)
         elif holder is None or not isinstance(message, CopyMessage):
@@ -447,6 +457,19 @@ class LogsPart(Part, Generic[Led]):
             if isinstance(message, Replicate | SealLog) and message.row is not None:
                 self.catalog.learn([message.row])
             self._on_copy_message(holder, message)
+
+    async def _answer_backup(self, sender: str, request: LeaderRequest) -> None:
+        try:
+            if not self._is_trusted(sender):
+                raise Denied(f"node {sender} may not write {self._prefix}>", hint="lead the backup from another node")
+            self._backup_server = self._backup_server or resolve(self.BACKUP_SERVER)()
+            result = await self._backup_server.answer(self._holder, request.stream, request.body)
+        except Error as error:
+            self._send(sender, LeaderAnswer(request.number, NIL, to_wire(error, node=self._node)))
+        else:
+            self._send(sender, LeaderAnswer(request.number, msgspec.Raw(_encode(result))))
+        finally:
+            self._backup_requests.discard((sender, request.number))
 
     def _on_copy_message(self, holder: CopyHolder[Led], message: CopyMessage) -> None:
         holder.on_message(message)

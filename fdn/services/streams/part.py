@@ -80,6 +80,7 @@ class StreamsPart(LogsPart[LedStream]):
     """
 
     NOUN = "stream"
+    BACKUP_SERVER = "fdn.services.streams.backup:StreamBackupServer"
     MESSAGES = msgspec.msgpack.Decoder(StreamMessage)
 
     def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
@@ -254,13 +255,21 @@ class StreamsPart(LogsPart[LedStream]):
     def _lead(self, copy: StreamCopy, loaded: Any, holder: CopyHolder[LedStream]) -> LedStream:
         name = copy.row.name
         _log.info("this node leads stream %s in epoch %d", name, copy.row.epoch, extra={"stream": name})
+        if copy.row.restoring:
+            from fdn.services.streams.backup import RestoringStream
+
+            return RestoringStream(copy, loaded, holder.disk, self.settings, touch=holder.touch)
         return LedStream(copy, loaded, holder.disk, self.settings, self.kernel.wall, holder.touch)
 
     def _on_leading(self, led: LedStream) -> None:
-        self._spawn(self._resume_consumers(led))
+        if not led.copy.row.restoring:
+            self._spawn(self._resume_consumers(led))
 
     def _on_request(self, sender: str, request: LeaderRequest) -> None:
-        self._responder.on_request(sender, request, self._holder.led.get(request.stream) if self._holder else None)
+        led = self._holder.led.get(request.stream) if self._holder else None
+        if led is not None and led.copy.row.restoring and request.request != "fingerprint":
+            led = None  # the sender repeats its request
+        self._responder.on_request(sender, request, led)
 
     async def _answer_stream(self, led: LedStream, sender: str, request: str, body: msgspec.Raw) -> Any:
         if request == "fingerprint" and self._disk is not None and self._is_trusted(sender):
@@ -269,7 +278,7 @@ class StreamsPart(LogsPart[LedStream]):
             return {
                 "first": led.first,
                 "last": led.last,
-                "events": led.last - led.first + 1,
+                "events": led.copy.row.count(led.first - 1, led.last),
                 "bytes": led.size,
                 "behind": {self.name_of(copy): count for copy, count in led.copy.behind().items()},
                 "problem": outage(self, led.copy.row) or shortfall(self, led.copy.row),

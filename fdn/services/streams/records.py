@@ -124,6 +124,8 @@ class StreamRow(msgspec.Struct, frozen=True, omit_defaults=True):
         committed: The epoch and the index of a batch that was committed while a copy lacked it. A shorter log must
             not lead, because the copies that held the batch may have gone back in time.
         heir: The copy that should lead next. Only partitions have one.
+        restoring: Whether `fdn restore` is filling the log, which serves nobody meanwhile.
+        gaps: The sequence numbers that restores have skipped, in rising order. A pair `(a, b)` covers `a + 1` to `b`.
     """
 
     name: str
@@ -139,11 +141,34 @@ class StreamRow(msgspec.Struct, frozen=True, omit_defaults=True):
     purged: int = 0
     committed: tuple[int, int] = (0, 0)
     heir: str = ""
+    restoring: bool = False
+    gaps: tuple[tuple[int, int], ...] = ()
 
     @property
     def holders(self) -> tuple[str, ...]:
         """Every copy that stores batches."""
         return tuple(dict.fromkeys(self.copies + self.moving_to))
+
+    def count(self, after: int, last: int) -> int:
+        """Return the number of events after one sequence number, up to another."""
+        if not self.gaps:
+            return last - after
+        return last - after - sum(max(0, min(high, last) - max(low, after)) for low, high in self.gaps)
+
+    def before(self, last: int, count: int) -> int:
+        """Return the sequence number that `count` events follow, up to `last`."""
+        after = last - count
+        for low, high in reversed(self.gaps):
+            if after < high <= last:
+                after -= high - low
+        return after
+
+    def outside_gaps(self, sequence: int) -> int:
+        """Return the first sequence number from `sequence` on that an event can have."""
+        for low, high in self.gaps:
+            if low < sequence <= high:
+                sequence = high + 1
+        return sequence
 
     def changed(self, **fields: Any) -> "StreamRow":
         """Return the next version of this row."""

@@ -104,6 +104,7 @@ class StreamCopy:
         trust: Whether this copy holds every batch that it has ever acknowledged.
         has_current_row: Whether `row` is at least as new as every row that this copy has ever stored.
         is_seal_blocked: Whether a majority is sealed, and yet may lack a committed batch.
+        is_held: Whether a backup keeps the leader from appending.
     """
 
     def __init__(self, host: CopyHost, me: str, boot: int, row: StreamRow, ends: dict[int, int], commit: int) -> None:
@@ -114,7 +115,7 @@ class StreamCopy:
         self._ends = ends
         self.last = self.synced = max(ends.values())
         self.commit = min(commit, self.last)
-        self.leads = False
+        self.leads = self.is_held = False
         self.trust = Trust.CURRENT
         self.has_current_row = True
         self.is_seal_blocked = False
@@ -140,7 +141,7 @@ class StreamCopy:
     @property
     def may_append(self) -> bool:
         """Whether the leader's previous batch is committed, and its own disk keeps up."""
-        return self.commit == self.last and self.last - self.synced < _TAIL_MAX
+        return self.commit == self.last and self.last - self.synced < _TAIL_MAX and not self.is_held
 
     @property
     def settled(self) -> int:

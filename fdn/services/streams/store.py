@@ -378,7 +378,7 @@ class StreamStore:
         (log, last), policy, table = self._find(row.uid, commit), row.policy, self._batches
         old, tip = log, table.header(log, last)
         keep_s = policy.keep or math.inf
-        sequence = max(row.purged or -1, tip.last - (policy.events_max or math.inf))
+        sequence = max(row.purged or -1, row.before(tip.last, policy.events_max) if policy.events_max else -1)
         size = tip.total_bytes - (policy.bytes_max or math.inf)
         base = table.search(
             log, tip.index, lambda it: it.time <= wall - keep_s or it.last <= sequence or it.total_bytes <= size

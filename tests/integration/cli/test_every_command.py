@@ -59,6 +59,7 @@ LINKED = (("federation", "link", "west", "--export", "who"),)
 STORED = (("stream", "create", "audit", "--copies", "1"), ("pub", "audit.login", "alice"))
 CONSUMED = (*STORED, ("sub", "audit.>", "--durable", "mail", "--count", "1"))
 DELAYED = (("task", "submit", "later", "--id", "t1", "--after", "1h"),)
+BACKUP = str(Path(__file__).parents[2] / "unit/fdn/services/backup/testdata/format-1.fdn")
 KEYS = (("keys", "init"), ("keys", "issue", "n1"))
 TOPOLOGIES = Path(__file__).parents[2] / "unit/fdn/discovery/testdata/libcluster/epmd.exs"
 PRINTS = ("--", "sh", "-c", "echo 7")
@@ -158,6 +159,10 @@ PLANS = {
     "queue run": Plan(("jobs", *PRINTS), before=(("queue", "put", "jobs", "two"),)),
     "queue retry": Plan(("jobs",)),
     "queue ls": Plan(),
+    "backup create": Plan(("made.fdn",)),
+    "backup verify": Plan((BACKUP,), talks=False, missing=("nobody",)),
+    "backup status": Plan(),
+    "restore": Plan((BACKUP, "--replace", "--dry-run"), missing=("nobody",)),
     "partition ls": Plan(),
     "partition recover": Plan(("--yes",)),
     "task ls": Plan(missing=("nobody",)),

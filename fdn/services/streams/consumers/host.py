@@ -226,8 +226,9 @@ class GroupHost:
         """Return the group's row of `fdn.stream.groups`."""
         self._drop_removed()
         position, unacked = self.position, self.group.unacked
-        skipped = max(0, self._led.first - 1 - position.cursor)
-        lag = len(unacked) + self._led.last - position.cursor - skipped
+        row = self._led.copy.row
+        skipped = max(0, row.count(position.cursor, self._led.first - 1))
+        lag = len(unacked) + row.count(position.cursor, self._led.last) - skipped
         age_s = self._kernel.wall() - self._oldest_event[1] if self._oldest_event else 0.0
         problems = {
             "no consumer runs": lag and not self._consumers,
@@ -278,7 +279,7 @@ class GroupHost:
         group, bytes_max = self.group, min(_PULL_BYTES_MAX, answer_bytes_max(self._kernel))
         while pull := next((it for it, _ in self._waiting.values() if not group.is_isolated(it.consumer)), None):
             self._drop_removed()
-            backlog = len(group.unacked) + self._led.last - self.position.cursor
+            backlog = len(group.unacked) + self._led.copy.row.count(self.position.cursor, self._led.last)
             count = min(pull.count, backlog // len(self._waiting) + 1)  # waiting consumers share a burst
             count = min(count, bytes_max // _EVENT_BYTES)
             if runs := group.take(pull.consumer, pull.number, count, bytes_max, self._loop.time()):
@@ -301,8 +302,8 @@ class GroupHost:
         position, count = self.position, max(count, _SCAN_EVENTS_MIN)
         page = await self._led.read(position.cursor + 1, limit=max(count, _PAGE_EVENTS_MIN))
         begin = page.events[0].sequence if page.events else page.next
-        if begin > position.cursor + 1:
-            self._count_expired(begin - 1 - position.cursor)
+        if (missed := self._led.copy.row.count(position.cursor, begin - 1)) > 0:
+            self._count_expired(missed)
         position.cursor = page.next - 1
         wanted = {subject for subject in {event.subject for event in page.events} if overlap(position.pattern, subject)}
         for admitted, event in enumerate(each for each in page.events if each.subject in wanted):

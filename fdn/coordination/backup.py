@@ -1,0 +1,288 @@
+"""Backup and restore of consensus: keys with their expiry, job queues, sizes of semaphores, and the authorised set.
+
+Sessions, locks and ephemeral keys end with their cluster. A restore makes the revisions skip ahead, and with them all
+fencing tokens and sequences.
+"""
+
+import asyncio
+import itertools
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator
+from typing import Any, Final
+
+import msgspec
+
+from fdn.consensus.claims import ClaimKind, ClaimQueue, Item, Resize
+from fdn.consensus.machine import Delete, KeyValue, Machine, Operation, Put, Txn
+from fdn.consensus.machine.commands import RefillQueue, SkipRevisions
+from fdn.coordination.desired import DesiredRows
+from fdn.coordination.expiry import with_expiry
+from fdn.coordination.messages import Answer
+from fdn.coordination.paging import Pager
+from fdn.coordination.requester import settle
+from fdn.coordination.rows import EXPIRIES
+from fdn.errors import Conflict, Error, NoQuorum
+from fdn.keys.acts import owners_of
+from fdn.keys.authorized import Authorized
+from fdn.runtime.backup_hooks import KEYS, BackupRecord, BackupRow, BackupRun, PartBackup, paged
+
+__all__ = ("ConsensusBackup", "RowsBackup", "rows_of")
+
+_PERMISSIONS: Final = "permissions"
+_KERNEL_KEYS: Final = "fdn/"
+_TIMER_KEYS: Final = "fdn.every/"  # a new cluster's timers write these keys by themselves
+_OPERATIONS_MAX: Final = 128  # of one transaction
+_UNDER_WAY_MAX: Final = 16
+_SCAN_ROWS: Final = 2000  # in one turn of the loop
+_TIMEOUT_S: Final = 20.0
+_CUT_S: Final = 2.0
+_encode = msgspec.msgpack.Encoder().encode
+_decode_item = msgspec.msgpack.Decoder(Item).decode
+_decode_record = msgspec.msgpack.Decoder(BackupRecord).decode
+
+
+class _Expiry(msgspec.Struct):
+    at: float
+
+
+def rows_of(run: BackupRun) -> DesiredRows:
+    """Return the key-value store with the node's own rights, for the user's loop."""
+    kernel = run.kernel
+    return DesiredRows(lambda *asked: kernel.host.run(kernel.consensus.ask_store(*asked)), timeout_s=_TIMEOUT_S)
+
+
+def _is_plain(key: str) -> bool:
+    return not key.startswith((_KERNEL_KEYS, EXPIRIES)) and not owners_of(key)
+
+
+class _MachineCut:
+    """The state of a machine at one revision. It shares the rows with the machine, because rows never change."""
+
+    def __init__(self, machine: Machine) -> None:
+        self.revision = int(machine.index)
+        self._rows = machine.rows()
+        self._lines = [
+            msgspec.structs.replace(line, items=[*line.items], holders=[*line.holders], waiting=[])
+            for line in machine.lines
+            if line.kind is ClaimKind.QUEUE or line.is_fixed
+        ]
+
+    def records(self, part: str, owners: dict[str, str]) -> Iterator[BackupRecord]:
+        """Yield the records. `owners` maps the prefix of a part's rows to that part."""
+        rows = [row for row in self._rows if not row.session]
+        expiries = {row.key: row for row in rows if row.key.startswith(EXPIRIES)}
+        yield BackupRecord(part, KEYS)
+        for start in range(0, len(rows), _SCAN_ROWS):
+            lasting: list[BackupRow] = []
+            for row in rows[start : start + _SCAN_ROWS]:
+                if not _is_plain(row.key):
+                    continue
+                if (at := _expires_at(row, expiries.get(EXPIRIES + row.key))) is None:
+                    lasting.append((row.key, row.value))
+                else:
+                    yield BackupRecord(part, KEYS, repr(at), [(row.key, row.value)], 1)
+            for page in paged(lasting):
+                yield BackupRecord(part, KEYS, "", page, len(page))
+        for prefix, owner in owners.items():
+            for page in paged((row.key, row.value) for row in rows if row.key.startswith(prefix)):
+                yield BackupRecord(owner, owner, "", page, len(page))
+        for line in self._lines:
+            yield from _line_records(part, line)
+
+
+def _expires_at(row: KeyValue, expiry: KeyValue | None) -> float | None:
+    if expiry is None or expiry.modified != row.modified:
+        return None
+    try:
+        return msgspec.json.decode(expiry.value, type=_Expiry).at
+    except ValueError:
+        return None
+
+
+def _line_records(part: str, line: ClaimQueue) -> Iterator[BackupRecord]:
+    if line.kind is not ClaimKind.QUEUE:
+        yield BackupRecord(part, f"semaphores/{line.name}", str(line.size), [], 1)
+        return
+    items = sorted([*line.items, *(it.item for it in line.holders if it.item)], key=lambda it: it.number)
+    for page in paged(("", _encode(item)) for item in items):
+        yield BackupRecord(part, f"queues/{line.name}", "", page, len(page))
+
+
+class _StoreWriter(PartBackup):
+    """Changes the key-value store with the node's own rights."""
+
+    async def _do(self, operations: Iterable[Operation]) -> None:
+        """Carry operations out, several at a time and in any order."""
+
+        async def do(some: list[Operation]) -> None:
+            requester, loop = (await self.kernel.consensus.member()).requester, asyncio.get_running_loop()
+            futures: list[asyncio.Future[Answer]] = [loop.create_future() for _ in some]
+            for operation, future in zip(some, futures, strict=True):
+                requester.do(operation, _TIMEOUT_S, _settler(future))
+            await asyncio.gather(*futures)
+
+        remaining = iter(operations)
+        while some := list(itertools.islice(remaining, _UNDER_WAY_MAX)):
+            await self.kernel.host.run(do(some))
+
+    async def _put(self, rows: Iterable[BackupRow]) -> None:
+        pages = paged(rows, _OPERATIONS_MAX)
+        await self._do(Txn(then=tuple(Put(key, value or b"") for key, value in page)) for page in pages)
+
+
+def _settler(future: "asyncio.Future[Answer]") -> Callable[[Answer | Error], None]:
+    return lambda answer: settle(future, answer)
+
+
+class RowsBackup(_StoreWriter):
+    """The hooks of a part whose state is its keys under `fdn.NAME/`. Consensus exports those keys at the cut."""
+
+    @property
+    def prefix(self) -> str:
+        """The start of the part's keys."""
+        return f"fdn.{self.kernel.parts.declared[self.part].rows}/"
+
+    async def restore(self, record: BackupRecord) -> None:
+        await self._put(row for row in record.rows if row[0].startswith(self.prefix))
+
+
+class ConsensusBackup(_StoreWriter):
+    """The items `kv`, `queues/NAME`, `semaphores/NAME` and `permissions`.
+
+    Attributes:
+        revision: The revision of the cut.
+    """
+
+    def __init__(self, run: BackupRun, part: str) -> None:
+        super().__init__(run, part)
+        self.revision = 0
+        self._holder = ""
+        self._records: Iterator[BackupRecord] = iter(())
+        self._next: bytes | None = None
+        self._refilled: dict[str, int] = {}  # the number of each queue's last restored item
+        self._authorized = ""
+
+    async def mark(self) -> None:
+        if not (holder := await self._leader()):
+            raise NoQuorum("consensus has no leader", hint="see `fdn raft status`")
+        self._holder, self.revision = holder, await self.ask(holder, "mark", None, _CUT_S)
+
+    async def export(self) -> AsyncIterator[BackupRecord]:
+        while page := await self.ask(self._holder, "page"):
+            for record in page:
+                yield _decode_record(record)
+        if self.kernel.access is not None:
+            authorized = self.kernel.access.keyring.authorized
+            yield BackupRecord(self.part, _PERMISSIONS, "", [("", str(authorized).encode())], len(authorized.lines()))
+
+    async def answer(self, verb: str, payload: Any) -> Any:
+        if verb == "mark":
+            cut = await self.kernel.host.run(self._read(_MachineCut))
+            hooks = [it for it in self.run.hooks() if isinstance(it, RowsBackup)]
+            self._records, self._next = cut.records(self.part, {it.prefix: it.part for it in hooks}), b""
+            return cut.revision
+        if verb == "queues":
+            return await self.kernel.host.run(self._read(lambda it: [ln.name for ln in it.lines if ln.items]))
+        if verb != "page":
+            return await super().answer(verb, payload)
+        if self._next is None:
+            raise Conflict("the leader of consensus has restarted during the backup", hint="run the backup again")
+        rest = itertools.chain([self._next] * bool(self._next), map(_encode, self._records))
+        page = next(paged(("", self._keep(it)) for it in rest), [])
+        if page and page[-1][1] is self._next:
+            self._next = b""
+        return [record for _, record in page]
+
+    def _keep(self, record: bytes) -> bytes:
+        """Remember the last record that was read, because it may not fit into its page."""
+        self._next = record
+        return record
+
+    async def _leader(self) -> str:
+        async def leader() -> str:
+            return (await self.kernel.consensus.member()).leader()
+
+        return await self.kernel.host.run(leader())
+
+    async def _read(self, read: Callable[[Machine], Any]) -> Any:
+        if (group := (await self.kernel.consensus.member()).group) is None:
+            raise NoQuorum("this node holds no log of consensus", hint="try again")
+        await group.confirm(_CUT_S)
+        return read(group.machine)
+
+    # -- a restore
+
+    async def conflicts(self, names: Collection[str]) -> list[str]:
+        found = []
+        if KEYS in names:
+            async for keys in self._present():
+                if used := [key for key in keys if not key.startswith(_TIMER_KEYS)]:
+                    found.append(f"{KEYS}/{used[0]}")
+                    break
+        if any(name.startswith("queues/") for name in names):
+            filled = await self.ask(await self._leader(), "queues")
+            found += [f"queues/{name}" for name in filled if f"queues/{name}" in names]
+        return found
+
+    async def prepare(self, names: Collection[str]) -> None:
+        if KEYS in names or not self.run.is_same_cluster:
+            await self._do([SkipRevisions(self.run.floor)])
+        if KEYS in names:
+            async for keys in self._present():
+                pages = paged(((key, None) for key in keys), _OPERATIONS_MAX)
+                await self._do(Txn(then=tuple(Delete(key) for key, _ in page)) for page in pages)
+
+    async def restore(self, record: BackupRecord) -> None:
+        kind, _, name = record.name.partition("/")
+        if kind == KEYS:
+            rows = [row for row in record.rows if _is_plain(row[0]) and self.run.wants(f"{KEYS}/{row[0]}")]
+            if not record.kind:
+                await self._put(rows)
+            elif (left_s := float(record.kind) - (now := self.kernel.wall())) > 0:
+                await self._do(with_expiry(Txn(then=(Put(key, it or b""),)), left_s, now) for key, it in rows)
+        elif kind == "queues":
+            if items := tuple(_decode_item(item or b"") for _, item in record.rows):
+                await self._do([RefillQueue(name, self._refilled.get(name, 0), items)])
+                self._refilled[name] = items[-1].number
+        elif kind == "semaphores":
+            await self._do([Resize(name, int(record.kind))])
+        elif kind == _PERMISSIONS:
+            self._authorized = b"".join(text or b"" for _, text in record.rows).decode()
+        else:
+            await super().restore(record)
+
+    async def commit(self) -> None:
+        if self._authorized and (why := await self._restore_permissions(Authorized.parse(self._authorized))):
+            self.run.notes.append(f"the permissions were not restored, because {why}")
+
+    async def _restore_permissions(self, saved: Authorized) -> str:
+        """Put the saved set in force, with the keys of the members and of the requester. Returns the obstacle."""
+        if self.kernel.access is None:
+            return "this cluster has no keys"
+        keyring = self.kernel.access.keyring
+        present, requester = keyring.authorized, self.run.requester
+        if present.lines() == saved.lines():
+            return ""
+        if requester is not None and not keyring.may_change(requester):
+            return "only a node's key may change them; repeat with such a key and `--only permissions`"
+        if present.revision > saved.revision and _PERMISSIONS not in self.run.only:
+            return "this cluster has newer ones; `--only permissions` restores them anyway"
+        names = {member.name for member in self.kernel.view().members.values()}
+        kept = [it for it in present.entries if it.name in names or it == present.owner(requester or b"")]
+        entries = [*kept, *(it for it in saved.entries if it.name not in {each.name for each in kept})]
+        wanted = str(Authorized(entries, present.revision, saved.rules.all))
+        await self.kernel.host.run(self.kernel.control.requests.answer_here("fdn.keys.put", wanted))
+        return ""
+
+    async def _present(self) -> AsyncIterator[list[str]]:
+        """Yield the lasting keys of this cluster that the restore selects, in pages."""
+        pager, kernel = Pager(), self.kernel
+        while pager.size:
+            wanted = {"key": "", "prefix": True, "start": pager.start, "limit": pager.size, "timeout_s": _TIMEOUT_S}
+            try:
+                rows = (await kernel.host.run(kernel.consensus.ask_store("fdn.kv.get", wanted)))["rows"]
+            except Error as error:
+                pager.on_error(error)
+                continue
+            pager.on_page(len(rows), rows[-1]["key"] if rows else "")
+            keys = (row["key"] for row in rows if not row["session"])
+            yield [key for key in keys if _is_plain(key) and self.run.wants(f"{KEYS}/{key}")]

@@ -1,0 +1,181 @@
+"""The hooks with which a part takes part in `fdn backup` and `fdn restore`. All hooks run on the user's loop.
+
+A backup calls `copy` on each part. It then makes the cut with `hold`, `mark` and `release`, and ends with `export`.
+A restore calls `conflicts` and `prepare`, passes each record to `restore`, and ends with `commit`.
+"""
+
+import fnmatch
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+import msgspec
+
+from fdn.errors import NotFound
+from fdn.parts import resolve
+
+if TYPE_CHECKING:
+    from fdn.kernel import Kernel
+
+__all__ = (
+    "KEYS",
+    "PAGE_BYTES",
+    "SHARED",
+    "VOID",
+    "BackupRecord",
+    "BackupRow",
+    "BackupRun",
+    "PartBackup",
+    "is_named",
+    "paged",
+)
+
+KEYS: Final = "kv"  # the item whose keys are names too: `kv/KEY`
+VOID: Final = "void"  # the kind of a record that withdraws the earlier records of its item
+SHARED: Final = "outbox"  # the item that a restore selects together with any other item of its part
+PAGE_BYTES: Final = 256 * 1024
+_ROW_BYTES: Final = 64
+_ASK_S: Final = 10.0
+
+BackupRow: TypeAlias = tuple[str, bytes | None]
+
+
+class BackupRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """One piece of a backup.
+
+    Attributes:
+        part: The part whose hook restores the record.
+        name: The item, as `fdn restore --only` selects it, such as `streams/orders`.
+        kind: Tells the part's records apart.
+        count: The number of keys, events or other entries that the record adds to its item.
+    """
+
+    part: str
+    name: str
+    kind: str = ""
+    rows: list[BackupRow] = []
+    count: int = 0
+
+
+def is_named(name: str, pattern: str) -> bool:
+    """Return whether a pattern of `--only` selects a name: the name itself, a folder above it, or a glob."""
+    return f"{name}/".startswith(f"{pattern}/") or fnmatch.fnmatchcase(name, pattern)
+
+
+def paged(rows: Iterable[BackupRow], rows_max: int = 2**31) -> Iterator[list[BackupRow]]:
+    """Yield lists of at most `PAGE_BYTES`. A larger row has a list of its own."""
+    page, size = list[BackupRow](), 0
+    for row in rows:
+        more = len(row[0]) + len(row[1] or b"") + _ROW_BYTES
+        if page and (size + more > PAGE_BYTES or len(page) >= rows_max):
+            yield page
+            page, size = [], 0
+        page.append(row)
+        size += more
+    if page:
+        yield page
+
+
+class BackupRun:
+    """One backup or restore on one node.
+
+    Attributes:
+        cut: Names the present attempt at the cut.
+        notes: Sentences for the operator about what the run has left out.
+        only: The patterns that select what a restore writes; empty for everything.
+        floor: A number above every token and sequence number that the backed-up cluster has given out until now.
+        is_same_cluster: Whether the backup that a restore writes was made of this cluster.
+        requester: The public key that has asked for the run; None without keys.
+    """
+
+    def __init__(self, kernel: "Kernel", id: str) -> None:
+        self.kernel = kernel
+        self.id = self.cut = id
+        self.notes: list[str] = []
+        self.only: Collection[str] = ()
+        self.floor = 0
+        self.is_same_cluster = False
+        self.requester: bytes | None = None
+        self._hooks: dict[str, PartBackup] = {}
+
+    def hook(self, part: str) -> "PartBackup":
+        """Return a part's hooks for this run.
+
+        Raises:
+            NotFound: The part has no hooks.
+        """
+        if part not in self._hooks:
+            declared = self.kernel.parts.declared.get(part)
+            if declared is None or not declared.backup:
+                raise NotFound(f"this version of fdn cannot back up or restore {part[:100]!r}", hint="upgrade fdn")
+            self._hooks[part] = resolve(declared.backup)(self, part)
+        return self._hooks[part]
+
+    def hooks(self) -> "list[PartBackup]":
+        """Return the hooks of all parts, in the order of the list."""
+        return [self.hook(name) for name, each in self.kernel.parts.declared.items() if each.backup]
+
+    def wants(self, name: str) -> bool:
+        """Return whether a restore writes the item or key with this name."""
+        return not self.only or any(is_named(name, pattern) for pattern in self.only)
+
+
+class PartBackup:
+    """One part's share of one run. Every hook has a default."""
+
+    def __init__(self, run: BackupRun, part: str) -> None:
+        self.run, self.kernel, self.part = run, run.kernel, part
+
+    # -- a backup
+
+    async def copy(self) -> AsyncIterator[BackupRecord]:
+        """Yield the bulk of the data, while writes go on."""
+        for record in list[BackupRecord]():
+            yield record
+
+    async def hold(self) -> None:
+        """Stop commits, and note where they stand. The pause must end by itself if `release` never comes."""
+
+    async def mark(self) -> None:
+        """Note the state of data that cannot be held. Every part holds at this moment."""
+
+    async def release(self) -> bool:
+        """Let commits go on. Return whether the hold has lasted; otherwise the cut is repeated."""
+        return True
+
+    async def export(self) -> AsyncIterator[BackupRecord]:
+        """Yield the records that bring the copied data to the cut."""
+        for record in list[BackupRecord]():
+            yield record
+
+    # -- a restore
+
+    async def conflicts(self, names: Collection[str]) -> list[str]:
+        """Return the items among `names` that hold data in this cluster. Change nothing."""
+        return []
+
+    async def prepare(self, names: Collection[str]) -> None:
+        """Remove the present data of these items."""
+
+    async def restore(self, record: BackupRecord) -> None:
+        """Store a record durably. Records come in the order of the backup."""
+        raise NotFound(f"part {self.part} cannot restore {record.name[:100]!r}", hint="upgrade fdn")
+
+    async def commit(self) -> None:
+        """Put the restored data into service."""
+
+    # -- between members
+
+    async def ask(self, node: str, verb: str, payload: Any = None, timeout_s: float = _ASK_S) -> Any:
+        """Return the result of `answer` on a member, which may be this node. Both values stay below 2 MiB."""
+        fields = {"id": self.run.id, "part": self.part, "verb": verb, "payload": payload}
+        return await self.kernel.host.run(self.kernel.control.ask(node, "fdn.backup.member", fields, timeout_s))
+
+    async def ask_all(self, verb: str, payload: Any = None) -> list[Any]:
+        """Return the result of `answer` on each member that answers."""
+        fields = {"id": self.run.id, "part": self.part, "verb": verb, "payload": payload}
+        asked = await (await self.kernel.load("backup")).ask_all("fdn.backup.member", fields, timeout_s=_ASK_S)
+        return list(asked.answers.values())
+
+    async def answer(self, verb: str, payload: Any) -> Any:
+        """Answer the member that leads the run. The node keeps this object while that member goes on asking."""
+        raise NotFound(f"part {self.part} has no backup request {verb[:100]!r}", hint="upgrade fdn")

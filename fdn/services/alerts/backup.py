@@ -1,0 +1,44 @@
+"""The item `alerts` of a backup: open alerts, silences and their history, and a copy of the rules.
+
+Rules are settings of a node, so a restore cannot put them in force. It names the rules that this cluster lacks.
+"""
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+from fdn.coordination.backup import RowsBackup
+from fdn.runtime.backup_hooks import BackupRecord
+from fdn.transports.offload import offload
+
+__all__ = ("AlertsBackup",)
+
+
+class AlertsBackup(RowsBackup):
+    """A record of the kind `rules` has the row `rules`, `patterns` or `rules_file` for each setting of that name."""
+
+    async def copy(self) -> AsyncIterator[BackupRecord]:
+        if rules := await self._rules():
+            yield BackupRecord(self.part, self.part, "rules", [(key, it.encode()) for key, it in rules], len(rules))
+
+    async def restore(self, record: BackupRecord) -> None:
+        if record.kind != "rules":
+            await super().restore(record)
+            return
+        present = await self._rules()
+        for key, text in ((key, (value or b"").decode(errors="replace")) for key, value in record.rows):
+            if (key, text) not in present:
+                self.run.notes.append(f"no node has this in alerts.{key}; add it to the settings: {text}")
+
+    async def answer(self, verb: str, payload: object) -> list[tuple[str, str]]:
+        settings = self.kernel.settings.section(self.part)
+        rules = [(key, text) for key in ("rules", "patterns") for text in getattr(settings, key)]
+        if settings.rules_file:
+            try:
+                rules.append(("rules_file", await offload(lambda: Path(settings.rules_file).expanduser().read_text())))
+            except (OSError, ValueError) as error:
+                rules.append(("rules_file", f"# {settings.rules_file} cannot be read: {error}"))
+        return rules
+
+    async def _rules(self) -> list[tuple[str, str]]:
+        """Return the rules of all members that answer."""
+        return sorted({(key, text) for rules in await self.ask_all("rules") for key, text in rules})

@@ -1,0 +1,3 @@
+"""`fdn backup` and `fdn restore`."""
+
+__all__ = ()

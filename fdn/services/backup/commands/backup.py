@@ -1,0 +1,177 @@
+"""`fdn backup`: write a backup, check one, and show the last one."""
+
+import contextlib
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, BinaryIO
+
+import click
+
+from fdn.cli.connection import ask, connected
+from fdn.cli.examples import examples
+from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.output import note, printable
+from fdn.errors import Conflict, Error, NotFound, VersionMismatch
+from fdn.runtime.trends import rough_duration
+from fdn.services.backup.commands import reading
+from fdn.services.backup.file import BackupReader, BackupWriter, NewFile, RecordParser
+from fdn.services.backup.requests import BackupManifest, BeginBackup, EndBackup, ReadBackup, ReadBackupStatus
+from fdn.units import format_size
+
+if TYPE_CHECKING:
+    from fdn.sync import Client
+
+__all__ = ("command",)
+
+
+class _BackupGroup(click.Group):
+    """Takes `fdn backup FILE` for `fdn backup create FILE`."""
+
+    default_command = "create"
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if args and args[0].startswith("-") and args[0] not in ctx.help_option_names:
+            named = [word for word in args if word in self.commands][:1]
+            args = [*(named or [self.default_command]), *(word for word in args if word not in named)]
+        return super().parse_args(ctx, args)
+
+
+@examples("fdn backup shop.fdn", "fdn backup verify shop.fdn", "fdn backup status")
+@click.group("backup", cls=_BackupGroup, subcommand_metavar="FILE | COMMAND [ARGS]...")
+def command() -> None:
+    """Write one consistent file of everything that the cluster stores.
+
+    `fdn backup FILE` is short for `fdn backup create FILE`.
+    """
+
+
+@examples("fdn backup create shop.fdn", "fdn backup create - --passphrase-file secret.txt")
+@command.command("create")
+@click.argument("file")
+@reading.passphrase_option
+@click.option("--force", "-f", is_flag=True, help="Replace FILE although it is no backup.")
+@output_options
+@target_options
+@click.pass_obj
+def create(invocation: Invocation, /, file: str, passphrase_file: str | None, force: bool) -> None:
+    """Write a backup of the running cluster to FILE, or to standard output for `-`.
+
+    A passphrase encrypts the backup. An earlier backup named FILE stays until the new one is complete.
+    """
+    passphrase, began_at = reading.passphrase_of(invocation, passphrase_file), time.monotonic()
+    name = "standard output" if file == "-" else str(Path(file).expanduser().absolute())
+    with connected(invocation) as client:
+        try:
+            id = ask(client, BeginBackup(), timeout=reading.STEP_S)
+        except NotFound:
+            raise VersionMismatch(f"node {client.node['name']} is too old for backups", hint="upgrade it") from None
+        end = EndBackup(id)
+        try:
+            with _target(file, force) as stream:
+                writer = BackupWriter(stream, passphrase)
+                manifest = _transfer(client, id, writer)
+            end = EndBackup(id, name, writer.size)
+        except OSError as error:
+            raise Error(f"{name} cannot be written: {error.strerror or error}", hint="no backup was made") from None
+        finally:
+            try:
+                ask(client, end)
+            except Error as error:
+                if end.file:
+                    note(f"warning: the backup is complete, and the cluster has not noted it: {error.message}")
+    seconds = round(time.monotonic() - began_at, 3)
+    sentence = (
+        f"wrote {format_size(writer.size)} to {name} in {seconds:.1f} s, {'' if passphrase else 'not '}encrypted; "
+        f"it holds the state of {reading.utc(manifest.at)}"
+    )
+    if file == "-" or Path(name).resolve() == Path("/dev/stdout").resolve():
+        for text in (*(f"warning: {printable(it)}" for it in manifest.notes), sentence):
+            note(text)
+    else:
+        facts = {"file": name, "size": writer.size, "encrypted": bool(passphrase), "seconds": seconds}
+        reading.report(invocation, manifest, manifest.items, sentence, **facts)
+
+
+@contextlib.contextmanager
+def _target(file: str, force: bool) -> Iterator[BinaryIO]:
+    if file == "-":
+        if sys.stdout.isatty():
+            raise click.UsageError("standard output is a terminal; redirect it, or name a file")
+        yield sys.stdout.buffer
+        return
+    path = Path(file).expanduser()
+    if path.exists() and not path.is_file():  # a pipe or a device; a directory fails here
+        with path.open("wb") as stream:
+            yield stream
+        return
+    if path.exists() and path.stat().st_size and not force:
+        with path.open("rb") as former:
+            try:
+                BackupReader(former, file)
+            except Error:
+                raise Conflict(f"{file} exists, and is no backup", hint="name another file, or pass --force") from None
+    with contextlib.closing(NewFile(path.resolve())) as new:
+        yield new.stream
+        new.keep()
+
+
+def _transfer(client: "Client", id: str, writer: BackupWriter) -> BackupManifest:
+    parser, offset = RecordParser(), 0
+    with reading.TransferProgress("backing up") as progress:
+        while True:
+            block, item = ask(client, ReadBackup(id, offset), timeout=reading.STEP_S)
+            if not block:
+                break
+            parser.feed(block)
+            writer.write(block)
+            offset += len(block)
+            progress.show(offset, item)
+    manifest = parser.manifest()
+    writer.finish()
+    return manifest
+
+
+@examples("fdn backup verify shop.fdn", "fdn backup verify shop.fdn --json")
+@command.command("verify")
+@click.argument("file")
+@reading.passphrase_option
+@output_options
+@click.pass_obj
+def verify(invocation: Invocation, /, file: str, passphrase_file: str | None) -> None:
+    """Check every byte of FILE, or of standard input for `-`, and list its items. This needs no cluster."""
+    name = "standard input" if file == "-" else file
+    with reading.opened(file) as stream:
+        reader = BackupReader(stream, name)
+        passphrase = reading.passphrase_of(invocation, passphrase_file) if reader.is_encrypted else b""
+        manifest = reading.verified(reader, passphrase)
+    sentence = f"{name} is intact; it holds cluster {printable(manifest.cluster)} as of {reading.utc(manifest.at)}"
+    facts = {"file": name, "size": reader.size, "encrypted": reader.is_encrypted}
+    reading.report(invocation, manifest, manifest.items, sentence, **facts)
+
+
+@examples("fdn backup status", "fdn backup status --json")
+@command.command("status")
+@output_options
+@target_options
+@click.pass_obj
+def status(invocation: Invocation, /) -> None:
+    """Show the cluster's last backup, a failed scheduled backup, and an unfinished restore."""
+    with connected(invocation) as client:
+        found = ask(client, ReadBackupStatus())
+    if invocation.is_json:
+        invocation.emit(found)
+        return
+    last, shown = found.last, {"last backup": "none"}
+    if last.at:
+        age = rough_duration(max(0.0, time.time() - last.at))
+        shown = {"last backup": f"{reading.utc(last.at)}, {age} ago", "file": last.file}
+        shown |= {"size": format_size(last.size), "node": last.node}
+    if last.error or last.is_running:
+        state = f"has failed: {last.error}" if last.error else "is running"
+        shown["schedule"] = f"the backup on {last.tried_by} {state} ({reading.utc(last.tried_at)})"
+    if (restore := found.restore) is not None:
+        state = f"has stopped: {restore.error}" if restore.error else "is unfinished"
+        shown["restore"] = f"{restore.file} {state} (last progress {reading.utc(restore.at)})"
+    invocation.emit(shown)

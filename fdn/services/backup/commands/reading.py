@@ -1,0 +1,128 @@
+"""What both commands share: the passphrase, the progress line, and the check of a file."""
+
+import contextlib
+import datetime
+import os
+import sys
+import time
+from collections.abc import Callable, Collection, Iterator
+from typing import Any, BinaryIO, Final, TypeVar
+
+import click
+
+from fdn.cli.options import Invocation, UserPath
+from fdn.cli.output import Column, note, printable
+from fdn.errors import ConfigError, NotFound
+from fdn.runtime.backup_hooks import KEYS, is_named
+from fdn.services.backup.file import BackupReader, RecordParser, read_passphrase
+from fdn.services.backup.requests import BackupItem, BackupManifest
+from fdn.units import format_size
+
+__all__ = ("STEP_S", "TransferProgress", "opened", "passphrase_of", "passphrase_option", "report", "utc", "verified")
+
+STEP_S: Final = 300.0  # for one request; the node has shorter limits, and names the cause
+_Command = TypeVar("_Command", bound=Callable[..., Any])
+_COLUMNS: Final = (Column("name"), Column("count"), Column("size", show=format_size))
+
+
+def passphrase_option(command: _Command) -> _Command:
+    """Add `--passphrase-file`."""
+    text = "File with the backup's passphrase. Default: $FDN_BACKUP_PASSPHRASE, then backup.passphrase_file."
+    return click.option("--passphrase-file", type=UserPath(dir_okay=False), metavar="FILE", help=text)(command)
+
+
+def passphrase_of(invocation: Invocation, file: str | None) -> bytes:
+    """Return the passphrase; empty if the operator has given none."""
+    if file is None and (given := os.environ.get("FDN_BACKUP_PASSPHRASE")) is not None:
+        if not given.strip():
+            raise ConfigError("FDN_BACKUP_PASSPHRASE is empty", hint="set a passphrase, or unset the variable")
+        return os.fsencode(given.rstrip("\r\n"))
+    if file is None and not (file := invocation.load().settings.section("backup").passphrase_file):
+        return b""
+    return read_passphrase(str(file))
+
+
+def utc(at: float) -> str:
+    """Return a time for people."""
+    return f"{datetime.datetime.fromtimestamp(at, datetime.UTC):%Y-%m-%d %H:%M:%S} UTC"
+
+
+class TransferProgress:
+    """A line on standard error. A terminal gets it five times a second, and a log every ten seconds."""
+
+    def __init__(self, verb: str, total: int = 0) -> None:
+        self._verb, self._total = verb, total
+        self._is_live = sys.stderr.isatty()
+        self._every_s = 0.2 if self._is_live else 10.0
+        self._began_at = self._shown_at = time.monotonic()
+
+    def __enter__(self) -> "TransferProgress":
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        if self._is_live:
+            sys.stderr.write("\r\x1b[K")
+
+    def show(self, size: int, item: str = "") -> None:
+        """Report the bytes so far."""
+        if (now := time.monotonic()) >= self._shown_at + self._every_s:
+            self._shown_at, share = now, f" of {format_size(self._total)}" if self._total else ""
+            rate = format_size(int(size / (now - self._began_at)))
+            text = f"{self._verb}: {format_size(size)}{share}, {rate}/s  {printable(item)[:40]}".rstrip()
+            sys.stderr.write(f"\r\x1b[K{text}" if self._is_live else f"{text}\n")
+            sys.stderr.flush()
+
+
+@contextlib.contextmanager
+def opened(file: str) -> Iterator[BinaryIO]:
+    """Open a backup, or standard input for `-`."""
+    if file == "-":
+        if sys.stdin.isatty():
+            raise click.UsageError("standard input is a terminal; pipe a backup into it, or name a file")
+        yield sys.stdin.buffer
+        return
+    try:
+        stream = open(os.path.expanduser(file), "rb")  # noqa: SIM115
+    except OSError as error:
+        kind = NotFound if isinstance(error, FileNotFoundError) else ConfigError
+        raise kind(
+            f"{file} cannot be read: {error.strerror}", hint="name a file that `fdn backup` has written"
+        ) from None
+    with stream:
+        yield stream
+
+
+def verified(reader: BackupReader, passphrase: bytes, only: Collection[str] = ()) -> BackupManifest:
+    """Read a whole backup, and return its manifest.
+
+    Raises:
+        Corrupt: The file is damaged or cut short.
+        NotFound: A pattern for keys selects none.
+    """
+    parser, unmatched = RecordParser(), {it for it in only if it.startswith(f"{KEYS}/")}
+    with TransferProgress("verifying") as progress:
+        for block in reader.blocks(passphrase):
+            for record in parser.feed(block):
+                if unmatched and record.name == KEYS:
+                    names = [f"{KEYS}/{key}" for key, _ in record.rows]
+                    unmatched = {it for it in unmatched if not any(is_named(name, it) for name in names)}
+            progress.show(reader.size)
+    manifest = parser.manifest()
+    if unmatched:
+        hint = "name a key, a folder of keys, or a glob such as 'kv/order*'"
+        raise NotFound(f"the backup holds no key named {min(unmatched)!r}", hint=hint)
+    return manifest
+
+
+def report(
+    invocation: Invocation, manifest: BackupManifest, items: list[BackupItem], sentence: str, **facts: Any
+) -> None:
+    """Print a backup's items, its notes and a closing sentence, or all of it as JSON."""
+    if invocation.is_json:
+        fields = {name: getattr(manifest, name) for name in manifest.__struct_fields__}
+        invocation.emit({**facts, **fields, "items": items})
+        return
+    invocation.emit(items, *_COLUMNS)
+    for text in manifest.notes:
+        note(f"warning: {printable(text)}")
+    note(sentence)

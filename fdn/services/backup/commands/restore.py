@@ -1,0 +1,111 @@
+"""`fdn restore`: fill a cluster from a backup."""
+
+import contextlib
+import shutil
+import tempfile
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, BinaryIO
+
+import click
+
+from fdn.cli.confirmation import confirm
+from fdn.cli.connection import ask, connected
+from fdn.cli.examples import examples
+from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.output import note
+from fdn.errors import Error
+from fdn.services.backup.commands import reading
+from fdn.services.backup.file import BackupReader
+from fdn.services.backup.requests import AbortRestore, BeginRestore, FinishRestore, WriteRestore
+from fdn.services.backup.restore import selected
+
+if TYPE_CHECKING:
+    from fdn.sync import Client
+
+__all__ = ("command",)
+
+
+@examples("fdn restore shop.fdn", "fdn restore shop.fdn --only streams/orders --only kv/prices --dry-run")
+@click.command("restore")
+@click.argument("file")
+@click.option("--only", multiple=True, metavar="NAME", help="Restore only this item, folder or glob. Repeatable.")
+@click.option("--replace", is_flag=True, help="Replace the items that the cluster already holds.")
+@click.option("--dry-run", is_flag=True, help="Check the file and the cluster, and change nothing.")
+@click.option("--yes", "-y", is_flag=True, help="Do not ask before --replace removes data.")
+@reading.passphrase_option
+@output_options
+@target_options
+@click.pass_obj
+def command(
+    invocation: Invocation,
+    /,
+    file: str,
+    only: tuple[str, ...],
+    replace: bool,
+    dry_run: bool,
+    yes: bool,
+    passphrase_file: str | None,
+) -> None:
+    """Fill a new, running cluster from the backup FILE, or from standard input for `-`.
+
+    The whole file is checked before anything changes. Repeat the command after an interruption.
+    `fdn backup verify FILE` lists the names for --only.
+    """
+    name = "-" if file == "-" else str(Path(file).expanduser().absolute())
+    patterns = sorted({it.strip().removesuffix("/") for text in only for it in text.split(",") if it.strip()})
+    if only and not patterns:
+        raise click.UsageError("--only is empty; name an item, such as streams/orders")
+    began_at, shown = time.monotonic(), "standard input" if file == "-" else file
+    with _seekable(file) as stream:
+        reader = BackupReader(stream, shown)
+        passphrase = reading.passphrase_of(invocation, passphrase_file) if reader.is_encrypted else b""
+        manifest = reading.verified(reader, passphrase, patterns)
+        items = selected(manifest.items, patterns)
+        with connected(invocation) as client:
+            if replace and not dry_run:
+                confirm(f"Replace data of the cluster with its state of {reading.utc(manifest.at)}?", yes)
+            request = BeginRestore(manifest, name, patterns, replace, dry_run)
+            if dry_run:
+                ask(client, request, timeout=reading.STEP_S)
+            else:
+                stream.seek(0)
+                manifest.notes += _transfer(client, request, BackupReader(stream, shown), passphrase, reader.size)
+    seconds = round(time.monotonic() - began_at, 3)
+    state = f"the state of {reading.utc(manifest.at)}"
+    sentence = f"would restore {state}; nothing has changed" if dry_run else f"restored {state} in {seconds:.1f} s"
+    reading.report(invocation, manifest, items, sentence, file=name, dry_run=dry_run, seconds=seconds)
+
+
+@contextlib.contextmanager
+def _seekable(file: str) -> Iterator[BinaryIO]:
+    """Open a backup for two readings. A pipe goes to a temporary file without a name."""
+    with reading.opened(file) as stream:
+        if stream.seekable() and not stream.tell():
+            yield stream
+            return
+        with tempfile.TemporaryFile() as spool:
+            try:
+                shutil.copyfileobj(stream, spool)
+                spool.seek(0)
+            except OSError as error:
+                text = f"the backup cannot be kept in {tempfile.gettempdir()}: {error.strerror}"
+                raise Error(text, hint="set TMPDIR to a directory with room, or name a file") from None
+            yield spool
+
+
+def _transfer(client: "Client", request: BeginRestore, reader: BackupReader, passphrase: bytes, size: int) -> list[str]:
+    id, offset = ask(client, request, timeout=reading.STEP_S), 0
+    try:
+        with reading.TransferProgress("restoring", size) as progress:
+            for block in reader.blocks(passphrase):
+                ask(client, WriteRestore(id, offset, block), timeout=reading.STEP_S)
+                offset += len(block)
+                progress.show(reader.size)
+        return ask(client, FinishRestore(id), timeout=reading.STEP_S)
+    except BaseException as error:
+        with contextlib.suppress(Error):
+            ask(client, AbortRestore(id, error.message if isinstance(error, Error) else "the command was stopped"))
+        note("the restore is unfinished; repeat the command")
+        raise

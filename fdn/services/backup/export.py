@@ -1,0 +1,104 @@
+"""One backup, on the node that leads it: gathers the parts' records around one cut."""
+
+import asyncio
+import logging
+from collections.abc import AsyncGenerator, AsyncIterator
+from typing import Final
+
+from fdn import __version__
+from fdn.coordination.backup import ConsensusBackup
+from fdn.errors import Conflict, Error
+from fdn.runtime.backup_hooks import VOID, BackupRecord, BackupRun
+from fdn.services.backup.file import BLOCK_BYTES, framed, manifest_record
+from fdn.services.backup.requests import BackupItem, BackupManifest
+
+__all__ = ("BackupExport",)
+
+_log = logging.getLogger(__name__)
+_CUTS_MAX: Final = 10
+_CUT_PAUSE_S: Final = 1.0
+
+
+class BackupExport:
+    """The bytes of one backup. Nothing is read from the cluster before the reader asks for it.
+
+    Attributes:
+        manifest: Complete after the last bytes.
+        item: The name of the item that is being read.
+        offset: The number of bytes returned so far.
+    """
+
+    def __init__(self, run: BackupRun) -> None:
+        self.run = run
+        self.manifest = BackupManifest(run.id, run.kernel.settings.cluster, version=__version__, notes=run.notes)
+        self.item = ""
+        self.offset = 0
+        self._items: dict[str, BackupItem] = {}
+        self._records = self._all_records()
+        self._held = bytearray()
+
+    async def read(self) -> bytes:
+        """Return the next block; empty bytes at the end.
+
+        Raises:
+            Error: A part cannot be read.
+        """
+        while len(self._held) < BLOCK_BYTES and (record := await anext(self._records, None)) is not None:
+            self._held += (data := framed(record))
+            if record.kind == VOID:
+                self._items.pop(record.name, None)
+            elif record.name:
+                item = self._items.setdefault(record.name, BackupItem(record.name, record.part))
+                item.count, item.size, self.item = item.count + record.count, item.size + len(data), record.name
+        block = bytes(self._held[:BLOCK_BYTES])
+        del self._held[:BLOCK_BYTES]
+        self.offset += len(block)
+        return block
+
+    async def close(self) -> None:
+        """Give the backup up, unless it is complete."""
+        await self._records.aclose()
+
+    async def _all_records(self) -> AsyncGenerator[BackupRecord, None]:
+        hooks = self.run.hooks()
+        for hook in hooks:
+            async for record in hook.copy():
+                yield record
+        await self._cut()
+        for hook in reversed(hooks):  # the partitions keep their logs only for seconds
+            records: AsyncIterator[BackupRecord] = hook.export()
+            async for record in records:
+                yield record
+        self.manifest.cluster_id = self.run.kernel.identity.cluster_id
+        self.manifest.items = sorted(self._items.values(), key=lambda it: it.name)
+        yield manifest_record(self.manifest)
+
+    async def _cut(self) -> None:
+        why = ""
+        for attempt in range(_CUTS_MAX):
+            self.run.cut = f"{self.run.id}/{attempt}"
+            if not (why := await self._try_cut()):
+                return
+            _log.info("the cut of a backup is repeated: %s", why)
+            await asyncio.sleep(_CUT_PAUSE_S)
+        raise Conflict(f"{_CUTS_MAX} attempts at a consistent cut have failed: {why}", hint="see `fdn problems`")
+
+    async def _try_cut(self) -> str:
+        """Hold all logs, and mark consensus meanwhile. Returns the obstacle, or an empty string."""
+        kernel, hooks = self.run.kernel, self.run.hooks()
+        began_at = kernel.loop.time()
+        try:
+            results = [*await asyncio.gather(*(it.hold() for it in hooks), return_exceptions=True)]
+            if not any(results):
+                self.manifest.at = kernel.wall()
+                results += await asyncio.gather(*(it.mark() for it in hooks), return_exceptions=True)
+        finally:
+            lasted = await asyncio.gather(*(it.release() for it in hooks), return_exceptions=True)
+        self.manifest.paused_s = round(kernel.loop.time() - began_at, 3)
+        self.manifest.revision = max(it.revision for it in hooks if isinstance(it, ConsensusBackup))
+        for result in (*results, *lasted):
+            if isinstance(result, Error):
+                return result.message
+            if isinstance(result, BaseException):
+                raise result
+        return "" if all(lasted) else "a stream or a partition has changed its leader"

@@ -1,0 +1,301 @@
+"""The backup file: a header and a chain of compressed, checksummed and perhaps encrypted blocks.
+
+The blocks carry records, each behind its length. The last record is the manifest. `docs/reference/formats.md` has the
+layout. Only a file with a passphrase imports `cryptography`.
+"""
+
+import contextlib
+import hashlib
+import os
+import struct
+import zlib
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, BinaryIO, Final
+
+import blake3
+import msgspec
+
+from fdn.consensus.storage.files import private_opener, sync, sync_folder
+from fdn.errors import ConfigError, Corrupt, Denied, VersionMismatch
+from fdn.runtime.backup_hooks import BackupRecord
+from fdn.services.backup.requests import BackupManifest
+
+__all__ = (
+    "BLOCK_BYTES",
+    "BackupReader",
+    "BackupWriter",
+    "NewFile",
+    "RecordParser",
+    "framed",
+    "manifest_of",
+    "manifest_record",
+    "read_passphrase",
+)
+
+BLOCK_BYTES: Final = 512 * 1024  # before compression
+_MAGIC: Final = b"fdn-backup\n"
+_FORMAT: Final = 1
+_HEADER: Final = struct.Struct(">BB16s")  # format, cipher and salt
+_PLAIN, _AES_GCM = 0, 1
+_LENGTH: Final = struct.Struct(">I")
+_LAST: Final = 1 << 31  # in a block's length
+_STORED_BYTES_MAX: Final = BLOCK_BYTES + 4096
+_RECORD_BYTES_MAX: Final = 128 * 1024 * 1024
+_CHECK_BYTES: Final = 16
+_SCRYPT: Final = {"n": 2**15, "r": 8, "p": 3}  # 32 MiB
+_MANIFEST: Final = "backup"  # the part of the last record
+_HINT: Final = "use another backup; `fdn backup verify FILE` checks one"
+_encode = msgspec.msgpack.Encoder().encode
+_decode_record = msgspec.msgpack.Decoder(BackupRecord).decode
+
+
+def read_passphrase(path: str) -> bytes:
+    """Return the content of a file, without the line ending.
+
+    Raises:
+        ConfigError: The file cannot be read, or is empty.
+    """
+    hint = "write a long random text into it, such as the output of `openssl rand -hex 32`"
+    try:
+        passphrase = Path(path).expanduser().read_bytes().rstrip(b"\r\n")
+    except OSError as error:
+        raise ConfigError(f"the passphrase file {path} cannot be read: {error.strerror}", hint=hint) from None
+    if not passphrase.strip():
+        raise ConfigError(f"the passphrase file {path} is empty", hint=hint)
+    return passphrase
+
+
+def _cipher(passphrase: bytes, salt: bytes) -> Any:
+    try:
+        from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+    except ImportError:
+        raise ConfigError(
+            "an encrypted backup needs the package cryptography", hint="pip install cryptography"
+        ) from None
+    return AESGCM(hashlib.scrypt(passphrase, salt=salt, dklen=32, maxmem=64 * 1024 * 1024, **_SCRYPT))
+
+
+def _chained(check: bytes, *pieces: bytes) -> bytes:
+    digest = blake3.blake3(check)
+    for piece in pieces:
+        digest.update(piece)
+    return digest.digest(_CHECK_BYTES)
+
+
+def framed(record: BackupRecord) -> bytes:
+    """Return a record behind its length."""
+    encoded = _encode(record)
+    return _LENGTH.pack(len(encoded)) + encoded
+
+
+def manifest_record(manifest: BackupManifest) -> BackupRecord:
+    """Return the record that ends a backup."""
+    return BackupRecord(_MANIFEST, "", "manifest", [("", _encode(manifest))])
+
+
+def manifest_of(record: BackupRecord | None) -> BackupManifest | None:
+    """Return the manifest in a record, or None for another record.
+
+    Raises:
+        Corrupt: The manifest cannot be read.
+    """
+    if record is None or record.part != _MANIFEST:
+        return None
+    try:
+        return msgspec.msgpack.decode(b"".join(it or b"" for _, it in record.rows), type=BackupManifest)
+    except (ValueError, RecursionError) as error:
+        raise Corrupt(f"the manifest of the backup cannot be read: {error}", hint=_HINT) from None
+
+
+class RecordParser:
+    """Cuts bytes into records, however the bytes arrive. Pure.
+
+    Attributes:
+        last: The last complete record.
+    """
+
+    def __init__(self) -> None:
+        self._held = bytearray()
+        self.last: BackupRecord | None = None
+
+    def feed(self, data: bytes) -> list[BackupRecord]:
+        """Return the records that `data` completes.
+
+        Raises:
+            Corrupt: The bytes are no records.
+        """
+        held, start, records = self._held, 0, []
+        held += data
+        while len(held) - start >= _LENGTH.size:
+            (size,) = _LENGTH.unpack_from(held, start)
+            if size > _RECORD_BYTES_MAX:
+                raise Corrupt(f"a record of the backup claims {size} bytes", hint=_HINT)
+            if (end := start + _LENGTH.size + size) > len(held):
+                break
+            try:
+                self.last = _decode_record(held[end - size : end])
+            except (ValueError, RecursionError) as error:
+                raise Corrupt(f"a record of the backup cannot be read: {error}", hint=_HINT) from None
+            records.append(self.last)
+            start = end
+        del held[:start]
+        return records
+
+    def manifest(self) -> BackupManifest:
+        """Return the manifest, after the last bytes.
+
+        Raises:
+            Corrupt: The bytes do not end with a manifest.
+        """
+        if self._held or (manifest := manifest_of(self.last)) is None:
+            raise Corrupt("the backup does not end with its manifest", hint=_HINT)
+        return manifest
+
+
+class BackupWriter:
+    """Writes a backup to a stream. Methods raise the stream's `OSError`.
+
+    Attributes:
+        size: The bytes written so far.
+    """
+
+    def __init__(self, stream: BinaryIO, passphrase: bytes = b"") -> None:
+        salt = os.urandom(16)
+        self._stream = stream
+        self._cipher = _cipher(passphrase, salt) if passphrase else None
+        self._blocks = self.size = 0
+        self._check = b""
+        self._put(_MAGIC + _HEADER.pack(_FORMAT, _AES_GCM if passphrase else _PLAIN, salt))
+
+    def write(self, data: bytes) -> None:
+        """Append bytes of records."""
+        for start in range(0, len(data), BLOCK_BYTES):
+            self._block(data[start : start + BLOCK_BYTES], is_last=False)
+
+    def finish(self) -> None:
+        """Append the empty block that ends the file."""
+        self._block(b"", is_last=True)
+        self._stream.flush()
+
+    def _block(self, data: bytes, *, is_last: bool) -> None:
+        stored = zlib.compress(data, 1)
+        if self._cipher is not None:
+            stored = self._cipher.encrypt(self._blocks.to_bytes(12), stored, self._check + bytes([is_last]))
+        self._blocks += 1
+        self._put(_LENGTH.pack(len(stored) | _LAST * is_last) + stored)
+
+    def _put(self, data: bytes) -> None:
+        self._check = _chained(self._check, data)
+        self._stream.write(data + self._check)
+        self.size += len(data) + _CHECK_BYTES
+
+
+class BackupReader:
+    """Reads a backup from a stream. No byte is returned before its block's checksum has been compared.
+
+    Attributes:
+        size: The bytes read so far.
+        is_encrypted: Whether the file needs a passphrase.
+
+    Raises:
+        Corrupt: The file is no backup, is damaged, or is cut short.
+        VersionMismatch: A newer fdn has written the file.
+    """
+
+    def __init__(self, stream: BinaryIO, name: str) -> None:
+        self._stream, self._name = stream, name
+        self._check = b""
+        start = stream.read(len(_MAGIC))
+        self.size = len(start)
+        if start != _MAGIC:
+            what = "is no backup of fdn, or its start is damaged" if start else "is empty"
+            raise Corrupt(f"{name} {what}", hint="pass a file that `fdn backup` has written")
+        header = self._read(_HEADER.size)
+        self._verify(start, header)
+        version, cipher, self._salt = _HEADER.unpack(header)
+        if version != _FORMAT or cipher not in (_PLAIN, _AES_GCM):
+            raise VersionMismatch(f"{name} has format {version}; this fdn reads format {_FORMAT}", hint="upgrade fdn")
+        self.is_encrypted = cipher == _AES_GCM
+
+    def blocks(self, passphrase: bytes = b"") -> Iterator[bytes]:
+        """Yield the bytes of the records.
+
+        Raises:
+            Denied: The passphrase is missing or wrong.
+        """
+        if self.is_encrypted and not passphrase:
+            raise Denied(f"{self._name} is encrypted", hint="pass --passphrase-file, or set FDN_BACKUP_PASSPHRASE")
+        cipher, number, is_last = _cipher(passphrase, self._salt) if self.is_encrypted else None, 0, False
+        while not is_last:
+            former, length = self._check, self._read(_LENGTH.size)
+            flag, size = divmod(int.from_bytes(length), _LAST)
+            is_last = bool(flag)
+            if size > _STORED_BYTES_MAX:
+                raise self._damaged()
+            stored = self._read(size)
+            self._verify(length, stored)
+            if cipher is not None:
+                stored = self._decrypted(cipher, number, stored, former + bytes([is_last]))
+            number += 1
+            if data := self._inflated(stored):
+                yield data
+        if self._stream.read(1):
+            raise Corrupt(f"{self._name} has further bytes after its end at byte {self.size}", hint=_HINT)
+
+    def _decrypted(self, cipher: Any, number: int, stored: bytes, context: bytes) -> bytes:
+        from cryptography.exceptions import InvalidTag
+
+        try:
+            return bytes(cipher.decrypt(number.to_bytes(12), stored, context))
+        except InvalidTag:
+            if number:
+                raise self._damaged() from None
+            raise Denied(f"the passphrase does not open {self._name}", hint="pass the backup's passphrase") from None
+
+    def _inflated(self, stored: bytes) -> bytes:
+        inflater = zlib.decompressobj()
+        try:
+            data = inflater.decompress(stored, BLOCK_BYTES + 1)
+        except zlib.error:
+            raise self._damaged() from None
+        if not inflater.eof or inflater.unused_data or len(data) > BLOCK_BYTES:
+            raise self._damaged()
+        return data
+
+    def _read(self, size: int) -> bytes:
+        data = self._stream.read(size)
+        self.size += len(data)
+        if len(data) < size:
+            raise Corrupt(f"{self._name} is cut short or damaged: it ends at byte {self.size}", hint=_HINT)
+        return data
+
+    def _verify(self, *pieces: bytes) -> None:
+        self._check = _chained(self._check, *pieces)
+        if self._read(_CHECK_BYTES) != self._check:
+            raise self._damaged()
+
+    def _damaged(self) -> Corrupt:
+        return Corrupt(f"{self._name} is damaged in the block before byte {self.size}", hint=_HINT)
+
+
+class NewFile:
+    """A private file that gets its name only when it is complete and synced. Methods raise `OSError`."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._partial = path.with_name(f"{path.name}.{os.urandom(4).hex()}.partial")
+        self.stream: BinaryIO = open(self._partial, "xb", opener=private_opener)  # noqa: SIM115
+
+    def keep(self) -> None:
+        """Sync the file, and give it its name."""
+        self.stream.flush()
+        sync(self.stream.fileno())
+        os.replace(self._partial, self._path)
+        sync_folder(self._path.parent)
+
+    def close(self) -> None:
+        """Close the file, and remove it unless it was kept."""
+        with contextlib.suppress(OSError):
+            self.stream.close()
+        self._partial.unlink(missing_ok=True)

@@ -1,0 +1,267 @@
+"""Backups as a part of a node: leads clients' runs, serves other members' runs, and keeps the schedule."""
+
+import asyncio
+import contextlib
+import contextvars
+import secrets
+from collections.abc import AsyncIterator, Coroutine, Iterator
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from msgspec.structs import replace
+
+from fdn.consensus.storage.files import replace_file
+from fdn.coordination.backup import rows_of
+from fdn.coordination.desired import DesiredRow
+from fdn.errors import BadRequest, Conflict, Denied, Error, NotFound, Overloaded, VersionMismatch
+from fdn.parts import PartOf
+from fdn.problems import Problem
+from fdn.runtime.backup_hooks import BackupRun
+from fdn.runtime.control_requests import asking
+from fdn.runtime.part import Part
+from fdn.runtime.responding import answers
+from fdn.runtime.view import View
+from fdn.services.backup import requests
+from fdn.services.backup.export import BackupExport
+from fdn.services.backup.requests import BackupStatus, LastBackup, UnfinishedRestore
+from fdn.services.backup.restore import RESTORE_KEY, BackupRestore
+from fdn.services.backup.schedule import LAST_KEY, BackupSchedule, change_last
+from fdn.services.backup.settings import BackupSettings
+from fdn.transports.offload import offload
+
+if TYPE_CHECKING:
+    from fdn.kernel import Kernel
+
+__all__ = ("BackupPart",)
+
+_FLAG: Final = "backup.restoring"  # in the data directory, so that the part starts again after a restart
+_TIMEOUT_S: Final = 10.0
+_IDLE_S: Final = 600.0  # without a request, after which a run is forgotten
+_SILENT_S: Final = 30.0  # without progress, after which a restore counts as interrupted
+_SERVED_MAX: Final = 64  # runs of other members
+_Led = TypeVar("_Led", BackupExport, BackupRestore)
+
+
+class BackupPart(Part):
+    """Runs on the user's loop."""
+
+    def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
+        super().__init__(kernel, declared)
+        self._settings: BackupSettings = kernel.settings.section(declared.name)
+        rows = rows_of(BackupRun(kernel, ""))
+        self._last_row = DesiredRow(rows, LAST_KEY, LastBackup)
+        self._restore_row = DesiredRow(rows, RESTORE_KEY, UnfinishedRestore)
+        self._schedule = BackupSchedule(kernel, self._settings, self._last_row, self._new_export)
+        self._runs: dict[str, BackupExport | BackupRestore | BackupRun] = {}  # the least recently used first
+        self._timers: dict[str, asyncio.TimerHandle] = {}
+        self._busy: set[str] = set()
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._watching: asyncio.Task[None] | None = None
+        self._unfinished: UnfinishedRestore | None = None
+
+    def on_ready(self) -> None:
+        if self._settings.dir or self._settings.age_max_s:
+            self._spawn(self._last_row.follow(self._schedule.on_row))
+            self._spawn(self._schedule.run())
+        if (folder := self.kernel.identity.folder) and (folder / _FLAG).exists():
+            self._watch_restore()
+
+    def on_view(self, view: View) -> None:
+        if self.records(view):
+            self._watch_restore()
+
+    async def close(self) -> None:
+        for id in list(self._runs):
+            self._forget(id)
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def problems(self) -> Iterator[Problem]:
+        yield from self._schedule.problems()
+        if (it := self._unfinished) is not None:
+            has_stopped = bool(it.error) or self.kernel.wall() > it.at + _SILENT_S
+            repeat = f"repeat `fdn restore {it.file}{''.join(f' --only {name}' for name in it.only)}`"
+            yield Problem(
+                kind="restore_unfinished",
+                level="critical" if has_stopped else "notice",
+                sentence=f"The restore of {it.file} " + ("was interrupted" if has_stopped else "is running"),
+                reason=f"{it.error or 'the data is incomplete'}; {repeat}" if has_stopped else "",
+                look="fdn backup status",
+            )
+
+    # -- backups
+
+    @answers(requests.ReadBackupStatus)
+    async def _status(self, request: requests.ReadBackupStatus) -> BackupStatus:
+        last, _ = await self._last_row.read(_TIMEOUT_S)
+        return BackupStatus(last or LastBackup(), (await self._restore_row.read(_TIMEOUT_S))[0])
+
+    @answers(requests.BeginBackup)
+    async def _begin_backup(self, request: requests.BeginBackup) -> str:
+        return self._add(await self._new_export())
+
+    @answers(requests.ReadBackup)
+    async def _read(self, request: requests.ReadBackup) -> tuple[bytes, str]:
+        async with self._using(request.id, BackupExport) as export:
+            if request.offset != export.offset:
+                raise BadRequest(f"the backup is at byte {export.offset}, not {request.offset}", hint="run it again")
+            return await export.read(), export.item
+
+    @answers(requests.EndBackup)
+    async def _end(self, request: requests.EndBackup) -> None:
+        export, name = self._runs.get(request.id), self.kernel.identity.name
+        if not isinstance(export, BackupExport):
+            return
+        self._forget(request.id)
+        if request.file and export.manifest.items:
+            file, at = request.file[:500], export.manifest.at
+            self.kernel.journal.write("backup", "backup", f"a backup was written to {file}", key=request.id)
+            await change_last(self._last_row, lambda it: replace(it, at=at, node=name, file=file, size=request.size))
+
+    async def _new_export(self) -> BackupExport:
+        if (unfinished := (await self._restore_row.read(_TIMEOUT_S))[0]) is not None:
+            raise Conflict(f"the restore of {unfinished.file} is unfinished", hint="see `fdn backup status`")
+        return BackupExport(self._new_run())
+
+    # -- restores
+
+    @answers(requests.BeginRestore)
+    async def _begin_restore(self, request: requests.BeginRestore) -> str:
+        restore = BackupRestore(self._new_run(), request)
+        await self._check_members(restore.run.id)
+        await restore.check()
+        if request.dry_run:
+            return ""
+        for id in [id for id, run in self._runs.items() if isinstance(run, BackupRestore)]:
+            self._forget(id)
+        async with self._using(self._add(restore), BackupRestore):
+            self.kernel.journal.write("backup", "restore", f"the restore of {request.file} has begun")
+            await restore.mark()
+            await self.ask_all(requests.AskBackupMember(restore.run.id, verb="watch"), timeout_s=_TIMEOUT_S)
+            await restore.begin()
+        return restore.run.id
+
+    @answers(requests.WriteRestore)
+    async def _write(self, request: requests.WriteRestore) -> None:
+        async with self._using(request.id, BackupRestore) as restore:
+            await restore.write(request.offset, request.data)
+
+    @answers(requests.FinishRestore)
+    async def _finish(self, request: requests.FinishRestore) -> list[str]:
+        async with self._using(request.id, BackupRestore) as restore:
+            await restore.finish()
+        self._forget(request.id)
+        self.kernel.journal.write("backup", "restore", "the restore is complete", key=request.id)
+        return restore.run.notes
+
+    @answers(requests.AbortRestore)
+    async def _abort(self, request: requests.AbortRestore) -> None:
+        if isinstance(restore := self._runs.get(request.id), BackupRestore):
+            self._forget(request.id)
+            await restore.stop(request.error)
+
+    async def _check_members(self, id: str) -> None:
+        """A member that does not know the commands of a restore would apply the log of consensus differently."""
+        asked = await self.ask_all(requests.AskBackupMember(id), timeout_s=_TIMEOUT_S)
+        for name, why in asked.missing.items():
+            if why.reason in ("failed", "denied"):
+                raise VersionMismatch(f"node {name} cannot take part in a restore: {why.detail}", hint="upgrade it")
+            if why.reason not in ("dead", "left"):
+                raise Conflict(f"node {name} does not answer", hint="see `fdn members`, and run the restore again")
+        await self._restore_row.read(_TIMEOUT_S)  # begins consensus, which confirms a new cluster's version
+        if self.kernel.identity.confirmed and not self.kernel.identity.is_confirmed:
+            raise VersionMismatch("the cluster's upgrade is not confirmed", hint="run `fdn upgrade confirm` first")
+
+    def _watch_restore(self) -> None:
+        if self._watching is None:
+            self._watching = self._spawn(self._follow_restore())
+
+    async def _follow_restore(self) -> None:
+        changed = asyncio.Event()
+
+        def take(row: UnfinishedRestore | None) -> None:
+            if (row is None) != (self._unfinished is None) or row is None:
+                changed.set()
+            self._unfinished = row
+
+        self._spawn(self._restore_row.follow(take))
+        while await changed.wait():
+            changed.clear()
+            self.publish_record(b"r" * (self._unfinished is not None))
+            await self._store_flag(is_set=self._unfinished is not None)
+
+    async def _store_flag(self, *, is_set: bool) -> None:
+        if (folder := self.kernel.identity.folder) is not None:
+            with contextlib.suppress(OSError):  # the members' records still start this part
+                await (offload(replace_file, folder / _FLAG, b"") if is_set else offload((folder / _FLAG).unlink, True))
+
+    # -- runs
+
+    @answers(requests.AskBackupMember)
+    async def _serve(self, request: requests.AskBackupMember) -> Any:
+        access, key = self.kernel.access, asking.get()
+        if access is not None and isinstance(key, bytes) and not access.keyring.may_change(key):
+            raise Denied(f"only members send {request.NAME}", hint="use `fdn backup`")
+        if not request.part:
+            if request.verb == "watch":
+                await self._store_flag(is_set=True)
+                self._watch_restore()
+            return None
+        id = f"served/{request.id[:100]}"
+        if not isinstance(run := self._runs.get(id), BackupRun):
+            run = BackupRun(self.kernel, request.id)
+            for old in [id for id, it in self._runs.items() if isinstance(it, BackupRun)][: -_SERVED_MAX + 1]:
+                self._forget(old)
+        self._keep(id, run)
+        return await run.hook(request.part).answer(request.verb, request.payload)
+
+    def _new_run(self) -> BackupRun:
+        run = BackupRun(self.kernel, secrets.token_hex(8))
+        run.requester = key if isinstance(key := asking.get(), bytes) else None
+        return run
+
+    def _add(self, led: BackupExport | BackupRestore) -> str:
+        """Keep a run. At the limit, it displaces a run whose client has been silent."""
+        others, now = [id for id, it in self._runs.items() if not isinstance(it, BackupRun)], self.kernel.loop.time()
+        if len(others) >= self._settings.runs_max:
+            if others[0] in self._busy or self._timers[others[0]].when() - _IDLE_S > now - _SILENT_S:
+                raise Overloaded(f"this node leads backup.runs_max={len(others)} backups", hint="try again later")
+            self._forget(others[0])
+        self._keep(led.run.id, led)
+        return led.run.id
+
+    def _keep(self, id: str, run: BackupExport | BackupRestore | BackupRun) -> None:
+        if self._runs.pop(id, None) is not None:
+            self._timers[id].cancel()
+        self._runs[id], self._timers[id] = run, self.kernel.loop.call_later(_IDLE_S, self._forget, id)
+
+    def _forget(self, id: str) -> None:
+        if (run := self._runs.pop(id, None)) is not None:
+            self._timers.pop(id).cancel()
+        if isinstance(run, BackupExport) and id not in self._busy:
+            self._spawn(run.close())
+
+    @contextlib.asynccontextmanager
+    async def _using(self, id: str, kind: type[_Led]) -> AsyncIterator[_Led]:
+        """Lend a run to one request. An error ends the run."""
+        if not isinstance(led := self._runs.get(id), kind) or id in self._busy:
+            raise NotFound("this node has ended the run, or has restarted", hint="run the command again")
+        self._keep(id, led)
+        self._busy.add(id)
+        try:
+            yield led
+        except BaseException as error:
+            self._busy.discard(id)
+            self._forget(id)
+            if isinstance(led, BackupRestore) and isinstance(error, Error):
+                with contextlib.suppress(Error):
+                    await led.stop(error.message)
+            raise
+        finally:
+            self._busy.discard(id)
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = self.kernel.loop.create_task(work, name="fdn-backup", context=contextvars.Context())
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task

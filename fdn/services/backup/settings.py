@@ -1,0 +1,43 @@
+"""The `backup` section of the settings."""
+
+from fdn._dataclass import dataclass
+from fdn.errors import ConfigError
+from fdn.settings.fields import Seconds, duration, within
+
+__all__ = ("BackupSettings",)
+
+_YEAR_S = 366 * 86_400.0
+
+
+@dataclass(frozen=True)
+class BackupSettings:
+    """`backup`: scheduled backups. Give the same section to several nodes; one of them makes each backup."""
+
+    KEY = "backup"
+
+    # Directory for scheduled backups. Empty means that this node makes none.
+    dir: str = ""
+    # Time between two scheduled backups. 0 means one day, unless `cron` is set.
+    every_s: Seconds = duration(0.0, 0.0, _YEAR_S)
+    # Times of the scheduled backups, as a cron expression such as "0 3 * * *".
+    cron: str = ""
+    # Time zone of `cron`.
+    timezone: str = "UTC"
+    # Number of this cluster's scheduled backups that stay in `dir`.
+    keep: int = within(7, 1, 100_000)
+    # File with the passphrase that encrypts scheduled backups. Empty means no encryption.
+    passphrase_file: str = ""
+    # Age of the last backup that is a problem. 0 means two missed backups with a schedule, and no limit without one.
+    age_max_s: Seconds = duration(0.0, 0.0, _YEAR_S)
+    # Number of backups and restores that one node leads at a time.
+    runs_max: int = within(4, 1, 64)
+
+    def __post_init__(self) -> None:
+        if self.every_s and self.cron:
+            raise ConfigError("backup.every_s and backup.cron are both set", hint="remove one", key="backup.cron")
+        if (self.every_s or self.cron) and not self.dir:
+            raise ConfigError("scheduled backups need backup.dir", hint="name a directory", key="backup.dir")
+        if self.cron and isinstance(self.cron, str) and isinstance(self.timezone, str):
+            from fdn.runtime.cron import Cron
+
+            Cron(self.cron, self.timezone)

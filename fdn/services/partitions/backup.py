@@ -1,0 +1,232 @@
+"""Backup and restore of the partitions. Each tenant names the item of each of its rows.
+
+A backup copies a partition's table in pages while writes go on, and then the log from before the first page up to the
+cut. Each change sets a whole row, so replaying the log makes the pages consistent. No tenant runs during a restore.
+"""
+
+import asyncio
+import collections
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator
+from typing import Any, Final, cast
+
+import msgspec
+
+from fdn.errors import Conflict, NotFound, NotLeader
+from fdn.runtime.backup_hooks import SHARED, BackupRecord, BackupRow, BackupRun, PartBackup, paged
+from fdn.services.partitions.led import LedPartition
+from fdn.services.partitions.outbox import OUTBOX
+from fdn.services.partitions.part import PartitionsPart
+from fdn.services.partitions.requests import NAMES, AwaitPartitions, CreatePartitions
+from fdn.services.partitions.store import PartitionStore
+from fdn.services.streams.holder import CopyHolder
+from fdn.services.streams.log_backup import LogAsk, LogBackupServer, LogsBackup, each_of
+from fdn.services.streams.records import StreamRow
+
+__all__ = ("PartitionBackupServer", "PartitionsBackup", "TenantBackup")
+
+_OUTBOX: Final = f"{OUTBOX}/"
+
+_LAST_KEY: Final = "\U0010ffff"
+_SCAN_ROWS: Final = 256
+_WAITING_BYTES_MAX: Final = 1024 * 1024  # of restored rows, so that small records share a commit
+_FOLLOW_S: Final = 2.0  # between two reads of a copied partition's log; its leader keeps the log for 15 s
+_POLL_S: Final = 0.005
+_ASK_S: Final = 3.0
+_decode = msgspec.msgpack.decode
+_decode_changes = msgspec.msgpack.Decoder(dict[str, bytes | None]).decode
+
+
+class TenantBackup(PartBackup):
+    """The hooks of a tenant. The partitions export and restore its rows. Keys lack the tenant's prefix."""
+
+    def name_of(self, key: str) -> str:
+        """Return the item that a row belongs to."""
+        return self.part
+
+    def name_of_request(self, request: bytes) -> str:
+        """Return the item that an outbox entry for this tenant changes."""
+        return self.part
+
+    def is_counted(self, key: str) -> bool:
+        """Return whether a row stands for one task, actor or other entry. Only such rows are in a restore's way."""
+        return True
+
+    def restored(self, key: str, value: bytes) -> bytes:
+        """Return the value that a restore writes."""
+        return value
+
+    async def on_restored(self, names: Collection[str]) -> None:
+        """Make the members forget what they hold of these items. The partitions open afterwards."""
+
+
+class PartitionBackupServer(LogBackupServer):
+    """The leader's side: `applied`, `page`, `changes`, `keys` and `write`."""
+
+    def _position(self, led: LedPartition, cut: str) -> int:
+        return led.copy.last
+
+    async def _answer(self, holder: CopyHolder[Any], led: LedPartition, asked: LogAsk) -> Any:
+        store, run, uid = cast("PartitionStore", holder.disk.store), holder.disk.run, asked.uid
+        if asked.verb == "applied":
+            await run(store.page, uid, _LAST_KEY)  # keeps the log
+            return (await run(store.shapes))[uid][1]
+        if asked.verb == "page":
+            applied, start = _decode(asked.body, type=tuple[int, str])
+            if (await run(store.shapes))[uid][1] < applied:
+                raise NotLeader("the table of this leader is older than that of the former leader")
+            return [(key, value) for key, _, value in await run(store.page, uid, start)]
+        if asked.verb == "changes":
+            commit = led.copy.commit
+            base, batches = await run(store.fetch, uid, _decode(asked.body, type=int))
+            if base is not None:
+                text = f"partition {led.number} has removed changes that the backup needs"
+                raise Conflict(text, hint="write the backup to a faster target, or raise partitions.log_bytes")
+            return commit, [(it.index, it.changes) for it in batches if it.index <= commit]
+        if asked.verb == "keys":
+            rows = led.scan(_decode(asked.body, type=str), _LAST_KEY, _SCAN_ROWS)
+            return [(key, value if key.startswith(_OUTBOX) else b"") for key, value in rows]
+        if asked.verb == "write" and led.copy.row.restoring:
+            return await led.write(dict(_decode(asked.body, type=list[BackupRow])))
+        raise NotFound(f"partition {led.number} takes no backup request {asked.verb[:100]!r} now")
+
+
+class PartitionsBackup(LogsBackup):
+    """A record's kind is the number of its partition. The item `outbox` accompanies every other item."""
+
+    def __init__(self, run: BackupRun, part: str) -> None:
+        super().__init__(run, part)
+        self._copied: dict[str, tuple[StreamRow, int]] = {}  # the row and the last copied index, by partition
+        self._waiting: dict[str, list[BackupRow]] = collections.defaultdict(list)
+        self._waiting_bytes = 0
+        self._names: Collection[str] = ()
+
+    async def copy(self) -> AsyncIterator[BackupRecord]:
+        loop = self.kernel.loop
+        follows_at = loop.time() + _FOLLOW_S
+        for row in await self.rows():
+            if row.restoring:
+                raise Conflict("the restore of tasks and actors is unfinished", hint="repeat `fdn restore` first")
+            applied, start = await self.ask_log(row, "applied"), ""
+            while page := await self.ask_log(row, "page", (applied, start), list[BackupRow]):
+                start = page[-1][0] + "\0"
+                for record in self._records(row, page, is_page=True):
+                    yield record
+                if loop.time() >= follows_at:
+                    for former, _ in list(self._copied.values()):
+                        async for record in self._changes(former, None):
+                            yield record
+                    follows_at = loop.time() + _FOLLOW_S
+            self._copied[row.name] = row, applied
+
+    async def export(self) -> AsyncIterator[BackupRecord]:
+        for row, index in self.held.values():
+            if self._copied.setdefault(row.name, (row, 0))[0].uid != row.uid or row.restoring:
+                raise Conflict(f"partition {row.name} was replaced during the backup", hint="run the backup again")
+            async for record in self._changes(row, index):
+                yield record
+
+    async def _changes(self, row: StreamRow, until: int | None) -> AsyncIterator[BackupRecord]:
+        """Yield the next changes, up to the index `until`, or up to the present commit."""
+        while until is None or self._copied[row.name][1] < until:
+            after = self._copied[row.name][1]
+            commit, batches = await self.ask_log(row, "changes", after, tuple[int, list[tuple[int, bytes]]])
+            until, merged = commit if until is None else until, dict[str, bytes | None]()
+            for index, changes in batches:
+                if index <= until:
+                    merged.update(_decode_changes(changes) if changes else {})
+                    self._copied[row.name] = row, index
+            for record in self._records(row, merged.items(), is_page=False):
+                yield record
+            if not batches and after < until:  # only the followers' disks hold the next batch yet
+                await asyncio.sleep(_POLL_S)
+
+    def _records(self, row: StreamRow, rows: Iterable[BackupRow], *, is_page: bool) -> Iterator[BackupRecord]:
+        items: dict[str, list[BackupRow]] = collections.defaultdict(list)
+        for each in rows:
+            items[SHARED if each[0].startswith(_OUTBOX) else self._name_of(each[0], b"")].append(each)
+        for name, some in items.items():
+            count = sum(self._is_counted(key) for key, _ in some) if is_page else 0
+            yield BackupRecord(self.part, name, row.name, some, count)
+
+    def _tenant(self, name: str) -> TenantBackup:
+        if not isinstance(hook := self.run.hook(name), TenantBackup):
+            raise NotFound(f"{name[:100]!r} stores nothing in the partitions", hint="upgrade fdn")
+        return hook
+
+    def _name_of(self, key: str, value: bytes) -> str:
+        if key.startswith(_OUTBOX):
+            return self._tenant(key.split("/")[2]).name_of_request(value)
+        tenant, _, rest = key.partition("/")
+        return self._tenant(tenant).name_of(rest)
+
+    def _is_counted(self, key: str) -> bool:
+        tenant, _, rest = key.partition("/")
+        return tenant == OUTBOX or self._tenant(tenant).is_counted(rest)
+
+    # -- a restore
+
+    async def conflicts(self, names: Collection[str]) -> list[str]:
+        async def used(row: StreamRow) -> list[str]:
+            async for keys in self._present(row, names):
+                if found := {name for key, name in keys if self._is_counted(key)}:
+                    return list(found)
+            return []
+
+        return sorted({name for found in await each_of(await self.rows(), used) for name in found})
+
+    async def prepare(self, names: Collection[str]) -> None:
+        async def clear(row: StreamRow) -> None:
+            async for keys in self._present(row, names):
+                if keys:
+                    await self.ask_log(row, "write", [(key, None) for key, _ in keys])
+
+        self._names = names
+        await (await self.kernel.load(PartitionsPart)).respond(CreatePartitions(), None)
+        await self._reseal(restoring=True)
+        await each_of(await self.rows(), clear)
+
+    async def restore(self, record: BackupRecord) -> None:
+        if record.kind not in NAMES:
+            await super().restore(record)
+        for key, value in record.rows:
+            tenant, _, rest = key.partition("/")
+            if tenant == OUTBOX:
+                if value is not None and not self.run.wants(self._name_of(key, value)):
+                    continue
+                folder, _, place = key.rpartition("/")
+                row = f"{folder}/-{place}", value  # precedes the places of this cluster's leaders
+            else:
+                row = key, value if value is None else self._tenant(tenant).restored(rest, value)
+            self._waiting[record.kind].append(row)
+            self._waiting_bytes += len(key) + len(value or b"")
+        if self._waiting_bytes >= _WAITING_BYTES_MAX:
+            await self._flush()
+
+    async def commit(self) -> None:
+        await self._flush()
+        for tenant in {name.partition("/")[0] for name in self._names} - {SHARED}:
+            await self._tenant(tenant).on_restored(self._names)
+        await self._reseal(restoring=False)
+
+    async def _flush(self) -> None:
+        async def write(name: str) -> None:
+            for page in paged(self._waiting[name]):
+                await self.ask_log(self.logs.catalog.row(name), "write", page)
+
+        await each_of(list(self._waiting), write)
+        self._waiting.clear()
+        self._waiting_bytes = 0
+
+    async def _reseal(self, *, restoring: bool) -> None:
+        """End every leadership. The next one runs its tenants, unless the partition is being restored."""
+        await self.declare(
+            list(NAMES), lambda it: it.changed(restoring=restoring, epoch=it.epoch + 1, leader="", boot=0)
+        )
+        await self.logs.ask_all(AwaitPartitions(self.logs.catalog.serial), timeout_s=_ASK_S)
+
+    async def _present(self, row: StreamRow, names: Collection[str]) -> AsyncIterator[list[tuple[str, str]]]:
+        """Yield this cluster's keys that belong to the items `names`, each with its item, in pages."""
+        start = ""
+        while page := await self.ask_log(row, "keys", start, list[tuple[str, bytes]]):
+            start = page[-1][0] + "\0"
+            yield [(key, name) for key, value in page if (name := self._name_of(key, value)) in names]

@@ -1,0 +1,250 @@
+"""Backup and restore of streams: the items `streams/NAME`, each with its events, consumer groups and dead letters.
+
+A restored stream keeps the sequence numbers and times of its events. A gap follows, so that no number is used twice.
+"""
+
+import asyncio
+import contextlib
+import secrets
+from collections.abc import AsyncIterator, Callable, Collection, Iterator
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from fdn.errors import Conflict, Error, NoQuorum, NotFound, NotLeader
+from fdn.runtime.backup_hooks import VOID, BackupRecord, BackupRow, BackupRun, paged
+from fdn.services.streams.disk import StreamDisk
+from fdn.services.streams.holder import CopyHolder
+from fdn.services.streams.led import LedStream
+from fdn.services.streams.log_backup import LogAsk, LogBackupServer, LogsBackup, each_of
+from fdn.services.streams.placement import COPIES_DEFAULT, ranked
+from fdn.services.streams.records import EventBatch, StreamPolicy, StreamRow
+from fdn.services.streams.replication import StreamCopy
+from fdn.services.streams.requests import AwaitCatalog
+from fdn.services.streams.settings import StreamingSettings
+
+__all__ = ("RestoringStream", "StreamBackupServer", "StreamsBackup")
+
+_PREFIX: Final = "streams/"
+_PUBLISHERS: Final = "fdn.p/"  # state keys of processes, which end with their cluster
+_IDS: Final = "fdn.i/"  # state keys that end with a batch's index, which the restored log uses anew
+_STATE_KEPT_S: Final = 600.0  # after the last request for a stream's state at a cut
+_POLL_S: Final = 0.005
+_ASK_S: Final = 3.0
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.decode
+_Events = tuple[int, float, bytes]  # a batch's last sequence number, its time, and its events
+
+
+class _End(msgspec.Struct):
+    """A stream at the cut."""
+
+    policy: StreamPolicy
+    first: int
+    last: int
+    gaps: tuple[tuple[int, int], ...] = ()
+
+
+class RestoringStream(LedStream):
+    """The leadership of a stream that a restore fills. Its batches have the times of the backup."""
+
+    def __init__(
+        self,
+        copy: StreamCopy,
+        loaded: Any,
+        disk: StreamDisk,
+        settings: StreamingSettings,
+        touch: Callable[[StreamCopy], None],
+    ) -> None:
+        super().__init__(copy, loaded, disk, settings, lambda: 0.0, touch)
+        self._tip = self._sequencer.tip
+
+    async def fill(self, batches: list[_Events], changes: dict[str, bytes]) -> None:
+        """Append the batches that the log lacks, and state changes. Return when a majority has them."""
+        for last, time, events in batches:
+            if last > self._tip.last:
+                self._add(last, time, events, b"")
+        if changes:
+            self._add(self._tip.last, 0.0, b"", _encode(changes))
+        while self.copy.settled < self._tip.index and not self.ended:  # noqa: ASYNC110
+            await asyncio.sleep(_POLL_S)
+        if self.ended:
+            raise NotLeader(f"this node has stopped leading stream {self.name}")
+
+    def _add(self, last: int, time: float, events: bytes, changes: bytes) -> None:
+        tip = self._tip
+        header = tip.index + 1, self.epoch, last, max(time, tip.time), tip.total_bytes + len(events)
+        self._tip = EventBatch(*header)
+        self._touch(self.copy)
+        self.copy.append(EventBatch(*header, events, changes), self._loop.time())
+
+
+class StreamBackupServer(LogBackupServer):
+    """The leader's side: `events`, `state` and `fill`."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._states: dict[tuple[str, str], list[list[BackupRow]]] = {}  # pages by cut and uid
+        self._timers: dict[str, asyncio.TimerHandle] = {}
+
+    def _position(self, led: LedStream, cut: str) -> _End:
+        rows = (row for row in led.state.items() if not row[0].startswith(_PUBLISHERS))
+        self._states[cut, led.uid] = list(paged(rows))
+        self._keep(cut)
+        return _End(led.copy.row.policy, led.first, led.last, led.copy.row.gaps)
+
+    def _keep(self, cut: str) -> None:
+        if cut in self._timers:
+            self._timers[cut].cancel()
+        self._timers[cut] = asyncio.get_running_loop().call_later(_STATE_KEPT_S, self._forget, cut)
+
+    def _forget(self, cut: str) -> None:
+        del self._timers[cut]
+        self._states = {key: pages for key, pages in self._states.items() if key[0] != cut}
+
+    async def _answer(self, holder: CopyHolder[Any], led: LedStream, asked: LogAsk) -> Any:
+        if asked.verb == "events":
+            start, last, commit = _decode(asked.body, type=int), led.last, led.copy.commit
+            first, _, batches = await holder.disk.run(holder.disk.store.read, led.uid, start, 0.0, 2**62, commit)
+            return first, last, [(it.last, it.time, it.events) for it in batches if it.events or it is batches[-1]]
+        if asked.verb == "state":
+            if (pages := self._states.get((asked.cut, led.uid))) is None:
+                raise Conflict(f"stream {led.name} has changed its leader after the cut", hint="run the backup again")
+            self._keep(asked.cut)
+            if (page := _decode(asked.body, type=int)) < len(pages):
+                return pages[page]
+            pages.clear()
+            return []
+        if asked.verb == "fill" and isinstance(led, RestoringStream):
+            return await led.fill(*_decode(asked.body, type=tuple[list[_Events], dict[str, bytes]]))
+        raise NotFound(f"stream {led.name} takes no backup request {asked.verb[:100]!r} now")
+
+
+class StreamsBackup(LogsBackup):
+    """The records of a stream are `policy`, `events`, `state` and `end`."""
+
+    def __init__(self, run: BackupRun, part: str) -> None:
+        super().__init__(run, part)
+        self._uids: dict[str, str] = {}
+        self._copied: dict[str, int] = {}  # the last sequence number, by uid
+        self._removed: dict[str, int] = {}  # up to where retention has overtaken the backup, by uid
+        self._stores: list[str] = []
+        self._ends: dict[str, _End] = {}
+
+    async def copy(self) -> AsyncIterator[BackupRecord]:
+        for row in await self.rows():
+            for record in self._begin(row):
+                yield record
+            try:
+                async for record in self._events(row, None):
+                    yield record
+            except Error:
+                if self.logs.catalog.row(row.name).uid == row.uid:
+                    raise
+
+    async def export(self) -> AsyncIterator[BackupRecord]:
+        for name in self._uids.keys() - self.held.keys():
+            yield BackupRecord(self.part, _PREFIX + name, VOID)
+        for row, position in self.held.values():
+            name, end, number = _PREFIX + row.name, msgspec.convert(position, _End), 0
+            for record in self._begin(row):
+                yield record
+            while page := await self.ask_log(row, "state", number, list[BackupRow]):
+                yield BackupRecord(self.part, name, "state", page)
+                number += 1
+            async for record in self._events(row, end.last):
+                yield record
+            end.first = max(end.first, min(end.last, self._removed.get(row.uid, 0)) + 1)
+            yield BackupRecord(self.part, name, "end", [("", _encode(end))])
+
+    def _begin(self, row: StreamRow) -> Iterator[BackupRecord]:
+        if row.restoring:
+            raise Conflict(f"the restore of stream {row.name} is unfinished", hint="repeat `fdn restore` first")
+        if self._uids.get(row.name, row.uid) != row.uid:
+            yield BackupRecord(self.part, _PREFIX + row.name, VOID)
+        if self._uids.get(row.name) != row.uid:
+            self._uids[row.name], self._copied[row.uid] = row.uid, 0
+            yield BackupRecord(self.part, _PREFIX + row.name, "policy", [("", _encode(row.policy))])
+
+    async def _events(self, row: StreamRow, until: int | None) -> AsyncIterator[BackupRecord]:
+        """Yield the next events, up to the sequence number `until`, or up to the stream's present end."""
+        while until is None or self._copied[row.uid] < until:
+            copied = self._copied[row.uid]
+            first, last, batches = await self.ask_log(row, "events", copied + 1, tuple[int, int, list[_Events]])
+            until = last if until is None else until
+            if first > copied + 1:
+                self._removed[row.uid] = self._copied[row.uid] = copied = first - 1
+            if taken := [it for it in batches if it[0] <= until]:
+                self._copied[row.uid] = taken[-1][0]
+                rows: list[BackupRow] = [("", _encode(it)) for it in taken if it[2]]
+                count = row.count(max(copied, row.purged), taken[-1][0])
+                yield BackupRecord(self.part, _PREFIX + row.name, "events", rows, count)
+            elif batches:
+                return
+            elif copied < until:  # only the followers' disks hold the next batch yet
+                await asyncio.sleep(_POLL_S)
+
+    # -- a restore
+
+    async def conflicts(self, names: Collection[str]) -> list[str]:
+        async def has_events(row: StreamRow) -> bool:
+            with contextlib.suppress(Error):
+                return row.restoring or bool((await self.logs.ask_leader(row.name, "info", None))["events"])
+            return True
+
+        rows = [row for row in await self.rows() if _PREFIX + row.name in names]
+        asked = await self.logs.ask_all(AwaitCatalog(self.logs.catalog.serial), timeout_s=_ASK_S)
+        self._stores = [copy for copy in asked.answers.values() if copy and isinstance(copy, str)]
+        if not self._stores:
+            raise NoQuorum(
+                "streams need a node with a data_dir and free disk space", hint="start nodes with --data-dir"
+            )
+        return [_PREFIX + row.name for row, used in zip(rows, await each_of(rows, has_events), strict=True) if used]
+
+    async def restore(self, record: BackupRecord) -> None:
+        name, values = record.name.removeprefix(_PREFIX), [value or b"" for _, value in record.rows]
+        row = self.logs.catalog.row(name)
+        if record.kind == "policy":
+            await self._create(name, _decode(values[0], type=StreamPolicy))
+        elif record.kind == "events":
+            await self.ask_log(row, "fill", ([msgspec.Raw(it) for it in values], {}))
+        elif record.kind == "state":
+            keys = (key.replace(_IDS, f"{_IDS}-", 1) if key.startswith(_IDS) else key for key, _ in record.rows)
+            await self.ask_log(row, "fill", ([], dict(zip(keys, values, strict=True))))
+        elif record.kind == "end":
+            end = self._ends[name] = _decode(values[0], type=_End)
+            await self.ask_log(row, "fill", ([(self._floor(end), 0.0, b"")], {}))
+
+    async def commit(self) -> None:
+        def opened(row: StreamRow) -> StreamRow:
+            end = self._ends[row.name]
+            gaps = (*end.gaps, (end.last, self._floor(end)))
+            row = replace(row, policy=end.policy, purged=end.first - 1, gaps=gaps)
+            return row.changed(restoring=False, epoch=row.epoch + 1, leader="", boot=0)
+
+        await self.declare(list(self._ends), opened)
+        await self.logs.ask_all(AwaitCatalog(self.logs.catalog.serial), timeout_s=_ASK_S)
+
+    def _floor(self, end: _End) -> int:
+        return max(self.run.floor, end.last + 1)
+
+    async def _create(self, name: str, policy: StreamPolicy) -> None:
+        catalog = self.logs.catalog
+        copies = tuple(ranked(name, self._stores)[: policy.copies or COPIES_DEFAULT])
+        if len(copies) < policy.copies:
+            self.run.notes.append(
+                f"stream {name} has {len(copies)} of its {policy.copies} copies; "
+                f"add nodes, or run `fdn stream update {name} --copies {len(copies)}`"
+            )
+
+        def created(row: StreamRow) -> StreamRow:
+            for other in (it for pattern in policy.subjects for it in catalog.overlapping(pattern)):
+                if other != name and catalog.row(other).uid:
+                    text = f"the subjects of stream {name} overlap those of stream {other}"
+                    raise Conflict(text, hint=f"delete or change {other}, and repeat the restore")
+            uid = secrets.token_hex(8)
+            return StreamRow(name, uid, row.version + 1, policy, epoch=1, copies=copies, restoring=True)
+
+        await catalog.declare(name, created)
+        await self.logs.ask_all(AwaitCatalog(catalog.serial), timeout_s=_ASK_S)  # publishers must wait from here on
