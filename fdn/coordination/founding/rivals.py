@@ -27,6 +27,7 @@ def describe_groups(groups: Mapping[str, Collection[str]]) -> str:
     return (
         f"consensus groups {listed} have met, and do not merge; to keep {kept}, restart {restart}: "
         f"first stop every node of {' and '.join(others)} and move its data_dir aside, which drops that group's data"
+        "; if one group was filled by `fdn restore`, keep that one instead"
     )
 
 

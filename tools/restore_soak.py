@@ -1,0 +1,223 @@
+"""`soak restore`: a backup under load, all directories deleted, and a restore onto another number of nodes.
+
+The soak runs twice, the second time with ten times the data. `missing` counts what was acknowledged before the backup
+began and is absent or different after the restore. `doubled` counts events that occur twice. `inconsistent` counts the
+writers whose key, events, tasks and actor show different moments. `gone_back` counts the tokens and sequences that do
+not exceed those which the old cluster gave out after the backup.
+
+Memory is the peak resident size of the two commands, and the largest growth of a node during a command.
+"""
+
+import argparse
+import asyncio
+import collections
+import contextlib
+import itertools
+import json
+import random
+import shutil
+import sys
+import tempfile
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import psutil
+
+import fdn
+from fdn.testing import ProcessCluster
+
+__all__ = ("Tally", "app", "run")
+
+_WRITERS: Final = 3
+_UNDER_WAY: Final = 64
+_EVENT_BYTES: Final = 2000
+_TIME_RATIO_MAX: Final = 12.0
+_COMMAND_GROWTH_MIB_MAX: Final = 10.0
+_NODE_GROWTH_MIB_MAX: Final = 40.0  # caches of SQLite and of the allocator fill up to their limits
+_COMMAND_S: Final = 600.0
+_MIB: Final = 2**20
+
+app = fdn.App("shop")
+
+
+@app.actor("tally")
+class Tally:
+    """Counts its calls, and promises one task for each through the outbox."""
+
+    state: int = 0
+
+    async def add(self, writer: int, actor: fdn.ActorContext) -> None:
+        """Count a call."""
+        self.state += 1
+        actor.submit(f"promised{writer}", self.state)
+
+    async def count(self) -> int:
+        """Return the number of calls."""
+        return self.state
+
+
+def run(arguments: Sequence[str]) -> int:
+    """Run the soak and print its figures. Returns 1 if a target was missed."""
+    parser = argparse.ArgumentParser(prog="python3 -m tools soak restore", description=__doc__)
+    parser.add_argument("--events", type=int, default=10_000, help="events of 2 kB in the first round (default 10000)")
+    parser.add_argument("--before", type=int, default=3, help="nodes of the backed-up cluster (default 3)")
+    parser.add_argument("--after", type=int, default=5, help="nodes of the restored cluster (default 5)")
+    parser.add_argument("--json", action="store_true", help="print one JSON object")
+    options = parser.parse_args(arguments)
+    small, large = rounds = [_round(options.events * factor, options.before, options.after) for factor in (1, 10)]
+    faults = {name: small[name] + large[name] for name in ("missing", "doubled", "inconsistent", "gone_back")}
+    ratios = {f"{it}_time_ratio": round(large[f"{it}_s"] / small[f"{it}_s"], 2) for it in ("backup", "restore")}
+    growths = {
+        f"{it}_growth_mib": round(
+            max(large[f"{of}_{it}_mib"] - small[f"{of}_{it}_mib"] for of in ("backup", "restore"))
+        )
+        for it in ("command", "node")
+    }
+    is_met = (
+        not any(faults.values())
+        and max(ratios.values()) <= _TIME_RATIO_MAX
+        and growths["command_growth_mib"] <= _COMMAND_GROWTH_MIB_MAX
+        and growths["node_growth_mib"] <= _NODE_GROWTH_MIB_MAX
+    )
+    result = {**faults, **ratios, **growths, "met": is_met, "rounds": rounds}
+    print(json.dumps(result, indent=2) if options.json else "\n".join(f"{key}: {it}" for key, it in result.items()))
+    return int(not is_met)
+
+
+def _round(events: int, before: int, after: int) -> dict[str, Any]:
+    environment = {"FDN_BACKUP_PASSPHRASE": "the soak's passphrase"}
+    with tempfile.TemporaryDirectory(prefix="fdn-restore-") as folder:
+        file, figures = Path(folder) / "shop.fdn", {"events": events, "keys": events // 10, "tasks": events // 10}
+        with ProcessCluster(Path(folder) / "old", environment=environment) as old:
+            old.start(before, "--expect", str(before), app=f"{__name__}:app")
+            acknowledged, numbers, measured = asyncio.run(_back_up(old, file, events))
+            for node in old.nodes:
+                node.kill()
+        shutil.rmtree(Path(folder) / "old", ignore_errors=True)
+        with ProcessCluster(Path(folder) / "new", environment=environment) as new:
+            new.start(after, "--expect", str(after), app=f"{__name__}:app")
+            return figures | measured | asyncio.run(_restore(new, file, events, acknowledged, numbers))
+
+
+def _payload(number: int) -> bytes:
+    return random.Random(number).randbytes(_EVENT_BYTES)
+
+
+async def _each(count: int, work: Callable[[int], Awaitable[Any]]) -> list[Any]:
+    results: list[Any] = []
+    for start in range(0, count, _UNDER_WAY):
+        results += await asyncio.gather(*map(work, range(start, min(count, start + _UNDER_WAY))))
+    return results
+
+
+def _client(cluster: ProcessCluster) -> fdn.Client:
+    return fdn.Client(cluster.nodes[0].endpoint, cluster=cluster.name, timeout=60)
+
+
+async def _numbers(client: fdn.Client) -> list[int]:
+    """Return a new fencing token, sequence number and stream sequence number."""
+    await client.publish("bulk.mark", b"")
+    async with client.lock("door") as held:
+        return [held.token, await client.sequence("invoices").next(), (await client.streams.info("bulk")).last]
+
+
+async def _back_up(cluster: ProcessCluster, file: Path, events: int) -> tuple[list[int], list[int], dict[str, Any]]:
+    """Return each writer's last step before the backup, the numbers after it, and its figures."""
+    steps = [0] * _WRITERS
+
+    async def write(client: fdn.Client, writer: int) -> None:
+        for step in itertools.count(1):
+            await client.kv.put(f"begun/{writer}", str(step))
+            await client.publish(f"live.{writer}", step)
+            await client.actor(Tally, str(writer)).add(writer)
+            await client.kv.put(f"ended/{writer}", str(step))
+            steps[writer] = step
+
+    print(f"soak: storing {events} events", file=sys.stderr, flush=True)
+    async with _client(cluster) as client:
+        for name in ("bulk", "live"):
+            await client.streams.create(name, f"{name}.>")
+        await _each(events, lambda it: client.publish("bulk.event", [it, _payload(it)]))
+        await _each(events // 10, lambda it: client.kv.put(f"bulk/{it}", _payload(it)[:100]))
+        await _each(events // 10, lambda it: client.submit("waits", _payload(it), id=f"t{it}"))
+        writers = [asyncio.create_task(write(client, writer)) for writer in range(_WRITERS)]
+        while min(steps) < 5 and not any(it.done() for it in writers):  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+        acknowledged = [*steps]
+        figures = await asyncio.to_thread(_measured, cluster, "backup", file)
+        figures["steps_during_backup"] = sum(steps) - sum(acknowledged)
+        for writer in writers:
+            writer.cancel()
+            with contextlib.suppress(asyncio.CancelledError):
+                await writer
+        return acknowledged, await _numbers(client), figures
+
+
+async def _restore(
+    cluster: ProcessCluster, file: Path, events: int, acknowledged: list[int], numbers: list[int]
+) -> dict[str, Any]:
+    figures = await asyncio.to_thread(_measured, cluster, "restore", file)
+    async with _client(cluster) as client:
+
+        async def has_key(number: int) -> bool:
+            return (row := await client.kv.get(f"bulk/{number}")) is not None and row.value == _payload(number)[:100]
+
+        async def has_task(number: int) -> bool:
+            with contextlib.suppress(fdn.NotFound):
+                return (await client.tasks.get(f"t{number}", "waits")).args == [_payload(number)]
+            return False
+
+        seen: collections.Counter[int] = collections.Counter()
+        async for event in client.replay("bulk.event"):
+            seen[event.payload[0]] += event.payload[1] == _payload(event.payload[0])
+        missing = sum(not seen[number] for number in range(events))
+        missing += [*await _each(events // 10, has_key), *await _each(events // 10, has_task)].count(False)
+        doubled, inconsistent = sum(count > 1 for count in seen.values()), 0
+        for writer, step in enumerate(acknowledged):
+            rows = [await client.kv.get(f"{it}/{writer}") for it in ("begun", "ended")]
+            begun, ended = (int(row.value) if row else 0 for row in rows)
+            published = [event.payload async for event in client.replay(f"live.{writer}")]
+            added = await client.actor(Tally, str(writer)).count()
+            promised = await _promised(client, writer, added)
+            missing += sum(max(0, step - it) for it in (ended, len(set(published)), added, promised))
+            doubled += len(published) - len(set(published)) + max(0, promised - added)
+            inconsistent += not (ended + 1 >= begun >= len(published) >= added == promised >= ended)
+        gone_back = sum(new <= old for new, old in zip(await _numbers(client), numbers, strict=True))
+    return figures | {"missing": missing, "doubled": doubled, "inconsistent": inconsistent, "gone_back": gone_back}
+
+
+async def _promised(client: fdn.Client, writer: int, expected: int) -> int:
+    """Return the number of a writer's tasks, once the restored outbox has had time to deliver them."""
+    ends_at = time.monotonic() + 20
+    while True:
+        count = sum(it.waiting for it in await client.tasks.counts() if it.name == f"promised{writer}")
+        if count >= expected or time.monotonic() > ends_at:
+            return count
+        await asyncio.sleep(0.2)
+
+
+def _measured(cluster: ProcessCluster, verb: str, file: Path) -> dict[str, Any]:
+    """Run `fdn backup` or `fdn restore`, and sample the memory of the command and of the nodes."""
+    print(f"soak: fdn {verb}", file=sys.stderr, flush=True)
+    nodes, errors = [psutil.Process(node.pid) for node in cluster.nodes], cluster.folder / "errors"
+    before, peak, growth = [it.memory_info().rss for it in nodes], 0, 0
+    target = {"FDN_JOIN": cluster.nodes[-1].endpoint, "FDN_CLUSTER": cluster.name}
+    process = cluster.spawn(verb, str(file), "--json", errors=errors, environment=target)
+    command, ends_at = psutil.Process(process.pid), time.monotonic() + _COMMAND_S
+    while process.poll() is None and time.monotonic() < ends_at:
+        with contextlib.suppress(psutil.Error):
+            peak = max(peak, command.memory_info().rss)
+        growth = max(growth, *(it.memory_info().rss - rss for it, rss in zip(nodes, before, strict=True)))
+        time.sleep(0.02)
+    if process.poll() != 0:
+        raise SystemExit(f"fdn {verb} has failed: {errors.read_text()}")
+    told = json.loads(process.communicate()[0])
+    return {
+        "file_mib": round(file.stat().st_size / _MIB, 1),
+        "paused_s": told["paused_s"],
+        f"{verb}_s": told["seconds"],
+        f"{verb}_command_mib": round(peak / _MIB, 1),
+        f"{verb}_node_mib": round(growth / _MIB, 1),
+    }
