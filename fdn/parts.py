@@ -406,6 +406,7 @@ PARTS: Final = [
         requests=Requests("fdn.tuning.", "fdn.services.tuning.requests"),
         handle={"tuning": "fdn.services.tuning.api:SelfTuning"},
         rows="tuning",
+        no_backup="its results were measured on this cluster's machines",
     ),
     PartOf(
         "traces",
