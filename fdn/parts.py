@@ -495,6 +495,19 @@ PARTS: Final = [
         no_backup="its rows describe the backups and restores of this cluster only",
     ),
     PartOf(
+        "foresight",
+        "fdn.services.foresight.part:ForesightPart",
+        plane="control",
+        settings=("fdn.services.foresight.settings:ForesightSettings",),
+        commands={
+            "forecast": ("fdn.services.foresight.commands.forecast", "Forecast load, resources and backlogs."),
+            "anomalies": ("fdn.services.foresight.commands.anomalies", "Rank the series that moved."),
+            "advise": ("fdn.services.foresight.commands.advise", "Name settings and lines of code to change."),
+        },
+        page="fdn.services.foresight.page",
+        requests=Requests("fdn.foresight.", "fdn.services.foresight.requests"),
+    ),
+    PartOf(
         "retirement",
         "fdn.services.retirement.part:RetirementPart",
         commands={"retire": ("fdn.services.retirement.commands", "Move a node's votes and copies away, for good.")},

@@ -150,6 +150,14 @@ def soak(root: Path, arguments: Sequence[str]) -> int:
     return soaker.run(arguments)
 
 
+def evaluate(root: Path, arguments: Sequence[str]) -> int:
+    """Replay recorded series through a node's detectors, forecasts or early warnings."""
+    del root
+    from tools import evaluation  # here, because it imports fdn, which is only in .venv
+
+    return evaluation.run(arguments)
+
+
 def fuzz(root: Path, arguments: Sequence[str]) -> int:
     """A hostile peer against real nodes."""
     del root
@@ -192,6 +200,7 @@ VERBS: Final = {
         _RUN,
         soak,
     ),
+    "eval": Verb("recorded series through the detectors, forecasts or early warnings; --help", _RUN, evaluate),
     "fuzz": Verb("a hostile peer with real sockets against real nodes: crashes, memory, latency; --help", _RUN, fuzz),
     "docs": Verb("run every snippet and check every link; arguments go to pytest; --help", _DEV, docs, _DOCS_OPTIONS),
     "release": Verb(

@@ -151,6 +151,7 @@ class ResourceTrend:
         self._at = self._level = self._noise = self._high = self._high_at = self._peak = self._peak_at = 0.0
         self._is_full = self._was_full = False  # now, and since the last fall
         self.slope = self.span_s = 0.0
+        self._pace = 0.0  # the rise in the span's latest third, which gives the lead time
 
     def add(self, now: float, share: float) -> float | None:
         """Take the used share of the limit. Return the seconds until it is full, or None if there is no danger."""
@@ -177,8 +178,9 @@ class ResourceTrend:
                 slope = self._levels.slowest_rise(span_s) if span_s >= _SPAN_STEPS_MIN * step_s else 0.0
                 if slope * span_s > 3 * noise and reach + slope * ahead_s >= 1:
                     self.slope, self.span_s = slope, span_s
+                    self._pace = (level - self._levels.at(now - span_s / 3)) / (span_s / 3)
                     break
-        return (1 - min(FULL, max(share, level))) / self.slope if self.slope else None
+        return (1 - min(FULL, max(share, level))) / self._pace if self.slope else None
 
     def _smooth(self, share: float) -> float:
         if self._before is None:

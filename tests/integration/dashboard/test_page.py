@@ -33,6 +33,7 @@ PAGES = {
     "topology?node=n2": ["full-mesh", "3 of 3 nodes", "orders", "open"],
     "consensus": ["leader", "invoices"],
     "queues": ["invoices", "Oldest", "Waiting items"],
+    "foresight": ["What moved", "Advice", "Too little history"],
     "models": ["No node declares a model"],
     "actors": ["No node has an actor class"],
     "tasks": ["Tasks"],

@@ -1,0 +1,124 @@
+"""Turns the history of series into forecasts and anomalies. Pure."""
+
+import collections
+import statistics
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
+
+import msgspec
+
+from fdn.metrics.forecast import DAY_S, forecast, history_needed_s, regular
+from fdn.metrics.query import MetricPoint
+from fdn.services.foresight.detectors import SeriesDetector, odd_siblings
+from fdn.services.foresight.requests import Anomaly, Outlook
+from fdn.services.foresight.signals import Track
+
+__all__ = ("COARSE_S", "DETAIL_SPAN_S", "anomaly_of", "outlook_of", "period_for", "sibling_anomalies")
+
+DETAIL_SPAN_S: Final = 3600.0  # the history has steps of 10 s for this long
+COARSE_S: Final = 1800.0  # the history's step beyond that
+
+_FUTURE_POINTS: Final = 8
+_PAST_POINTS: Final = 60
+_PAST_HORIZONS: Final = 3
+_RELATIVE_FLOOR: Final = 0.2  # of a series' median
+_LASTING: Final = 3  # steps after an outlier that make it a change of level
+
+
+def period_for(ahead_s: float) -> tuple[float, float]:
+    """Return the length and the step of the history from which a horizon is forecast."""
+    if ahead_s < COARSE_S:
+        return DETAIL_SPAN_S, 10.0 if ahead_s < 600 else 30.0
+    return (15 if ahead_s <= DAY_S else 30) * DAY_S, COARSE_S
+
+
+def outlook_of(track: Track, step_s: float, ahead_s: float, *, peak: bool) -> Outlook:
+    """Forecast a series at several steps up to the horizon."""
+    idle = next((at for at, it in enumerate(track.values) if it), len(track.values) - 1)
+    if idle and track.signal.unit == "per_s":
+        history_s = track.times[-1] - track.times[idle]  # a counter reads 0 before its service exists
+        track = track._replace(times=track.times[idle:], values=track.values[idle:], history_s=history_s)
+    steps = max(1, round(ahead_s / step_s))
+    past = list(zip(track.times, track.values, strict=True))[-max(_PAST_HORIZONS * steps, 12) :]
+    outlook = Outlook(
+        signal=track.signal.name,
+        subject=track.subject,
+        unit=track.signal.unit,
+        now=track.values[-1],
+        limit=track.limit,
+        ahead_s=ahead_s,
+        history_s=round(track.history_s),
+        needed_s=history_needed_s(ahead_s),
+        past=past[:: -(1 + (len(past) - 1) // _PAST_POINTS)][::-1],
+    )
+    values = regular((MetricPoint(at=at, value=it) for at, it in zip(track.times, track.values, strict=True)), step_s)
+    found = forecast(values, step_s, ahead_s, peak=peak) if track.history_s >= outlook.needed_s else None
+    if found is None:
+        return outlook
+    future = []
+    for step in sorted({max(1, round(steps * (it + 1) / _FUTURE_POINTS)) for it in range(_FUTURE_POINTS)}):
+        nearer = found if step == steps else forecast(values, step_s, step * step_s, peak=peak) or found
+        future.append((track.times[-1] + step * step_s, max(0.0, nearer.median), max(0.0, nearer.high)))
+    figures = msgspec.structs.asdict(found) | {"median": future[-1][1], "high": future[-1][2]}
+    return msgspec.structs.replace(outlook, future=future, **figures)
+
+
+def anomaly_of(track: Track, step_s: float, since: float) -> Anomaly | None:
+    """Pass a series through a detector, and return its largest departure after the time `since`."""
+    times, values = track.times, track.values
+    detector = SeriesDetector(step_s, max(track.signal.floor, _RELATIVE_FLOOR * statistics.median(values)))
+    # The middle of a step names its time of day, also while the step lasts.
+    departures = (
+        detector.add((at - 0.001) // step_s * step_s + step_s / 2, it) for at, it in zip(times, values, strict=True)
+    )
+    found = [(index, it) for index, it in enumerate(departures) if it and times[index] > since]
+    if not found:
+        return None
+    score = max(it.score for _, it in found)
+    index, first = next(it for it in found if it[1].score >= score / 2)
+    later, name = values[index + 1 :], first.detector
+    if name != "time_of_day" and len(later) >= _LASTING:
+        share = (statistics.median(later) - first.usual) / (values[index] - first.usual or 1)
+        name = "level" if share > 1 / 2 else name
+    return Anomaly(
+        score=round(score, 1),
+        signal=track.signal.name,
+        subject=track.subject,
+        unit=track.signal.unit,
+        detector=name,
+        at=times[index],
+        value=statistics.median(later) if name == "level" and len(later) >= _LASTING else values[index],
+        usual=first.usual,
+        past=values[-_PAST_POINTS:],
+    )
+
+
+def sibling_anomalies(by_signal: Iterable[Sequence[Track]], now: float) -> Iterator[Anomaly]:
+    """Compare the instances of each service, and the nodes that handle the same services. Each track has one value."""
+    found = [track for tracks in by_signal for track in tracks]
+    services = collections.defaultdict(set)
+    for track in found:
+        if "service" in track.labels:
+            services[track.labels["node"]].add(track.labels["service"])
+    groups: dict[object, dict[str, Track]] = collections.defaultdict(dict)
+    for track in found:
+        node = track.labels["node"]
+        if family := track.labels.get("service") or frozenset(services[node]):
+            groups[track.signal, family][node] = track
+    for members in groups.values():
+        first = next(iter(members.values()))
+        values = {node: 0.0 for node, handled in services.items() if first.labels.get("service") in handled}
+        values = (values if first.signal.name == "errors" else {}) | {
+            node: it.values[0] for node, it in members.items()
+        }
+        for node, departure in odd_siblings(values, first.signal.floor):
+            yield Anomaly(
+                score=round(departure.score, 1),
+                signal=first.signal.name,
+                subject=f"{first.subject}@{node}" if "service" in first.labels else members[node].subject,
+                unit=first.signal.unit,
+                detector=departure.detector,
+                at=now,
+                value=values[node],
+                usual=departure.usual,
+            )

@@ -1,0 +1,3 @@
+"""`fdn forecast`, `fdn anomalies` and `fdn advise`."""
+
+__all__ = ()

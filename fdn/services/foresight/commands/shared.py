@@ -1,0 +1,68 @@
+"""What the three commands share: their arguments, their request, and the text of figures."""
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import click
+
+from fdn.cli.gathered import note_missing
+from fdn.cli.options import long_duration
+from fdn.cli.output import note
+from fdn.services.foresight.requests import Findings, ForesightQuery
+from fdn.units import format_duration, format_size
+
+if TYPE_CHECKING:
+    from fdn.sync import Client
+
+__all__ = ("bars", "duration_within", "figure", "findings", "selection_options")
+
+_Row = TypeVar("_Row")
+_Command = TypeVar("_Command", bound=Callable[..., Any])
+_BARS: Final = "▁▂▃▄▅▆▇█"
+
+
+def selection_options(command: _Command) -> _Command:
+    """Add the words that select rows, and `--limit`."""
+    limit = click.option("--limit", type=click.IntRange(1, 10_000), default=100, help="Show at most this many rows.")
+    return click.argument("match", nargs=-1)(limit(command))
+
+
+def duration_within(low_s: float, high_s: float) -> Callable[[str], float]:
+    """Return the type of an option that takes a duration between two bounds."""
+
+    def duration(text: str) -> float:
+        if not low_s <= (seconds := long_duration(text)) <= high_s:
+            raise click.BadParameter(f"{text!r} is not from {format_duration(low_s)} to {format_duration(high_s)}")
+        return seconds
+
+    return duration
+
+
+def findings(
+    client: "Client", query: ForesightQuery[Findings[_Row]], told: set[str] | None = None, extra_s: float = 0.0
+) -> Findings[_Row]:
+    """Ask the cluster, and note what the answer lacks. A member gets twice the timeout, to read its history."""
+    timeout_s = min(2 * float(client.timeout), 3600.0)
+    payload = query.to_payload() | {"timeout_s": timeout_s}
+    found = query.read_answer(client.call(query.NAME, payload, channel="coordination", timeout=4 * timeout_s + extra_s))
+    note_missing({"missing": found.missing}, told)
+    if found.omitted:
+        note(f"note: {found.omitted:,} more are not shown; raise --limit or the setting foresight.series_max")
+    return found
+
+
+def figure(value: float | None, unit: str) -> str:
+    """Format a value with its unit."""
+    if value is None:
+        return "-"
+    if unit in {"bytes", "seconds"}:
+        return format_size(round(value)) if unit == "bytes" else format_duration(value)
+    text = f"{value:,.0f}" if abs(value) >= 100 or unit == "count" else f"{round(value, 3):.3g}"
+    return text + {"per_s": "/s", "cores": " cores"}.get(unit, "")
+
+
+def bars(values: Sequence[float], top: float, width: int) -> str:
+    """Draw values from 0 to `top` in at most `width` characters. A character shows the largest of its values."""
+    size = max(1, -(-len(values) // width))
+    peaks = (max(values[start : start + size]) for start in range(0, len(values), size))
+    return "".join(_BARS[max(0, min(len(_BARS) - 1, int(it / (top or 1) * len(_BARS))))] for it in peaks)

@@ -1,0 +1,229 @@
+"""Forecasts, anomalies and advice as a part of a node. It has no timer: a request replays the history of metrics.
+
+Each member works on its own series, and the asked node adds the series of the whole cluster.
+"""
+
+import asyncio
+import dataclasses
+import fnmatch
+import functools
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import Any, Final, TypeVar
+
+import msgspec
+
+from fdn.errors import Error, Overloaded
+from fdn.metrics.query import MetricSeries, MetricsQuery
+from fdn.runtime.part import Part
+from fdn.runtime.redaction import redacted
+from fdn.runtime.responding import answers
+from fdn.services.foresight import analysis, rules, signals
+from fdn.services.foresight.detectors import MEMORY_S, WARM_UP
+from fdn.services.foresight.requests import (
+    Advice,
+    Anomaly,
+    Findings,
+    ForesightQuery,
+    ListAdvice,
+    ListAnomalies,
+    ListForecasts,
+    Outlook,
+)
+from fdn.services.foresight.watch import WATCH_METRICS, NodeWatch
+from fdn.services.metrics.part import MetricsPart
+from fdn.transports.offload import offload
+
+__all__ = ("ForesightPart",)
+
+_T = TypeVar("_T")
+_Row = TypeVar("_Row", Outlook, Anomaly, Advice)
+_DETAIL_S: Final = 10.0
+_SIBLINGS_S: Final = 60.0
+_REUSE_FACTOR: Final = 20  # a result is reused for this many times its cost
+_CHEAP_S: Final = 0.1  # a result that costs less is not reused
+_JOBS_MAX: Final = 16
+_ORDER: Final = ("load", "cpu", "memory", "disk", "descriptors", "backlog")
+
+
+@dataclasses.dataclass
+class _Analysis:
+    task: asyncio.Task[Any]
+    began: float
+    expires_at: float = float("inf")
+
+
+class ForesightPart(Part):
+    """Answers `fdn.foresight.*`. Equal requests share one computation, which outlives a caller's timeout."""
+
+    async def start(self) -> None:
+        self._series_max: int = self.kernel.settings.section("foresight").series_max
+        self._jobs: dict[object, _Analysis] = {}
+        self._computing = asyncio.Lock()
+
+    async def close(self) -> None:
+        for job in self._jobs.values():
+            job.task.cancel()
+        await asyncio.gather(*(job.task for job in self._jobs.values()), return_exceptions=True)
+
+    @answers(ListForecasts)
+    async def _forecasts(self, query: ListForecasts) -> Findings[Outlook]:
+        def work(is_own: bool) -> Awaitable[Findings[Outlook]]:
+            make = functools.partial(self._forecast, query, is_own=is_own)
+            return self._shared(
+                (query.NAME, query.ahead_s, query.peak, is_own), make, analysis.period_for(query.ahead_s)[1] / 6
+            )
+
+        return await self._gather(query, work, lambda it: (_ORDER.index(it.signal), -it.now, it.subject))
+
+    @answers(ListAnomalies)
+    async def _anomalies(self, query: ListAnomalies) -> Findings[Anomaly]:
+        def work(is_own: bool) -> Awaitable[Findings[Anomaly]]:
+            return self._shared(
+                (query.NAME, query.last_s, is_own), functools.partial(self._detect, query, is_own=is_own), _DETAIL_S
+            )
+
+        return await self._gather(query, work, lambda it: (-it.score, it.signal, it.subject))
+
+    @answers(ListAdvice)
+    async def _advice(self, query: ListAdvice) -> Findings[Advice]:
+        async def work(is_own: bool) -> Findings[Advice]:
+            make = functools.partial(self._advise_node if is_own else self._advise_cluster, query)
+            return await self._shared((query.NAME, query.watch_s, is_own), make, 0.0)
+
+        return await self._gather(query, work, lambda it: (it.rule, it.subject, it.node), extra_s=query.watch_s)
+
+    async def _gather(
+        self,
+        query: ForesightQuery[Findings[_Row]],
+        work: Callable[[bool], Awaitable[Findings[_Row]]],
+        order: Callable[[_Row], tuple[Any, ...]],
+        extra_s: float = 0.0,
+    ) -> Findings[_Row]:
+        total: Findings[_Row] = Findings()
+        if query.local:
+            parts = [await work(True)]
+        else:
+            passed_on = msgspec.structs.replace(query, local=True)
+            asked, of_cluster = await asyncio.gather(
+                self.ask_all(passed_on, timeout_s=query.timeout_s + extra_s), work(False)
+            )
+            parts, total.missing = [of_cluster], msgspec.to_builtins(dict(asked.missing))
+            for name, answer in asked.answers.items():
+                try:
+                    parts.append(query.read_answer(answer))
+                except Error as error:
+                    total.missing[name] = {"reason": "failed", "detail": error.message}
+        for part in parts:
+            total.rows += (row for row in part.rows if all(_fits(row, word) for word in query.match))
+            total.omitted, total.young = total.omitted + part.omitted, total.young + part.young
+            total.missing = part.missing | total.missing
+        total.omitted += max(0, len(total.rows) - query.limit)
+        total.rows = sorted(total.rows, key=order)[: query.limit]
+        return total
+
+    async def _shared(self, key: object, make: Callable[[], Any], reuse_max_s: float) -> Any:
+        loop = asyncio.get_running_loop()
+        self._jobs = {known: job for known, job in self._jobs.items() if job.expires_at > loop.time()}
+        if key not in self._jobs:
+            if len(self._jobs) >= _JOBS_MAX:
+                self._jobs = {known: job for known, job in self._jobs.items() if not job.task.done()}
+            if len(self._jobs) >= _JOBS_MAX:
+                raise Overloaded(f"{_JOBS_MAX} different analyses are under way", hint="try again")
+            job = self._jobs[key] = _Analysis(asyncio.create_task(make(), name="fdn-foresight"), loop.time())
+
+            def on_done(task: asyncio.Task[Any]) -> None:
+                job.expires_at = loop.time()
+                if not task.cancelled() and task.exception() is None and reuse_max_s:
+                    cost_s = max(0.0, loop.time() - job.began - _CHEAP_S)
+                    job.expires_at += min(_DETAIL_S if task.result().missing else reuse_max_s, _REUSE_FACTOR * cost_s)
+
+            job.task.add_done_callback(on_done)
+        return await asyncio.shield(self._jobs[key].task)
+
+    async def _forecast(self, query: ListForecasts, *, is_own: bool) -> Findings[Outlook]:
+        found: Findings[Outlook] = Findings()
+        last_s, step_s = analysis.period_for(query.ahead_s)
+        chosen = [it for it in (signals.OF_NODE if is_own else signals.OF_CLUSTER) if it.is_forecast]
+        for track in await self._tracks(chosen, last_s, step_s, query, found, is_own=is_own):
+            work = functools.partial(analysis.outlook_of, track, step_s, query.ahead_s, peak=query.peak)
+            found.rows.append(await self._compute(work))
+        return found
+
+    async def _detect(self, query: ListAnomalies, *, is_own: bool) -> Findings[Anomaly]:
+        """Search the last hour in detail, and ten days in the coarse steps that show the time of day."""
+        found: Findings[Anomaly] = Findings()
+        chosen, now = signals.OF_NODE if is_own else signals.OF_CLUSTER, self.kernel.wall()
+        moved: dict[tuple[str, str], Anomaly] = {}
+        for last_s, step_s in ((MEMORY_S + query.last_s, analysis.COARSE_S), (analysis.DETAIL_SPAN_S, _DETAIL_S)):
+            found.omitted = 0
+            tracks = await self._tracks(chosen, last_s, step_s, query, found, is_own=is_own)
+            found.young = sum(it.history_s <= WARM_UP * _DETAIL_S for it in tracks)
+            for track in tracks:
+                if it := await self._compute(functools.partial(analysis.anomaly_of, track, step_s, now - query.last_s)):
+                    moved[it.signal, it.subject] = max(
+                        it, moved.get((it.signal, it.subject), it), key=lambda a: a.score
+                    )
+        found.rows += moved.values()
+        if not is_own:
+            asked = signals.query_of(signals.OF_INSTANCES, min(query.last_s, _SIBLINGS_S), None, by_node=True)
+            by_signal = signals.tracks(signals.OF_INSTANCES, await self._read(asked, query, found), 0.0, now)
+            found.rows += await self._compute(lambda: list(analysis.sibling_anomalies(by_signal, now)))
+        return found
+
+    async def _advise_node(self, query: ListAdvice) -> Findings[Advice]:
+        asked = MetricsQuery([*WATCH_METRICS], by=["service", "direction"], last_s=rules.PERIOD_S, step_s=_DETAIL_S)
+        history = await (await self.kernel.load(MetricsPart)).read(asked)
+        return Findings(_redacted(rules.advice_for_node(await NodeWatch(self.kernel, query.watch_s).run(history))))
+
+    async def _advise_cluster(self, query: ListAdvice) -> Findings[Advice]:
+        found: Findings[Advice] = Findings()
+        labels = ["node", "service", "direction", "kind", "lock", "task"]
+        series = await self._read(
+            MetricsQuery([*rules.CLUSTER_METRICS], by=labels, last_s=rules.PERIOD_S), query, found
+        )
+        found.rows = _redacted(await self._compute(lambda: rules.advice_for_cluster(series)))
+        return found
+
+    async def _tracks(
+        self,
+        chosen: Sequence[signals.SignalSource],
+        last_s: float,
+        step_s: float,
+        query: ForesightQuery[Any],
+        found: Findings[Any],
+        *,
+        is_own: bool,
+    ) -> list[signals.Track]:
+        asked = signals.query_of(chosen, last_s, step_s, by_node=is_own)
+        if is_own:
+            own = msgspec.structs.replace(asked, members=[self.kernel.identity.node])
+            series = await (await self.kernel.load(MetricsPart)).read(own)
+        else:
+            series = await self._read(asked, query, found)
+        by_signal = await self._compute(lambda: list(signals.tracks(chosen, series, step_s, self.kernel.wall())))
+        found.omitted += sum(len(tracks[self._series_max :]) for tracks in by_signal)
+        return [track for tracks in by_signal for track in tracks[: self._series_max]]
+
+    async def _read(self, asked: MetricsQuery, query: ForesightQuery[Any], found: Findings[Any]) -> list[MetricSeries]:
+        metrics = await self.kernel.load(MetricsPart)
+        result = await metrics.query(msgspec.structs.replace(asked, timeout_s=query.timeout_s))
+        for name, reason in result.missing.items():
+            if reason not in {"dead", "left"}:  # `ask_all` names these, and asking again would not help
+                found.missing[name] = {"reason": reason, "detail": "the cluster's series lack its metrics"}
+        return result.series
+
+    async def _compute(self, work: Callable[[], _T]) -> _T:
+        """Run `work` on one thread at a time, unless both planes share one loop, as in virtual time."""
+        async with self._computing:
+            return work() if self.kernel.host.loop is self.kernel.loop else await offload(work)
+
+
+def _fits(row: Outlook | Anomaly | Advice, word: str) -> bool:
+    kind = row.rule if isinstance(row, Advice) else row.signal
+    names = [kind, row.subject, *row.subject.replace(":", "@").split("@"), getattr(row, "node", kind)]
+    return any(name == word or fnmatch.fnmatchcase(name.lower(), word.strip().lower()) for name in names)
+
+
+def _redacted(advice: Iterable[Advice]) -> list[Advice]:
+    fields = "subject", "measured", "change"
+    return [msgspec.structs.replace(it, **{name: redacted(getattr(it, name)) for name in fields}) for it in advice]

@@ -1,0 +1,156 @@
+"""The `fdn.foresight.*` requests, and their answers."""
+
+from typing import Annotated, Generic, TypeVar
+
+import msgspec
+
+from fdn.parts import ADMIN
+from fdn.port import Request, request
+
+__all__ = (
+    "Advice",
+    "Anomaly",
+    "Findings",
+    "ForesightQuery",
+    "ListAdvice",
+    "ListAnomalies",
+    "ListForecasts",
+    "Outlook",
+)
+
+_Row = TypeVar("_Row")
+
+
+class Outlook(msgspec.Struct, frozen=True, kw_only=True):
+    """The forecast of one series at one horizon. With too little history, `median` and `high` are None.
+
+    Attributes:
+        signal: `load`, `cpu`, `memory`, `disk`, `descriptors` or `backlog`.
+        subject: The service, node or queue.
+        unit: `per_s`, `cores`, `bytes` or `count`.
+        now: The latest value.
+        limit: The size of the disk, or the limit on descriptors.
+        ahead_s: The horizon.
+        median: The expected value at the horizon.
+        high: The 90 % bound at the horizon.
+        checked: The number of earlier forecasts of this horizon whose outcome is known.
+        within_20: The share of the checked forecasts whose median was within 20 % of the outcome.
+        covered: The share of the checked forecasts whose bound held.
+        history_s: The length of the series' history.
+        needed_s: The history that this horizon needs.
+        past: Time and value of the recent steps. Times are in seconds since 1970.
+        future: Time, median and bound of some steps up to the horizon.
+    """
+
+    signal: str
+    subject: str
+    unit: str
+    now: float
+    limit: float | None = None
+    ahead_s: float
+    median: float | None = None
+    high: float | None = None
+    checked: int = 0
+    within_20: float | None = None
+    covered: float | None = None
+    history_s: float
+    needed_s: float
+    past: list[tuple[float, float]] = []
+    future: list[tuple[float, float, float]] = []
+
+
+class Anomaly(msgspec.Struct, frozen=True, kw_only=True):
+    """The largest departure of one series within a period.
+
+    Attributes:
+        score: The size of the departure, in multiples of its detector's threshold.
+        signal: A signal of `Outlook`, or `errors`, `latency` or `loop_lag`.
+        subject: The service, node, queue or `SERVICE@NODE`.
+        unit: A unit of `Outlook`, or `seconds`.
+        detector: `outlier`, `level`, `time_of_day` or `siblings`.
+        at: The time of `value`, in seconds since 1970.
+        value: The value that departed.
+        usual: The value that the detector expected.
+        past: The recent values, oldest first.
+    """
+
+    score: float
+    signal: str
+    subject: str
+    unit: str
+    detector: str
+    at: float
+    value: float
+    usual: float
+    past: list[float] = []
+
+
+class Advice(msgspec.Struct, frozen=True, kw_only=True):
+    """One recommendation.
+
+    Attributes:
+        rule: The name of the rule, such as `blocking_handler`.
+        subject: The method, service, task, key or line of code.
+        node: The member that made the measurement; empty for the whole cluster.
+        measured: The measurement, as a sentence without a full stop.
+        change: The setting or the line of code to change, as an instruction without a full stop.
+        numbers: The figures of the measurement. Each name ends with its unit.
+    """
+
+    rule: str
+    subject: str
+    node: str = ""
+    measured: str
+    change: str
+    numbers: dict[str, float] = {}
+
+
+class Findings(msgspec.Struct, Generic[_Row]):
+    """The rows that the members found.
+
+    Attributes:
+        rows: The most important first.
+        omitted: The number of further rows, and of series beyond `foresight.series_max`.
+        young: The number of series that have too little history for the detectors.
+        missing: The members that did not answer, by name, each with `reason` and `detail`.
+    """
+
+    rows: list[_Row] = []
+    omitted: int = 0
+    young: int = 0
+    missing: dict[str, dict[str, str]] = {}
+
+
+class ForesightQuery(Request[_Row]):
+    """A request that the asked node passes on to every member, with `local` set.
+
+    Attributes:
+        match: Words or patterns. A row must fit each of them, with its signal, its rule or its subject.
+    """
+
+    match: Annotated[tuple[Annotated[str, msgspec.Meta(max_length=300)], ...], msgspec.Meta(max_length=8)] = ()
+    limit: Annotated[int, msgspec.Meta(ge=1, le=10_000)] = 100
+    timeout_s: Annotated[float, msgspec.Meta(gt=0, le=3600)] = 2.0
+    local: bool = False
+
+
+@request("fdn.foresight.forecasts", ADMIN)
+class ListForecasts(ForesightQuery[Findings[Outlook]]):
+    """Asks for each series' value in `ahead_s`. With `peak`, it asks for the largest value until then."""
+
+    ahead_s: Annotated[float, msgspec.Meta(ge=10, le=7 * 86_400)] = 3600.0
+    peak: bool = False
+
+
+@request("fdn.foresight.anomalies", ADMIN)
+class ListAnomalies(ForesightQuery[Findings[Anomaly]]):
+    """Asks for the series that moved within `last_s`."""
+
+    last_s: Annotated[float, msgspec.Meta(ge=10, le=7 * 86_400)] = 900.0
+
+
+@request("fdn.foresight.advice", ADMIN)
+class ListAdvice(ForesightQuery[Findings[Advice]]):
+    """Asks for recommendations. Each member watches its event loop and its queues for `watch_s`."""
+
+    watch_s: Annotated[float, msgspec.Meta(ge=0.1, le=300)] = 2.0

@@ -1,0 +1,18 @@
+"""The `foresight` section of the settings."""
+
+from typing import ClassVar
+
+from fdn._dataclass import dataclass
+from fdn.settings.fields import within
+
+__all__ = ("ForesightSettings",)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ForesightSettings:
+    """`foresight`: the limits of `fdn forecast` and `fdn anomalies`."""
+
+    KEY: ClassVar[str] = "foresight"
+
+    # Series of one metric that this node forecasts or searches for anomalies, the largest first.
+    series_max: int = within(50, 1, 10_000)

@@ -1,0 +1,58 @@
+import math
+import random
+
+import pytest
+
+from fdn.services.foresight.analysis import anomaly_of
+from fdn.services.foresight.detectors import SeriesDetector, odd_siblings
+from fdn.services.foresight.signals import OF_CLUSTER, Track
+
+STEP_S = 1800
+
+
+def noisy(levels):
+    rng = random.Random(1)
+    return [level + rng.uniform(-2, 2) for level in levels]
+
+
+def office(days):
+    return [100 if 16 <= step % 48 < 36 else 20 for step in range(48 * days)]
+
+
+@pytest.mark.parametrize(
+    ("levels", "detector"),
+    [
+        ([50] * 100 + [90] + [50] * 9, "outlier"),
+        ([50] * 100 + [90] * 10, "level"),
+        ([50] * 100 + [10] * 10, "level"),
+        (office(5) + [20] * 4 + [100] * 3, "time_of_day"),
+        (office(5) + [20] * 22, "time_of_day"),
+        (office(5) + office(1)[:22], None),
+        ([50] * 110, None),
+        ([1000] * 100 + [1020] * 10, None),
+        ([50, 50, 500], None),
+    ],
+    ids=["spike", "rise", "fall", "busy night", "idle morning", "usual morning", "noise", "trifle", "warm-up"],
+)
+def test_the_largest_departure_names_its_detector(levels, detector):
+    times = [STEP_S * (step + 1.0) for step in range(len(levels))]
+    track = Track(OF_CLUSTER[0], "orders", {}, times, noisy(levels), times[-1], None)
+    found = anomaly_of(track, STEP_S, times[-1] - 12 * STEP_S)
+    assert (found and found.detector) == detector
+
+
+def test_an_episode_is_news_once_and_memory_stays_bounded():
+    detector = SeriesDetector(10)
+    values = [*noisy([50] * 10_000), math.nan, *[90.0] * 50]
+    found = [detector.add(10 * step, value) for step, value in enumerate(values)]
+    assert [step for step, it in enumerate(found) if it and it.is_news and step > 9000] == [10_001]
+    assert len(detector._values.ordered) <= 2000
+    assert len(detector._profile) <= 1440
+
+
+@pytest.mark.parametrize(
+    ("values", "odd"),
+    [([10, 11, 9, 40], [3]), ([10, 30], [1]), ([10, 11, 15], []), ([10], []), ([0, 0, 1], []), ([1, 20, 40, 60], [])],
+)
+def test_a_sibling_is_odd_beyond_the_others_spread(values, odd):
+    assert [name for name, _ in odd_siblings(dict(enumerate(values)), floor=2)] == odd
