@@ -72,10 +72,13 @@ def _ramp(caller: BenchProcess) -> float:
     """Raise the rate by 30 % a step until calls queue. Returns the answers a second of two further steps."""
     rate = 50.0
     unloaded_s = _offer(caller, [rate / 2], _STEP_S)[0]["median_s"]
-    while _offer(caller, [rate], _STEP_S)[0]["median_s"] < max(0.1, 5 * unloaded_s):
+    while True:
+        if _offer(caller, [rate], _STEP_S)[0]["median_s"] > max(0.1, 5 * unloaded_s):
+            steps = _offer(caller, [rate, rate * 1.2, rate * 1.2], _STEP_S)[1:]
+            answered, offered = (sum(sum(it[key].values()) for it in steps) for key in ("answered", "offered"))
+            if answered < 0.95 * offered:  # otherwise a stall of the machine made the queue
+                return float(answered / (2 * _STEP_S))
         rate *= 1.3
-    steps = _offer(caller, [rate, rate * 1.1, rate * 1.1], _STEP_S)[1:]
-    return float(sum(sum(it["answered"].values()) for it in steps) / (2 * _STEP_S))
 
 
 def _offer(caller: BenchProcess, rates: Sequence[float], step_s: float) -> list[dict[str, Any]]:

@@ -136,7 +136,8 @@ HELD_OUT: Final = {
 
 def _node(name: str, folder: str, sample_s: float, *apps: fdn.App, **settings: Any) -> fdn.Node:
     parts = {"tuning": {"enabled": True, "sample_s": sample_s}}
-    return fdn.Node(*apps, name=name, bind="tcp://127.0.0.1:0", data_dir=f"{folder}/{name}", parts=parts, **settings)
+    settings |= {"bind": "tcp://127.0.0.1:0", "data_dir": f"{folder}/{name}", "preset": "wan"}
+    return fdn.Node(*apps, name=name, parts=parts, **settings)
 
 
 async def _server(folder: str, sample_s: float) -> None:

@@ -19,6 +19,7 @@ _SAMPLE_CALLS_MIN: Final = 20
 _SAMPLE_S_MIN: Final = 2.0
 _SPREAD_MIN: Final = 1.5  # between the highest and the lowest rate, for a fit
 _WAIT_SHARE_MIN: Final = 0.15  # of the handler's time at the highest rate
+_DISTINCT: Final = 0.7  # of the lowest other estimate
 _UNEXPLAINED_MAX: Final = 0.3  # of the variance of the handler's time
 
 
@@ -89,7 +90,9 @@ def find_knee(samples: Sequence[LoadSample], shape: InstanceShape) -> Knee | Non
         used = sum(_utilization(it.handler_s / it.seconds, shape.workers, variability) * it.seconds for it in busy)
         limits["workers"] = _ratio(sum(it.calls for it in busy), used)
     if shape.workers > 1 and not shape.has_inner_queue:
-        limits["contention"] = _contention(busy, variability)
+        hidden = _contention(busy, variability)
+        if hidden < _DISTINCT * min(limits.values()):  # otherwise the handlers wait for a known resource
+            limits["contention"] = hidden
     bottleneck = min(limits, key=limits.__getitem__)
     peak = max((it.rate for it in busy), default=calls / sum(it.seconds for it in samples))
     return None if math.isinf(limits[bottleneck]) else Knee(max(limits[bottleneck], peak), bottleneck, peak)
