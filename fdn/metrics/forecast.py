@@ -136,7 +136,9 @@ class Forecaster:
         if self._week < known:
             last_week = outcomes[ahead - 1 - self._week]
             last_week_scaled = last_week * _scale(level, levels[-1 - self._week])
-        drift = 2 * same - outcomes[-1 - ahead] if known >= ahead + self._width else same
+        seen = known - self._width  # a history that is shorter than the horizon gives its rise in whole days
+        base = ahead if seen >= ahead else seen // self._season * self._season
+        drift = same + (same - outcomes[-1 - base]) * ahead / base if base > 0 else same
         usual_rise = level + self._rises.quantile(0.5)
         typical = self._typical.quantile(0.5) if self._typical.ordered else same
         return [self._recent[-1], same, usual_rise, drift, typical, yesterday, usual_day, last_week, last_week_scaled]

@@ -232,7 +232,8 @@ class ControlPlane:
     def round_trips(self) -> tuple[dict[str, float], float]:
         """Return the smoothed round trip to each probed member by name, and a probe's time limit, in seconds."""
         assert self._swim is not None
-        measured = ((it.name, self._swim.rtt_s(it.node)) for it in self._view.members.values() if it.status == "alive")
+        alive = (it for it in self._view.members.values() if it.status == "alive")
+        measured = ((it.name, self._swim.rtt_s(NodeId(it.node))) for it in alive)
         return {name: rtt_s for name, rtt_s in measured if rtt_s is not None}, self._ack_timeout_s
 
     @property

@@ -56,7 +56,8 @@ def outlook_of(track: Track, step_s: float, ahead_s: float, *, peak: bool) -> Ou
     if found is None:
         return outlook
     future = []
-    for step in sorted({max(1, round(steps * (it + 1) / _FUTURE_POINTS)) for it in range(_FUTURE_POINTS)}):
+    count = max(_FUTURE_POINTS, round(2 * ahead_s / DAY_S))  # twice a day at least, to show day and night
+    for step in sorted({max(1, round(steps * (it + 1) / count)) for it in range(count)}):
         nearer = found if step == steps else forecast(values, step_s, step * step_s, peak=peak) or found
         future.append((track.times[-1] + step * step_s, max(0.0, nearer.median), max(0.0, nearer.high)))
     figures = msgspec.structs.asdict(found) | {"median": future[-1][1], "high": future[-1][2]}

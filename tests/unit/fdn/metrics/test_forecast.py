@@ -25,10 +25,11 @@ def daily(days, growth=0.0):
         (daily(2), 7 * DAY_S, True, 162),
         (daily(28, growth=0.02), 7 * DAY_S, True, 160 * 1.69),
         ([10.0 * step for step in range(200)], DAY_S, False, 2470),
+        ([10.0 * step for step in range(480)], 7 * DAY_S, False, 8150),
         ([5.0, math.nan, 5.0, math.inf] * 10, 3600, False, 5),
         ([0.0] * 100, DAY_S, True, 0),
     ],
-    ids=["time of day", "daily peak", "week from two days", "growing week", "leak", "gaps", "idle"],
+    ids=["time of day", "daily peak", "week from two days", "growing week", "leak", "leak for a week", "gaps", "idle"],
 )
 def test_a_forecast_follows_season_and_growth(values, ahead_s, peak, expected):
     found = forecast(values, STEP_S, ahead_s, peak=peak)
