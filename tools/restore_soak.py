@@ -30,6 +30,7 @@ from fdn.testing import ProcessCluster
 
 __all__ = ("Tally", "app", "run")
 
+_FAULTS: Final = ("missing", "doubled", "inconsistent", "gone_back", "failed_writers")
 _WRITERS: Final = 3
 _UNDER_WAY: Final = 64
 _EVENT_BYTES: Final = 2000
@@ -67,7 +68,7 @@ def run(arguments: Sequence[str]) -> int:
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     options = parser.parse_args(arguments)
     small, large = rounds = [_round(options.events * factor, options.before, options.after) for factor in (1, 10)]
-    faults = {name: small[name] + large[name] for name in ("missing", "doubled", "inconsistent", "gone_back")}
+    faults = {name: small[name] + large[name] for name in _FAULTS}
     ratios = {f"{it}_time_ratio": round(large[f"{it}_s"] / small[f"{it}_s"], 2) for it in ("backup", "restore")}
     growths = {
         f"{it}_growth_mib": round(
@@ -131,7 +132,7 @@ async def _back_up(cluster: ProcessCluster, file: Path, events: int) -> tuple[li
         for step in itertools.count(1):
             await client.kv.put(f"begun/{writer}", str(step))
             await client.publish(f"live.{writer}", step)
-            await client.actor(Tally, str(writer)).add(writer)
+            await client.actor(Tally, str(writer)).add(writer)  # type: ignore[call-arg]  # the node passes `actor`
             await client.kv.put(f"ended/{writer}", str(step))
             steps[writer] = step
 
@@ -146,12 +147,14 @@ async def _back_up(cluster: ProcessCluster, file: Path, events: int) -> tuple[li
         while min(steps) < 5 and not any(it.done() for it in writers):  # noqa: ASYNC110
             await asyncio.sleep(0.05)
         acknowledged = [*steps]
-        figures = await asyncio.to_thread(_measured, cluster, "backup", file)
+        try:
+            figures = await asyncio.to_thread(_measured, cluster, "backup", file)
+        finally:
+            for writer in writers:
+                writer.cancel()
+            ends = await asyncio.gather(*writers, return_exceptions=True)
         figures["steps_during_backup"] = sum(steps) - sum(acknowledged)
-        for writer in writers:
-            writer.cancel()
-            with contextlib.suppress(asyncio.CancelledError):
-                await writer
+        figures["failed_writers"] = sum(isinstance(it, Exception) for it in ends)
         return acknowledged, await _numbers(client), figures
 
 
@@ -212,7 +215,7 @@ def _measured(cluster: ProcessCluster, verb: str, file: Path) -> dict[str, Any]:
         growth = max(growth, *(it.memory_info().rss - rss for it, rss in zip(nodes, before, strict=True)))
         time.sleep(0.02)
     if process.poll() != 0:
-        raise SystemExit(f"fdn {verb} has failed: {errors.read_text()}")
+        raise RuntimeError(f"fdn {verb} has failed: {errors.read_text()}")
     told = json.loads(process.communicate()[0])
     return {
         "file_mib": round(file.stat().st_size / _MIB, 1),

@@ -172,7 +172,7 @@ class ConsensusBackup(_StoreWriter):
                 yield _decode_record(record)
         if self.kernel.access is not None:
             authorized = self.kernel.access.keyring.authorized
-            yield BackupRecord(self.part, _PERMISSIONS, "", [("", str(authorized).encode())], len(authorized.lines()))
+            yield BackupRecord(self.part, _PERMISSIONS, "", [("", str(authorized).encode())], len(authorized.lines))
 
     async def answer(self, verb: str, payload: Any) -> Any:
         if verb == "mark":
@@ -260,7 +260,7 @@ class ConsensusBackup(_StoreWriter):
             return "this cluster has no keys"
         keyring = self.kernel.access.keyring
         present, requester = keyring.authorized, self.run.requester
-        if present.lines() == saved.lines():
+        if present.lines == saved.lines:
             return ""
         if requester is not None and not keyring.may_change(requester):
             return "only a node's key may change them; repeat with such a key and `--only permissions`"

@@ -7,7 +7,7 @@ from typing import Final
 
 from fdn import __version__
 from fdn.coordination.backup import ConsensusBackup
-from fdn.errors import Conflict, Error
+from fdn.errors import Conflict, Denied, Error
 from fdn.runtime.backup_hooks import VOID, BackupRecord, BackupRun
 from fdn.services.backup.file import BLOCK_BYTES, framed, manifest_record
 from fdn.services.backup.requests import BackupItem, BackupManifest
@@ -97,7 +97,7 @@ class BackupExport:
         self.manifest.paused_s = round(kernel.loop.time() - began_at, 3)
         self.manifest.revision = max(it.revision for it in hooks if isinstance(it, ConsensusBackup))
         for result in (*results, *lasted):
-            if isinstance(result, Error):
+            if isinstance(result, Error) and not isinstance(result, Denied):
                 return result.message
             if isinstance(result, BaseException):
                 raise result

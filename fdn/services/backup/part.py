@@ -218,6 +218,7 @@ class BackupPart(Part):
     def _new_run(self) -> BackupRun:
         run = BackupRun(self.kernel, secrets.token_hex(8))
         run.requester = key if isinstance(key := asking.get(), bytes) else None
+        asking.set("")  # from here on, this node asks with its own rights
         return run
 
     def _add(self, led: BackupExport | BackupRestore) -> str:
@@ -248,12 +249,13 @@ class BackupPart(Part):
             raise NotFound("this node has ended the run, or has restarted", hint="run the command again")
         self._keep(id, led)
         self._busy.add(id)
+        asking.set("")
         try:
             yield led
         except BaseException as error:
             self._busy.discard(id)
             self._forget(id)
-            if isinstance(led, BackupRestore) and isinstance(error, Error):
+            if isinstance(error, Error) and isinstance(led, BackupRestore):
                 with contextlib.suppress(Error):
                     await led.stop(error.message)
             raise

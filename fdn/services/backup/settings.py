@@ -37,7 +37,7 @@ class BackupSettings:
             raise ConfigError("backup.every_s and backup.cron are both set", hint="remove one", key="backup.cron")
         if (self.every_s or self.cron) and not self.dir:
             raise ConfigError("scheduled backups need backup.dir", hint="name a directory", key="backup.dir")
-        if self.cron and isinstance(self.cron, str) and isinstance(self.timezone, str):
+        if self.cron:
             from fdn.runtime.cron import Cron
 
-            Cron(self.cron, self.timezone)
+            Cron(str(self.cron), str(self.timezone))  # the types are checked later

@@ -4,6 +4,11 @@ import json
 import subprocess
 import sys
 
+import pytest
+
+import fdn.sync
+from fdn.cli.root import run
+from fdn.keys.audit import entries
 from fdn.testing import ProcessCluster
 
 
@@ -20,6 +25,7 @@ def typed(cluster, *arguments, given=b""):
     )
 
 
+@pytest.mark.long
 def test_an_encrypted_backup_goes_through_pipes_and_a_cut_one_changes_nothing():
     with ProcessCluster() as cluster:
         (node,) = cluster.start(1)
@@ -33,3 +39,27 @@ def test_an_encrypted_backup_goes_through_pipes_and_a_cut_one_changes_nothing():
             done = typed(cluster, "restore", "-", "--replace", "--yes", "--json", given=backup.stdout)
             assert [it["name"] for it in json.loads(done.stdout)["items"]] == ["kv"]
             assert client.kv.get("color").value == b"red"
+
+
+def test_backups_need_their_permissions_are_audited_and_bring_the_rules_back(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    for line in ("keys init", "keys issue n1", "keys issue ops --client", "acl set allow ops admin backup.create"):
+        assert run(line.split()) == 0
+    n1, ops = (str(next(tmp_path.rglob(f"{name}.key"))) for name in ("n1", "ops"))
+
+    def status(node, key_file, line):
+        monkeypatch.setenv("FDN_KEY_FILE", key_file)
+        return run([*line.split(), "--join", node.endpoint])
+
+    with fdn.sync.Node(key_file=n1, audit_file="audit", bind="tcp://127.0.0.1:0") as node:
+        node.kv.put("color", "red")
+        assert [status(node, ops, line) for line in ("backup a.fdn", "restore a.fdn --replace --yes")] == [0, 7]
+    allowed = [it["why"] for it in entries(tmp_path / "audit") if it["what"] == "request allowed"]
+    assert allowed == ["fdn.backup.begin: admin backup.create"]
+    authorized = next(tmp_path.rglob("authorized"))
+    authorized.write_text("".join(it for it in authorized.read_text().splitlines(True) if "ops" not in it))
+    with fdn.sync.Node(key_file=n1, bind="tcp://127.0.0.1:0") as node:
+        assert status(node, n1, "restore a.fdn") == 0
+        assert node.kv.get("color").value == b"red"
+        assert status(node, ops, "backup b.fdn") == 0
