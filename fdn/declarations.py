@@ -1,7 +1,9 @@
 """The contents of an app, as data. A node reads them; `fdn.app` adds the decorators and `run`."""
 
 import dataclasses
+import inspect
 import os
+import sys
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any
@@ -23,7 +25,15 @@ if TYPE_CHECKING:
     from fdn.services.tasks.definition import TaskDefinition
     from fdn.workers.limits import PoolLimits
 
-__all__ = ("AppContents", "Declared", "DeclaredSubscription", "DeclaredTimer", "with_streams")
+__all__ = (
+    "AppContents",
+    "Declared",
+    "DeclaredSubscription",
+    "DeclaredTimer",
+    "is_rerun",
+    "missing_name",
+    "with_streams",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,6 +116,13 @@ class AppContents:
         self._read_by.append(reader)
         return release
 
+    def _check_unused(self, what: str, instead: str = "") -> None:
+        if nodes := self._running_nodes():
+            raise ConfigError(
+                f"{what} is declared too late: node {nodes[0]} has already started with the app {self.name!r}",
+                hint="declare it before the start, or stop that node first" + (instead and f", or {instead}"),
+            )
+
     def _running_nodes(self) -> list[str]:
         """Return the nodes that run with this app. A node does not survive a fork or the end of its loop."""
         return [node for node, pid, loop in self._read_by if pid == os.getpid() and not loop.is_closed()]
@@ -126,3 +143,26 @@ def with_streams(settings: Settings, apps: Sequence[AppContents]) -> Settings:
                     hint="declare the stream in one app, or with equal arguments",
                 )
     return dataclasses.replace(settings, streams={**streams, **settings.streams}) if streams else settings
+
+
+def is_rerun(old: Any, new: Any) -> bool:
+    """Return whether `new` redefines `old` at the top level of a notebook or an interactive session."""
+    if old is new or not all(inspect.isclass(it) or inspect.isfunction(it) for it in (old, new)):
+        return False
+    one, other = (getattr(inspect.unwrap(it), "__code__", None) for it in (old, new))
+    if one and one is other:
+        return False  # two turns of a loop
+    if one and other and one.co_filename == other.co_filename and one.co_firstlineno != other.co_firstlineno:
+        return False  # two functions of one cell
+    name, is_interactive = new.__qualname__, not hasattr(sys.modules.get(new.__module__), "__file__")
+    return (
+        is_interactive
+        and (old.__module__, old.__qualname__) == (new.__module__, name)
+        and name != "_"
+        and "<" not in name
+    )
+
+
+def missing_name(decorator: str, example: str, given: object) -> ConfigError:
+    """Return the error for a decorator without parentheses, which gets the function instead of a name."""
+    return ConfigError(f"App.{decorator}({given!r}): expected a string", hint=f'such as @app.{decorator}("{example}")')

@@ -1,7 +1,8 @@
 """Counters on five real nodes, while they move and a node is killed or frozen every 10 s. Is a change lost or doubled?
 
 Each counter has one caller at a time, so each reply must be the previous reply plus 1. `unavailable_s` is the longest
-call that a fault has met. At the end, a few counters on one node become costly, and rebalancing must spread them.
+call that a fault has met. A supervised pipeline of five stages runs once before the faults and once during them, and
+must give the same output. At the end, a few counters on one node become costly, and rebalancing must spread them.
 """
 
 import argparse
@@ -17,7 +18,7 @@ from typing import Any, Final
 
 import fdn
 from fdn.testing import ProcessCluster
-from tools.actors_app import SavedCounter
+from tools.actors_app import SavedCounter, StageOutput, stage
 
 __all__ = ("run",)
 
@@ -27,6 +28,10 @@ _AWAY_S: Final = 5.0
 _COSTLY: Final = 60
 _SKEW_S: Final = 35.0
 _MEASURED_S: Final = 5.0
+_STAGES: Final = 5
+_VALUES_PER_FAULT: Final = 200
+_SOURCE_PAUSE_S: Final = 0.2  # after 4 values, so that the pipeline lasts as long as the faults
+_LIMITS: Final = {"lost": 0, "doubled": 0, "unavailable_s_p50": 2.0, "busiest_to_mean": 1.25}
 
 
 class _CounterSoak:
@@ -39,6 +44,9 @@ class _CounterSoak:
 
     async def run(self, faults: int) -> dict[str, Any]:
         await asyncio.gather(*(self._each(first, self._add) for first in range(_CALLERS)))
+        count = faults * _VALUES_PER_FAULT
+        expected, _ = await self._output(await self._pipeline("calm", count, 0.0), count)
+        pipeline = await self._pipeline("disturbed", count, _SOURCE_PAUSE_S)
         began, calls = time.monotonic(), self._figures["calls"]
         traffic = asyncio.gather(self._move(), *map(self._call, range(_CALLERS)))
         waits: dict[str, list[float]] = {"kill": [], "freeze": []}
@@ -49,14 +57,37 @@ class _CounterSoak:
         await traffic
         rate = (self._figures["calls"] - calls) / (time.monotonic() - began)
         await asyncio.gather(*(self._each(first, self._verify) for first in range(_CALLERS)))
+        output, restarts = await self._output(pipeline, count)
         return {
             "counters": len(self._values),
             **self._figures,
             "calls_per_s": round(rate),
             "unavailable_s_p50": round(statistics.median(waits["kill"] + waits["freeze"]), 2),
             **{f"unavailable_s_{kind}": each for kind, each in waits.items()},
+            "pipeline_values": len(output),
+            "pipeline_restarts": restarts,
+            "pipeline_is_equal": output == expected and len(expected) == count,
             **await self._skew(),
         }
+
+    async def _pipeline(self, name: str, count: int, pause_s: float) -> fdn.ChildTree:
+        stages = (fdn.Child(stage, name, place, count, pause_s, name=f"stage{place}") for place in range(_STAGES))
+        return await self._client.spawn(fdn.Supervisor(name, *stages, strategy="rest_for_one", restarts_max=100))
+
+    async def _output(self, pipeline: fdn.ChildTree, count: int) -> tuple[list[int], int]:
+        """Return the last stage's output when it is complete or has stopped growing, and the number of restarts."""
+        last, values, grew_at = (
+            self._client.actor(StageOutput, f"{pipeline.name}/{_STAGES - 1}"),
+            list[int](),
+            time.monotonic(),
+        )
+        while len(values) < count and time.monotonic() < grew_at + 60:
+            await asyncio.sleep(0.2)
+            if more := await last.read(len(values)):
+                values, grew_at = values + more, time.monotonic()
+        restarts = sum(it.restarts for it in await pipeline.children())
+        await pipeline.stop()
+        return await last.read(0), restarts
 
     async def _each(self, first: int, act: Any) -> None:
         for key in range(first, len(self._values), _CALLERS):
@@ -129,7 +160,7 @@ async def _soak(cluster: ProcessCluster, options: argparse.Namespace) -> dict[st
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Run the soak. Returns 1 if a change is lost or doubled, or the load stays skewed."""
+    """Run the soak. Returns 1 if a figure misses its target."""
     parser = argparse.ArgumentParser(prog="python3 -m tools soak actors", description=__doc__)
     parser.add_argument("--counters", type=int, default=10_000, help="500 or more (10000)")
     parser.add_argument("--faults", type=int, default=9, help="kills and freezes, in turns (9)")
@@ -141,5 +172,7 @@ def run(arguments: Sequence[str]) -> int:
     with ProcessCluster() as cluster:
         cluster.start(5, app="tools.actors_app:app")
         figures = asyncio.run(_soak(cluster, options))
+    missed = [name for name, limit in _LIMITS.items() if figures[name] > limit]
+    figures["missed"] = missed + ["pipeline_is_equal"] * (not figures["pipeline_is_equal"])
     print(json.dumps(figures, indent=2) if options.json else "\n".join(f"{k:26}{v}" for k, v in figures.items()))
-    return int(figures["lost"] + figures["doubled"] > 0 or figures["busiest_to_mean"] > 1.25)
+    return int(bool(figures["missed"]))

@@ -1,7 +1,7 @@
-"""`bench work`: stored tasks beside Celery on Redis and DBOS on PostgreSQL, worker processes, and a large backlog.
+"""`bench work`: tasks, workflows and actors beside Celery, DBOS and Ray, worker processes, and large backlogs.
 
 Each system syncs a task before it confirms it. fdn keeps three copies, and each peer keeps one.
-The part `actors` stores a million actors, which takes long, and runs only with `--parts`.
+Celery runs on Redis, and DBOS on PostgreSQL. The workflow has three steps.
 """
 
 import argparse
@@ -25,13 +25,12 @@ from fdn.testing import ProcessCluster, eventually
 from tools.peers import environment, machine, servers
 from tools.peers.work_load import IN_FLIGHT, LoadMeter
 from tools.progress import StepFailedError
-from tools.work_app import add_one
+from tools.work_app import add_one, three_steps
 
 __all__ = ("run",)
 
 # Each name after the peers is a module `tools.work_NAME`, whose `measure(quick)` returns flat figures.
-_DEFAULT: Final = ("fdn", "celery", "dbos", "workers", "million")
-_PARTS: Final = (*_DEFAULT, "actors")
+_PARTS: Final = ("fdn", "celery", "dbos", "workers", "million", "actors", "sleepers")
 _CLIENT_S_MAX: Final = 150.0
 
 
@@ -39,7 +38,7 @@ def run(root: Path, arguments: Sequence[str]) -> int:
     """Measure the chosen parts one after another. A peer that cannot be installed is left out, with the reason."""
     parser = argparse.ArgumentParser(prog="python3 -m tools bench work", description=__doc__)
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures there; - is standard output")
-    parser.add_argument("--parts", type=_parts, default=_DEFAULT, metavar="NAME,NAME", help=", ".join(_PARTS))
+    parser.add_argument("--parts", type=_parts, default=_PARTS, metavar="NAME,NAME", help=", ".join(_PARTS))
     parser.add_argument("--quick", action="store_true", help="rough figures")
     options = parser.parse_args(arguments)
     seconds = 2.0 if options.quick else 8.0
@@ -94,19 +93,22 @@ def _copies(client: Any) -> int:
 async def _load(endpoint: str, cluster: str, seconds: float) -> dict[str, Any]:
     async with fdn.Client(endpoint, cluster=cluster, timeout=60) as client:
 
-        async def keep(meter: LoadMeter) -> None:
+        async def keep(function: Callable[..., Any], meter: LoadMeter) -> None:
             value = 0
             while meter.runs():
                 began, value = time.perf_counter(), value + 1
-                task = await client.submit(add_one, value)
+                task = await client.submit(function, value)
                 meter.count(began, value, await task.result())
 
-        figures = {}
-        for name, in_flight, span_s in (("lone", 1, seconds / 2), ("loaded", IN_FLIGHT, seconds)):
-            meter = LoadMeter(os.getpid(), span_s)
-            await asyncio.gather(*(keep(meter) for _ in range(in_flight)))
-            figures[name] = meter.figures()
-        return figures
+        async def measure(function: Callable[..., Any]) -> dict[str, Any]:
+            figures = {}
+            for name, in_flight, span_s in (("lone", 1, seconds / 2), ("loaded", IN_FLIGHT, seconds)):
+                meter = LoadMeter(os.getpid(), span_s)
+                await asyncio.gather(*(keep(function, meter) for _ in range(in_flight)))
+                figures[name] = meter.figures()
+            return figures
+
+        return await measure(add_one) | {"workflow": await measure(three_steps)}
 
 
 def _peer(root: Path, name: str, python: Path | None, seconds: float) -> dict[str, Any]:
@@ -143,12 +145,12 @@ def _running(command: Sequence[str], folder: str, variables: dict[str, str]) -> 
 
 
 def _ratios(result: dict[str, Any]) -> dict[str, float]:
-    ratios = {}
-    if "workflow_cpu_ms" in result and "dbos" in result:
-        peer_ms = result["dbos"]["workflow"]["loaded"]["cpu_ms"]
-        ratios["workflow_cpu_to_dbos"] = round(result["workflow_cpu_ms"] / peer_ms, 3)
     if (own := result.get("fdn")) is None:
-        return ratios
+        return {}
+    flows = own["workflow"]["loaded"]
+    ratios = {"workflows_per_s": flows["per_s"], "workflow_cpu_ms": flows["cpu_ms"]}
+    if "dbos" in result:
+        ratios["workflow_cpu_to_dbos"] = round(flows["cpu_ms"] / result["dbos"]["workflow"]["loaded"]["cpu_ms"], 3)
     rates = {peer: result[peer]["loaded"]["per_s"] for peer in ("celery", "dbos") if peer in result}
     ratios |= {f"task_to_{peer}": round(own["loaded"]["per_s"] / rate, 2) for peer, rate in rates.items()}
     return {"tasks_per_s": own["loaded"]["per_s"], "lone_task_ms": own["lone"]["p50_ms"], **ratios}

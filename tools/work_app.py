@@ -2,7 +2,7 @@
 
 import fdn
 
-__all__ = ("add_one", "app")
+__all__ = ("add_one", "app", "nap", "three_steps")
 
 app = fdn.App("work")
 
@@ -11,3 +11,20 @@ app = fdn.App("work")
 async def add_one(value: int) -> int:
     """Return the next number."""
     return value + 1
+
+
+async def _next(value: int) -> int:
+    return value + 1
+
+
+@app.workflow
+async def three_steps(value: int, flow: fdn.Flow) -> int:
+    """Return the next number, after three stored steps."""
+    return await flow.step(_next, await flow.step(_next, await flow.step(_next, value - 2)))
+
+
+@app.workflow
+async def nap(flow: fdn.Flow) -> str:
+    """Sleep for a day."""
+    await flow.sleep("1d")
+    return "rested"

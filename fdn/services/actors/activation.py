@@ -9,7 +9,7 @@ import contextvars
 import logging
 import zlib
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
@@ -43,6 +43,7 @@ _ALARM_PAUSE_S_MAX: Final = 300.0
 _SLICE_S: Final = 0.005  # of plain methods in a row, before the event loop gets its turn
 _Answer = CallOutcome | ActorRedirect
 _Ending = TurnEffects | Exception
+_T = TypeVar("_T")
 
 
 class ActorTurn(msgspec.Struct, eq=False):
@@ -85,6 +86,7 @@ class Activation:
         self._waiting: list[tuple[ActorTurn, bytes | BaseException]] = []  # for the next commit
         self._committing: asyncio.Task[None] | None = None
         self._has_work = asyncio.Event()
+        self._run_method: Callable[[TurnInput], Awaitable[TurnEffects]] | None = None  # set while the actor has no work
         self._leaving: tuple[str, bool] | None = None  # the successor, and whether to pin it
         self._deletes = self.is_released = False
         self._end: ActorRedirect | Error = ActorRedirect()
@@ -120,10 +122,15 @@ class Activation:
             hint = "call less often, spread the calls over more keys, or raise mailbox_max"
             raise Overloaded(f"the mailbox of actor {self.actor} holds {limit} calls; {self._activity()}", hint=hint)
         turn = ActorTurn(method, arguments, call, context, contextvars.copy_context(), self._loop.create_future())
+        if has_run := self._may_run_at_once(method):
+            assert self._run_method is not None
+            _at_once(self._take(turn, self._run_method))
+            if turn.answer.done():
+                return turn.answer.result()
         early_s = min(_NAMING_S, (context.deadline_at - self._loop.time()) / 20)
         timer = self._loop.call_at(context.deadline_at - early_s, self._give_up, turn)
         try:
-            return await self._enqueue(turn)
+            return await self._enqueue(turn, has_run)
         finally:
             timer.cancel()
 
@@ -177,7 +184,9 @@ class Activation:
             while self._leaving is None:
                 if not self._mailbox or self.used_at > slice_ends_at:
                     self._has_work.clear()
+                    self._run_method = run
                     await (asyncio.sleep(0) if self._mailbox else self._has_work.wait())
+                    self._run_method = None
                     slice_ends_at = self._loop.time() + _SLICE_S
                 elif not (turn := self._mailbox.popleft()).answer.done():
                     await self._take(turn, run)
@@ -224,14 +233,21 @@ class Activation:
 
     # -- turns
 
-    async def _enqueue(self, turn: ActorTurn) -> _Answer:
+    def _may_run_at_once(self, method: str) -> bool:
+        """Return whether a plain method can run in its caller's task, which saves two passes of the event loop."""
+        declared = self._host.declared
+        is_free = self._run_method is not None and not (self._mailbox or self._leaving or self._next.outbox)
+        return is_free and not (declared.methods[method].waits or declared.isolated or self.task.cancelling())
+
+    async def _enqueue(self, turn: ActorTurn, has_run: bool = False) -> _Answer:
         if self.task.done():
             return ActorRedirect()
         if len(self._mailbox) > 2 * len(self._open) + 16:  # callers have left while one call blocks the actor
             self._mailbox = collections.deque(each for each in self._mailbox if not each.answer.done())
         self._open[turn] = None
-        self._mailbox.append(turn)
-        self._has_work.set()
+        if not has_run:
+            self._mailbox.append(turn)
+            self._has_work.set()
         try:
             return await turn.answer
         finally:
@@ -432,12 +448,12 @@ async def _caught(run: Callable[[TurnInput], Awaitable[TurnEffects]], turn: Turn
         return RuntimeError(f"the method raised {error!r}")
 
 
-def _at_once(work: Coroutine[Any, Any, _Ending]) -> _Ending:
+def _at_once(work: Coroutine[Any, Any, _T]) -> _T | Cancelled:
     """Run a plain method without a task, which would cost two passes of the event loop."""
     try:
         work.send(None)
     except StopIteration as end:
-        ending: _Ending = end.value
+        ending: _T = end.value
         return ending
     except asyncio.CancelledError:
         return Cancelled("the method has raised CancelledError")

@@ -1,11 +1,11 @@
 """`node.actor(...)` and `node.actors`, on nodes and clients."""
 
-import contextlib
 import difflib
 import functools
 import os
+import sys
 import uuid
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, TypeVar, overload
 
 import msgspec
@@ -40,19 +40,18 @@ class CallIds:
         self._free: list[tuple[str, int]] = []
         self._pid = os.getpid()
 
-    @contextlib.contextmanager
-    def next(self) -> Iterator[tuple[str, int]]:
-        """Reserve an id and a number for one call, on any thread."""
+    def assign(self, call: ActorCall) -> None:
+        """Give a call an id and a number, on any thread. `release` must follow."""
         if self._pid != os.getpid():
             self._free, self._pid = [], os.getpid()
         try:
-            call_id, number = self._free.pop()
+            call.id, call.number = self._free.pop()
         except IndexError:
-            call_id, number = os.urandom(10).hex(), 0
-        try:
-            yield call_id, number + 1
-        finally:
-            self._free.append((call_id, number + 1))
+            call.id, call.number = os.urandom(10).hex(), 1
+
+    def release(self, call: ActorCall) -> None:
+        """Free the id of a call that has ended."""
+        self._free.append((call.id, call.number + 1))
 
 
 class _ActorCaller:
@@ -65,8 +64,7 @@ class _ActorCaller:
 
     async def send(self, name: str, method: str, call: ActorCall, timeout_s: float | None) -> bytes:
         port, actor, pause_s = self._port, (name, call.key), 0.005
-        ends_at = None if timeout_s is None else port.wall() + timeout_s
-        gives_up_at, misses = ends_at or port.wall() + port.timeout_s, 0
+        gives_up_at, misses = port.wall() + (port.timeout_s if timeout_s is None else timeout_s), 0
         while True:
             holder = self._holders.get(actor)
             target = f"{name}.{method}@{holder}" if holder else f"{name}.{method}"
@@ -90,10 +88,11 @@ class _ActorCaller:
                 await port.sleep(pause_s)
                 pause_s = min(2 * pause_s, 0.2)
             else:
-                if len(self._holders) >= _HOLDERS_MAX:
-                    self._holders.clear()
-                self._holders[actor] = outcome.holder
-                self._classes.add(name)
+                if outcome.holder != holder:
+                    if len(self._holders) >= _HOLDERS_MAX:
+                        self._holders.clear()
+                    self._holders[actor] = sys.intern(outcome.holder)
+                    self._classes.add(name)
                 return outcome.result
 
     async def _is_away(self, name: str, method: str, gives_up_at: float) -> bool:
@@ -112,13 +111,8 @@ class ActorProxy(Handle):
     """The handle of one actor. Each public method of the actor's class is a coroutine function here."""
 
     def __init__(self, port: Port, kind: type | str, key: str, timeout_s: float | None, call_id: str) -> None:
-        self._caller, self._key, self._timeout_s, self._id = (
-            port.kept(_ActorCaller, _ActorCaller),
-            key,
-            timeout_s,
-            call_id,
-        )
-        self._name = _name_of(kind)
+        self._caller = port.kept(_ActorCaller, _ActorCaller)
+        self._name, self._key, self._timeout_s, self._id = _name_of(kind), key, timeout_s, call_id
         self._declared: ActorClass | None = getattr(kind, "_fdn_actor", None)
 
     def __repr__(self) -> str:
@@ -137,11 +131,18 @@ class ActorProxy(Handle):
         return functools.partial(self._call, method)
 
     async def _call(self, method: str, /, *args: Any, **kwargs: Any) -> Any:
-        positional = [msgspec.Raw(pack(each, "an argument")) for each in args]
-        named = {name: msgspec.Raw(pack(each, f"the argument {name}")) for name, each in kwargs.items()}
-        with contextlib.nullcontext((self._id, 0)) if self._id else self._caller.ids.next() as (call_id, number):
-            call = ActorCall(self._key, positional, named, call_id, number, chain_var.get(), hop=1)
-            result = await self._caller.send(self._name, method, call, self._timeout_s)
+        caller, call = self._caller, ActorCall(self._key, [], {}, self._id, 0, chain_var.get(), 1)
+        if args:
+            call.args = [msgspec.Raw(pack(each, "an argument")) for each in args]
+        if kwargs:
+            call.kwargs = {name: msgspec.Raw(pack(each, f"the argument {name}")) for name, each in kwargs.items()}
+        if not self._id:
+            caller.ids.assign(call)
+        try:
+            result = await caller.send(self._name, method, call, self._timeout_s)
+        finally:
+            if not self._id:
+                caller.ids.release(call)
         try:
             return decoder_for(self._declared.methods[method].returns if self._declared else Any).decode(result)
         except MISFITS as error:
@@ -190,10 +191,10 @@ def actor(port: Port, kind: Any, key: str | int | uuid.UUID, *, timeout: Duratio
         BadRequest: `kind` is not an actor, or `key` is invalid.
     """
     owner, method = getattr(kind, "_fdn_actor_method", (kind, ""))
-    proxy = (_MethodProxy if method else ActorProxy)(
-        port, owner, valid_key(key), to_seconds("timeout", timeout), str(id)
-    )
-    vars(proxy)["_method"] = method
+    if not method:
+        return ActorProxy(port, owner, valid_key(key), to_seconds("timeout", timeout), str(id))
+    proxy = _MethodProxy(port, owner, valid_key(key), to_seconds("timeout", timeout), str(id))
+    proxy._method = method
     return proxy
 
 

@@ -48,17 +48,19 @@ class ActorMethod:
         self.returns = _decodable(f"the result of {target}", hints.get("return", Any))
 
     def name_arguments(
-        self, args: Sequence[_Encoded] | Mapping[str, _Encoded], kwargs: Mapping[str, _Encoded]
+        self, args: Sequence[_Encoded] | dict[str, _Encoded], kwargs: Mapping[str, _Encoded]
     ) -> dict[str, bytes]:
         """Return a call's encoded arguments by name.
 
         Raises:
             BadRequest: An argument is missing, unknown or given twice.
         """
-        named = dict(args) if isinstance(args, Mapping) else dict(zip(self._positions, args, strict=False))
+        if not (args or kwargs or self.required):
+            return {}
+        named = dict(args) if isinstance(args, dict) else dict(zip(self._positions, args, strict=False))
         named.update(kwargs)
         if len(named) != len(args) + len(kwargs) or not self.required <= named.keys() <= self._types.keys():
-            given = [*(args if isinstance(args, Mapping) else ["_"] * len(args)), *kwargs]
+            given = [*(args if isinstance(args, dict) else ["_"] * len(args)), *kwargs]
             raise BadRequest(
                 f"{self.target} takes ({', '.join(self._types)}), and was given ({', '.join(given)[:200]})",
                 hint="compare the arguments with the method's signature",

@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 import itertools
 import random
+import sys
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final, Protocol
 
@@ -123,8 +124,11 @@ class ActorHost:
                 return answer
         if call.id:
             return await self._route(key, at, context.deadline_at)
-        with self._ids.next() as (call.id, call.number):
+        self._ids.assign(call)
+        try:
             return await self._route(key, at, context.deadline_at)
+        finally:
+            self._ids.release(call)
 
     async def direct(self, request: DirectActor, timeout_s: float) -> _Answer:
         """Start, wake, move or stop an actor on its holder."""
@@ -170,7 +174,7 @@ class ActorHost:
         if holder and holder != self.peers.node:
             if len(self._holders) >= _HOLDERS_MAX:
                 self._holders.clear()
-            self._holders[key] = holder
+            self._holders[key] = sys.intern(holder)
 
     # -- placement
 

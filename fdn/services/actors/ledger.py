@@ -55,7 +55,8 @@ class ActorLedger:
 
     Args:
         wall: Returns the seconds since 1970.
-        serves: Returns whether a node id offers an actor class.
+        serves: Returns whether a node id offers an actor class, and is not suspect. The token makes a wrong suspicion
+            harmless, so a claim need not wait until a frozen holder is declared dead.
         wake: Runs the due alarms of an actor on its holder.
         check: Raises `Denied` if a node id may not do the act to the subject.
 

@@ -128,7 +128,7 @@ class ActorsPart(Part):
         """Return the tenant of a partition that this node has begun to lead."""
 
         def serves(node: str, name: str) -> bool:
-            return any(it.node == node for it in self.kernel.directory.index.instances(name))
+            return any(it.node == node and it.status == "alive" for it in self.kernel.directory.index.instances(name))
 
         async def wake(actor: str) -> None:
             name, _, key = actor.partition("/")
