@@ -42,7 +42,7 @@ def bench(root: Path, arguments: Sequence[str]) -> int:
         prog="python3 -m tools bench",
         epilog="`bench model` serves a real embedding model on three nodes. "
         "`bench foundation` measures what fdn.foundation adds to an operation. "
-        "`bench work` measures tasks beside Celery and DBOS, and worker processes. "
+        "`bench work` measures tasks, workflows and actors beside Celery, DBOS and Ray, and worker processes. "
         "`bench parts` measures observers, interceptors and an idle node; see `bench parts --help`.",
         description="With --peers: all that concerns messages, fdn beside these, in one run, and a table of what was "
         "promised; the peers are installed into .venv/peers (and from Debian, for root), or left out by name. "

@@ -1,22 +1,29 @@
 """Calls of actors on three real nodes beside Ray's, and the memory that a million stored actors cost.
 
 Like Ray's driver, the caller is a member with 256 calls under way. A saved call is synced on two of three copies.
-Ray saves nothing. `actor_mb_growth` is a node's largest growth in memory between a fifth of the actors and all of them.
+Ray saves nothing. The figures that begin with `client_` are those of an `fdn.Client`, whose node passes each call on.
+
+`actor_mb_growth` is a node's largest growth in memory between a fifth of the stored actors and all of them. Calls start
+every twentieth of those actors. To save time, this program stores the others as a holder does: by a claim and a commit.
 """
 
 import asyncio
+import functools
 import json
 import os
 import subprocess
 import sys
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
+import msgspec
 import psutil
 
 import fdn
+from fdn.services.actors.messages import ActorGrant, ClaimActor, CommitActor, pack
+from fdn.services.partitions.tenant import partition_of
 from fdn.testing import ProcessCluster
 from tools.peers import environment
 from tools.peers.work_load import LoadMeter
@@ -28,6 +35,8 @@ _ROOT: Final = Path(__file__).parents[1]
 _IN_FLIGHT: Final = 256
 _STORED: Final = 1_000_000
 _QUICK_STORED: Final = 10_000
+_CALLED_EVERY: Final = 20
+_STORING: Final = 1024  # claims and commits under way
 _RAY_S_MAX: Final = 180.0
 
 
@@ -41,6 +50,7 @@ def measure(quick: bool = False) -> dict[str, Any]:
     if rate := figures.get("ray_calls_per_s"):
         figures["actor_to_ray"] = round(figures["saved_calls_per_s"] / rate, 2)
         figures["unsaved_actor_to_ray"] = round(figures["unsaved_calls_per_s"] / rate, 2)
+        figures["client_actor_to_ray"] = round(figures["client_saved_calls_per_s"] / rate, 2)
     return figures
 
 
@@ -49,26 +59,45 @@ async def _measure(cluster: ProcessCluster, seconds: float, stored: int) -> dict
         figures = await _rate("saved", lambda _: node.actor("counter", "one", timeout=60).add(), seconds)
         figures |= await _rate("unsaved", lambda _: node.actor("memory", "one", timeout=60).add(), seconds)
         figures |= await _rate("saved_256_actors", lambda key: node.actor("counter", key, timeout=60).add(), seconds)
+        async with fdn.Client(cluster[0].endpoint, cluster=cluster.name, timeout=60) as client:
+            figures |= await _rate("client_saved", lambda _: client.actor("counter", "one").add(), seconds)
+        return figures | await _store(cluster, node, stored)
 
-        async def store(keys: range) -> list[int]:
-            async def each(first: int) -> None:
-                for key in keys[first::_IN_FLIGHT]:
-                    await node.actor("brief", key, timeout=60).add()
 
-            await asyncio.gather(*map(each, range(_IN_FLIGHT)))
-            return [psutil.Process(it.pid).memory_info().rss for it in cluster.nodes]
+async def _store(cluster: ProcessCluster, node: fdn.Node, count: int) -> dict[str, Any]:
+    partitions: Any = await node._parts.load("partitions")
+    calling_s, sizes = 0.0, []
 
+    async def call(key: int, expected: int = 1) -> None:
+        if (value := await node.actor("brief", key, timeout=60).add()) != expected:
+            raise AssertionError(f"the actor {key} has counted to {value}; expected {expected}")
+
+    async def commit(key: int) -> None:
+        ask = functools.partial(partitions.ask, partition_of(actor := f"brief/{key}"), "actors", timeout=60)
+        token = msgspec.msgpack.decode(await ask(pack(ClaimActor(actor, 1))), type=ActorGrant).record.token
+        await ask(pack(CommitActor(actor, token, 1, 1, pack(1), successor="")))
+
+    for keys in (range(count // 5), range(count // 5, count)):
+        await _each(commit, (key for key in keys if key % _CALLED_EVERY), _STORING)
         began = time.perf_counter()
-        early, late = await store(range(stored // 5)), await store(range(stored // 5, stored))
-        took_s = time.perf_counter() - began
-        if await node.actor("brief", 0).add() != 2:
-            raise AssertionError("the first stored actor has lost its state")
-    growth = max(after - before for before, after in zip(early, late, strict=True))
-    return figures | {
-        "stored_actors": stored,
-        "actor_starts_per_s": round(stored / took_s),
-        "actor_mb_growth": round(growth / 1e6, 1),
+        await _each(call, iter(keys[::_CALLED_EVERY]), _IN_FLIGHT)
+        calling_s += time.perf_counter() - began
+        sizes.append([psutil.Process(it.pid).memory_info().rss for it in cluster.nodes])
+    await _each(functools.partial(call, expected=2), iter(range(0, count, count // 1000 + 1)), _IN_FLIGHT)
+    return {
+        "stored_actors": count,
+        "actors_stored_by_calls": count // _CALLED_EVERY,
+        "actor_starts_per_s": round(count // _CALLED_EVERY / calling_s),
+        "actor_mb_growth": round(max(late - early for early, late in zip(*sizes, strict=True)) / 1e6, 1),
     }
+
+
+async def _each(act: Callable[[int], Awaitable[None]], keys: Iterator[int], at_once: int) -> None:
+    async def work() -> None:
+        for key in keys:
+            await act(key)
+
+    await asyncio.gather(*(work() for _ in range(at_once)))
 
 
 async def _rate(name: str, add: Callable[[int], Awaitable[int]], seconds: float) -> dict[str, float]:

@@ -94,7 +94,7 @@ class FindActorClass(Request[bool]):
     """Asks whether no node runs a class that has stored actors, or that has answered the caller (`has_answered`)."""
 
     name: str
-    method: str
+    method: str = "*"
     has_answered: bool = False
 
 
