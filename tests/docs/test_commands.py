@@ -37,6 +37,8 @@ def resolve(arguments: list[str]) -> tuple[click.Command, click.Context, list[st
     command: click.Command = root
     context = click.Context(root, info_name="fdn", obj=Invocation(env={}))
     while isinstance(command, click.Group) and arguments and not arguments[0].startswith("-"):
+        if hasattr(command, "default_command") and not (arguments[0].isalpha() and arguments[0].islower()):
+            arguments = [command.default_command, *arguments]  # a file, or the placeholder FILE
         name, *arguments = arguments
         found = command.get_command(context, name)
         assert found is not None, f"there is no command {name!r} in {context.command_path!r}"

@@ -38,7 +38,7 @@ class _BackupGroup(click.Group):
         return super().parse_args(ctx, args)
 
 
-@examples("fdn backup shop.fdn", "fdn backup verify shop.fdn", "fdn backup status")
+@examples("fdn backup create shop.fdn", "fdn backup verify shop.fdn", "fdn backup status")
 @click.group("backup", cls=_BackupGroup, subcommand_metavar="FILE | COMMAND [ARGS]...")
 def command() -> None:
     """Write one consistent file of everything that the cluster stores.
