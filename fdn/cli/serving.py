@@ -64,7 +64,9 @@ class NodeOptions:
         sources = tuple(filter(None, discover))  # an empty one says that there are none, whatever a file says
         if alone and sources:
             raise click.UsageError("--alone conflicts with --discover: leave one of them out")
-        given: dict[str, object] = {**flags, "insecure": insecure or None, "stateless": stateless or None}
+        given: dict[str, object] = {**flags, "insecure": insecure or None}
+        if stateless:
+            given["stateless"] = True
         if alone or join:
             given["join"] = join
         if alone or discover:
