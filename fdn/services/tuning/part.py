@@ -18,7 +18,7 @@ from fdn.services.tuning.knobs import KNOBS
 from fdn.services.tuning.local import TunedNode
 from fdn.services.tuning.settings import TuningSettings
 from fdn.services.tuning.store import TuningStore
-from fdn.services.tuning.tuner import Tuner, tuned_values
+from fdn.services.tuning.tuner import LimitTuner, tuned_values
 
 if TYPE_CHECKING:
     from fdn.kernel import Kernel
@@ -31,7 +31,7 @@ _WRITES_MAX: Final = 5
 
 
 class TuningPart(Part):
-    """Follows the tuned values, samples this node, and runs a `Tuner`."""
+    """Follows the tuned values, samples this node, and runs a `LimitTuner`."""
 
     def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
         super().__init__(kernel, declared)
@@ -49,7 +49,7 @@ class TuningPart(Part):
 
     def on_ready(self) -> None:
         if self._config is not None:
-            tuner = Tuner(self.kernel, self._store(), self._config, self._sample_all)
+            tuner = LimitTuner(self.kernel, self._store(), self._config, self._sample_all)
             for work in (self._follow(self._config), tuner.run()):
                 self._tasks.append(asyncio.create_task(work, name="fdn-tuning", context=contextvars.Context()))
 

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from fdn.kernel import Kernel
     from fdn.services.config.api import LiveConfig
 
-__all__ = ("Tuner", "tuned_values")
+__all__ = ("LimitTuner", "tuned_values")
 
 _log = logging.getLogger(__name__)
 _SAMPLES: Final = 5  # in one measurement
@@ -32,7 +32,7 @@ def tuned_values(snapshot: Any) -> dict[str, int]:
     return {setting: getattr(snapshot, knob.field) for setting, knob in KNOBS.items()}
 
 
-class Tuner:
+class LimitTuner:
     """Runs on every enabled node, and acts on the node that holds the lease.
 
     The state is marked before each change of the configuration, so a successor takes an unfinished attempt back.

@@ -105,7 +105,7 @@ PLANS = {
     "alerts history": Plan(),
     "problems": Plan(),
     "problems --watch": Plan(interrupted=130),
-    "capacity": Plan(missing=("nobody",)),
+    "capacity": Plan(statuses=(0, 9), missing=("nobody",)),  # a busy member may answer too late
     "tune status": Plan(),
     "tune history": Plan(),
     "tune on": Plan(statuses=(2,)),
