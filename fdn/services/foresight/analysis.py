@@ -36,7 +36,7 @@ def outlook_of(track: Track, step_s: float, ahead_s: float, *, peak: bool) -> Ou
     """Forecast a series at several steps up to the horizon."""
     idle = next((at for at, it in enumerate(track.values) if it), len(track.values) - 1)
     if idle and track.signal.unit == "per_s":
-        history_s = track.times[-1] - track.times[idle]  # a counter reads 0 before its service exists
+        history_s = track.times[-1] - track.times[idle - 1]  # a counter reads 0 before its service exists
         track = track._replace(times=track.times[idle:], values=track.values[idle:], history_s=history_s)
     steps = max(1, round(ahead_s / step_s))
     past = list(zip(track.times, track.values, strict=True))[-max(_PAST_HORIZONS * steps, 12) :]

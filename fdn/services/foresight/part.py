@@ -86,9 +86,9 @@ class ForesightPart(Part):
 
     @answers(ListAdvice)
     async def _advice(self, query: ListAdvice) -> Findings[Advice]:
-        async def work(is_own: bool) -> Findings[Advice]:
+        def work(is_own: bool) -> Awaitable[Findings[Advice]]:
             make = functools.partial(self._advise_node if is_own else self._advise_cluster, query)
-            return await self._shared((query.NAME, query.watch_s, is_own), make, 0.0)
+            return self._shared((query.NAME, query.watch_s, is_own), make, 0.0)
 
         return await self._gather(query, work, lambda it: (it.rule, it.subject, it.node), extra_s=query.watch_s)
 

@@ -39,7 +39,8 @@ CLUSTER_METRICS: Final = (
 _INLINE_MEDIAN_S: Final = 0.01
 _INLINE_CALLS_MIN: Final = 5
 _BLOCKED_SHARE: Final = 0.1  # of the watch, at one line
-_NO_HANDLER: Final = ("<frozen importlib", "(selectors.py:")  # an import happens once, and a waiting loop is starved
+# An import happens once. A loop that stalls in its selector or in ZeroMQ's send is starved of processor time.
+_NO_HANDLER: Final = ("<frozen importlib", "(selectors.py:", "send (socket.py:")
 _QUEUED_SHARE: Final = 0.8  # of the looks, with messages that wait for a worker
 _BUSY_SHARE: Final = 0.85  # of the workers' time
 _BUSY_MIN_S: Final = 15.0
