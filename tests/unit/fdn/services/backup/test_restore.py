@@ -300,3 +300,32 @@ async def test_one_node_makes_each_scheduled_backup_old_files_go_and_failures_ar
         folder.unlink()
         await asyncio.sleep(30)
         assert await problem_ids(cluster[0]) == {}
+
+
+@virtual
+async def test_a_backup_with_large_values_outlives_a_leader_and_an_old_node_stays_out_of_the_restored_cluster():
+    large = bytes(range(256)) * 4096
+    async with Cluster(3, expect=3) as cluster:
+        node = cluster[0]
+        await node.streams.create("orders", "orders.>")
+        await node.kv.put("large", large)
+        await node.submit("bill", large * 2, id="large")
+        for _ in range(3):
+            await node.publish("orders.new", large)
+        events, leader = await events_of(node), (await node.streams.info("orders")).leader
+        survivor = next(name for name in ("n1", "n2") if name != leader)
+        backing_up = asyncio.create_task(backed_up(cluster[survivor], pause_s=0.2))
+        await asyncio.sleep(0.3)
+        cluster.kill(leader)
+        blocks = await backing_up
+        for name in {"n1", "n2", "n3"} - {leader}:
+            cluster.kill(name)
+        new = await cluster.start("new", expect=1)
+        await restored(new, blocks)
+        with contextlib.suppress(fdn.Error, AssertionError, TimeoutError):
+            await cluster.start(leader)
+        await asyncio.sleep(5)
+        assert [it.name for it in new.members()] == ["new"]
+        assert await events_of(new) == events
+        assert (await new.kv.get("large")).value == large
+        assert (await new.tasks.get("large")).arguments_bytes > 2 * len(large)
