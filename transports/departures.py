@@ -569,12 +569,12 @@ class Departures(abc.ABC):
         """Write what is left of each deadline; leave out, count and hand back what has none left."""
         now = self._now()
         expired: dict[int, tuple[Envelope, OnExpired | None]] = {}
+        floor = math.floor
         for envelope, deadline_at, on_expired in batch.timed:
-            left = deadline_at - now
-            if left <= 0.0:
+            if deadline_at <= now:
                 expired[id(envelope)] = envelope, on_expired
             else:
-                envelope.deadline_ms = math.floor(left * 1000.0) or 1  # 0 would mean the receiver's default
+                envelope.deadline_ms = floor((deadline_at - now) * 1000.0) or 1  # 0 would mean the receiver's default
         if not expired:
             return batch.envelopes
         self._expired += len(expired)

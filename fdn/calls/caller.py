@@ -6,7 +6,9 @@ A call that may have run is made again only if its caller gave a `Retry`.
 
 import asyncio
 import random
+from asyncio import Future
 from collections.abc import Awaitable, Sequence
+from math import floor
 from typing import Any, Final
 
 import msgspec
@@ -22,6 +24,7 @@ from fdn.errors import BadRequest, DeadlineExceeded, Error, may_have_run, retry_
 from fdn.handlers.callees import note_callee
 from fdn.handlers.dispatch import PING, Dispatcher
 from fdn.handlers.workers import loop_pass
+from fdn.messages.deadlines import TICKS_PER_S
 from fdn.messages.directory import Directory, Route
 from fdn.messages.observers import begin, end, report_fault
 from fdn.messages.payloads import MISFITS, does_not_fit, encode, open_parcel
@@ -35,7 +38,7 @@ from fdn.settings import Settings
 from fdn.transports.channel import Channel
 from fdn.transports.errors import OversizedEnvelope
 from fdn.transports.open_run import BODY_HEADER_BYTES, CLOSED_RUN
-from fdn.transports.parcel import Parcel
+from fdn.transports.parcel import Body, Parcel
 from fdn.transports.transport import Connection
 from fdn.transports.wire.envelope import Envelope, Kind
 
@@ -43,6 +46,8 @@ __all__ = ("Caller", "CallerStats")
 
 # As plain numbers: to look up a member of an enum costs as much as to make an envelope.
 _CAST: Final = int(Kind.CAST)
+_CALL: Final = int(Kind.CALL)
+_SMALL_BYTES: Final = 2048  # a body that fits into any batch
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +78,18 @@ class Caller(PendingCalls):
         streams: The calls with streams; set before anything comes in.
     """
 
-    __slots__ = ("_call_meters", "_n_calls", "_now", "_routes", "_run", "_run_route", "_sent", "observer")
+    __slots__ = (
+        "_call_meters",
+        "_n_calls",
+        "_now",
+        "_routes",
+        "_run",
+        "_run_route",
+        "_sent",
+        "_small_bytes",
+        "_timeout_s",
+        "observer",
+    )
 
     def __init__(
         self,
@@ -101,6 +117,7 @@ class Caller(PendingCalls):
         self._retries = Retries(Retry(settings.calls.retries), loop.time())
         self._body_bytes_max = settings.data.body_bytes_max
         self._large_bytes = min(settings.data.chunk_bytes, self._body_bytes_max)
+        self._small_bytes = min(_SMALL_BYTES, self._large_bytes)
         self._chunk_bytes = data_limits(settings).chunk_bytes
         self.sends_per_pass_max = settings.data.sends_per_pass_max
         self._turn_at = self.sends_per_pass_max  # the number of casts at which the loop has its turn
@@ -238,18 +255,18 @@ class Caller(PendingCalls):
             deadline_at = started + (self._timeout_s if timeout_s is None else timeout_s)
             if scope is not None and 0.0 < scope.deadline_at < deadline_at:
                 deadline_at = scope.deadline_at
-            body = (
-                payload
-                if type(payload) is bytes and len(payload) <= self._large_bytes
-                else self.checked_body(target, payload)
-            )
+            body = payload
+            if not (is_small := type(payload) is bytes and len(payload) <= self._small_bytes):
+                if type(payload) is not bytes or len(payload) > self._large_bytes:
+                    body = self.checked_body(target, payload)
+                is_small = body is None or len(body) <= self._small_bytes
             if deadline_at <= started:
                 self._n_late += 1
                 raise DeadlineExceeded(f"the deadline had passed before {target} was called", hint="nothing was sent")
             self._n_calls += 1
             if (callees := get_callees()) is not None and target not in callees:
                 note_callee(target)
-            tried: list[str] = []
+            tried: Sequence[str] = ()
             while True:
                 route = (self._routes.get(target) if options is None else None) or self.route(target, options)
                 # A call outside any trace begins one where it arrives: it need not travel.
@@ -259,23 +276,36 @@ class Caller(PendingCalls):
                     node = route.of_key(options.key)
                 attempt = self.attempts.begin(node, target, options) if retry and len(tried) < retry.attempts else None
                 try:
-                    link = self._links.get(node)
+                    link, pending = self._links.get(node), self._pending
                     connection = None if link is None else link.connection
-                    if connection is None or options is not None:
-                        node, connection = await self._connector.reach(route, node, tried, deadline_at)
-                        if attempt is not None:
-                            attempt.node = node
-                    elif connection.full or (
-                        body is not None and len(body) > self._chunk_bytes and connection.bulk_full
-                    ):
-                        await self._connector.wait_room(connection, node, deadline_at, body)
-                    sender: Connection | LaneSender | None = connection
-                    if options is not None:
-                        meta = options.add_to(meta)
-                        if connection is not None:
-                            _, sender = await self._connector.lane(node, options, body, deadline_at)
-                    # Here and not in a method of its own: one coroutine less for each call.
-                    call_id, future = self._ask(route.to, node, sender, meta, body, deadline_at)
+                    if (
+                        is_small
+                        and options is None
+                        and connection is not None
+                        and not connection.full
+                        and len(pending) < self._in_flight_max
+                        and (bucket := self._buckets.get(floor(deadline_at * TICKS_PER_S))) is not None
+                    ):  # the hot path: `_ask` and `Deadlines.add`, for a body that is sure to fit
+                        call_id = next(self._ids)
+                        future: Future[Body] = Future(loop=self._loop)
+                        pending[call_id] = node, future, route.to, bucket
+                        bucket.add(call_id)
+                        connection.send(Envelope(_CALL, route.to, call_id, 0, meta, body), deadline_at)
+                    else:
+                        if connection is None or options is not None:
+                            node, connection = await self._connector.reach(route, node, tried, deadline_at)
+                            if attempt is not None:
+                                attempt.node = node
+                        elif connection.full or (
+                            body is not None and len(body) > self._chunk_bytes and connection.bulk_full
+                        ):
+                            await self._connector.wait_room(connection, node, deadline_at, body)
+                        sender: Connection | LaneSender | None = connection
+                        if options is not None:
+                            meta = options.add_to(meta)
+                            if connection is not None:
+                                _, sender = await self._connector.lane(node, options, body, deadline_at)
+                        call_id, future = self._ask(route.to, node, sender, meta, body, deadline_at)
                     if route.watch is not None:
                         route.watch(node, future)
                     try:
@@ -289,7 +319,7 @@ class Caller(PendingCalls):
                         raise does_not_fit(misfit) from misfit
                     break
                 except Error as error:
-                    tried.append(node)
+                    tried = (*tried, node)
                     pause = self._pause_after(error, route, tried, retry, deadline_at)
                     if pause is None:
                         raise
@@ -299,7 +329,7 @@ class Caller(PendingCalls):
                     failure = abandoned
                     if attempt is None or not attempt.end():
                         raise
-                    tried.append(node)
+                    tried = (*tried, node)
                     ran, pause = True, 0.0  # outside the retry budget: the abandoned attempt might have succeeded
                 finally:
                     if attempt is not None:
@@ -332,7 +362,7 @@ class Caller(PendingCalls):
         return result
 
     def _pause_after(
-        self, error: Error, route: Route, tried: list[str], retry: Retry | None, deadline_at: float
+        self, error: Error, route: Route, tried: Sequence[str], retry: Retry | None, deadline_at: float
     ) -> float | None:
         """Seconds to wait before the next try, or None to give up."""
         if error.facts.get("not_begun") and error.node == tried[-1] and any(node not in tried for node in route.nodes):

@@ -39,7 +39,7 @@ class PendingCalls:
     """The base of `Caller`, which documents the attributes. A base class adds no look-up to the hot path."""
 
     # The hot attributes: CPython reaches all attributes more slowly once an instance's dict has 30.
-    __slots__ = ("__dict__", "_deadlines", "_ids", "_links", "_pending")
+    __slots__ = ("__dict__", "_buckets", "_deadlines", "_ids", "_in_flight_max", "_links", "_loop", "_pending")
 
     def __init__(
         self,
@@ -56,6 +56,7 @@ class PendingCalls:
         self._in_flight_max = settings.calls.in_flight_max
         self._pending: dict[int, _Pending] = {}
         self._deadlines: Deadlines[int] = Deadlines(self._on_deadline, loop)
+        self._buckets = self._deadlines.by_tick
         self._ids = itertools.count((rng.getrandbits(64) >> 2) + 1)  # 62 bits: the count stays a machine word
         self._links = connector.links  # the hot path looks here first
         self.here = Loopback(node, dispatcher, self, loop)

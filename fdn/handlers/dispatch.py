@@ -9,7 +9,10 @@ import dataclasses
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Protocol
 
-from fdn.context import Scope, end_deadline, new_span, new_trace
+from msgspec import Raw
+from msgspec.structs import force_setattr
+
+from fdn.context import Scope, end_deadline, lifted_with, new_span, new_trace, set_scope
 from fdn.errors import (
     BadRequest,
     ConfigError,
@@ -77,7 +80,7 @@ class Dispatcher(QueuedJobs):
         results: What becomes of what handlers return or raise.
     """
 
-    __slots__ = ("_accepting", "_methods", "_run_inline")
+    __slots__ = ("_accepting", "_methods", "_plain_bytes", "_run_inline")
 
     def __init__(
         self,
@@ -100,6 +103,7 @@ class Dispatcher(QueuedJobs):
         runner = Runner(node_name, results, interceptors, loop, observer, node_id=node)
         super().__init__(node_name, default_timeout_s, stream_window, loop, recorder, results, runner, observer)
         self._run_inline = runner.run_inline
+        self._plain_bytes = results.plain_bytes
         self._intercepts = bool(interceptors)
         self._accepting = True
         self.object_to: Callable[[str], Error | None] | None = None  # why this node may not serve a name
@@ -443,7 +447,19 @@ class Dispatcher(QueuedJobs):
         else:
             scope = scope_of(envelope, deadline_at)
         try:
-            body = fresh_context().run(self._run_inline, method, peer, envelope, scope, "call.in")
+            decode = method.fast_decode
+            if decode is None or self.observer is not None or type(envelope.body) is not Raw:
+                body = fresh_context().run(self._run_inline, method, peer, envelope, scope, "call.in")
+            else:  # the hot path: `Runner.run_inline`, without its other cases
+                run = fresh_context().run
+                run(set_scope, scope)
+                try:
+                    argument = run(decode, envelope.body)
+                except MISFITS as misfit:
+                    raise does_not_fit(misfit) from misfit
+                body = run(method.function, argument)
+                if type(body) is not bytes or len(body) >= self._plain_bytes:
+                    body = run(self.results.body_of, body)
         except BaseException as error:
             if meters is not None:
                 meters[method.target].failed(began, scope, peer, error)
@@ -455,7 +471,10 @@ class Dispatcher(QueuedJobs):
         if meters is not None:
             (meters.known.get(method.target) or meters[method.target]).done(began, scope, peer)
         answer(Envelope(_REPLY, "", envelope.id, 0, None, body))
-        end_deadline(scope)
+        if lifted_with:
+            end_deadline(scope)
+        else:  # all that it would do
+            force_setattr(scope, "deadline_at", 0.0)
 
     def _cast_inline(self, method: Method, origin: Origin, envelope: Envelope) -> None:
         meter, began = self._cast_meters.known.get(method.target) or self._cast_meters[method.target], self._now()

@@ -33,7 +33,7 @@ class Results:
         self.failed = 0
         self._node = node
         self._body_bytes_max = body_bytes_max
-        self._plain_bytes = min(body_bytes_max, ATTACHED_BYTES_MIN)  # shorter bytes are their own body
+        self.plain_bytes = min(body_bytes_max, ATTACHED_BYTES_MIN)  # shorter bytes are their own body
         self._log = FailureLog(loop, "%d cast(s) failed, the last to %s: %s")
         self._calls_log = FailureLog(loop, "%d call(s) failed, the last to %s: %s")
 
@@ -43,7 +43,7 @@ class Results:
         Raises:
             BadRequest: The result cannot be sent, or is too large.
         """
-        if type(result) is bytes and len(result) < self._plain_bytes:
+        if type(result) is bytes and len(result) < self.plain_bytes:
             return result
         body = encode(result)
         if body is not None and len(body) > self._body_bytes_max:

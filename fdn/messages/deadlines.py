@@ -15,11 +15,11 @@ import math
 from collections.abc import Callable
 from typing import Final, Generic, TypeVar
 
-__all__ = ("TICK_S", "Deadlines")
+__all__ = ("TICKS_PER_S", "TICK_S", "Deadlines")
 
 T = TypeVar("T")
-_TICKS_PER_S: Final = 256.0  # a power of two: multiplying by it is exact
-TICK_S: Final = 1 / _TICKS_PER_S
+TICKS_PER_S: Final = 256.0  # a power of two: multiplying by it is exact
+TICK_S: Final = 1 / TICKS_PER_S
 _SWEEP_AT: Final = 1024  # buckets; fewer are not worth a look
 
 
@@ -29,12 +29,15 @@ class Deadlines(Generic[T]):
     Args:
         expire: Called with each thing whose deadline has passed, which is then held no more. Must not raise.
         loop: Whose time counts.
+
+    Attributes:
+        by_tick: The buckets, by the time multiplied by `TICKS_PER_S` and rounded down. A caller may add to a bucket.
     """
 
     def __init__(self, expire: Callable[[T], None], loop: asyncio.AbstractEventLoop) -> None:
         self._expire = expire
         self._loop = loop
-        self._buckets: dict[int, set[T]] = {}
+        self.by_tick: dict[int, set[T]] = {}
         self._order: list[int] = []  # a heap of the keys of `_buckets`
         self._sweep_at = _SWEEP_AT
         self._timer: asyncio.TimerHandle | None = None
@@ -42,12 +45,12 @@ class Deadlines(Generic[T]):
 
     def __len__(self) -> int:
         """How many are held."""
-        return sum(map(len, self._buckets.values()))
+        return sum(map(len, self.by_tick.values()))
 
     @property
     def buckets(self) -> int:
         """How many buckets there are, the empty ones included."""
-        return len(self._buckets)
+        return len(self.by_tick)
 
     def add(self, thing: T, at: float) -> set[T]:
         """Hold `thing` until `at`, as loop time.
@@ -55,8 +58,8 @@ class Deadlines(Generic[T]):
         Returns:
             Where it is held: discard it from there to forget its deadline.
         """
-        key = math.floor(at * _TICKS_PER_S)  # half the cost of `int`
-        bucket = self._buckets.get(key)
+        key = math.floor(at * TICKS_PER_S)  # half the cost of `int`
+        bucket = self.by_tick.get(key)
         if bucket is None:
             bucket = self._new_bucket(key)
         bucket.add(thing)
@@ -64,25 +67,26 @@ class Deadlines(Generic[T]):
 
     def close(self) -> None:
         """Forget all of them."""
-        self._buckets.clear()
+        self.by_tick.clear()
         self._order.clear()
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
     def _new_bucket(self, key: int) -> set[T]:
-        if len(self._buckets) >= self._sweep_at:
+        if len(self.by_tick) >= self._sweep_at:
             self._sweep()
-        bucket = self._buckets[key] = set()
+        bucket = self.by_tick[key] = set()
         heapq.heappush(self._order, key)
         if self._timer is None or key < self._wakes_at:
             self._wake_at(key)
         return bucket
 
     def _sweep(self) -> None:
-        self._buckets = {key: bucket for key, bucket in self._buckets.items() if bucket}
-        self._order = sorted(self._buckets)  # which is a heap
-        self._sweep_at = max(_SWEEP_AT, 2 * len(self._buckets))
+        for key in [key for key, bucket in self.by_tick.items() if not bucket]:
+            del self.by_tick[key]
+        self._order = sorted(self.by_tick)  # which is a heap
+        self._sweep_at = max(_SWEEP_AT, 2 * len(self.by_tick))
 
     def _wake_at(self, key: int) -> None:
         if self._timer is not None:
@@ -92,13 +96,13 @@ class Deadlines(Generic[T]):
 
     def _on_time(self) -> None:
         self._timer = None
-        now = int(self._loop.time() * _TICKS_PER_S)
+        now = int(self._loop.time() * TICKS_PER_S)
         order = self._order
         while order and order[0] < now:
-            due = self._buckets.pop(heapq.heappop(order))
+            due = self.by_tick.pop(heapq.heappop(order))
             while due:  # one by one: to expire one may forget another
                 self._expire(due.pop())
-        while order and not self._buckets[order[0]]:
-            del self._buckets[heapq.heappop(order)]
+        while order and not self.by_tick[order[0]]:
+            del self.by_tick[heapq.heappop(order)]
         if order and (self._timer is None or order[0] < self._wakes_at):
             self._wake_at(order[0])

@@ -84,15 +84,15 @@ class Meter(HistogramMetric):
 
     def done(self, began: float, scope: Scope | None, peer: str, call_id: int = 0, name: object = None) -> None:
         """Record a message that has just succeeded. A caller's `call_id` joins its span to the handler's."""
-        now = self._now
+        now, pending = self._now, self._pending
         seconds = now() - began
-        self._pending.append(seconds)
+        pending.append(seconds)
         if call_id or scope is not None:
             self._ring.append((name or self, began, seconds, scope, peer, call_id, None))
         if seconds > self._slow_s:
             self._was_slow = True
             self._spans.on_long((name or self, began, seconds, scope, peer, call_id, None))
-        if len(self._pending) >= self._batch:
+        if len(pending) >= self._batch:
             self._fold()
 
     def failed(
