@@ -10,8 +10,10 @@ import pytest
 import fdn
 from fdn.coordination import direct
 from fdn.coordination.session import WINDOW
+from fdn.keys.rules import Rule
 from fdn.runtime.control_links import ControlLinks
 from fdn.settings import ConsensusSettings
+from tests.integration.node.keyed import Keys
 
 PATIENT = {"timeout": 60}
 
@@ -123,5 +125,23 @@ def test_a_lone_node_that_expects_one_voter_founds_consensus_once():
     async def main():
         async with fdn.Node(expect=1) as node:
             assert await node.kv.put("key", b"", timeout=30)
+
+    asyncio.run(main())
+
+
+def test_the_rules_hold_on_the_direct_link(tmp_path):
+    keys = Keys(tmp_path / "keys")
+    leader_key, writer_key = keys.make("leader"), keys.make("writer")
+    keys.rule(Rule.parse("deny writer write secret"))
+
+    async def main():
+        async with asyncio.timeout(120), fdn.Node(name="leader", key_file=leader_key, expect=1) as leader:
+            await leader.kv.put("first", b"", **PATIENT)
+            async with fdn.Node(name="writer", key_file=writer_key, join=[leader.endpoint], stateless=True) as writer:
+                await open_link(writer)
+                await write_all(writer, "open", 5)
+                with pytest.raises(fdn.Denied):
+                    await writer.kv.put("secret", b"", **PATIENT)
+            assert await leader.kv.get("secret", **PATIENT) is None
 
     asyncio.run(main())
