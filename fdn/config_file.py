@@ -52,7 +52,7 @@ CONTEXT_KEYS: Final = frozenset({"pid"})
 # Variables that the command line reads itself.
 OTHER_VARIABLES: Final = frozenset(
     {"FDN_CONTEXT", "FDN_ITEM", "FDN_ITEM_ATTEMPT", "FDN_ITEM_FILE", "FDN_LOCK_KIND", "FDN_LOCK_NAME", "FDN_LOCK_TOKEN"}
-    | {"FDN_BACKUP_PASSPHRASE", "FDN_SUPERVISED", "FDN_WATCHDOG"}
+    | {"FDN_BACKUP_PASSPHRASE", "FDN_REJOIN", "FDN_SUPERVISED", "FDN_WATCHDOG"}
 )
 
 _ALIASES: Final = {"FDN_NODE_NAME": "name", "FDN_LOG_LEVEL": "log.level", "FDN_LOG_FORMAT": "log.format"}

@@ -12,7 +12,7 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final, Literal, TypeAlias
 
 __all__ = (
@@ -30,6 +30,7 @@ RestartWay: TypeAlias = Literal["", "exec", "supervisor"]
 
 RESTART_STATUS: Final = 75  # EX_TEMPFAIL: a failure, so that systemd's `Restart=on-failure` applies
 SUPERVISED: Final = "FDN_SUPERVISED"
+_REJOIN: Final = "FDN_REJOIN"
 WATCHDOG: Final = "FDN_WATCHDOG"  # the id of a parent `fdn run`, and the descriptor of its pipe for heartbeats
 
 
@@ -68,6 +69,7 @@ class ProcessRestarter:
         way: Empty if the process cannot be started again.
         is_wanted: Whether a restart has begun, and no stop signal has overruled it.
         arguments: Further arguments for the command line of the next process.
+        former_members: Addresses that the process before this one knew. A node without seeds joins them.
         after_stop: Runs when the node has stopped in order for a restart, and has closed its files.
     """
 
@@ -75,6 +77,7 @@ class ProcessRestarter:
         self.way: RestartWay = "supervisor" if is_supervised() else "exec" if may_exec else ""
         self.is_wanted = False
         self.arguments: list[str] = []
+        self.former_members = os.environ.pop(_REJOIN, "").split()
         self.after_stop: Callable[[], None] = lambda: None
         parent, _, descriptor = os.environ.get(WATCHDOG, "").partition(":")
         self._pipe = int(descriptor) if parent == str(os.getppid()) and descriptor.isdecimal() else None
@@ -99,9 +102,10 @@ class ProcessRestarter:
             with contextlib.suppress(OSError):
                 os.write(self._pipe, json.dumps(message).encode() + b"\n")
 
-    def begin(self, limit_s: float) -> None:
+    def begin(self, limit_s: float, members: Sequence[str]) -> None:
         """Note that the node stops for a restart. After `limit_s`, end the process whatever holds it."""
         self.is_wanted = True
+        self._environment[_REJOIN] = " ".join(members)
         timer = threading.Timer(limit_s, self._end)
         timer.daemon = True
         timer.start()

@@ -143,6 +143,7 @@ class _Process:
                 return INTERRUPTED
             self._starting.result()
             try:
+                await self._rejoin()
                 self._on_ready(self._node)
                 await self._node.wait_stopped()
             finally:
@@ -152,6 +153,14 @@ class _Process:
             for number, handler in former:
                 signal.signal(number, handler)
         return 0
+
+    async def _rejoin(self) -> None:
+        """After a restart on request, a node without seeds may have a new port, at which no member looks for it."""
+        if (members := RESTARTERS[self._node].former_members) and not self._node.settings.joins:
+            try:
+                await self._node.join(*members)
+            except Error as error:
+                _log.warning("node %s has not found its former members: %s", self._node.name, error)
 
     def _take_signals(self) -> Sequence[tuple[int, Any]]:
         # Not `loop.add_signal_handler`: that runs on a turn of the loop, so a handler stuck in Python code would make

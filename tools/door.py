@@ -97,6 +97,7 @@ def soak(root: Path, arguments: Sequence[str]) -> int:
         durable,
         founding,
         half_loss,
+        healing,
         incidents,
         knees,
         large_cluster,
@@ -128,6 +129,7 @@ def soak(root: Path, arguments: Sequence[str]) -> int:
         "everything": everything.run,
         "founding": founding.run,
         "half": half_loss.run,
+        "healing": healing.run,
         "incidents": incidents.run,
         "mesh": mesh.run,
         "metrics": merged_metrics.run,
@@ -195,7 +197,7 @@ VERBS: Final = {
     "sim": Verb("a scenario in virtual time with many seeds; a failure comes with its replay; --help", _RUN, sim),
     "soak": Verb(
         "many real nodes; also actors, capacity, cluster, code, consumers, cuts, everything, founding, half, "
-        "incidents, mesh, metrics, orders, power-cuts, propagation, snapshot, storm, streams, tasks, tests, "
+        "healing, incidents, mesh, metrics, orders, power-cuts, propagation, snapshot, storm, streams, tasks, tests, "
         "topologies, traces, tuning, upgrade, witness",
         _RUN,
         soak,

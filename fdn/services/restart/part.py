@@ -18,6 +18,7 @@ _RISKS_S: Final = 2.0  # for the user's loop to name its risks
 _ANSWER_S: Final = 0.3  # for the answer and the journal's entry to leave
 _EXIT_S: Final = 5.0  # for the interpreter to exit after the node has stopped
 _TEXT_MAX: Final = 200
+_SEEDS_MAX: Final = 5
 
 
 class RestartPart(Part):
@@ -56,9 +57,8 @@ class RestartPart(Part):
         why, settings = request.why[:_TEXT_MAX], kernel.settings
         _log.warning("node %s restarts%s", name, why and f": {why}")
         kernel.journal.write("member", name, f"{name} restarts", cause=why, actor=self.signed(request.by[:_TEXT_MAX]))
-        if outlook.is_blocked:
-            restarter.begin(_ANSWER_S)
-        else:
-            restarter.begin(settings.drain_timeout_s + 2 * settings.stop_timeout_s + _EXIT_S)
+        others = [it for it in kernel.control.view().members.values() if it.reachable and not it.me]
+        limit_s = _ANSWER_S if outlook.is_blocked else settings.drain_timeout_s + 2 * settings.stop_timeout_s + _EXIT_S
+        restarter.begin(limit_s, [it.endpoints["coordination"] for it in others[:_SEEDS_MAX]])
         await kernel.control.ask(kernel.identity.node, "fdn.node.leave", None, _ANSWER_S)
         return outlook

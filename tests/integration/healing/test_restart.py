@@ -10,19 +10,19 @@ from fdn.testing import Cluster, ProcessCluster, virtual
 
 def test_a_node_restarts_in_its_own_process_or_through_its_supervisor(tmp_path):
     with ProcessCluster(tmp_path, name="fdn") as cluster:
-        one, two = cluster(2)
+        first, second = cluster(2)  # the first node has no seed, and returns at another port
         cluster.environment["FDN_SUPERVISED"] = "1"
-        (three,) = cluster(1)
-        pid, before = two.pid, one.members()["n2"]["incarnation"][0]
-        done = cluster.command("restart", "n2", "--json", "--join", one.endpoint)
+        (third,) = cluster(1)
+        pid, before = first.pid, second.members()["n1"]["incarnation"][0]
+        done = cluster.command("restart", "n1", "--json", "--join", second.endpoint)
         assert done.returncode == 0, done.stderr
         assert json.loads(done.stdout)["way"] == "exec"
-        after = one.members()["n2"]
-        assert (after["status"], after["incarnation"][0], two.runs, two.pid) == ("alive", before + 1, True, pid)
+        after = second.members()["n1"]
+        assert (after["status"], after["incarnation"][0], first.runs, first.pid) == ("alive", before + 1, True, pid)
 
-        with three.client() as client:
+        with third.client() as client:
             assert client.call("fdn.restart.begin", {}, channel="coordination")["way"] == "supervisor"
-        assert three.wait() == 75
+        assert third.wait() == 75
 
 
 @virtual
