@@ -80,6 +80,7 @@ def measure_streams(plan: DurablePlan) -> dict[str, Any]:
             "size": plan.size,
             "in_flight": plan.in_flight,
             **ratios(figures["fdn"], figures.get("jetstream")),
+            "client_ratio_r3": ratios(figures["fdn_client"], figures.get("jetstream"))["ratio_r3"],
             **_long_stream(plan, ours),
             "jetstream": None,
             **figures,
