@@ -22,7 +22,7 @@ from fdn.services.healing.sensors import DriftSensor
 from fdn.services.healing.settings import HealingSettings
 from fdn.services.healing.store import HealingRows, HealingStore
 
-__all__ = ("Healer",)
+__all__ = ("HealingLoop",)
 
 _log = logging.getLogger(__name__)
 _STATUSES: Final = ("dead", "left", "suspect", "alive")  # of members with one name, the last status counts
@@ -44,7 +44,7 @@ _VERBS: Final = {
 }
 
 
-class Healer:
+class HealingLoop:
     """Plans on any node, and acts on the node that `decides`.
 
     Attributes:

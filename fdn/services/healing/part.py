@@ -22,7 +22,7 @@ from fdn.runtime.part import Part
 from fdn.runtime.responding import answers
 from fdn.runtime.view import Member, View
 from fdn.services.healing import requests
-from fdn.services.healing.healer import Healer
+from fdn.services.healing.healer import HealingLoop
 from fdn.services.healing.node_remedies import RepairRemedy, ReplaceRemedy, RestartRemedy
 from fdn.services.healing.planning import process_of, summary_of
 from fdn.services.healing.requests import HealingHistory, HealingPlan, HealingPolicy
@@ -54,7 +54,7 @@ class HealingPart(Part):
         self._settings: HealingSettings = kernel.settings.section("healing")
         self._store = HealingStore(DesiredRows(self._ask_store, timeout_s=_STORE_S), kernel.identity.node)
         self._remedies = {kind.KIND: kind(kernel, self._settings) for kind in _REMEDIES}
-        self._healer = Healer(self, self._settings, self._store, self._remedies, self._decides)
+        self._healer = HealingLoop(self, self._settings, self._store, self._remedies, self._decides)
         self._frozen = FrozenReports(kernel)
         self._policy: HealingPolicy | None = None
         self._is_watching = asyncio.Event()
