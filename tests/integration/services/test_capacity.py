@@ -50,7 +50,7 @@ def test_a_forecast_raises_the_number_of_instances_and_never_lowers_it() -> None
 
     assert [needed(WeeklyDemand(200, ahead)) for ahead in (None, 10, 400)] == [4, 4, 8]
     assert needed(WeeklyDemand(200), is_complete=False) == 6
-    rates = [(100 + step / 4) * (1.5 + math.sin(step / 48 * math.tau)) for step in range(21 * 48)]
+    rates = [(100 + step / 4) * (1.5 + math.sin(step / 48 * math.tau)) for step in range(28 * 48)]
     growing = weekly_demand([MetricPoint(at=step * STEP_S, rate=it) for step, it in enumerate(rates)])
     assert growing.peak == max(rates)
     assert 1 < growing.forecast / (growing.peak + 2.5 * 7 * 48 / 4) < 1.4
