@@ -8,8 +8,8 @@ work a second.
 *News* is whatever all members must hear: one that came or went, a service or subscription that is new. *Copies* are the
 messages that the busiest member sends for each, *hops* the steps to the last member. `detour_us` is the price of not
 being linked to everybody: a request to a member dials it first, and its death is seen by its neighbours alone. Calls,
-casts and events do not enter, as they take connections of their own under every overlay. The prices are assumptions,
-stated in `AdvisorSettings`; size, news and round trips are measured.
+casts and events do not enter, as they take connections of their own under every overlay. The prices of work are
+processor times of real nodes on loopback; size, news and round trips are measured in the running cluster.
 
 The driver's duties, in order:
 
@@ -44,10 +44,10 @@ class AdvisorSettings:
     """Prices, and how sure the advisor must be.
 
     Attributes:
-        peer_us: Of a member to which links are held, a second: descriptors, memory, and a handshake now and then.
+        peer_us: Of a member to which links are held, a second: the heartbeats of four connections.
         message_us: Of sending a message and of receiving it.
-        delay_us_per_s: Of news that takes a second to the last member.
-        detour_us: Of not being linked to everybody, a second.
+        delay_us_per_s: Of news that takes a second to the last member. This weight is a choice.
+        detour_us: Of not being linked to everybody, a second: two connections on demand, at 2.5 ms each.
         active_max: Neighbours under HyParView.
         homes: Servers that a client is with.
         factor: The overlay that runs must cost so many times what another would.
@@ -57,10 +57,10 @@ class AdvisorSettings:
         news_s: News is counted over about so long.
     """
 
-    peer_us: float = 50.0
-    message_us: float = 30.0
-    delay_us_per_s: float = 1e6
-    detour_us: float = 1000.0
+    peer_us: float = 200.0
+    message_us: float = 250.0
+    delay_us_per_s: float = 2e5
+    detour_us: float = 5000.0
     active_max: int = 5
     homes: int = 2
     factor: float = 1.5
@@ -77,7 +77,7 @@ class Seen:
     Attributes:
         members: That live, ourselves included.
         servers: Those of them that carry the server tag.
-        rtt_s: The median of the measured round trips; 0 if there is none.
+        rtt_s: The median of the shortest round trip to each member; 0 if there is none.
         news_per_s: See the module.
     """
 

@@ -7,6 +7,9 @@ neighbours may be a clique that no broadcast enters. Equal ones say so in some t
 are; where they differ, each gives what it holds in a later version, third-party records included, so that a record
 reaches nodes to which its owner has no link.
 
+In a large cluster with few links, a node passes the records that a neighbour sent on to its other neighbours, several
+in one message. The owners in a crowd use that instead of one broadcast each.
+
 The version is (generation, counter): a restarted owner outranks its former life. Versions only rise, so a record
 needs no clock, and any order of messages gives the same end.
 
@@ -32,6 +35,7 @@ The driver's duties, in order:
 import dataclasses
 import math
 import random
+from collections.abc import Iterable
 from typing import Final, assert_never
 
 from fdn.topologies.anti_entropy import (
@@ -53,9 +57,11 @@ from fdn.topologies.anti_entropy import (
 )
 from fdn.topologies.identity import NodeId
 from fdn.topologies.swim.interface import Tick
+from fdn.topologies.swim.settings import LARGE_MEMBERS
 
 __all__ = (
     "Broadcasts",
+    "PassOn",
     "PeerAlive",
     "PeerDown",
     "PeerGone",
@@ -81,7 +87,9 @@ _VERSION_PART_MAX: Final = 2**53
 _LEAP_MAX: Final = 2**24  # between two versions that somebody hears of
 _FIRST_MAX: Final = 2**48  # to begin with
 _ID_BYTES_MAX: Final = 256
+_ENTRY_BYTES: Final = 32  # around the key and the payload of an encoded record
 _WIDE_ROUND = 6  # a round with a member that is no neighbour costs a connection
+_BATCH_S: Final = 0.2  # between two batches of records to the neighbours
 _LISTED_MAX: Final = 128  # in a cluster up to this size differences are found in one step, for 60 bytes a node
 
 
@@ -106,17 +114,26 @@ class Publish:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class RecordReceived:
-    """A message came in."""
+    """A message came in. `passes_on` is False if the other members get its records another way."""
 
     sender: NodeId
     message: Message
+    passes_on: bool = False
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class PassOn:
+    """Send this owner's record to the neighbours, with the next batch."""
+
+    owner: NodeId
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class PeerUp:
-    """A link to this peer has opened."""
+    """A link to this peer has opened. Without `compares`, the peer gets only our own record."""
 
     peer: NodeId
+    compares: bool = True
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -152,7 +169,7 @@ class Broadcasts:
     on: bool
 
 
-RecordsInput = Publish | RecordReceived | PeerAlive | PeerUp | PeerDown | PeerGone | Broadcasts | Tick
+RecordsInput = Publish | RecordReceived | PassOn | PeerAlive | PeerUp | PeerDown | PeerGone | Broadcasts | Tick
 
 # -- effects
 
@@ -252,6 +269,8 @@ class Records:
         self._peers: dict[NodeId, None] = {}
         self._alive: dict[NodeId, None] = {}  # those and all other living members
         self._gone: dict[NodeId, Record | None] = {}  # the longest gone first, with what is laid aside
+        self._unsent: dict[NodeId, dict[NodeId, None]] = {}  # by neighbour, the owners of the records to pass on
+        self._batch_at = -math.inf
         self._aside_bytes = 0
         self._broadcasts = False
         self._now = 0.0
@@ -266,6 +285,20 @@ class Records:
         """Our record, as it is broadcast; None before there is one."""
         own = self._replica.get(self._me.encode())
         return None if own is None else Entries((own,))
+
+    def snapshot(self, owners: Iterable[NodeId] | None, bytes_max: int) -> list[Message]:
+        """Return the records of `owners`, or all records, in messages of about `bytes_max` at most."""
+        parts: list[list[VersionedEntry]] = []
+        room = 0
+        for owner in self._held if owners is None else owners:
+            if (entry := self._replica.get(owner.encode())) is not None:
+                size = len(entry.key) + len(entry.value) + _ENTRY_BYTES
+                if size > room:
+                    parts.append([])
+                    room = bytes_max
+                parts[-1].append(entry)
+                room -= size
+        return [Entries(tuple(part)) for part in parts]
 
     def stats(self) -> RecordsStats:
         replica = self._replica.stats()
@@ -287,16 +320,24 @@ class Records:
         match input:
             case Publish(payload):
                 self._on_publish(payload)
-            case RecordReceived(sender, message):
+            case RecordReceived(sender, message, passes_on):
                 self._on_received(sender, message)
+                if passes_on and self._broadcasts and sender in self._peers and len(self._alive) >= LARGE_MEMBERS:
+                    self._pass_on_from(sender, message)
+            case PassOn(owner):
+                self._pass_on([owner], but=None)
             case PeerAlive(peer, restarted):
                 if restarted:
                     self._forget(peer)
                 self._on_peer_alive(peer)
-            case PeerUp(peer):
+            case PeerUp(peer, compares):
                 self._peers[peer] = None
                 self._on_peer_alive(peer)
-                self._feed(Sync(peer))
+                self._choose_partners()
+                if compares:
+                    self._feed(Sync(peer))
+                elif (own := self.published()) is not None:
+                    self._out.append(RecordSend(peer, own))
             case PeerDown(peer):
                 self._peers.pop(peer, None)
                 self._choose_partners()
@@ -306,18 +347,53 @@ class Records:
                 self._broadcasts = on
                 self._choose_partners()
             case Tick():
-                self._feed(input)
-                self._tick_count += 1
-                self._choose_partners()
+                self._on_tick()
             case _:
                 assert_never(input)
+        if self._unsent and now >= self._batch_at:
+            self._send_batch()
         out, self._out = self._out, []
         return out
 
     def next_deadline(self) -> float | None:
-        return self._replica.next_deadline()
+        due = self._replica.next_deadline()
+        return min(self._batch_at, math.inf if due is None else due) if self._unsent else due
+
+    @property
+    def has_batch(self) -> bool:
+        """Whether records wait to be passed on, so that the next tick is urgent."""
+        return bool(self._unsent)
 
     # -- inputs
+
+    def _on_tick(self) -> None:
+        due = self._replica.next_deadline()
+        if due is not None and due <= self._now:
+            self._choose_partners()
+            self._feed(Tick())
+            self._tick_count += 1
+
+    def _pass_on_from(self, sender: NodeId, message: Message) -> None:
+        if isinstance(message, Entries) and (unsent := self._unsent.get(sender)):
+            for entry in message.entries:
+                owner = NodeId(entry.key.decode(errors="replace"))
+                if owner in unsent and (held := self._held.get(owner)) and held.version <= entry.version:
+                    del unsent[owner]
+        self._pass_on([effect.owner for effect in self._out if isinstance(effect, RecordChanged)], but=sender)
+
+    def _pass_on(self, owners: list[NodeId], but: NodeId | None) -> None:
+        for peer in self._peers if owners else ():
+            if peer != but:
+                self._unsent.setdefault(peer, {}).update(dict.fromkeys(owners))
+
+    def _send_batch(self) -> None:
+        self._batch_at = self._now + _BATCH_S
+        unsent, self._unsent = self._unsent, {}
+        for peer, owners in unsent.items():
+            if peer in self._peers:
+                owners.pop(peer, None)
+                self._pushed_count += len(owners)
+                self._out += [RecordSend(peer, it) for it in self.snapshot(owners, self._settings.record_bytes_max)]
 
     def _on_publish(self, payload: bytes) -> None:
         if len(payload) > self._settings.record_bytes_max:
@@ -345,7 +421,8 @@ class Records:
     def _on_peer_alive(self, peer: NodeId) -> None:
         record = self._forget(peer)
         self._alive[peer] = None
-        self._choose_partners()
+        if self._replica.next_deadline() is None:  # otherwise the next round chooses
+            self._choose_partners()
         if record is not None:
             self._take(peer, (VersionedEntry(peer.encode(), record.version, record.payload),))
 
@@ -451,7 +528,8 @@ class Records:
 
     def _choose_partners(self) -> None:
         """With whom to compare what is held."""
-        is_wide = self._broadcasts and (not self._peers or self._tick_count % _WIDE_ROUND == _WIDE_ROUND - 1)
+        every = _WIDE_ROUND * max(1, len(self._alive) // LARGE_MEMBERS)  # the cluster's total stays the same
+        is_wide = self._broadcasts and (not self._peers or self._tick_count % every == every - 1)
         self._feed(Peers(frozenset(self._alive if is_wide else self._peers)))
 
     def _feed(self, input: AntiEntropyInput) -> None:

@@ -107,7 +107,7 @@ def plan(invocation: Invocation, /, explain: bool) -> None:
     """Show what each topology would cost this cluster, the cheapest first.
 
     The cost combines the busiest member's load and the broadcast delay, in microseconds of work per second. Sizes,
-    round trips and the update rate are measured; their weights are assumptions.
+    round trips and the update rate are measured in this cluster. The prices of work were measured on loopback.
     """
     with connected(invocation) as client:
         found: dict[str, Any] = ask(client, "fdn.topology.plan")

@@ -35,7 +35,7 @@ class Advising:
 
     Args:
         overlays: Whose overlay is judged, and changed if `overlay.automatic` says so.
-        rtt_s: The measured round trip to a member, if there is one.
+        rtt_s: The shortest measured round trip to a member, if there is one.
         publish: Takes the fact that another overlay is recommended.
     """
 
@@ -57,7 +57,7 @@ class Advising:
         self._rtt_s = rtt_s
         self._publish = publish
         self._core = Advisor(self._prices, self._loop.time())
-        self._driven = pump.drive(self._core, self._carry_out)
+        self._driven = pump.drive(self._core, self._carry_out, slack_s=1.0)
 
     def on_news(self) -> None:
         """All members hear of something."""

@@ -11,7 +11,7 @@ from fdn.topologies import swim
 from fdn.topologies.identity import NodeId
 from fdn.topologies.records import Record
 
-__all__ = ("make_view",)
+__all__ = ("adapts", "make_view")
 
 _LIVE = (swim.Status.ALIVE, swim.Status.SUSPECT)
 _record_decoder = msgspec.msgpack.Decoder(NodeRecord)
@@ -84,6 +84,11 @@ def make_view(
     return View(
         types.MappingProxyType(members), types.MappingProxyType(offers), neighbours is not None, broadcast_peers, parts
     )
+
+
+def adapts(record: Record | None) -> bool:
+    """Whether the record's owner lets the cluster choose its topology."""
+    return record is not None and _decoded(record.payload)[0].adapts
 
 
 @functools.lru_cache(_DECODED_MAX)  # a view is made with each change, and most records are as they were

@@ -14,8 +14,10 @@ import msgspec
 from fdn.runtime.facts import DialFailed, Fact, HandshakeRefused, LinkDown, LinkUp, SettingsDiffer
 from fdn.runtime.greeting import Greeter
 from fdn.runtime.link import Link
+from fdn.runtime.mesh_pacer import MeshPacer
 from fdn.runtime.sessions import Session, Sessions, SessionsStats
 from fdn.settings import LinkSettings
+from fdn.topologies.swim import LARGE_MEMBERS
 from fdn.transports.channel import Channel
 from fdn.transports.transport import (
     Batch,
@@ -39,6 +41,7 @@ _CORE = int(Kind.CORE)
 _ASIDES_MAX = 64
 _SILENT_MAX = 1024  # addresses of which we remember why nobody answers
 _PASSING_MAX = 1024  # links to members that are no neighbours, for a request or a probe
+_CROWD_PATIENCE = 8  # times `links.handshake_timeout_s`, for a peer that may be busy with a crowd
 _PASSING_S = 2.5  # without a message, after which such a link is closed
 
 
@@ -86,7 +89,9 @@ class ControlLinks:
         rng: random.Random,
         publish: Callable[[Fact], None],
         owner: LinksOwner,
+        is_crowded: Callable[[], bool] = bool,
     ) -> None:
+        self._is_crowded = is_crowded
         self._transport = transport
         self._greeter = greeter
         self._settings = settings
@@ -103,6 +108,10 @@ class ControlLinks:
         self._asides: dict[tuple[str, Channel], Link] = {}  # to where a node says it is, when membership knows better
         self._passing: dict[Link, int] = {}  # made for a message, not by the overlay; messages sent at the last look
         self._sweeper: asyncio.TimerHandle | None = None
+        self._pacer = MeshPacer(loop, rng, self._open)
+        self._gossip_only: set[str] = set()
+        self._paced: set[str] = set()
+        self._slow: set[str] = set()  # endpoints at which the last dial timed out
         self._sessions = Sessions(
             greeter,
             settings.sessions_max,
@@ -131,11 +140,34 @@ class ControlLinks:
 
     # -- what the overlay and the healer want
 
-    def connect(self, node: str, endpoints: Mapping[str, str]) -> None:
-        """Keep links to this node."""
+    def connect(
+        self, node: str, endpoints: Mapping[str, str], *, paced: bool = False, gossip_only: bool = False
+    ) -> None:
+        """Keep links to this node.
+
+        Args:
+            paced: The links open in turn, or with the first message.
+            gossip_only: The `coordination` link opens with a message, and closes when idle.
+        """
+        if not gossip_only:
+            self._gossip_only.discard(node)
+        elif not self.is_open(node) or node not in self._wanted:
+            self._gossip_only.add(node)
         self._wanted[node] = endpoints
         self._close_asides(node)
-        for channel in CONTROL_CHANNELS:
+        if paced:
+            self._paced.add(node)
+        if paced and not self.has(node):
+            self._pacer.add(node)
+        else:
+            self._open(node)
+
+    def _kept_channels(self, node: str) -> tuple[Channel, ...]:
+        return (Channel.GOSSIP,) if node in self._gossip_only else CONTROL_CHANNELS
+
+    def _open(self, node: str) -> None:
+        endpoints = self._wanted[node]
+        for channel in self._kept_channels(node):
             endpoint = endpoints.get(channel.value, "")
             link = self._links.get((node, channel))
             if link is not None and link.endpoint != endpoint and endpoint:
@@ -149,6 +181,8 @@ class ControlLinks:
                 self._passing.pop(link, None)
                 link.open()
                 link.redial_now()
+        if self.are_open(node):
+            self._pacer.done(node)
 
     def disconnect(self, node: str, goodbye: str = "") -> None:
         """Drop the links to this node, and believe its sessions no more."""
@@ -167,6 +201,12 @@ class ControlLinks:
         self._wanted.pop(node, None)
         self._features.pop(node, None)
         self._close_asides(node)
+        self._gossip_only.discard(node)
+        self._paced.discard(node)
+        was_waiting = node in self._pacer
+        self._pacer.done(node)
+        if was_waiting and not self.has(node):
+            return
         for channel in CONTROL_CHANNELS:
             link = self._links.pop((node, channel), None)
             if link is not None:
@@ -188,6 +228,9 @@ class ControlLinks:
             endpoint: Where to dial if there is no link at all; empty does not.
         """
         link = self._links.get((node, channel))
+        if link is None and node in self._pacer:
+            self._open(node)
+            link = self._links.get((node, channel))
         if link is None and endpoint and len(self._passing) < _PASSING_MAX:
             link = self._make(node, channel, endpoint, kept=False)
             self._pass(link)
@@ -238,13 +281,21 @@ class ControlLinks:
         link = self._links.get((node, channel))
         return link is not None and link.connection is not None
 
+    def leads_to(self, node: str) -> bool:
+        """Whether our link to that node is open, or still waits for its first turn."""
+        return node in self._pacer or self.is_open(node, self._kept_channels(node)[0])
+
+    def was_paced(self, node: str) -> bool:
+        """Whether the links to that node were wanted while a crowd arrived, and have not been lost since."""
+        return node in self._paced
+
     def has(self, node: str) -> bool:
         """Whether there is any link to that node, open or not."""
         return any((node, channel) in self._links for channel in CONTROL_CHANNELS)
 
     def are_open(self, node: str) -> bool:
-        """Whether our links to that node are open on both channels."""
-        return all(self.is_open(node, channel) for channel in CONTROL_CHANNELS)
+        """Whether our links to that node are open on all channels that are kept."""
+        return all(self.is_open(node, channel) for channel in self._kept_channels(node))
 
     def handshake_s(self, node: str) -> float:
         """How long our gossip link to that node took to open; 0 if it never was."""
@@ -253,7 +304,7 @@ class ControlLinks:
 
     def is_down(self, node: str) -> bool:
         """Whether a link to that node should be open and is not, though it was, or was tried."""
-        links = (self._links.get((node, channel)) for channel in CONTROL_CHANNELS)
+        links = (self._links.get((node, channel)) for channel in self._kept_channels(node))
         return node in self._wanted and any(link and link.connection is None and link.losses for link in links)
 
     def open_to(self, feature: str) -> list[str]:
@@ -267,6 +318,10 @@ class ControlLinks:
     def is_wanted(self, node: str) -> bool:
         """Whether links to that node are kept, whatever becomes of them."""
         return node in self._wanted
+
+    def keeps(self, node: str, channel: Channel) -> bool:
+        """Whether the link to that node on this channel is kept."""
+        return node in self._wanted and channel in self._kept_channels(node)
 
     def lacks(self, node: str, feature: str) -> bool:
         """Whether a member to which our gossip link has opened did not say that it speaks an optional part."""
@@ -299,6 +354,7 @@ class ControlLinks:
         if self._sweeper is not None:
             self._sweeper.cancel()
         self._passing.clear()
+        self._pacer.close()
         for link in [*self._links.values(), *self._dials.values(), *self._asides.values()]:
             link.close(goodbye)
         self._links.clear()
@@ -361,7 +417,7 @@ class ControlLinks:
         return link
 
     def _new_link(self, node: str, channel: Channel, endpoint: str, kept: bool) -> Link:
-        return Link(
+        link = Link(
             transport=self._transport,
             channel=channel,
             endpoint=endpoint,
@@ -373,8 +429,11 @@ class ControlLinks:
             loop=self._loop,
             rng=self._rng,
         )
+        link.patience = lambda: _CROWD_PATIENCE if endpoint in self._slow or self._is_crowded() else 1
+        return link
 
     def on_link_open(self, link: Link, welcome: Welcome) -> None:
+        self._slow.discard(link.endpoint)
         identity = welcome.identity
         self._compare(identity, welcome.fingerprint)
         if not link.peer:
@@ -389,6 +448,8 @@ class ControlLinks:
             return
         if link.channel is Channel.GOSSIP:
             self._features[identity.node] = welcome.features
+        if self.are_open(identity.node):
+            self._pacer.done(identity.node)
         self._publish(LinkUp(self._loop.time(), identity.node, link.channel.value, link.endpoint))
         self._owner.on_links_changed()
         self._owner.on_met(identity, False)
@@ -405,13 +466,14 @@ class ControlLinks:
             self._passing.pop(former, None)
             link.replace(former)
         link.peer = identity.node
-        link.kept = identity.node in self._wanted
+        link.kept = identity.node in self._wanted and identity.node not in self._gossip_only
         self._links[key] = link
         if not link.kept:
             self._pass(link)
 
     def on_link_refused(self, link: Link, refused: Refused) -> None:
         self._publish(HandshakeRefused(self._loop.time(), link.endpoint, refused.code, refused.reason, inbound=False))
+        self._end_turn(link.peer)
         if refused.code == RefusedCode.ID_TAKEN:
             self._owner.on_id_taken(refused)
         if refused.cluster_id:
@@ -426,7 +488,11 @@ class ControlLinks:
             self._let_go(link)
 
     def on_link_lost(self, link: Link, event: ConnectionEvent, was_open: bool, dropped: int) -> None:
+        self._end_turn(link.peer)
         if not link.peer:
+            self._slow.discard(link.endpoint)
+            if event.kind is EventKind.UNREACHABLE and link.was_connected and len(self._slow) < _SILENT_MAX:
+                self._slow.add(link.endpoint)
             self._dials.pop(link.endpoint, None)
             link.close()
             self._on_silence(link.endpoint, event.detail or event.kind.value)
@@ -441,11 +507,19 @@ class ControlLinks:
             self._owner.on_links_changed()
             self._owner.on_link_lost(link.peer, reason)
         if link.kept:
+            if event.kind is EventKind.REFUSED and len(self._wanted) >= LARGE_MEMBERS:
+                link.redial_late()  # every member of a large mesh dials this address, and one refusal is proof enough
             self._owner.on_link_down(link.peer, link.channel, event.detail or event.kind.value)
         else:
             self._let_go(link)
         if link.kept or was_open or event.kind is EventKind.REFUSED:
             self._owner.on_evidence(link.peer, event)  # else a probe waited in vain for a link of its own, and tells so
+
+    def _end_turn(self, node: str) -> None:
+        self._paced.discard(node)
+        if node in self._pacer:
+            self._pacer.done(node)
+            self._owner.on_links_changed()
 
     def _on_silence(self, endpoint: str, why: str) -> None:
         """Tell of it once, and not with every attempt."""

@@ -14,9 +14,10 @@ from typing import Any, assert_never
 import msgspec
 
 from fdn.runtime import facts
+from fdn.runtime.admitting import RECORDS, SWIM, Admitting
 from fdn.runtime.advising import Advising
 from fdn.runtime.broadcasting import BROADCAST, Broadcasting
-from fdn.runtime.cluster_view import make_view
+from fdn.runtime.cluster_view import adapts, make_view
 from fdn.runtime.control_bulk import BULK, BULK_FEATURE, ControlBulk
 from fdn.runtime.control_interface import ControlLayer, ControlPlaneStats, DataPlaneSide, TopologyDecider
 from fdn.runtime.control_links import DIRECT_FEATURE, ControlLinks
@@ -38,6 +39,8 @@ from fdn.runtime.view import EMPTY_VIEW, NodeRecord, Standing, View
 from fdn.runtime.view_pacer import ViewPacer
 from fdn.settings import Settings
 from fdn.topologies import records, relay, swim, switching
+from fdn.topologies.anti_entropy import Entries
+from fdn.topologies.anti_entropy import Message as RecordsMessage
 from fdn.topologies.errors import RemoteProtocolError
 from fdn.topologies.identity import NodeId
 from fdn.topologies.swim.messages import Gossip, PushPull
@@ -49,13 +52,13 @@ from fdn.transports.wire.handshake import Hello, Identity, Refused, RefusedCode
 __all__ = ("ControlPlane", "features")
 
 _log = logging.getLogger(__name__)
-_SWIM, _RECORDS = "fdn.swim", "fdn.records"
 _EVIDENCE = {
     EventKind.CLOSED: swim.EvidenceKind.CLOSED,
     EventKind.REFUSED: swim.EvidenceKind.REFUSED,
     EventKind.UNREACHABLE: swim.EvidenceKind.UNREACHABLE,
     EventKind.FAILED: swim.EvidenceKind.UNREACHABLE,
 }
+_RECORDS_SLACK_S = 1.0  # for which an anti-entropy round waits for the timer of a probe
 _READ_S_MAX = 0.1  # for what has come while this loop stood still, before anybody is accused
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -105,6 +108,7 @@ class ControlPlane:
             rng=rng,
             publish=data_side.fact,
             owner=self,
+            is_crowded=self.is_crowded,
         )
         make_link = functools.partial(Link, transport=transport, settings=settings.links, loop=loop, rng=rng)
         self.duplicates = DuplicateWatch(greeter, loop, make_link)
@@ -114,12 +118,14 @@ class ControlPlane:
         self.overlays: Overlays | None = None
         self.advising: Advising | None = None
         self._broadcasting: Broadcasting | None = None
+        self._admitting: Admitting | None = None
+        self._encoded: tuple[swim.Message | None, bytes] = None, b""  # the joiners of a batch get the same member list
         self._neighbours: frozenset[NodeId] | None = None  # None: all members
         self._swim: swim.Swim | None = None
         self._claims: dict[NodeId, swim.MemberClaim] = {}  # what we believe of the others
         self._records: records.Records | None = None
         self._driven: dict[str, Driven[Any]] = {}
-        self._own = OwnRecord(settings.data, loop, data_side, self._publish_record)
+        self._own = OwnRecord(settings.data, loop, data_side, self._publish_record, adapts=settings.adapts_topology)
         self.layers: list[ControlLayer] = []
         self.decider: TopologyDecider = lambda key, value, timeout_s, done: done(0, "")
         sender = MemberSender(self._claims, self.links, self.bulk)
@@ -150,21 +156,23 @@ class ControlPlane:
         self._ack_timeout_s = swim_settings.ack_timeout_s
         me = claim_of(identity)
         node, pump = NodeId(identity.node), self._pump
-        self._own.start(pump.on_other_timer)
+        self._own.start(pump.on_other_timer, lambda: len(self._claims) >= swim.LARGE_MEMBERS)
+        pump.on_wake = self._own.on_wake
         self._swim = swim.Swim(me, swim_settings, self._rng)
         sync = records.RecordsSettings.local() if self._settings.pace == "local" else records.RecordsSettings()
         self._records = records.Records(node, identity.incarnation[0], sync, self._rng)
         self._driven = {
-            _SWIM: pump.drive(self._swim, self._on_swim, on_late=self._on_late),
-            _RECORDS: pump.drive(self._records, self._on_records),
+            SWIM: pump.drive(self._swim, self._on_swim, on_late=self._on_late),
+            RECORDS: pump.drive(self._records, self._on_records, self._set_records_slack),
         }
         self._joiner.start(self._rng)
         self.routes.start(node, self._settings.relay, self._rng)
         self._broadcasting = Broadcasting(
             node, identity.incarnation[0], pump, self.send_core, self._on_broadcast, self._repair
         )
+        self._admitting = Admitting(self._claims, self._records, self.send_core, self._broadcast_on_tree)
         self.overlays = Overlays(me=me, settings=self._settings, links=self.links, pump=pump, rng=self._rng, owner=self)
-        self.advising = Advising(self.overlays, pump, self._settings.overlay, self._swim.rtt_s, self.fact)
+        self.advising = Advising(self.overlays, pump, self._settings.overlay, self._swim.least_rtt_s, self.fact)
         self._own.offer(offers, draining=False)
 
     def offer(self, offers: bytes, draining: bool) -> None:
@@ -184,11 +192,13 @@ class ControlPlane:
         """Send a layer's message to these members at least, or to all; where links are few, along a tree. Some may miss
         it.
         """
-        if self._neighbours is not None and self._broadcasting is not None:
-            self._broadcasting.broadcast(protocol, body)
-            return
-        for node in self._claims if wanted_by is None else wanted_by:
-            self.send_core(NodeId(node), protocol, body)
+        if not self._broadcast_on_tree(protocol, body):
+            for node in self._claims if wanted_by is None else wanted_by:
+                self.send_core(NodeId(node), protocol, body)
+
+    def is_crowded(self) -> bool:
+        """Whether many members have arrived recently, so that all members are slow."""
+        return self._swim is not None and self._swim.is_crowded(self._loop.time())
 
     def is_well(self) -> bool:
         """Whether the user's loop turns, or has not stood for long."""
@@ -208,7 +218,7 @@ class ControlPlane:
         it.
         """
         if self._swim is not None and self.duplicates.conflict is None:  # a duplicate must not speak for the member
-            self._feed(_SWIM, swim.LeaveCluster(reason))
+            self._feed(SWIM, swim.LeaveCluster(reason))
             self._broadcast_claim(self._swim.me)
 
     async def close(self, goodbye: str) -> None:
@@ -317,7 +327,7 @@ class ControlPlane:
         them = hello.identity
         if refused := self.duplicates.objection(hello, self._claims.get(NodeId(them.node))):
             # The member may have moved: a probe of its former address settles that soon.
-            self._feed(_SWIM, swim.Evidence(NodeId(them.node), swim.EvidenceKind.CLOSED, "its id dials from elsewhere"))
+            self._feed(SWIM, swim.Evidence(NodeId(them.node), swim.EvidenceKind.CLOSED, "its id dials from elsewhere"))
             return refused
         return name_objection(hello, (self._swim.me, *self._claims.values()))
 
@@ -338,7 +348,11 @@ class ControlPlane:
 
     def on_met(self, identity: Identity, inbound: bool) -> None:
         if identity.endpoints and not lives_elsewhere(identity, self._claims.get(NodeId(identity.node))):
-            self._feed(_SWIM, swim.Met(claim_of(identity)))
+            if self._swim is not None and self._records is not None and self._joiner.is_newcomer:
+                self._swim.is_joining = True
+                if identity.node not in self._claims and (record := self._records.published()) is not None:
+                    self.send_core(NodeId(identity.node), RECORDS, records.encode(record), identity.endpoints)
+            self._feed(SWIM, swim.Met(claim_of(identity)))
 
     def on_id_taken(self, refused: Refused) -> None:
         # Without `retry` the refusal is the duplicate's own, and an established member does not give way to it.
@@ -349,7 +363,7 @@ class ControlPlane:
         claim = self._claims.get(NodeId(node))
         if claim is None or event.endpoint not in claim.endpoints.values():
             return  # about an address that the member no longer has
-        self._feed(_SWIM, swim.Evidence(NodeId(node), _EVIDENCE[event.kind], event.detail))
+        self._feed(SWIM, swim.Evidence(NodeId(node), _EVIDENCE[event.kind], event.detail))
 
     def on_link_lost(self, node: str, why: str) -> None:
         for layer in self.layers:
@@ -359,7 +373,7 @@ class ControlPlane:
         self._joiner.on_seed(endpoint, outcome)
 
     def on_link_up(self, node: str, channel: Channel) -> None:
-        if self.overlays is not None and self.links.is_wanted(node) and self.links.are_open(node):
+        if self.overlays is not None and self.links.keeps(node, channel) and self.links.are_open(node):
             self.overlays.on_link(node, is_up=True)
         if channel is Channel.GOSSIP and is_live(self._claims.get(NodeId(node))):
             self._on_within_earshot(NodeId(node))
@@ -367,8 +381,9 @@ class ControlPlane:
     def _on_within_earshot(self, peer: NodeId) -> None:
         """A living member can be told things; one that is held dead may have had the link before it refuted that."""
         self.bulk.on_link_up(peer)
-        if self._neighbours is None or peer in self._neighbours:
-            self._feed(_RECORDS, records.PeerUp(peer))
+        if self._swim is not None and (self._neighbours is None or peer in self._neighbours):
+            is_paced = self._neighbours is None and self.links.was_paced(peer)
+            self._feed(RECORDS, records.PeerUp(peer, compares=not (is_paced or self._swim.is_admitting(peer))))
 
     def on_link_down(self, node: str, channel: Channel, why: str) -> None:
         if self.overlays is not None:
@@ -382,7 +397,7 @@ class ControlPlane:
             self._unknown_kinds += 1
 
     def on_links_changed(self) -> None:
-        was_in_touch, self._is_in_touch = self._is_in_touch, any(map(self.links.is_open, self._neighbours or ()))
+        was_in_touch, self._is_in_touch = self._is_in_touch, any(map(self.links.leads_to, self._neighbours or ()))
         if not (was_in_touch and self._is_in_touch):  # with a linked neighbour, no other link shows in a view
             self._views.request()
         self.routes.on_links(self.links)
@@ -417,13 +432,14 @@ class ControlPlane:
         self._take_in(NodeId(sender), protocol, body)
 
     def _take_in(self, sender: NodeId, protocol: str, body: msgspec.Raw | bytearray) -> None:
-        if protocol == _SWIM:
+        if protocol == SWIM:
             message = swim.decode(body)
-            self._feed(_SWIM, swim.Received(sender, message))
+            self._feed(SWIM, swim.Received(sender, message))
             if isinstance(message, PushPull):
                 self._joiner.on_member_list(sender)
-        elif protocol == _RECORDS:
-            self._feed(_RECORDS, records.RecordReceived(sender, records.decode(body)))
+                self._pump.run(lambda: None)  # ends the joining
+        elif protocol == RECORDS:
+            self._on_records_message(sender, records.decode(body))
         elif protocol == RELAY and self.routes.core is not None and is_live(self._claims.get(sender)):
             self.routes.feed(relay.Received(sender, relay.decode(body)))
         elif protocol == OVERLAY and self.overlays is not None:
@@ -432,6 +448,16 @@ class ControlPlane:
             self._broadcasting.on_message(sender, body)
         elif not self._pass_to_layers(sender, protocol, body):
             self._unknown_kinds += 1
+
+    def _on_records_message(self, sender: NodeId, message: RecordsMessage) -> None:
+        is_waiting = self._swim is not None and self._swim.is_admitting(sender)
+        if isinstance(message, Entries) or not is_waiting:  # a joiner gets all records with its batch
+            self._feed(RECORDS, records.RecordReceived(sender, message, passes_on=not is_waiting))
+
+    def _end_joining(self) -> None:
+        if self._swim is not None and self.overlays is not None and not self._joiner.is_newcomer:
+            self._swim.is_joining = False
+            self.overlays.on_joined()
 
     def _pass_to_layers(self, sender: NodeId, protocol: str, body: msgspec.Raw | bytearray) -> bool:
         for layer in self.layers:  # noqa: SIM110  # a generator would cost every Raft message more
@@ -447,23 +473,33 @@ class ControlPlane:
 
     def _settle(self) -> None:
         """All cores have done what followed from an input."""
+        if self._swim is not None and self._swim.is_joining:
+            self._end_joining()
         self._views.publish_if_due(len(self._claims))
         self._joiner.check_settled()
 
     def _publish_view(self) -> None:
+        if self.overlays is not None and (held := self._records) is not None:
+            self.overlays.grow(lambda node: adapts(held.get(node)))
         view = self._make_view()
         self._data_side.view_changed(view)
         for layer in self.layers:
             layer.on_view(view)
 
     def _on_late(self, lag_s: float) -> float:
-        self._driven[_SWIM].feed_now(swim.Late(lag_s))  # before what has come: it begins its probes again with that
+        self._driven[SWIM].feed_now(swim.Late(lag_s))  # before what has come: it begins its probes again with that
         return min(lag_s, _READ_S_MAX)
 
     def _on_swim(self, effect: swim.Effect) -> None:
         match effect:
             case swim.Send(peer, message):
-                self.send_core(peer, _SWIM, swim.encode(message))
+                if message is not self._encoded[0]:
+                    self._encoded = message, swim.encode(message)
+                self.send_core(peer, SWIM, self._encoded[1])
+            case swim.Admitted(joiners):
+                assert self._admitting is not None
+                assert self._swim is not None
+                self._admitting.on_admitted(joiners, self._swim.is_admitting, self._loop.time())
             case swim.MemberChanged():
                 self._on_member_changed(effect)
             case swim.Refuted(me, heard, sender):
@@ -471,17 +507,26 @@ class ControlPlane:
                 self._greeter.now_known_as(self._identity)
                 self._views.is_stale = True
                 log_refutation(heard, sender, me.subject, self.name_of)
-                self._broadcast_claim(me)
+                if not self.is_crowded():  # otherwise gossip carries many refutations in one message
+                    self._broadcast_claim(me)
             case _:
                 assert_never(effect)
+
+    def _set_records_slack(self) -> None:
+        is_urgent = self._records is None or self._records.has_batch or len(self._claims) < swim.LARGE_MEMBERS
+        if driven := self._driven.get(RECORDS):
+            driven.slack_s = 0.0 if is_urgent else _RECORDS_SLACK_S
 
     def _on_records(self, effect: records.RecordsEffect) -> None:
         match effect:
             case records.RecordSend(peer, message):
-                self.send_core(peer, _RECORDS, records.encode(message))
+                self.send_core(peer, RECORDS, records.encode(message))
             case records.RecordPublished(message):
                 assert self._broadcasting is not None
-                self._broadcasting.broadcast(_RECORDS, records.encode(message))
+                if self.is_crowded():
+                    self._feed(RECORDS, records.PassOn(NodeId(self.node)))
+                else:
+                    self._broadcasting.broadcast(RECORDS, records.encode(message))
             case records.RecordChanged():
                 self._views.is_stale = True
                 self._on_news()
@@ -495,23 +540,29 @@ class ControlPlane:
         else:
             self._claims[change.subject] = change.after
         assert self.overlays is not None
-        self.overlays.on_member_changed(change)
+        self.overlays.on_member_changed(change, is_joining=self._swim is not None and self._swim.is_joining)
         self._on_news()
         self._joiner.on_member_changed(change)
         self._publish_change(change)
         if is_live(change.after) and not is_live(change.before):
-            self._feed(_RECORDS, records.PeerAlive(change.subject, is_restarted(change)))
+            self._feed(RECORDS, records.PeerAlive(change.subject, is_restarted(change)))
             if self.links.is_open(change.subject, Channel.GOSSIP):
                 self._on_within_earshot(change.subject)
-        if is_ours_to_tell(change, NodeId(self._identity.node)):
+        if is_ours_to_tell(change, NodeId(self._identity.node)) and not self._is_left_to_gossip(change):
             self._broadcast_claim(change.after)
         if not is_live(change.after):
             for layer in self.layers:
                 layer.on_lost(change.subject, "membership has given it up")
             self.bulk.on_gone(change.subject)
             self.requests.on_gone(change.subject)
-            self._feed(_RECORDS, records.PeerGone(change.subject))
+            self._feed(RECORDS, records.PeerGone(change.subject))
             self.routes.feed(relay.PeerGone(change.subject))
+
+    def _is_left_to_gossip(self, change: swim.MemberChanged) -> bool:
+        """Whether an accusation needs no broadcast. In a large cluster, gossip carries many in one message."""
+        assert self._swim is not None
+        stats = self._swim.stats()
+        return stats.members >= swim.LARGE_MEMBERS and (is_live(change.after) or stats.suspects > 0)
 
     def _send_request(self, node: str, envelope: Envelope, channel: Channel) -> bool:
         claim = self._claims.get(NodeId(node))
@@ -527,14 +578,14 @@ class ControlPlane:
         assert self._broadcasting is not None
         former, self._neighbours = self._neighbours, self.overlays.neighbours
         if former != self._neighbours:
-            self._feed(_SWIM, swim.Neighbours(self._neighbours))
-            self._feed(_RECORDS, records.Broadcasts(self._neighbours is not None))
+            self._feed(SWIM, swim.Neighbours(self._neighbours))
+            self._feed(RECORDS, records.Broadcasts(self._neighbours is not None))
             for node in self._claims:
                 was, is_one = (peers is None or node in peers for peers in (former, self._neighbours))
                 if was and not is_one:
-                    self._feed(_RECORDS, records.PeerDown(node))
+                    self._feed(RECORDS, records.PeerDown(node))
                 elif is_one and not was and self.links.is_open(node, Channel.GOSSIP) and is_live(self._claims[node]):
-                    self._feed(_RECORDS, records.PeerUp(node))
+                    self._feed(RECORDS, records.PeerUp(node))
             self.on_links_changed()
         self._views.is_stale = True
         if self._broadcasting.neighbours(self.overlays.broadcast_peers):
@@ -549,21 +600,30 @@ class ControlPlane:
         assert self._swim is not None
         assert self._records is not None
         assert self._broadcasting is not None
+        if self.is_crowded():  # the neighbours pass our claim and our record on, together with others
+            return
         self._broadcast_claim(self._swim.me)
         published = self._records.published()
         if published is not None:
-            self._broadcasting.broadcast(_RECORDS, records.encode(published))
+            self._broadcasting.broadcast(RECORDS, records.encode(published))
 
     def _broadcast_claim(self, claim: swim.MemberClaim | None) -> None:
-        if claim is not None and self._neighbours is not None and self._broadcasting is not None:
-            self._broadcasting.broadcast(_SWIM, swim.encode(Gossip((claim,))))
+        if claim is not None:
+            self._broadcast_on_tree(SWIM, swim.encode(Gossip((claim,))))
+
+    def _broadcast_on_tree(self, protocol: str, body: bytes) -> bool:
+        """Return False in a full mesh, which has no tree."""
+        if self._neighbours is None or self._broadcasting is None:
+            return False
+        self._broadcasting.broadcast(protocol, body)
+        return True
 
     def _on_broadcast(self, root: NodeId, protocol: str, body: msgspec.Raw) -> None:
         try:
-            if protocol == _SWIM:
-                self._feed(_SWIM, swim.Told(swim.decode(body).claims))
-            elif protocol == _RECORDS:
-                self._feed(_RECORDS, records.RecordReceived(root, records.decode(body)))
+            if protocol == SWIM:
+                self._feed(SWIM, swim.Told(swim.decode(body).claims))
+            elif protocol == RECORDS:
+                self._feed(RECORDS, records.RecordReceived(root, records.decode(body)))
             elif not self._pass_to_layers(root, protocol, body):
                 self._unknown_kinds += 1
         except RemoteProtocolError as error:
@@ -572,7 +632,7 @@ class ControlPlane:
     def _repair(self, peer: NodeId) -> None:
         """A neighbour holds a broadcast that did not come: most are records, and what else is missing is gossiped."""
         if self._neighbours is not None and peer in self._neighbours:
-            self._feed(_RECORDS, records.PeerUp(peer))
+            self._feed(RECORDS, records.PeerUp(peer))
 
     def name_of(self, node: str) -> str:
         """A member's name; the id of one that is none."""
@@ -588,7 +648,7 @@ class ControlPlane:
 
     def _publish_record(self, record: NodeRecord) -> None:
         if self._records is not None:
-            self._feed(_RECORDS, records.Publish(_encode(record)))
+            self._feed(RECORDS, records.Publish(_encode(record)))
             self._views.request()
 
     def _make_view(self) -> View:
@@ -599,7 +659,7 @@ class ControlPlane:
             self._claims.values(),
             record=self._records.get,
             rtt_s=self._swim.rtt_s,
-            is_linked=self.links.is_open,
+            is_linked=self.links.leads_to,
             neighbours=self._neighbours,
             broadcast_peers=frozenset() if self.overlays is None else self.overlays.broadcast_peers,
             routes={} if self.routes.core is None else self.routes.core.routes(),

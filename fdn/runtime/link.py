@@ -14,6 +14,7 @@ import enum
 import logging
 import random
 import weakref
+from collections.abc import Callable
 from typing import Protocol
 
 import msgspec
@@ -87,6 +88,8 @@ class Link:
         handshake_s: From the dial to the WELCOME of the open connection, seconds; 0 before.
         credit: (messages, bytes) that the peer lets us have under way; (0, 0) is no limit.
         retransmitted: Messages that had to be sent again; the governor takes the count away.
+        patience: Returns the factor by which the next handshake may exceed `links.handshake_timeout_s`.
+        was_connected: Whether the newest attempt has reached a listener.
     """
 
     def __init__(
@@ -117,7 +120,9 @@ class Link:
         self.handshake_s = 0.0
         self.credit = (0, 0)
         self.retransmitted = 0
-        self._dialled_at = 0.0
+        self.patience: Callable[[], float] = lambda: 1
+        self.was_connected = False
+        self._dialled_at = self._timeout_s = 0.0
         self._key: bytes | None = None  # of who answered
         self.state = LinkState.IDLE
         self.connection: Connection | None = None
@@ -162,6 +167,12 @@ class Link:
             self._cancel_timer()
             self._attempts = 0
             self._dial()
+
+    def redial_late(self) -> None:
+        """Take the longest pause before the next attempt. `redial_now` still ends it."""
+        if self.state is LinkState.WAITING:
+            self._cancel_timer()
+            self._timer = self._loop.call_later(self._rng.uniform(0.75, 1.0) * self._settings.redial_max_s, self._dial)
 
     async def wait_open(self) -> Connection:
         """Dial if needed, and return the open connection.
@@ -289,6 +300,7 @@ class Link:
         self._timer = None
         self.state = LinkState.DIALING
         self._epoch += 1
+        self.was_connected = False
         self._dialled_at = self._loop.time()
         epoch = self._epoch
         try:
@@ -309,9 +321,8 @@ class Link:
         epoch = self._epoch
         hello = self._greeter.hello(self.channel, epoch, self.lane)
         connection.send_exempt(Envelope(Kind.HELLO, body=msgspec.Raw(_encode(hello))))
-        self._timer = Patience(
-            self._loop, self._settings.handshake_timeout_s, lambda: self._on_handshake_timeout(epoch)
-        )
+        self._timeout_s = self._settings.handshake_timeout_s * self.patience()
+        self._timer = Patience(self._loop, self._timeout_s, lambda: self._on_handshake_timeout(epoch))
 
     def _on_batch(self, batch: Batch, epoch: int) -> None:
         if epoch != self._epoch or self._dialled is None:
@@ -387,9 +398,11 @@ class Link:
         self._owner.on_link_refused(self, refused)
 
     def _on_event(self, event: ConnectionEvent, epoch: int) -> None:
-        if epoch != self._epoch or self._dialled is None or event.kind is EventKind.CONNECTED:
+        if epoch != self._epoch or self._dialled is None:
             return
-        if event.kind is EventKind.DENIED:
+        if event.kind is EventKind.CONNECTED:
+            self.was_connected = True
+        elif event.kind is EventKind.DENIED:
             self._refused(Refused(RefusedCode.DENIED, event.detail))
         else:
             self._lost(event.kind, event.detail)
@@ -397,7 +410,7 @@ class Link:
     def _on_handshake_timeout(self, epoch: int) -> None:
         if epoch == self._epoch and self.state in (LinkState.DIALING, LinkState.DRAINING):
             self._timer = None
-            self._lost(EventKind.UNREACHABLE, f"no WELCOME within {self._settings.handshake_timeout_s:g} s")
+            self._lost(EventKind.UNREACHABLE, f"no WELCOME within {self._timeout_s:g} s")
 
     def _lost(self, kind: EventKind, detail: str) -> None:
         if self.state is LinkState.DRAINING:

@@ -23,7 +23,7 @@ from fdn.topologies.full_mesh import FullMesh
 from fdn.topologies.hyparview import HyParView, HyParViewSettings, Peer
 from fdn.topologies.identity import NodeId
 from fdn.topologies.static import StaticOverlay
-from fdn.topologies.swim import MemberChanged, MemberClaim, Status
+from fdn.topologies.swim import LARGE_MEMBERS, MemberChanged, MemberClaim, Status
 from fdn.topologies.switching import Shape
 
 __all__ = ("OVERLAY", "OVERLAY_FEATURE", "Overlays", "OverlaysOwner", "shape_named")
@@ -52,6 +52,9 @@ class OverlaysOwner(Protocol):
 
     def name_of(self, node: str) -> str:
         """A member's name."""
+
+    def is_crowded(self) -> bool:
+        """Whether many members have arrived recently."""
 
     def decide(self, key: str, value: str, timeout_s: float, done: Decided) -> None:
         """Have a majority agree on a value; see `fdn.runtime.control_interface.TopologyDecider`."""
@@ -86,14 +89,16 @@ class Overlays:
         self._pinned: frozenset[NodeId] = frozenset()
         self._core = switching.Switcher(
             me.subject,
-            Shape(settings.topology),
+            Shape.FULL_MESH if settings.topology == "auto" else Shape(settings.topology),
             self._make,
             switching.SwitchingSettings(timeout_s=settings.overlay.switch_timeout_s),
             joins=settings.joins,
             name=me.name,
+            paces=True,
         )
         self._driven = pump.drive(self._core, self._carry_out, self._look_around)
         self._loop = pump.loop
+        self._held_back: list[MemberChanged] = []
         self._known: tuple[Any, ...] = ()
         self._waiting: list[asyncio.Future[switching.SwitchEnded]] = []
         self._history: collections.deque[tuple[float, int, str, str]] = collections.deque(maxlen=_HISTORY_MAX)
@@ -140,6 +145,9 @@ class Overlays:
             living = self.members
             pins = {node: living[node].endpoints if node in living else None for node in sorted(pinned)}
             self._driven.feed(overlay.Pinned(pins))
+            for node in sorted(pinned & living.keys()):
+                if self._links.is_wanted(node) and not self._links.is_open(node):
+                    self._links.connect(node, living[node].endpoints)
 
     async def switch(self, name: str) -> dict[str, Any]:
         """Change the cluster's overlay; only where `coordinator` is this node. Returns when all have followed.
@@ -174,6 +182,14 @@ class Overlays:
                 str(error), hint="`fdn topology show` shows the current topology and any switch in progress"
             ) from error
 
+    def grow(self, adapts: Callable[[NodeId], bool]) -> None:
+        """Replace a full mesh that has outgrown `overlay.mesh_members_max`, if no member and no operator chose it."""
+        count, layer = len(self.members) + 1, self._core.settled.layer
+        if not self._settings.adapts_topology or count <= self._settings.overlay.mesh_members_max or layer.epoch:
+            return
+        if layer.shape == Shape.FULL_MESH and self._core.planned is None and all(map(adapts, self.members)):
+            self._driven.feed(switching.Grow(Shape.HYPARVIEW, f"the cluster has grown to {count} members"))
+
     def describe(self) -> dict[str, Any]:
         """For people: what runs, what is being built, and each link with why it is there."""
         settled, planned = self._core.settled, self._core.planned
@@ -200,8 +216,12 @@ class Overlays:
 
     # -- inputs
 
-    def on_member_changed(self, change: MemberChanged) -> None:
-        """In the midst of the effects of SWIM: a link must be wanted before messages for it are sent."""
+    def on_member_changed(self, change: MemberChanged, *, is_joining: bool = False) -> None:
+        """In the midst of the effects of SWIM: a link must be wanted before messages for it are sent.
+
+        Args:
+            is_joining: The overlay then waits for `on_joined`, because every joiner of a crowd would ask the same seed.
+        """
         peer, before, after = change.subject, change.before, change.after
         if after is not None and after.status in (Status.ALIVE, Status.SUSPECT):
             self.members[peer] = after
@@ -209,7 +229,16 @@ class Overlays:
                 self._links.moved(peer, after.endpoints)
         elif self.members.pop(peer, None) is not None:
             self._links.disconnect(peer)
-        self._driven.feed_now(change)
+        if self._held_back or (is_joining and (self._settings.adapts_topology or self.shape is Shape.HYPARVIEW)):
+            self._held_back.append(change)
+        else:
+            self._driven.feed_now(change)
+
+    def on_joined(self) -> None:
+        """The first member list has arrived, or the attempt to join has ended."""
+        changes, self._held_back = self._held_back, []
+        for change in changes:
+            self._driven.feed_now(change)
 
     def on_link(self, node: str, is_up: bool, why: str = "") -> None:
         """The links to a neighbour are open, or one of them was lost."""
@@ -233,8 +262,11 @@ class Overlays:
                     passive_max=chosen.passive_max,
                     shuffle_interval_s=_SHUFFLE_INTERVAL_S,
                     optimise_interval_s=chosen.optimise_interval_s or math.inf,
+                    large_members=LARGE_MEMBERS,
                 )
-                return HyParView(Peer(me.subject, me.incarnation, me.endpoints), views, self._rng)
+                return HyParView(
+                    Peer(me.subject, me.incarnation, me.endpoints), views, self._rng, self._owner.is_crowded
+                )
             case Shape.CLIENT_SERVER:
                 if self.members and not (self.is_server or any(map(self._is_server, self.members.values()))):
                     raise ValueError(f"no member carries the tag {chosen.server_tag!r}")
@@ -253,7 +285,7 @@ class Overlays:
     def _carry_out(self, effect: switching.SwitcherEffect) -> None:
         match effect:
             case overlay.Connect(peer, endpoints):
-                self._links.connect(peer, endpoints)
+                self._connect(peer, endpoints)
                 if self._links.are_open(peer):  # they were opened for messages, and are kept from now on
                     self._driven.feed(overlay.LinkUp(peer, self._links.handshake_s(peer)))
             case overlay.DropLink(peer):
@@ -274,8 +306,15 @@ class Overlays:
             case switching.SwitchEnded():
                 self._on_ended(effect)
 
+    def _connect(self, peer: NodeId, endpoints: Mapping[str, str]) -> None:
+        shape = self._core.settled.layer.shape if self._core.planned is None else ""
+        is_lean = shape == Shape.HYPARVIEW and len(self.members) >= LARGE_MEMBERS and peer not in self._pinned
+        paced = shape == Shape.FULL_MESH and self._owner.is_crowded()
+        self._links.connect(peer, endpoints, paced=paced, gossip_only=is_lean)
+
     def _look_around(self) -> None:
-        known = (self._core.shape, self._core.neighbours(), self._core.broadcast_peers())
+        # A full mesh has no set of neighbours to follow, and comparing one would cost each change a step per member.
+        known = (self._core.shape, self.neighbours, self._core.broadcast_peers())
         if known != self._known:
             self._known = known
             self._owner.on_neighbours()

@@ -20,6 +20,8 @@ __all__ = ("OwnRecord",)
 
 _log = logging.getLogger(__name__)
 _PAUSE_MIN_S = 0.001
+_IDLE_AFTER = 8  # beats in a row that found the user's loop asleep
+_IDLE_INTERVALS = 4  # beat intervals by which the next beat of an idle member may wait for another timer
 _TICK = Tick()
 
 
@@ -31,6 +33,7 @@ class OwnRecord:
         loop: The control plane's.
         data_side: Beats its loop, and is told when that stands still.
         publish: Is handed the record whenever it may have changed.
+        adapts: Whether this node's `topology` is unset or "auto".
 
     Attributes:
         watch: Times the user's loop. It has its own timer, because a beat concerns no other core.
@@ -42,7 +45,11 @@ class OwnRecord:
         loop: asyncio.AbstractEventLoop,
         data_side: DataPlaneSide,
         publish: Callable[[NodeRecord], None],
+        *,
+        adapts: bool = False,
     ) -> None:
+        self._adapts = adapts
+        self._rest_s = _IDLE_INTERVALS * settings.beat_interval_s
         self.watch = StallWatch(settings.beat_interval_s, settings.stall_warn_s, settings.stall_max_s)
         self._loop = loop
         self._data_side = data_side
@@ -53,9 +60,16 @@ class OwnRecord:
         self._parts: dict[str, bytes] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._is_watching = False
+        self._asleep_count = 0
 
-    def start(self, on_timer: Callable[[float], None]) -> None:
-        """Begin to watch the user's loop. `on_timer` gets the due time of each beat, which shows this loop's lag."""
+    def start(self, on_timer: Callable[[float], None], may_rest: Callable[[], bool] = bool) -> None:
+        """Begin to watch the user's loop.
+
+        Args:
+            on_timer: Gets the due time of each beat, which shows this loop's lag.
+            may_rest: Returns whether a sleeping loop may get its beats with `on_wake` only.
+        """
+        self._may_rest = may_rest
         self._report_timer = on_timer
         self._is_watching = True
         self._set_timer()
@@ -96,7 +110,9 @@ class OwnRecord:
         """Say it all again."""
         state = NodeState.DRAINING if self._draining else self.watch.state
         lag_ms = int(self.watch.lag_s(self._loop.time()) * 1000) if state is not NodeState.SERVING else 0
-        record = NodeRecord(state, lag_ms, self._offers, self._standing, self._parts, os.getpid(), __version__)
+        record = NodeRecord(
+            state, lag_ms, self._offers, self._standing, self._parts, os.getpid(), __version__, self._adapts
+        )
         if self._standing is not None and self._standing.problems:
             # Offers may fill the record: then the texts of problems give way, and last of all their kinds.
             for problems in (dict.fromkeys(self._standing.problems, "see its log"), {}):
@@ -104,6 +120,11 @@ class OwnRecord:
                     standing = msgspec.structs.replace(self._standing, problems=problems)
                     record = msgspec.structs.replace(record, standing=standing)
         self._publish(record)
+
+    def on_wake(self) -> None:
+        """Another timer has woken this loop: send a beat that has waited for that."""
+        if self._timer is not None and self._asleep_count >= _IDLE_AFTER:
+            self._tick()
 
     def on_beat(self) -> None:
         """The user's loop has answered."""
@@ -118,6 +139,9 @@ class OwnRecord:
         if effect is StallAction.BEAT:
             if self._data_side.beat():
                 self.watch.answered(self._loop.time())
+                self._asleep_count += self._may_rest()
+            else:
+                self._asleep_count = 0
             return
         now = self._loop.time()
         lag, where = self.watch.lag_s(now), self._data_side.where()
@@ -137,12 +161,19 @@ class OwnRecord:
             self._timer = None
         if self._is_watching and (due := self.watch.next_deadline()) is not None:
             due = max(due, self._loop.time() + _PAUSE_MIN_S)
+            if self._asleep_count >= _IDLE_AFTER:
+                due += self._rest_s
             self._timer = self._loop.call_at(due, self._on_timer, due)
 
     def _on_timer(self, due: float) -> None:
         self._timer = None
         try:
             self._report_timer(due)
+        finally:
+            self._tick()
+
+    def _tick(self) -> None:
+        try:
             for effect in self.watch.handle(_TICK, self._loop.time()):
                 self.carry_out(effect)
         finally:

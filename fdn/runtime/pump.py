@@ -45,6 +45,7 @@ class Driven(Generic[_Input]):
 
     Attributes:
         waits_until: Its ticks, because the loop was late.
+        slack_s: See `CorePump.drive`.
     """
 
     def __init__(
@@ -57,6 +58,7 @@ class Driven(Generic[_Input]):
     ) -> None:
         self.on_late = on_late
         self.waits_until = -math.inf
+        self.slack_s = 0.0
         self._pump = pump
         self.core = core
         self._carry_out = carry_out
@@ -79,11 +81,15 @@ class CorePump:
     Args:
         loop: For the time, and the timer.
         settled: Called when nothing is left to be done; what it feeds is done, too.
+
+    Attributes:
+        on_wake: Called whenever the timer has woken the loop, for work that needs no timer of its own.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, settled: Callable[[], None]) -> None:
         self.loop = loop
         self._settled = settled
+        self.on_wake: Callable[[], None] = lambda: None
         self._ends_at = math.inf  # the timer
         self._due_at = math.inf  # the same, until it was noticed that we are late
         self._driven: list[Driven[Any]] = []
@@ -99,14 +105,17 @@ class CorePump:
         carry_out: Callable[[_Effect], None],
         after: Callable[[], None] = lambda: None,
         on_late: Callable[[float], float] | None = None,
+        slack_s: float = 0.0,
     ) -> Driven[_Input]:
         """Drive a core from now on; see `Driven`.
 
         Args:
             on_late: For one that judges others: called first when the loop turns out to be late, with by how many
                 seconds. Returns how many its ticks wait for what has come to be read.
+            slack_s: How long a tick may wait for the timer of another core, which saves a wake-up.
         """
         driven: Driven[_Input] = Driven(self, core, carry_out, after, on_late)
+        driven.slack_s = slack_s
         self._driven.append(driven)
         return driven
 
@@ -140,7 +149,7 @@ class CorePump:
 
     def set_timer(self) -> None:
         """Look at all deadlines again."""
-        deadlines = [due for driven in self._driven if (due := self._due(driven)) is not None]
+        deadlines = [due + driven.slack_s for driven in self._driven if (due := self._due(driven)) is not None]
         if not deadlines or self._is_closed:
             return self._cancel_timer()
         first = min(deadlines)
@@ -199,6 +208,7 @@ class CorePump:
                 due = self._due(driven)
                 if due is not None and due <= now:
                     driven.feed(Tick())
+            self.on_wake()
         finally:  # a fault in one core must not stop the clock of all
             if not self._looks_soon:
                 self.set_timer()

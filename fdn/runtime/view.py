@@ -80,6 +80,7 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         parts: The bytes that its parts gossip, by part name.
         pid: Process id of the node on its host.
         version: The version of fdn; empty for 0.1.0.
+        adapts: Whether the node's `topology` is unset or "auto".
     """
 
     state: NodeState = NodeState.SERVING
@@ -89,6 +90,7 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     parts: dict[str, bytes] = {}
     pid: int | None = None
     version: str = ""
+    adapts: bool = False
 
 
 class Member(msgspec.Struct, frozen=True):

@@ -125,6 +125,10 @@ class OverlaySettings:
 
     KEY: ClassVar[str] = "overlay"
 
+    # With `topology` unset or "auto": the largest cluster that stays a full mesh. Each link costs a handshake and
+    # heartbeats. A cluster that has changed to HyParView keeps it when it shrinks.
+    mesh_members_max: int = within(32, 2, 100_000)
+
     # HyParView: size of the active view, a node's neighbours. Higher survives more simultaneous failures, and costs
     # links and duplicate broadcasts.
     active_max: int = within(5, 2, 64)

@@ -59,6 +59,7 @@ class DataSettings:
     stall_max_s: Seconds = duration(15.0, 0.1, 86400.0)
 
     # Seconds between heartbeats of the event loop. Lower notices a stall sooner, and wakes an idle loop more often.
+    # Above 16 members, a loop that has slept for eight heartbeats gets the next one up to four intervals later.
     beat_interval_s: Seconds = duration(0.25, 0.01, 60.0)
 
     # Whether an idle node sleeps, or busy-polls its sockets for `spin_s` after each message. `spin` lowers latency, and

@@ -44,6 +44,9 @@ TABLES: Final[Mapping[str, type[Policy] | type[FederationSettings] | type[Stream
     "streams": StreamSettings,
 }
 
+# Equals "full-mesh", the published default. It is an object of its own, so `is` tells it from a value that was given.
+_TOPOLOGY_UNSET = b"full-mesh".decode()
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FactSettings:
@@ -156,11 +159,12 @@ class Settings:
     # Labels of this node that all members see: "zone=eu", or a bare "server".
     tags: tuple[str, ...] = ()
 
-    # The overlay topology; set one value on all nodes. "full-mesh" links all members, and suits tens of nodes.
-    # "hyparview" gives each member a few links, and suits thousands. "client-server" links clients to servers. "static"
-    # uses `overlay.links`. In every topology, any member can call any other. `fdn topology set` changes a running
-    # cluster.
-    topology: str = one_of("full-mesh", "hyparview", "client-server", "static")
+    # The overlay topology; set one value on all nodes. Unset, or with "auto", the cluster begins as a full mesh, and
+    # changes to HyParView above `overlay.mesh_members_max` members. An explicit "full-mesh" links all members at every
+    # size, and suits tens of nodes. "hyparview" gives each member a few links, and suits thousands. "client-server"
+    # links clients to servers. "static" uses `overlay.links`. In every topology, any member can call any other.
+    # `fdn topology set` changes a running cluster.
+    topology: str = one_of(_TOPOLOGY_UNSET, "hyparview", "client-server", "static", "auto")
 
     links: LinkSettings = dataclasses.field(default_factory=LinkSettings)
     data: DataSettings = dataclasses.field(default_factory=DataSettings)
@@ -264,6 +268,11 @@ class Settings:
     def advertise_address(self) -> str | dict[Channel, str]:
         """The parsed `advertise` setting: a host, an endpoint for each channel, or empty."""
         return parse_advertise(self.advertise) if self.advertise else ""
+
+    @property
+    def adapts_topology(self) -> bool:
+        """Whether the cluster may choose its topology by its size: `topology` is unset or "auto"."""
+        return self.topology is _TOPOLOGY_UNSET or self.topology == "auto"
 
     @property
     def joins(self) -> bool:

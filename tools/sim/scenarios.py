@@ -6,6 +6,7 @@ from typing import Final
 from tools.sim import eventual_scenarios, line_scenarios, raft_scenarios, register_scenarios, swim_scenarios
 from tools.sim.actor_scenario import ACTORS
 from tools.sim.config_scenario import CONFIG
+from tools.sim.crowd_study import CROWD
 from tools.sim.founding_scenario import FOUNDING
 from tools.sim.hyparview_study import HYPARVIEW
 from tools.sim.overhead_study import OVERHEAD
@@ -38,5 +39,5 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
 }
 
 STUDIES: Final[Mapping[str, Study]] = {
-    study.name: study for study in (HYPARVIEW, PLUMTREE, SWIM, PARTITION, OVERHEAD, SITES, RAFT_DEATHS)
+    study.name: study for study in (HYPARVIEW, PLUMTREE, SWIM, PARTITION, OVERHEAD, SITES, RAFT_DEATHS, CROWD)
 }

@@ -27,6 +27,8 @@ Where we depart from the paper, and why:
   neighbour each, and these two are introduced to one another, so that no slot stays empty.
 - Where `optimise_interval_s` says so, far neighbours are traded for near ones, after X-BOT (`distances`). That the two
   whom it parts are not asked whether they are nearer to one another is simpler than there, and costs a few more trades.
+- While a crowd arrives, every node gets the whole member list and asks random members directly. Walks and trades for
+  each joiner would replace each link many times.
 - Membership (SWIM) has the last word on who is dead or has left: such a peer is dropped from everywhere, and a shuffle
   that mentions that life of it does not bring it back.
 
@@ -36,7 +38,7 @@ The driver's duties are those of every overlay (`fdn.topologies.overlay`).
 import enum
 import math
 import random
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import assert_never
 
@@ -122,6 +124,7 @@ class HyParView:
         me: Ourselves as others are to reach us.
         settings: See there.
         rng: Seeded by the driver; the only source of chance.
+        is_crowded: Returns whether many members have arrived recently.
     """
 
     __slots__ = (
@@ -132,6 +135,7 @@ class HyParView:
         "_draining",
         "_failed_count",
         "_ignored_count",
+        "_is_crowded",
         "_is_joined",
         "_join_count",
         "_last_link",
@@ -157,7 +161,10 @@ class HyParView:
         "_stale_count",
     )
 
-    def __init__(self, me: Peer, settings: HyParViewSettings, rng: random.Random) -> None:
+    def __init__(
+        self, me: Peer, settings: HyParViewSettings, rng: random.Random, is_crowded: Callable[[], bool] = bool
+    ) -> None:
+        self._is_crowded = is_crowded
         self._me = me
         self._settings = settings
         self._rng = rng
@@ -446,13 +453,17 @@ class HyParView:
                 self._hold(node, peer.endpoints)
             neighbor.peer = peer
             return
-        if node in self._passive or not self._passive.is_full:
+        is_crowded = self._is_crowded()
+        share = self._settings.passive_max / max(1, self._roster.live_count)
+        if node in self._passive or not self._passive.is_full or (is_crowded and self._rng.random() < share):
             self._passive.add(peer)
         if is_back:
             self._search.tried.pop(node, None)
             if not self._active:
                 self._search.restart()
-            elif self._rng.random() < self._settings.mix_fan / max(1, self._roster.live_count):
+                if is_crowded:  # all nodes read the same list: choose after its last member
+                    self._search.retry_at = self._now
+            elif not is_crowded and self._rng.random() < self._settings.mix_fan / max(1, self._roster.live_count):
                 self._trade(peer)
 
     def _on_pinned(self, peers: Mapping[NodeId, Mapping[str, str] | None]) -> None:
@@ -519,7 +530,12 @@ class HyParView:
 
     def _fill(self) -> None:
         """Ask peers to be neighbours until all slots are taken or spoken for."""
-        while self._search.retry_at is None and len(self._active) + len(self._requests) < self._settings.active_max:
+        sought = asked_max = self._settings.active_max
+        if self._roster.live_count >= self._settings.large_members:
+            sought, asked_max = max(sought - 1, min(sought, 3)), 2
+        while self._search.retry_at is None and len(self._active) + len(self._requests) < sought:
+            if len(self._requests) >= asked_max:
+                return
             enough = self._search.is_refused_enough and not self._is_needy()
             found = None if enough else self._candidate()
             if found is not None:
@@ -538,7 +554,7 @@ class HyParView:
         return not self._active or (self._search.is_refused_enough and self._has_few())
 
     def _candidate(self) -> tuple[Peer, _Why] | None:
-        if self._is_joined and self._passive:
+        if self._passive and (self._is_joined or self._is_crowded()):
             peer = self._passive.choose({*self._requests, *self._search.tried})
             if peer is not None:
                 return peer, _Why.FILL

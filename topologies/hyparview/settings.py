@@ -47,6 +47,8 @@ class HyParViewSettings:
             neighbour in the place of a farther one. For clusters over several sites: there it shortens links, and what
             travels along them. Infinite for never.
         unbiased_count: So many neighbours are exempt, the farthest: they hold the sites together.
+        large_members: Members from which a node fills all slots but one, and asks two peers at a time. Joiners and
+            nodes that have lost a neighbour then find a free slot with few dials.
         contacts_max: Members remembered to join through, a random sample of all; kept when dialling them fails.
         gone_max: Dead and left members remembered, so that shuffles do not bring them back. Past it the oldest is
             forgotten, and may be dialled in vain once more by each node.
@@ -70,6 +72,7 @@ class HyParViewSettings:
     mix_fan: float = 2.0
     optimise_interval_s: float = math.inf
     unbiased_count: int = 1
+    large_members: int = 1 << 30
     contacts_max: int = 16
     gone_max: int = 1024
 

@@ -7,6 +7,7 @@ from fdn.topologies.identity import NodeId
 from fdn.topologies.swim.messages import MemberClaim, Message
 
 __all__ = (
+    "Admitted",
     "Effect",
     "Evidence",
     "EvidenceKind",
@@ -135,7 +136,14 @@ class Refuted:
     sender: NodeId
 
 
-Effect = Send | MemberChanged | Refuted
+@dataclass(frozen=True, slots=True)
+class Admitted:
+    """These joiners have waited, and are sent the member list next. The driver tells the other members about them."""
+
+    joiners: tuple[NodeId, ...]
+
+
+Effect = Send | MemberChanged | Refuted | Admitted
 
 
 @dataclass(frozen=True, slots=True)

@@ -114,10 +114,11 @@ class Nack(msgspec.Struct, frozen=True, array_like=True, tag=True):
     claims: tuple[MemberClaim, ...] = ()
 
 
-class Gossip(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class Gossip(msgspec.Struct, frozen=True, array_like=True, tag=True, omit_defaults=True):
     """News that did not want to wait for a Ping."""
 
     claims: tuple[MemberClaim, ...]
+    is_told: bool = False  # the sender tells every member, so the receiver does not pass it on
 
 
 class PushPull(msgspec.Struct, frozen=True, array_like=True, tag=True):

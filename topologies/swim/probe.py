@@ -91,6 +91,7 @@ class _Probe:
     ask_at: float
     fail_at: float
     asked: bool = False
+    is_extended: bool = False
     helpers: tuple[NodeId, ...] = ()
     nacked: set[NodeId] = dataclasses.field(default_factory=set)
 
@@ -118,6 +119,7 @@ class Prober:
         self._round: list[NodeId] = []
         self._position = 0
         self._watched: dict[NodeId, float | None] = {}  # smoothed round trip, seconds
+        self._least_s: dict[NodeId, float] = {}
         self._linked: dict[NodeId, tuple[NodeId, ...]] = {}  # of those watched, who else is linked to them, if they say
         self._probes: dict[int, _Probe] = {}
         self._probed: dict[NodeId, int] = {}  # the probe under way for a peer
@@ -153,6 +155,7 @@ class Prober:
         place = self._round.index(peer)
         del self._round[place]
         self._linked.pop(peer, None)
+        self._least_s.pop(peer, None)
         if place < self._position:
             self._position -= 1
 
@@ -169,6 +172,10 @@ class Prober:
     def rtt_s(self, peer: NodeId) -> float | None:
         """Smoothed round trip of direct probes, seconds."""
         return self._watched.get(peer)
+
+    def least_rtt_s(self, peer: NodeId) -> float | None:
+        """Shortest round trip of direct probes, seconds. It excludes the time that busy processes wait for a core."""
+        return self._least_s.get(peer)
 
     def congestion_s(self) -> float:
         """Return the extra seconds for every probe. They are 0 unless most recent answers were slow."""
@@ -240,6 +247,9 @@ class Prober:
         events: list[ProbeEvent] = []
         for seq, probe in list(self._probes.items()):
             late_s = now - probe.ask_at
+            if late_s >= 0.0 and probe.is_extended:  # its Ping may have been lost with a link that was opening
+                probe.is_extended = False
+                events.append(PingPeer(probe.peer, seq))
             if late_s >= 0.0 and not probe.asked and (asked := self._ask(seq, probe, now)):
                 events += asked
                 probe.fail_at += late_s  # that we look late is not the helpers' fault
@@ -298,6 +308,15 @@ class Prober:
             for seq, relay in self._relays.items()
         }
 
+    def extend(self, now: float, latest_s: float) -> None:
+        """Give each overdue probe another interval, until it is `latest_s` old. No helper is asked meanwhile."""
+        for probe in self._probes.values():
+            overdue_s = now - min(probe.ask_at, probe.fail_at)
+            if overdue_s >= 0.0 and now - probe.started < latest_s and not probe.asked:
+                probe.ask_at += overdue_s + self._settings.probe_interval_s
+                probe.fail_at += overdue_s + self._settings.probe_interval_s
+                probe.is_extended = True
+
     def _next_peer(self) -> NodeId:
         if self._position >= len(self._round):
             last = self._round[-1]
@@ -339,6 +358,7 @@ class Prober:
     def _measure(self, peer: NodeId, sample_s: float) -> None:
         if peer not in self._watched:
             return
+        self._least_s[peer] = min(sample_s, self._least_s.get(peer, sample_s))
         smoothed = self._watched.get(peer)
         self._watched[peer] = sample_s if smoothed is None else smoothed + _RTT_GAIN * (sample_s - smoothed)
 

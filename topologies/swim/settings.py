@@ -2,10 +2,13 @@
 
 import dataclasses
 import math
+from typing import Final
 
 from fdn.topologies.swim.messages import CLAIMS_MAX
 
-__all__ = ("SwimSettings",)
+__all__ = ("LARGE_MEMBERS", "SwimSettings")
+
+LARGE_MEMBERS: Final = 16  # other members, from which a cluster saves messages and connections
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -22,7 +25,8 @@ class SwimSettings:
         indirect_count: Helpers asked (k of the paper). More of them see through more loss and cost more messages.
         stranger_intervals: Under an overlay of few links, a member that is no neighbour is probed every so many probe
             intervals, jittered by half. It finds those who died together with all their neighbours, each after about
-            this many intervals whatever the cluster's size.
+            this many intervals. From `crowd_members_min` members on it is six times as rare, because several deaths at
+            once make each member probe its successor.
         suspicion_multiplier: Least time to refute, in probe intervals times max(1, log10 of the cluster's size).
             Raising it lowers false positives and delays every death not proved by a refused connection. Minus 2, it is
             the number of confirmations that bring the time down from its highest to its least (Lifeguard's k).
@@ -40,6 +44,9 @@ class SwimSettings:
         push_pull_interval_s: Views are compared with one random member this often, jittered by a quarter and stretched
             above 32 members, and exchanged whole where they differ. It repairs what gossip lost; shorter costs bytes in
             proportion to the cluster while members come and go.
+        crowd_members_min: Members from which a cluster treats many arrivals in a short time as a crowd (`crowd`).
+        crowd_intervals_max: Longest time, in probe intervals, for which a crowd extends a probe or a suspicion. A
+            refused connection counts immediately. 0 turns off this extension and the admission in batches.
         statements_max: What was last said of one member, and by whom, that is kept for people. About 150 bytes each.
         claims_per_message_max: Longer messages are split, or wait. A claim takes about 200 bytes.
         push_pull_claims_max: Claims in one message of such an exchange. Longer ones are for a driver that sends large
@@ -62,6 +69,8 @@ class SwimSettings:
     gossip_interval_s: float = 0.2
     gossip_fan: int = 3
     push_pull_interval_s: float = 30.0
+    crowd_members_min: int = LARGE_MEMBERS
+    crowd_intervals_max: float = 30.0
     statements_max: int = 16
     claims_per_message_max: int = 64
     push_pull_claims_max: int = 512
@@ -71,7 +80,7 @@ class SwimSettings:
     def __post_init__(self) -> None:
         for field in dataclasses.fields(self):
             value = getattr(self, field.name)
-            may_be_0 = field.name in ("health_score_max", "tells_suspects")
+            may_be_0 = field.name in ("health_score_max", "tells_suspects", "crowd_intervals_max")
             if not (math.isfinite(value) and (value > 0 or (may_be_0 and value == 0))):
                 raise ValueError(f"{field.name} is {value}; it must be above 0")
         if self.ack_timeout_s >= self.probe_interval_s:

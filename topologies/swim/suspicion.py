@@ -82,6 +82,14 @@ class Suspicion:
         self._at_latest += lag_s
         self.deadline = self._deadline()
 
+    def extend(self, until: float, latest_s: float) -> bool:
+        """Wait until `until`, at most `latest_s` after the start. Returns False if there is proof, or no time left."""
+        until = min(until, self.started + latest_s)
+        if self._at_latest <= self.deadline or until <= self.deadline:
+            return False
+        self.deadline = min(self._at_latest, until)
+        return True
+
     def _deadline(self) -> float:
         confirmed = len(self._accusers) - 1
         return min(self._at_latest, self.started + timeout_s(confirmed, self._wanted, self._shortest, self._longest))
@@ -127,6 +135,12 @@ class Suspicions:
         for peer, suspicion in self.by_peer.items():
             suspicion.postpone(lag_s)
             self._plan(peer)
+
+    def extend(self, now: float, by_s: float, latest_s: float) -> None:
+        """Give the overdue suspects `by_s` more; see `Suspicion.extend`."""
+        for peer in self.overdue(now):
+            if self.by_peer[peer].extend(now + by_s, latest_s):
+                self._plan(peer)
 
     def heard(self, peer: NodeId) -> None:
         """Something came from this peer, suspect or not."""

@@ -27,6 +27,8 @@ Where we depart, and why:
 - Time when this node itself did not run (a stopped process, a long pause of the host) counts against nobody: all timers
   that would accuse a peer move by as much. After more than a probe interval its probes begin again: the others have
   closed the links over which it had asked, and it would accuse them for not answering.
+- While a crowd arrives (`crowd`), silence proves little: probes and suspicions last longer, and a member that many
+  joiners dial answers them in batches. A joiner does not pass on its first member list, which is news to nobody else.
 
 The driver's duties, in order:
 
@@ -43,7 +45,8 @@ The driver's duties, in order:
    peer so: a process that was stopped and goes on would otherwise talk into that connection for ever.
 7. Call `handle(Tick(), now)` when `next_deadline()` has come; ask for it again after every input. One that notices that
    it runs late itself says so (`Late`), and reads what has come meanwhile before the `Tick`.
-8. To leave: `LeaveCluster`, carry out its effects, let the links flush, stop.
+8. On `Admitted` tell the other members the joiners' claims, in a `Gossip` with `is_told`.
+9. To leave: `LeaveCluster`, carry out its effects, let the links flush, stop.
 """
 
 import math
@@ -55,9 +58,11 @@ import msgspec
 
 from fdn.topologies.identity import NodeId
 from fdn.topologies.swim.awareness import Awareness
+from fdn.topologies.swim.crowd import Admission, Unrest
 from fdn.topologies.swim.dissemination import Dissemination, transmissions_max
 from fdn.topologies.swim.flood import Flood
 from fdn.topologies.swim.interface import (
+    Admitted,
     Effect,
     Evidence,
     EvidenceKind,
@@ -104,6 +109,10 @@ _REASON_CHARS_MAX = 512
 _STRETCH_ABOVE = 32  # members; memberlist's pushPullScale
 _PAUSE_INTERVALS = 3.0  # that we did not run, after which somebody has probed us in vain
 _PAUSES_APART = 30.0  # intervals between two such pauses that are told
+_BATCHES_FROM = 12  # other members, from which joiners may have to wait
+_SETTLED_INTERVALS = 3.0  # after the last arrival of a crowd, when views are compared
+_STRAY_RARER = 6
+_RING_AFTER = 3  # suspects at once, from which some members may have died with all their neighbours
 _EVERYBODY = NodeId("")  # who said what came by a broadcast
 
 
@@ -114,6 +123,9 @@ class Swim:
         me: Our claim about ourselves: ALIVE, with all that others need to reach us.
         settings: See there.
         rng: Seeded by the driver; the only source of chance.
+
+    Attributes:
+        is_joining: Set by the driver while this node waits for its first member list; the seed may be busy.
     """
 
     def __init__(self, me: MemberClaim, settings: SwimSettings, rng: random.Random) -> None:
@@ -125,6 +137,11 @@ class Swim:
         self._statements = Statements(settings.statements_max)
         self._news: Dissemination | Flood = Dissemination(subjects_max=settings.members_max)
         self._suspicions = Suspicions()
+        self._unrest = Unrest(settings)
+        self._admission = Admission(settings)
+        self.is_joining = False
+        self._ring_at = -math.inf  # until when the successor in the order of ids is watched
+        self._successor: NodeId | None = None  # that was probed for this reason
         self._neighbours: frozenset[NodeId] | None = None  # None: all members
         self._stray_at = math.inf  # when a member that is no neighbour is probed
         self._told_all: dict[NodeId, float] = {}  # when a live member was last sent everything
@@ -158,6 +175,18 @@ class Swim:
     def rtt_s(self, peer: NodeId) -> float | None:
         """Smoothed round trip of direct probes in seconds, None until there was one."""
         return self._prober.rtt_s(peer)
+
+    def least_rtt_s(self, peer: NodeId) -> float | None:
+        """Shortest round trip of direct probes in seconds, None until there was one."""
+        return self._prober.least_rtt_s(peer)
+
+    def is_crowded(self, now: float) -> bool:
+        """Whether many members of a large cluster have arrived recently."""
+        return self._is_large and self._unrest.is_high(now)
+
+    def is_admitting(self, peer: NodeId) -> bool:
+        """Whether this joiner waits for its batch."""
+        return peer in self._admission
 
     def why(self, peer: NodeId) -> tuple[Statement, ...]:
         """What led to what we believe of another member: who accused it, who confirmed that, when it refuted."""
@@ -237,12 +266,16 @@ class Swim:
             if verdict_at != math.inf:
                 due = min(due, verdict_at, self._remind_at)
             probe_at = self._prober.next_deadline()
-            due = min(due, self._stray_at, due if probe_at is None else probe_at)
+            due = min(due, self._stray_at, self._admission.due_at, due if probe_at is None else probe_at)
         return None if due == math.inf else due
 
     @property
     def _left(self) -> bool:
         return self._membership.me.status is Status.LEFT
+
+    @property
+    def _is_large(self) -> bool:
+        return self._membership.live_count >= self._settings.crowd_members_min
 
     # -- inputs
 
@@ -279,7 +312,15 @@ class Swim:
         for change in self._membership.forget_due(now):
             self._on_changed(change, now, self.me.subject)
         if not self._left:
+            if now >= self._admission.due_at:
+                self._admit(now)
+            if self.is_joining or self.is_crowded(now):
+                interval_s = self._settings.probe_interval_s
+                self._prober.extend(now, self._settings.crowd_intervals_max * interval_s)
+                self._suspicions.extend(now, interval_s, self._settings.crowd_intervals_max * interval_s)
             self._carry_out(self._prober.tick(now), now)
+            if now < self._ring_at:
+                self._probe_successor(now)
             if now >= self._stray_at:
                 self._probe_a_stranger(now)
             if self._suspicions and now >= self._remind_at:
@@ -303,7 +344,9 @@ class Swim:
         refutations = self._refutation_count
         subjects = {claim.subject: claim for claim in message.claims[:CLAIMS_MAX]}
         lives_in_the_past = self.me.subject in subjects and self._accuses_a_past_life(message)
+        self._is_broadcast = self._is_known_to_all(message)
         is_behind = self._hear(message, subjects, sender, now)
+        self._is_broadcast = False
         match message:
             case Ping(seq):
                 self._send(sender, self._ack(seq, sender))
@@ -342,6 +385,11 @@ class Swim:
             refuted = self._refuted_since(message.claims, sender)
             if refuted:
                 self._send(sender, Gossip(refuted))
+
+    def _is_known_to_all(self, message: Message) -> bool:
+        if isinstance(message, PushPull):
+            return self.is_joining and self._settings.crowd_intervals_max > 0 and len(message.claims) > _BATCHES_FROM
+        return isinstance(message, Gossip) and message.is_told
 
     def _refuted_since(self, claims: tuple[MemberClaim, ...], sender: NodeId) -> tuple[MemberClaim, ...]:
         """What the sender has missed: those accused here have refuted it. It would go on to declare them dead."""
@@ -450,20 +498,42 @@ class Swim:
         neighbour = self._rng.choice(linked)
         if len(strangers) > self._settings.claims_per_message_max:
             self._compare(neighbour)
+            self._push_pull_at = max(self._push_pull_at, self._remind_at)
         else:
             held = (self._membership.get(peer) for peer in strangers)
             self._send(neighbour, Gossip(tuple(claim for claim in held if claim is not None)))
 
     def _probe_a_stranger(self, now: float) -> None:
         self._stray_at = now + self._stray_pause_s()
+        if self.is_crowded(now):
+            return
         linked = self._neighbours or frozenset()
         others = [peer for peer in self._membership.live() if peer not in linked]
         if others:
             self._carry_out(self._prober.probe_now(self._rng.choice(others), now), now)
 
+    def _probe_successor(self, now: float) -> None:
+        """Probe the next living member in the order of ids, so that one probe reaches each member after many deaths."""
+        me, table = self.me.subject, self._membership.table
+        alive = [peer for peer, claim in table.items() if claim.status is Status.ALIVE]
+        successor = min(alive, key=lambda peer: (peer < me, peer), default=None)
+        if successor is not None and successor != self._successor:
+            self._successor = successor
+            self._carry_out(self._prober.probe_now(successor, now), now)
+
+    def _admit(self, now: float) -> None:
+        joiners = self._admission.take(now)
+        if joiners:
+            self._out.append(Admitted(tuple(joiners)))
+            snapshot = self._snapshot(now, reply=False)
+            for peer in joiners:
+                self._told_all[peer] = now
+                self._out += [Send(peer, message) for message in snapshot]
+
     def _stray_pause_s(self) -> float:
         settings = self._settings
-        return settings.stranger_intervals * settings.probe_interval_s * self._rng.uniform(0.5, 1.5)
+        rarer = _STRAY_RARER if self._is_large else 1
+        return rarer * settings.stranger_intervals * settings.probe_interval_s * self._rng.uniform(0.5, 1.5)
 
     def _on_leave(self, reason: str) -> None:
         if self._left:
@@ -574,12 +644,21 @@ class Swim:
             return
         if before is not None or after.status is not Status.ALIVE:  # that somebody has joined needs no witnesses
             self._statements.add(after, sender, now)
-        self._spread(after, now)
+        is_arrival = after.status in _LIVE and (before is None or before.status not in _LIVE)
+        if is_arrival or after.status is Status.ALIVE:
+            self._on_arrival(now)
+        is_met = is_arrival and peer == sender and after.status is Status.ALIVE
+        is_large = self._membership.live_count > _BATCHES_FROM
+        if is_met and self._admission.holds(peer, now, is_large=is_large):
+            self._news.forget(peer)
+        else:
+            self._spread(after, now)
         self._news.waiting_for(sender).pop(peer, None)
         is_neighbour = self._neighbours is not None and peer in self._neighbours
         if after.status not in _LIVE:
             self._death_count += after.status is Status.DEAD
             self._told_all.pop(peer, None)
+            self._admission.forget(peer)
             self._prober.unwatch(peer)
             if is_neighbour:
                 self._news.follow(self._prober.watched)
@@ -599,9 +678,22 @@ class Swim:
             if not self._suspicions:
                 self._remind_at = self._next_reminder_at(now)
             self._suspicions.put(peer, Suspicion(after.by, self._membership.live_count + 1, self._settings, now))
-        elif peer == sender and (before is None or before.status not in _LIVE):
+            self._watch_ring(now)
+        elif is_met and peer not in self._admission:
             # Two parts of the cluster may be meeting here for the first time, or again.
             self._push_pull(peer, now, reply=True)
+
+    def _on_arrival(self, now: float) -> None:
+        self._unrest.on_arrival(now)
+        if self.is_crowded(now):  # a member without neighbours may have missed a batch
+            self._push_pull_at = min(self._push_pull_at, now + _SETTLED_INTERVALS * self._settings.probe_interval_s)
+
+    def _watch_ring(self, now: float) -> None:
+        if self._neighbours is None or not self._is_large or len(self._suspicions) < _RING_AFTER:
+            return
+        if now >= self._ring_at:
+            self._successor = None
+        self._ring_at = now + _SETTLED_INTERVALS * self._settings.probe_interval_s
 
     def _next_reminder_at(self, now: float) -> float:
         return now + self._settings.probe_interval_s * self._rng.uniform(2.0, 3.0)
@@ -698,14 +790,18 @@ class Swim:
 
     def _push_pull(self, peer: NodeId, now: float, *, reply: bool) -> None:
         self._told_all[peer] = now
-        claims = self._membership.claims(now)
-        size = self._settings.push_pull_claims_max
-        for start in range(0, len(claims), size):
-            self._send(peer, PushPull(tuple(claims[start : start + size]), reply=reply and start == 0))
+        self._out += [Send(peer, message) for message in self._snapshot(now, reply=reply)]
+
+    def _snapshot(self, now: float, *, reply: bool) -> list[PushPull]:
+        claims, size = self._membership.claims(now), self._settings.push_pull_claims_max
+        return [PushPull(tuple(claims[at : at + size]), reply and at == 0) for at in range(0, len(claims), size)]
 
     def _answer_push_pull(self, peer: NodeId, now: float, *, reply: bool) -> None:
         held = self._membership.get(peer)
         if self._left or held is None or held.status not in _LIVE:
+            return
+        if peer in self._admission:
+            self._admission.on_ready(peer, now)
             return
         # Both sides of a first meeting ask; and nobody can make us repeat everything at will.
         told_at = self._told_all.get(peer)

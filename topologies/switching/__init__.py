@@ -6,6 +6,7 @@ from fdn.topologies.switching.shapes import Shape
 from fdn.topologies.switching.switcher import (
     Decide,
     Decided,
+    Grow,
     Switch,
     Switched,
     SwitchEnded,
@@ -17,6 +18,7 @@ from fdn.topologies.switching.switcher import (
 __all__ = (
     "Decide",
     "Decided",
+    "Grow",
     "Layer",
     "Message",
     "Shape",

@@ -40,11 +40,15 @@ class _Link:
 class Layers:
     """See the module.
 
+    Args:
+        paces: The driver may postpone a dial, so `Connect` is repeated when a second overlay wants the link.
+
     Attributes:
         members: Those that live, ourselves excluded.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, paces: bool = False) -> None:
+        self._paces = paces
         self.members: dict[NodeId, MemberClaim] = {}
         self._overlays: dict[Layer, Overlay] = {}
         self._frozen: dict[Layer, frozenset[NodeId]] = {}  # left, with the neighbours that they had
@@ -154,6 +158,8 @@ class Layers:
                         out += [DropLink(peer, "it moved"), connect]
                     elif link.is_up:
                         asked.extend(overlay.handle(LinkUp(peer, link.took_s), now))
+                    elif self._paces and len(link.holders) > 1:
+                        out.append(connect)  # the driver may have postponed the first overlay's dial
                 case DropLink(peer, why):
                     out += self._release(layer, peer, why)
                 case OverlaySend(peer, message, endpoints):

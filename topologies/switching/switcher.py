@@ -23,6 +23,8 @@ of. Two that both believe to lead do no harm, since decisions are ordered. Where
 before all cut over (`Decide`): so a part that is cut off from the majority stays as it is, and decisions are ordered as
 they were committed.
 
+A cluster that has outgrown its first overlay needs no leader: each node that is told `Grow` follows the same decision.
+
 The driver's duties are those of every overlay (`fdn.topologies.overlay`), and:
 
 1. Hand `Switch` to the node that `coordinator` names, and there alone.
@@ -66,6 +68,7 @@ from fdn.topologies.switching.shapes import Shape
 __all__ = (
     "Decide",
     "Decided",
+    "Grow",
     "Switch",
     "SwitchEnded",
     "Switched",
@@ -88,6 +91,14 @@ class Switch:
     """An input: change the cluster's overlay. Only for the node that `coordinator` names."""
 
     shape: Shape
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Grow:
+    """An input, for any node: replace the first overlay with this one. It has no effect after a switch."""
+
+    shape: Shape
+    why: str
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -125,7 +136,7 @@ class Decided:
     why_not: str = ""
 
 
-SwitcherInput = OverlayInput | Switch | Decided
+SwitcherInput = OverlayInput | Switch | Grow | Decided
 SwitcherEffect = OverlayEffect | OverlaySend | Decide | Switched | SwitchEnded
 
 
@@ -178,6 +189,7 @@ class Switcher:
         settings: See there.
         joins: Whether we join others, whose word then counts more than our settings.
         name: Ours, for people.
+        paces: See `Layers`.
     """
 
     def __init__(
@@ -189,12 +201,13 @@ class Switcher:
         *,
         joins: bool,
         name: str = "",
+        paces: bool = False,
     ) -> None:
         self._me = me
         self._name = name or me
         self._make = make
         self._settings = settings
-        self._layers = Layers()
+        self._layers = Layers(paces=paces)
         self._current = Layer(0, _NOBODY, shape)
         self._layers.add(self._current, make(shape), -math.inf)
         self._settled = TopologyDecision(0 if joins else 1, _NOBODY, self._current)
@@ -202,6 +215,7 @@ class Switcher:
         self._led: _Led | None = None
         self._settle_round = 0  # in which it was last heard of
         self._adopt_by = math.inf  # when a decision is followed though its overlay does not stand here
+        self._adopt_why = ""
         self._closing: dict[Layer, float] = {}  # overlays that were left, and when their links close
         self._early: collections.deque[tuple[Layer, NodeId, OverlayMessage]] = collections.deque(
             maxlen=settings.early_max
@@ -266,6 +280,12 @@ class Switcher:
                 self._on_message(sender, message, now)
             case Switch(shape):
                 self._on_switch(shape, now)
+            case Grow(shape, why):
+                settled = self._settled
+                if settled.layer.epoch == 0 and self._plan is None:
+                    self._follow(
+                        TopologyDecision(max(1, settled.epoch), settled.lead, Layer(1, _NOBODY, shape)), why, now
+                    )
             case Decided():
                 self._on_decided(input, now)
             case MemberChanged():
@@ -322,7 +342,7 @@ class Switcher:
             case Said(layer, inner):
                 if layer in self._layers:
                     self._out += self._layers.deliver(layer, sender, inner, now)
-                elif layer.epoch > self._settled.epoch:
+                elif layer.epoch > self._settled.epoch or self._settled.layer.epoch == 0 < layer.epoch:
                     self._early.append((layer, sender, inner))
                 else:
                     self._ignored_count += 1
@@ -375,7 +395,8 @@ class Switcher:
             if led is not None and led.layer.epoch <= settled.epoch:  # somebody held us dead, and led on
                 self._end_lead("" if settled.layer == led.layer else "another member has decided otherwise", now)
             if not message.round and settled.layer != before:
-                self._tell_all(Settle(settled), but=(sender,))
+                unlinked = [peer for peer in self.neighbours() if not self._layers.is_up(peer)]  # told when it opens
+                self._tell_all(Settle(settled), but=(sender, *unlinked))
         if message.round > self._settle_round:
             self._settle_round = message.round
             if message.passes_on:
@@ -431,7 +452,7 @@ class Switcher:
         """Build what was decided, unless this node cannot have it."""
         if self._start(self._settled.layer, now):
             return False
-        self._adopt_by = now + self._settings.timeout_s
+        self._adopt_by, self._adopt_why = now + self._settings.timeout_s, why
         self._cut_over(why, now)
         return True
 
@@ -454,7 +475,7 @@ class Switcher:
         for layer in [layer for layer, close_at in self._closing.items() if close_at <= now]:
             del self._closing[layer]
             self._out += self._layers.remove(layer, f"{layer.shape} is over")
-        self._cut_over("it stands now", now)
+        self._cut_over(self._adopt_why, now)
         plan = self._plan
         if plan is not None and plan.give_up_at <= now:
             self._give_up_plan(now, "the switch has lost its leader")

@@ -17,6 +17,7 @@ from fdn.runtime.folded_stacks import FoldedStack, folded_stacks
 from fdn.runtime.gathering import ClusterQuery, gather
 from fdn.runtime.part import Part
 from fdn.runtime.request_fields import read
+from fdn.topologies.identity import NodeId
 
 __all__ = ("BlackBoxPart",)
 
@@ -128,7 +129,7 @@ class BlackBoxPart(Part):
         while len(body := msgspec.msgpack.encode(box)) > self._settings.blackbox_bytes_max:
             (box.stacks if len(box.stacks) > len(box.spans) else box.spans).pop()
         for node in holders:
-            kernel.control.send(node, _PROTOCOL, body)
+            kernel.control.send_core(NodeId(node), _PROTOCOL, body)  # a neighbour may have no other link than gossip
 
     def _holders(self) -> list[str]:
         """Choose the next two neighbours in the order of ids; those on other hosts come first."""

@@ -39,6 +39,10 @@ def test_long_ways_make_hops_dear():
     assert best(60, rtt_s=0.1) is Shape.FULL_MESH
 
 
+def test_a_crowd_on_a_busy_machine_is_not_advised_to_form_a_mesh():
+    assert best(93, rtt_s=0.03, news=3.0) is Shape.HYPARVIEW
+
+
 def test_client_server_is_there_only_with_servers():
     assert Shape.CLIENT_SERVER not in {cost.shape for cost in costs(seen(50), SETTINGS)}
     (found,) = (cost for cost in costs(seen(50, servers=5), SETTINGS) if cost.shape is Shape.CLIENT_SERVER)
@@ -47,7 +51,7 @@ def test_client_server_is_there_only_with_servers():
 
 def test_the_sum_is_that_of_the_module():
     mesh = next(cost for cost in costs(seen(11, news=2.0), SETTINGS) if cost.shape is Shape.FULL_MESH)
-    assert mesh.total_us == 10 * 50 + 2.0 * 10 * 30 + LAN_S / 2 * 1e6
+    assert mesh.total_us == 10 * 200 + 2.0 * 10 * 250 + LAN_S / 2 * 2e5
 
 
 def looks(advisor: Advisor, shape: Shape, members: int, until: float) -> list[tuple[float, Recommend]]:

@@ -123,6 +123,7 @@ async def pair(network: MemoryNetwork, **settings: Any) -> tuple[Plane, Plane]:
     await two.control.join([one.endpoint])
     await until(lambda: one.sees(two) and two.sees(one))
     await until(lambda: two.node in one.last.offers and one.last.offers[two.node] == OFFERS)
+    await asyncio.sleep(0.001)  # a joiner's record arrives before the last link has opened
     return one, two
 
 

@@ -1,0 +1,62 @@
+"""Many nodes that start, restart or return at once, in virtual time."""
+
+import asyncio
+import logging
+import random
+
+import pytest
+
+from fdn.settings import OverlaySettings, Settings
+from fdn.testing import Cluster, virtual
+
+
+async def start_at_once(cluster: Cluster, names: list[str], **settings: object) -> None:
+    rng, seeds = random.Random(0), [cluster[0].endpoint]
+
+    async def start(name: str) -> None:
+        await asyncio.sleep(rng.random())
+        await cluster.start(name, join=seeds, **settings)
+
+    await asyncio.gather(*map(start, names))
+    await cluster.settle(10)
+
+
+def accusations(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return [it.getMessage() for it in caplog.records if getattr(it, "status", "") in ("suspect", "dead")]
+
+
+@virtual
+async def test_a_crowd_outgrows_the_mesh_with_few_links_and_still_notices_deaths(caplog):
+    caplog.set_level(logging.INFO, "fdn.runtime.member_facts")
+    async with Cluster(1, preset="lan", overlay=OverlaySettings(mesh_members_max=18)) as cluster:
+        await start_at_once(cluster, [""] * 21)
+        await cluster.advance(6)
+        assert {(await node.topology.show())["topology"] for node in cluster.nodes} == {"hyparview"}
+        assert all(3 <= len(node.neighbours()) <= 5 for node in cluster.nodes)
+        assert accusations(caplog) == []
+        victims = [cluster[9].name, *(member.name for member in cluster[9].neighbours())]
+        for name in victims:
+            cluster.kill(name)
+        await cluster.advance(4)
+        survivors = [node for node in cluster.nodes if node.name not in victims]
+        assert all({it.name for it in node.members() if it.status == "dead"} == set(victims) for node in survivors)
+
+
+def test_only_an_unset_or_automatic_topology_adapts():
+    given = [Settings(), Settings(topology="auto"), Settings(topology="full-mesh"), Settings(topology="hyparview")]
+    assert [settings.adapts_topology for settings in given] == [True, True, False, False]
+    assert Settings().topology == "full-mesh"
+
+
+@virtual
+async def test_a_member_with_an_explicit_topology_keeps_the_mesh_until_it_leaves():
+    async with Cluster(1, topology="full-mesh", overlay=OverlaySettings(mesh_members_max=3)) as cluster:
+        await start_at_once(cluster, [""] * 4, topology="auto")
+        await cluster.advance(2)
+        assert {(await node.topology.show())["topology"] for node in cluster.nodes} == {"full-mesh"}
+        await cluster[0].stop()
+        await cluster.advance(2)
+        assert {(await node.topology.show())["topology"] for node in cluster.nodes[1:]} == {"hyparview"}
+        await cluster[1].topology.set("full-mesh")
+        await cluster.advance(5)
+        assert {(await node.topology.show())["topology"] for node in cluster.nodes[1:]} == {"full-mesh"}

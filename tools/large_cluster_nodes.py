@@ -1,0 +1,78 @@
+"""One process of `soak cluster`: runs some nodes, and keeps a file that says what they see."""
+
+import asyncio
+import collections
+import contextlib
+import json
+import logging
+import os
+import resource
+import sys
+from pathlib import Path
+from typing import Any, Final
+
+import fdn
+
+__all__ = ("Crowd", "app", "level", "square")
+
+_PAUSE_S: Final = 0.25  # between two reports
+
+app = fdn.App("crowd")
+
+
+class Crowd(fdn.Config):
+    """The configuration that the soak changes."""
+
+    level: int = 0
+
+
+@app.task()
+async def square(number: int) -> int:
+    """The task that the soak submits."""
+    return number * number
+
+
+@app.service("level")
+async def level(node: fdn.Node) -> int:
+    """Return the configured level, as this node sees it."""
+    return node.config(Crowd).now.level
+
+
+class _Changes(logging.Handler):
+    """Counts the changes of members by status, and wakes the reporter."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.counts: collections.Counter[str] = collections.Counter()
+        self.happened = asyncio.Event()
+        self._loop = asyncio.get_running_loop()
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if status := getattr(record, "status", ""):
+            self.counts[status] += 1
+            if not self.happened.is_set():
+                self._loop.call_soon_threadsafe(self.happened.set)
+
+
+async def _serve(plan: dict[str, Any]) -> None:
+    path, changes = Path(plan["report"]), _Changes()
+    logging.getLogger("fdn").addHandler(changes)
+    nodes = [fdn.Node(*[app] * plan["features"], **settings) for settings in plan["nodes"]]
+    await asyncio.gather(*(node.start() for node in nodes))
+    while True:
+        changes.happened.clear()
+        views = [[member for member in node.members() if member.status in ("alive", "suspect")] for node in nodes]
+        is_whole = all(member.reachable and member.pid for view in views for member in view)
+        report = {"endpoint": nodes[0].endpoint, "seen": [len(view) for view in views], "whole": is_whole}
+        path.with_suffix(".new").write_text(json.dumps(report | changes.counts))
+        os.replace(path.with_suffix(".new"), path)
+        await asyncio.sleep(_PAUSE_S)
+        if is_whole and views == [[it for it in node.members() if it.status in ("alive", "suspect")] for node in nodes]:
+            await changes.happened.wait()
+
+
+if __name__ == "__main__":
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s %(message)s")
+    with contextlib.suppress(ValueError, OSError):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    asyncio.run(_serve(json.loads(sys.argv[1])))
