@@ -180,7 +180,7 @@ Without a flag, the command lists the missing Debian packages and asks. Without 
 """
 _DOCS_OPTIONS: Final = f"""
   --write             regenerate the reference pages and the tables of figures
-  --picture           record the README's picture from three real processes
+  --picture           record the first service's picture from three real processes
   --screenshots       photograph the dashboard of a real cluster with Chromium (six minutes)
   --words [REVISION]  count hard-to-read sentences at REVISION (default {words.RELEASE}) and in the working tree
 """

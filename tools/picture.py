@@ -1,4 +1,4 @@
-"""Records the README's picture: three real processes run its `hello.py` while one is killed and restarted.
+"""Records the picture of docs/first-service.md: three real processes run its `hello.py` while one is killed and restarted.
 
 Every mark and number in the picture comes from the recorded run.
 """
@@ -37,9 +37,9 @@ class Recording:
 
 
 def record(root: Path, replies_per_phase: int = 25) -> Recording:
-    """Call the README's service continuously, kill n2, and restart it."""
-    readme = (root / "README.md").read_text(encoding="utf-8")
-    (program,) = re.findall(r"<!-- file: hello.py -->\n```python\n(.*?)```", readme, re.DOTALL)
+    """Call the page's service continuously, kill n2, and restart it."""
+    page = (root / "docs/first-service.md").read_text(encoding="utf-8")
+    (program,) = re.findall(r"<!-- file: hello.py -->\n```python\n(.*?)```", page, re.DOTALL)
     run, stop = Recording(), Event()
     with ProcessCluster(name="fdn") as cluster, ThreadPoolExecutor(1) as thread:
         (cluster.folder / "hello.py").write_text(program, encoding="utf-8")

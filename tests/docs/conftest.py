@@ -19,16 +19,20 @@ PORTS = 32  # the documents count from 7400
 
 
 class Stage:
-    """A folder, a group of free ports, and the processes that were started there."""
+    """A folder, a group of free ports, and the processes that were started there.
 
-    def __init__(self, folder: Path, base_port: int) -> None:
+    With `installed`, the `bin` folder of another environment, commands run from there and do not see the checkout.
+    """
+
+    def __init__(self, folder: Path, base_port: int, installed: Path | None = None) -> None:
+        self._installed = installed
         self.folder = folder
         self.base_port = base_port
         self._running: list[subprocess.Popen[str]] = []
         self._drains: list[threading.Thread] = []
         kept = {name: value for name, value in os.environ.items() if not name.startswith(("FDN_", "PYTHON"))}
         self._env = kept | {
-            "PYTHONPATH": f"{ROOT}:{folder}",
+            "PYTHONPATH": str(folder) if installed else f"{ROOT}:{folder}",
             "PYTHONUNBUFFERED": "1",
             "PYTEST_PLUGINS": "fdn.testing.plugin",  # as it is where fdn is installed
             "XDG_CONFIG_HOME": str(folder / "config"),
@@ -101,6 +105,8 @@ class Stage:
 
     def _command(self, command: str) -> list[str]:
         program, *arguments = shlex.split(self.here(command), comments=True)
+        if self._installed:
+            return [str(self._installed / program), *arguments]
         return {"python": [sys.executable], "fdn": [sys.executable, "-m", "fdn.cli"]}[program] + arguments
 
 

@@ -1,4 +1,4 @@
-"""The README leads to each answer in one click, and the manual's tables agree with their sources."""
+"""The manual's index leads to each answer in one click, and the manual's tables agree with their sources."""
 
 import operator
 import re
@@ -8,7 +8,7 @@ import pytest
 import fdn
 from tests.docs.snippets import DOCUMENTS, ROOT, name_of
 
-INDEX = (ROOT / "README.md").read_text(encoding="utf-8").partition("## Documentation")[2]
+INDEX = (ROOT / "docs/README.md").read_text(encoding="utf-8")
 LINKS = dict(re.findall(r"\[([^\]]+)\]\(([^)#]+)", INDEX))
 
 # The reader's task, the link to click, the page that opens, and the answer on that page.
@@ -32,8 +32,8 @@ TASKS = [
     ("deploy to Kubernetes", "Deployment", "deploy", "fdn deploy k8s"),
     ("why does my node not join", "Troubleshooting", "troubleshooting", "## A node does not start or join"),
     ("open the firewall", "Ports, disk and logs", "operations", "| 7403 |"),
-    ("back up the data", "Backup and restore", "operations", "## Backup"),
-    ("upgrade without downtime", "Upgrades", "operations", "one node at a time"),
+    ("back up the data", "Backup and restore", "backup", "fdn backup verify"),
+    ("upgrade without downtime", "Upgrades", "upgrade", "fdn upgrade run"),
     ("encrypt the traffic", "Encryption and keys", "run-with-keys", "fdn keys init"),
     ("restrict a client", "Permissions", "say-who-may-do-what", "fdn acl set allow"),
     ("list refused connections", "Audit log", "see-who-was-refused", "fdn audit tail"),
@@ -43,14 +43,16 @@ TASKS = [
 
 @pytest.mark.parametrize(("task", "link", "page", "answer"), TASKS, ids=[row[0] for row in TASKS])
 def test_task_takes_one_click(task, link, page, answer):
-    target = ROOT / LINKS[link]
+    target = ROOT / "docs" / LINKS[link]
     assert target.stem == page
     assert answer in target.read_text(encoding="utf-8"), f"{page} does not answer: {task}"
 
 
-def test_readme_links_every_page():
-    pages = {name for name in map(name_of, DOCUMENTS) if not name.startswith(("README", "docs/adr/0"))}
-    assert not {page for page in pages if f"]({page}" not in INDEX}
+def test_index_links_every_page():
+    """Decisions and runbooks have an index of their own."""
+    pages = {name.removeprefix("docs/") for name in map(name_of, DOCUMENTS) if name.startswith("docs/")}
+    listed = {page for page in pages if not re.fullmatch(r"README.md|(adr|runbooks)/(?!README).*", page)}
+    assert not {page for page in listed if f"]({page}" not in INDEX}
 
 
 def test_every_comparison_cell_cites_a_version_and_page():

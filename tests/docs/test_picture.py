@@ -1,4 +1,4 @@
-"""The README's picture shows a recorded run."""
+"""The first service's picture shows a recorded run."""
 
 from xml.etree import ElementTree
 

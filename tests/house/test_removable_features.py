@@ -1,4 +1,4 @@
-"""A feature is a folder and its entries in the list of parts: without both, the README's service still runs."""
+"""A feature is a folder and its entries in the list of parts: without both, the manual's first service still runs."""
 
 import ast
 import os
@@ -49,14 +49,15 @@ def without_entries(source, feature):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("feature", ["streams", "config", "alerts", "traces"])
-def test_the_readme_service_runs_without(feature, tmp_path):
+def test_the_first_service_runs_without(feature, tmp_path):
     shutil.copytree(ROOT / "fdn", tmp_path / "fdn")
     parts = tmp_path / "fdn/parts.py"
     for removed in (feature, *BUILT_ON.get(feature, ())):
         shutil.rmtree(tmp_path / "fdn/services" / removed)
         parts.write_text(without_entries(parts.read_text(), removed))
         assert f"fdn.services.{removed}" not in parts.read_text()
-    [service] = re.findall(r"<!-- file: hello.py -->\n```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
+    page = (ROOT / "docs/first-service.md").read_text()
+    [service] = re.findall(r"<!-- file: hello.py -->\n```python\n(.*?)```", page, re.DOTALL)
     (tmp_path / "hello.py").write_text(service)
     environment = os.environ | {"XDG_CONFIG_HOME": str(tmp_path)}
     done = subprocess.run(
