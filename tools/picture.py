@@ -1,4 +1,4 @@
-"""Records the picture of docs/first-service.md: three real processes run its `hello.py` while one is killed and restarted.
+"""Records the picture of docs/first-service.md: three processes run `hello.py` while one is killed and restarted.
 
 Every mark and number in the picture comes from the recorded run.
 """

@@ -22,7 +22,7 @@ TASKS = [
     ("allow a slow call more time", "Timeouts", "timeouts", "calls.timeout_s"),
     ("share events among workers", "Publish and subscribe", "publish-and-subscribe", "## Consumer groups"),
     ("run a cron job on one node", "Timers and cron jobs", "run-something-regularly", "singleton=True"),
-    ("send a numpy array", "Large messages and numpy", "send-large-things", "numpy.ndarray"),
+    ("send a numpy array", "Large messages, numpy and files", "send-large-things", "numpy.ndarray"),
     ("take a lock", "Locks", "take-a-lock", "async with node.lock("),
     ("elect a leader", "Leader election", "elect-a-leader", "node.election("),
     ("limit concurrent work", "Semaphores", "limit-how-many", "node.semaphore("),
