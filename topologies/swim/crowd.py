@@ -56,6 +56,9 @@ class Admission:
         self._row_ends_at = -math.inf
         self.due_at = math.inf
 
+    def __len__(self) -> int:
+        return len(self._waiting)
+
     def __contains__(self, peer: NodeId) -> bool:
         return peer in self._waiting
 

@@ -119,6 +119,7 @@ class Gossip(msgspec.Struct, frozen=True, array_like=True, tag=True, omit_defaul
 
     claims: tuple[MemberClaim, ...]
     is_told: bool = False  # the sender tells every member, so the receiver does not pass it on
+    is_busy: bool = False  # a crowd waits at the sender, which will answer late
 
 
 class PushPull(msgspec.Struct, frozen=True, array_like=True, tag=True):

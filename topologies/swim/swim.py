@@ -111,6 +111,7 @@ _PAUSE_INTERVALS = 3.0  # that we did not run, after which somebody has probed u
 _PAUSES_APART = 30.0  # intervals between two such pauses that are told
 _BATCHES_FROM = 12  # other members, from which joiners may have to wait
 _SETTLED_INTERVALS = 3.0  # after the last arrival of a crowd, when views are compared
+_BUSY_INTERVALS = 10.0  # for which a seed's announcement of a crowd counts
 _STRAY_RARER = 6
 _RING_AFTER = 3  # suspects at once, from which some members may have died with all their neighbours
 _EVERYBODY = NodeId("")  # who said what came by a broadcast
@@ -140,6 +141,7 @@ class Swim:
         self._unrest = Unrest(settings)
         self._admission = Admission(settings)
         self.is_joining = False
+        self._busy_until = -math.inf  # a seed has announced a crowd
         self._ring_at = -math.inf  # until when the successor in the order of ids is watched
         self._successor: NodeId | None = None  # that was probed for this reason
         self._neighbours: frozenset[NodeId] | None = None  # None: all members
@@ -181,8 +183,8 @@ class Swim:
         return self._prober.least_rtt_s(peer)
 
     def is_crowded(self, now: float) -> bool:
-        """Whether many members of a large cluster have arrived recently."""
-        return self._is_large and self._unrest.is_high(now)
+        """Whether many members of a large cluster have arrived recently, or wait at a seed."""
+        return now < self._busy_until or (self._is_large and self._unrest.is_high(now))
 
     def is_admitting(self, peer: NodeId) -> bool:
         """Whether this joiner waits for its batch."""
@@ -361,7 +363,8 @@ class Swim:
             case Nack(seq):
                 self._prober.on_nack(sender, seq)
             case Gossip():
-                pass
+                if message.is_busy and self._is_live(sender):
+                    self._busy_until = now + _BUSY_INTERVALS * self._settings.probe_interval_s
             case PushPull():
                 if message.reply:
                     self._answer_push_pull(sender, now, reply=False)
@@ -651,6 +654,8 @@ class Swim:
         is_large = self._membership.live_count > _BATCHES_FROM
         if is_met and self._admission.holds(peer, now, is_large=is_large):
             self._news.forget(peer)
+            if len(self._admission) == 1 and not self.is_crowded(now):
+                self._announce_crowd(peer)
         else:
             self._spread(after, now)
         self._news.waiting_for(sender).pop(peer, None)
@@ -682,6 +687,10 @@ class Swim:
         elif is_met and peer not in self._admission:
             # Two parts of the cluster may be meeting here for the first time, or again.
             self._push_pull(peer, now, reply=True)
+
+    def _announce_crowd(self, joiner: NodeId) -> None:
+        """Warn the members that probe us: they hear of the joiners only with the first batch."""
+        self._out += [Send(peer, Gossip((), is_busy=True)) for peer in self._linked() if peer != joiner]
 
     def _on_arrival(self, now: float) -> None:
         self._unrest.on_arrival(now)
