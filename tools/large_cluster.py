@@ -194,7 +194,7 @@ def _wait(what: str, is_done: Callable[[], bool], limit_s: float) -> None:
 def _wait_agreed(what: str, hosts: Sequence[_Host], limit_s: float) -> None:
     count = sum(len(host.numbers) for host in hosts)
     try:
-        _wait(what, lambda: all(host.sees(count) for host in hosts), limit_s)
+        _wait(what, lambda: sum(host.sees(count) for host in hosts) == len(hosts), limit_s)
     except TimeoutError as error:
         seen = sorted(each for host in hosts for each in host.report().get("seen", [0]))
         raise TimeoutError(f"{error}: the nodes see {seen[0]} to {seen[-1]} of {count} members") from None
