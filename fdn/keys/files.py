@@ -2,6 +2,7 @@
 
     keys/authorized     who may connect, the same on every machine
     keys/NAME.key       NAME's own secret: on its machine only, readable by its user only
+    keys/storage-keys   the keys that encrypt stored secrets: each node's key file has a copy
 
 Light enough for the thin client: nothing but the standard library is imported.
 """
@@ -9,8 +10,9 @@ Light enough for the thin client: nothing but the standard library is imported.
 import contextlib
 import fcntl
 import os
+import re
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -21,12 +23,26 @@ from fdn.keys.rules import Rule, split_comment
 from fdn.text import decode
 from fdn.text_files import user_path
 
-__all__ = ("AUTHORIZED", "KeyFile", "KeyFolder", "read_authorized", "read_key", "write_authorized")
+__all__ = ("AUTHORIZED", "KeyFile", "KeyFolder", "StorageKey", "read_authorized", "read_key", "write_authorized")
 
 AUTHORIZED: Final = "authorized"
 _SUFFIX: Final = ".key"
 _BYTES_MAX: Final = 16 * 1024 * 1024
 _HEAD: Final = "# Secret. Whoever can read this file can pose as {name}.\n"
+_STORAGE_KEYS: Final = "storage-keys"
+_STORAGE_HEAD: Final = "# Secret. These keys decrypt the secrets of the live configuration, also in backups.\n"
+# The line is a comment to the versions of fdn that encrypt nothing.
+_STORAGE_KEY: Final = re.compile(r"^[ \t]*#[ \t]*storage-key[ \t]+(.*)\n?", re.MULTILINE)
+
+
+class StorageKey(NamedTuple):
+    """An AES-256 key that the nodes share. The key with the highest number encrypts, and each key decrypts."""
+
+    number: int
+    secret: bytes
+
+    def __repr__(self) -> str:
+        return f"StorageKey({self.number})"
 
 
 class KeyFile(NamedTuple):
@@ -36,11 +52,13 @@ class KeyFile(NamedTuple):
         entry: What others know of it.
         secret: 32 octets.
         folder: Where it lies, and the authorised set beside it.
+        storage_keys: The keys for stored secrets. A client has none.
     """
 
     entry: AuthorizedKey
     secret: bytes
     folder: Path
+    storage_keys: tuple[StorageKey, ...] = ()
 
 
 def read_key(path: str | Path) -> KeyFile:
@@ -53,7 +71,7 @@ def read_key(path: str | Path) -> KeyFile:
         path = Path(user_path(path))
     except ValueError as error:
         raise ConfigError(f"{path} cannot be used: {error}", key="key") from None
-    text = _read(path, forbidden=0o077, risk="others can read it, and could pose as its owner", mend="600")
+    text = _read_secret(path)
     lines = [content for line in text.splitlines() if (content := split_comment(line)[0])]
     try:
         if len(lines) != 1:
@@ -62,7 +80,7 @@ def read_key(path: str | Path) -> KeyFile:
         entry = AuthorizedKey.parse(" ".join(public))
         if len(secret) != 64:
             raise ValueError("the secret has 64 hexadecimal digits")
-        return KeyFile(entry, bytes.fromhex(secret), path.parent)
+        return KeyFile(entry, bytes.fromhex(secret), path.parent, _storage_keys(text))
     except ValueError as error:
         raise ConfigError(
             f"{path} is not a key file: {error}", hint="make one with `fdn keys issue`", key="key"
@@ -104,7 +122,7 @@ class KeyFolder:
         self.path = path
 
     def init(self) -> None:
-        """Make the folder with an empty set.
+        """Make the folder with an empty set and a storage key.
 
         Raises:
             Conflict: There is one already.
@@ -114,6 +132,8 @@ class KeyFolder:
             raise Conflict(f"{self.path} holds keys already", hint="`fdn keys ls` shows them")
         try:
             self.path.mkdir(parents=True, exist_ok=True, mode=0o700)
+            if not self._storage_keys():
+                self._add_storage_key()
             write_authorized(self.path, Authorized())
         except OSError as error:
             raise _unusable(self.path, error) from error
@@ -148,13 +168,44 @@ class KeyFolder:
                 raise Conflict(f"{name!r} has a key already", hint=f"give it another with `fdn keys rotate {name}`")
             entry = entry._replace(role=theirs[0].role) if theirs else entry
             entries.append(entry)
+            storage = _storage_lines(self._storage_keys() if entry.role == "node" else ())
         # First let it in, then hand it out: a node that starts in between has its old key, which is good, too.
         path = self.path / f"{name}{_SUFFIX}"
         try:
-            _write(path, f"{_HEAD.format(name=name)}{entry._replace(until='')} {secret.hex()}\n", 0o600)
+            _write(path, f"{_HEAD.format(name=name)}{entry._replace(until='')} {secret.hex()}\n{storage}", 0o600)
         except OSError as error:
             raise _unusable(path, error) from error
         return path
+
+    def rotate_storage_key(self) -> list[Path]:
+        """Add a storage key, and copy all storage keys into the nodes' key files in this folder. Returns those files.
+
+        Raises:
+            ConfigError: The files cannot be used.
+        """
+        with self._changing() as (entries, _):
+            paths = {self.path / f"{entry.name}{_SUFFIX}" for entry in entries if entry.role == "node"}
+            texts = {path: _read_secret(path) for path in sorted(paths) if path.exists()}
+            try:
+                self._add_storage_key(key for path in texts for key in read_key(path).storage_keys)
+                storage = _storage_lines(self._storage_keys())
+                for path, text in texts.items():
+                    _write(path, f"{_STORAGE_KEY.sub('', text).rstrip()}\n{storage}", 0o600)
+            except OSError as error:
+                raise _unusable(self.path, error) from error
+        return list(texts)
+
+    def _storage_keys(self) -> tuple[StorageKey, ...]:
+        path = self.path / _STORAGE_KEYS
+        try:
+            return _storage_keys(_read_secret(path)) if path.exists() else ()
+        except ValueError as error:
+            raise ConfigError(f"{path} is damaged: {error}", hint="copy the lines of a node's key file") from None
+
+    def _add_storage_key(self, others: Iterable[StorageKey] = ()) -> None:
+        keys = sorted({*self._storage_keys(), *others})
+        keys.append(StorageKey(keys[-1].number + 1 if keys else 1, os.urandom(32)))
+        _write(self.path / _STORAGE_KEYS, _STORAGE_HEAD + _storage_lines(keys), 0o600)
 
     def authorize(self, entry: AuthorizedKey) -> None:
         """Let a key in that was made elsewhere.
@@ -218,6 +269,23 @@ class KeyFolder:
                 raise _unusable(self.path / AUTHORIZED, error) from error
         finally:
             os.close(lock)
+
+
+def _storage_keys(text: str) -> tuple[StorageKey, ...]:
+    keys = []
+    for line in _STORAGE_KEY.findall(text):
+        if not (found := re.fullmatch(r"([1-9][0-9]{0,7})\s+([0-9a-fA-F]{64})\s*", line)):
+            raise ValueError("a storage key has a number and 64 hexadecimal digits")
+        keys.append(StorageKey(int(found[1]), bytes.fromhex(found[2])))
+    return tuple(keys)
+
+
+def _storage_lines(keys: Iterable[StorageKey]) -> str:
+    return "".join(f"# storage-key {key.number} {key.secret.hex()}\n" for key in keys)
+
+
+def _read_secret(path: Path) -> str:
+    return _read(path, forbidden=0o077, risk="others can read it, and could pose as its owner", mend="600")
 
 
 def _read(path: Path, forbidden: int, risk: str, mend: str) -> str:

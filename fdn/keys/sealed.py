@@ -2,16 +2,29 @@
 
 import base64
 import re
+from collections.abc import Iterator
 from typing import Any, Final
 
 import msgspec
 
-from fdn.errors import Denied
+from fdn.errors import ConfigError, Denied
 
-__all__ = ("MASK", "ROWS", "check_transaction", "is_sealed", "mask_rows", "masked", "seal", "unseal")
+__all__ = (
+    "ENCRYPTED",
+    "MASK",
+    "ROWS",
+    "check_transaction",
+    "is_sealed",
+    "mask_rows",
+    "masked",
+    "rows_in",
+    "seal",
+    "unseal",
+)
 
 MASK: Final = "***"
 ROWS: Final = "fdn.config/"  # the prefix of the configuration's keys
+ENCRYPTED: Final = "aes1:"  # begins the text of a seal that `fdn.services.config.encryption` has encrypted
 _MARK: Final = "$secret"
 
 
@@ -26,7 +39,16 @@ def is_sealed(value: Any) -> bool:
 
 
 def unseal(value: Any) -> Any:
-    """Return the content of a sealed value. Any other value is returned unchanged."""
+    """Return the content of a sealed value. Any other value is returned unchanged.
+
+    Raises:
+        ConfigError: The value is still encrypted.
+    """
+    if is_sealed(value) and value[_MARK].startswith(ENCRYPTED):
+        raise ConfigError(
+            "a secret cannot be decrypted: no member has its storage key, or it is damaged",
+            hint="set the secret again, or issue the nodes' keys from a folder with the original `storage-keys`",
+        )
     return msgspec.json.decode(base64.b64decode(value[_MARK])) if is_sealed(value) else value
 
 
@@ -37,12 +59,18 @@ def masked(value: Any) -> Any:
     return [masked(each) for each in value] if isinstance(value, list | tuple) else value
 
 
-def mask_rows(answer: dict[str, Any]) -> None:
-    """Mask the secrets in the answer to an `fdn.kv.*` request, in place."""
+def rows_in(answer: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    """Yield the configuration's rows in the answer to an `fdn.kv.*` request."""
     for rows in answer.get("rows") or [[each["now"], each["before"]] for each in answer.get("changes", ())]:
         for row in rows if isinstance(rows, list) else (rows,):
             if row is not None and row["key"].startswith(ROWS):
-                row["value"] = re.sub(rb'\{"\$secret":"[^"]*"\}', b'"***"', row["value"])
+                yield row
+
+
+def mask_rows(answer: dict[str, Any]) -> None:
+    """Mask the secrets in the answer to an `fdn.kv.*` request, in place."""
+    for row in rows_in(answer):
+        row["value"] = re.sub(rb'\{"\$secret":"[^"]*"\}', b'"***"', row["value"])
 
 
 def check_transaction(payload: Any) -> None:

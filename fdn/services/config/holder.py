@@ -16,9 +16,11 @@ import msgspec
 from fdn.config_file import DEFAULT_FILES, Loaded, live_sections
 from fdn.consensus.storage.files import replace_file, verified, with_checksum
 from fdn.errors import ConfigError, Error
+from fdn.keys.files import StorageKey, read_key
 from fdn.runtime.fork import ForkGuard
 from fdn.services.config.api import LiveConfig
 from fdn.services.config.declaring import Config
+from fdn.services.config.encryption import SecretCipher
 from fdn.services.config.layers import Layers, local_layers
 from fdn.services.config.mirror import WorkerMirror
 from fdn.services.config.schema import ConfigSchema, imported_sections
@@ -35,18 +37,22 @@ class ConfigHolder:
 
     Attributes:
         loaded: The sources of the node's settings, if the command line loaded them.
+        cipher: Encrypts the secrets in the file and in the store.
     """
 
     def __init__(self, file: Path | None, settings: Settings, wall: Callable[[], float]) -> None:
         self.loaded: Loaded | None = None
         self._file = file
         self._values_file = settings.section("config").values_file
-        self.tree = ConfigTree(_load(file) or SavedTree(node=settings.name), settings, wall, self._read_local)
+        self.cipher = SecretCipher(read_key(settings.key_file) if settings.key_file else None)
+        self.tree = ConfigTree(
+            _load(file, self.cipher) or SavedTree(node=settings.name), settings, wall, self._read_local
+        )
         self.tree.undeclared = self._undeclared
         self._warned: set[str] = set()
         self._handles: dict[str, LiveConfig[Any]] = {}
         self._writing = threading.Lock()
-        self._written = self.tree.encode()
+        self._written: tuple[bytes, StorageKey | None] = self.tree.encode(), None
         self._unusable: set[str] = set()
         self._guard = ForkGuard("this node")
         self._guard.on_fork = self._on_fork
@@ -93,13 +99,16 @@ class ConfigHolder:
     def save(self) -> str:
         """Write the tree if it has changed. Blocks, and returns the problem or an empty string."""
         with self._writing:
-            if (file := self._file) is not None and (data := self.tree.encode()) != self._written:
+            if (file := self._file) is None:
+                return ""
+            data = self.tree.encode()
+            if (wanted := (data, self.cipher.file_key if b'"$secret"' in data else None)) != self._written:
                 try:
-                    replace_file(file, with_checksum(data))
+                    replace_file(file, with_checksum(self.cipher.for_file(data)))
                 except OSError as error:
                     _log.error("%s cannot be written: %s", file, error)
                     return f"cannot store the release: {error.strerror}"
-                self._written = data
+                self._written = wanted
         return ""
 
     def close(self) -> None:
@@ -142,9 +151,14 @@ class ConfigHolder:
             handle._follow_mirror()
 
 
-def _load(file: Path | None) -> SavedTree | None:
+def _load(file: Path | None, cipher: SecretCipher) -> SavedTree | None:
+    if file is None:
+        return None
     try:
-        return None if file is None else msgspec.json.decode(verified(file.read_bytes()), type=SavedTree)
+        data = verified(file.read_bytes())
+        if cipher.lacks_key(data):
+            raise ValueError("the node's key file lacks the storage key of a secret")
+        return msgspec.json.decode(cipher.from_file(data), type=SavedTree)
     except FileNotFoundError:
         return None
     except (OSError, ValueError, RecursionError, msgspec.DecodeError) as error:

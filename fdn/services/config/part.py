@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from fdn.errors import BadRequest
+from fdn.errors import BadRequest, Denied, Error, Unreachable
+from fdn.keys.files import StorageKey
 from fdn.keys.sealed import ROWS, masked
 from fdn.parts import PartOf
 from fdn.port import Request, plain
@@ -24,6 +25,7 @@ from fdn.runtime.request_fields import TIMEOUT_MAX_S
 from fdn.runtime.view import Member, View
 from fdn.services.config import requests
 from fdn.services.config.comparison import CallSample, Samples
+from fdn.services.config.encryption import EncryptedStore
 from fdn.services.config.holder import ConfigHolder
 from fdn.services.config.releases import Releaser
 from fdn.services.config.replica import ConfigReplica
@@ -42,6 +44,7 @@ _COMPARED: Final = ("call.in", "call.out", "cast.in", "event.in")
 _GOSSIP_S: Final = 0.1  # every node's new record goes to every node, so it waits until the release has spread
 _RESTART_S: Final = 5.0
 _HEIRS_MAX: Final = 3
+_KEY_HOLDERS_MAX: Final = 16
 _DEPLOYMENTS_MAX: Final = 32
 
 
@@ -54,6 +57,8 @@ class ConfigPart(Part):
         self.rng = random.Random(kernel.rng.getrandbits(64))
         self._holder: ConfigHolder = kernel.node._config_holder()
         self._holder.tree.saved.node = kernel.identity.name
+        self._holder.cipher.may_encrypt = lambda: kernel.identity.is_confirmed
+        self._store = EncryptedStore(kernel.consensus.ask_store, self._holder.cipher, self._ask_keys)
         self._replica = replica = ConfigReplica(self, self._holder.tree, kernel.settings.section("config"))
         releaser = Releaser(replica)
         self._reports = reports = ConfigReports(replica, releaser)
@@ -92,6 +97,8 @@ class ConfigPart(Part):
         for loop in (replica.follow_store, replica.follow_members, replica.follow_clock, replica.keep_saved):
             self._spawn(self._forever(loop))
         self._spawn(self._forever(self._judge.run))
+        if self.kernel.access is not None:
+            self._spawn(self._forever(self._keep_encrypted))
 
     def problems(self) -> Iterator[Problem]:
         name = self._replica.name
@@ -163,11 +170,55 @@ class ConfigPart(Part):
         return result if isinstance(request, requests.RevealConfig) else masked(msgspec.to_builtins(result))
 
     async def _answer_member(self, question: MemberQuestion) -> Any:
+        if question.op == "keys":
+            if not self._is_asked_by_member():
+                raise Denied("only a member gets the storage keys", hint="`fdn config get --reveal` shows a secret")
+            return [tuple(key) for key in self._holder.cipher.shared]
         names = {it.partition(".")[0] for it in [*question.values, *question.unset] or [question.path]}
         needs_types = question.op in ("check", "describe", "drift") and names - self._holder.tree.sections.keys()
         if needs_types and self._holder.adopt(names):
             self.refresh()
         return await self._replica.answer(question)
+
+    def _is_asked_by_member(self) -> bool:
+        requester, access = asking.get(), self.kernel.access
+        return access is not None and isinstance(requester, bytes) and access.keyring.may_change(requester)
+
+    async def _ask_keys(self) -> list[StorageKey]:
+        """Ask some members for their storage keys, holders of the log first.
+
+        Raises:
+            Unreachable: There are other members, and none has answered.
+        """
+        others = [it for it in self._members.values() if not it.me]
+        others.sort(key=lambda it: not (it.standing and it.standing.role))
+        if not others or self.kernel.access is None:
+            return []
+        answers, missing = await self._replica.ask("keys", [it.name for it in others[:_KEY_HOLDERS_MAX]])
+        if not answers:
+            reasons = "; ".join(f"{name}: {reason}" for name, reason in missing.items())
+            raise Unreachable(f"no member has sent the storage keys: {reasons}", hint="try again")
+        return [key for answer in answers.values() for key in msgspec.convert(answer, list[StorageKey])]
+
+    async def _keep_encrypted(self) -> None:
+        """Encrypt what was stored before the upgrade's confirmation, before a restore, or with an older key."""
+        cipher, used = self._holder.cipher, None
+
+        def has_rows() -> bool:
+            return bool(used and self._store.has_outdated and self._replica.state.head.last and self.decides())
+
+        while True:
+            await self.until(lambda: cipher.store_key != used or has_rows(), None)  # noqa: B023
+            if cipher.store_key != used:
+                used, self._store.has_outdated = cipher.store_key, True
+                await self.save()
+                continue
+            try:
+                if count := await self._store.renew():
+                    self.journal("secrets", f"the secrets in {count} stored rows are encrypted with the newest key")
+            except Error as error:
+                _log.debug("the stored secrets cannot be encrypted yet: %s", error)
+            await self.sleep(_RESTART_S)
 
     # -- called by the node
 
@@ -224,7 +275,7 @@ class ConfigPart(Part):
         return bool(self.kernel.identity.cluster_id)
 
     async def kv(self, request: str, payload: dict[str, Any]) -> Any:
-        return await self.kernel.consensus.ask_store(request, payload)
+        return await self._store.send(request, payload)
 
     async def ask(
         self, question: Any, members: Collection[str] | None, timeout_s: float

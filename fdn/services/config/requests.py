@@ -189,7 +189,7 @@ class DropConfig(ConfigWrite[_Report]):
 class MemberQuestion(Request[Any]):
     """A question between members. `sender` and `record` name a state that the member should have first."""
 
-    op: Literal["state", "check", "sync", "describe", "drift", "mend", "measure"]
+    op: Literal["state", "check", "sync", "describe", "drift", "mend", "measure", "keys"]
     sender: str = ""
     record: bytes = b""
     state: ConfigState | None = None

@@ -70,7 +70,7 @@ def test_nothing_is_lost_when_many_write(folder: KeyFolder):
     for thread in threads:
         thread.join()
     assert {each.name for each in folder.authorized().entries} == {f"n{number}" for number in range(16)}
-    assert [path.name for path in folder.path.iterdir()] == [AUTHORIZED]
+    assert sorted(path.name for path in folder.path.iterdir()) == [AUTHORIZED, "storage-keys"]
 
 
 def test_files_that_others_could_use_are_refused(folder: KeyFolder):
@@ -113,4 +113,4 @@ def test_a_full_disk_is_named_and_leaves_no_secret_lying_about(tmp_path: Path, m
         with pytest.raises(ConfigError, match="No space left on device"):
             folder.issue(AuthorizedKey("node", "n1", bytes(32)), bytes(32))
     folder.issue(AuthorizedKey("node", "n1", bytes(32)), bytes(32))
-    assert sorted(path.name for path in tmp_path.iterdir()) == ["authorized", "n1.key"]
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["authorized", "n1.key", "storage-keys"]

@@ -1,0 +1,183 @@
+"""Encrypts the sealed values of the configuration on their way to a disk: in the store's rows, and in `config.json`.
+
+Memory, and the state that members copy over CURVE, hold plain seals. `docs/reference/formats.md` gives the layout.
+"""
+
+import base64
+import contextlib
+import hashlib
+import os
+import re
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any, Final
+
+from fdn.coordination.desired import DesiredRows, SendToStore
+from fdn.errors import Unreachable
+from fdn.keys.files import KeyFile, StorageKey
+from fdn.keys.sealed import ENCRYPTED, ROWS, rows_in
+
+__all__ = ("EncryptedStore", "SecretCipher")
+
+_DIGIT: Final = rb"[A-Za-z0-9+/]"
+_BASE64: Final = rb"(?:%s{4})*+(?:%s{2}[AEIMQUYcgkosw048]=|%s[AQgw]==)?" % (_DIGIT, _DIGIT, _DIGIT)  # canonical only
+_PLAIN: Final = re.compile(rb'(?<=\{"\$secret":")%s(?="\})' % _BASE64)
+_ENCRYPTED: Final = re.compile(rb'(?<=\{"\$secret":")%s(\d{1,9}):(\w{8}):([\w+/=]+)(?="\})' % ENCRYPTED.encode())
+_NONCE_BYTES: Final = 12
+_LEARNED_MAX: Final = 64
+
+
+class SecretCipher:
+    """The storage keys that one node knows. Usable from any thread.
+
+    Attributes:
+        may_encrypt: Returns whether every version of fdn that may read the stores can decrypt.
+    """
+
+    def __init__(self, key_file: KeyFile | None) -> None:
+        self.may_encrypt: Callable[[], bool] = bool
+        self._own = key_file.storage_keys if key_file else ()
+        self._learned: tuple[StorageKey, ...] = ()
+        # A node without a storage key has to open its `config.json` before it reaches a member.
+        derived = hashlib.blake2b(key=key_file.secret, digest_size=32, person=b"fdn config.json") if key_file else None
+        self._private = (StorageKey(0, derived.digest()),) if derived else ()
+        self._had_encrypted_file = False
+
+    @property
+    def shared(self) -> tuple[StorageKey, ...]:
+        """The keys that other members may have."""
+        return self._own + self._learned
+
+    @property
+    def store_key(self) -> StorageKey | None:
+        """The key for new rows, or None while they stay unencrypted."""
+        return max(self._own or self._learned, default=None) if self.may_encrypt() else None
+
+    @property
+    def file_key(self) -> StorageKey | None:
+        """The key for `config.json`, or None while it stays unencrypted."""
+        return max(self._own or self._private) if self.store_key or self._had_encrypted_file else None
+
+    def learn(self, keys: Iterable[StorageKey]) -> None:
+        """Keep the keys of a member, in memory only."""
+        self._learned = tuple(sorted({*self._learned, *keys} - {*self._own})[-_LEARNED_MAX:])
+
+    def for_store(self, data: bytes) -> bytes:
+        """Encrypt the sealed values in the JSON of a row."""
+        return _encrypted(data, self.store_key)
+
+    def for_file(self, data: bytes) -> bytes:
+        """Encrypt the sealed values in the JSON of `config.json`."""
+        return _encrypted(data, self.file_key)
+
+    def from_file(self, data: bytes) -> bytes:
+        """Decrypt the JSON of `config.json`. A file that was encrypted stays so."""
+        plain = self.decrypted(data)
+        self._had_encrypted_file = plain != data
+        return plain
+
+    def decrypted(self, data: bytes) -> bytes:
+        """Decrypt the values in JSON. A value stays as it is if it was altered, or if its key is unknown."""
+        keys = {_id(key): key for key in self.shared + self._private}
+
+        def decrypt(found: re.Match[bytes]) -> bytes:
+            if (key := keys.get(found[2])) is None:
+                return found[0]
+            from cryptography.exceptions import InvalidTag
+
+            try:
+                raw = base64.b64decode(found[3])
+                return base64.b64encode(_aes(key).decrypt(raw[:_NONCE_BYTES], raw[_NONCE_BYTES:], None))
+            except (InvalidTag, ValueError):
+                return found[0]
+
+        return _ENCRYPTED.sub(decrypt, data)
+
+    def lacks_key(self, data: bytes) -> bool:
+        """Return whether JSON holds a value whose key is unknown."""
+        return bool({it[2] for it in _ENCRYPTED.finditer(data)} - {_id(key) for key in self.shared + self._private})
+
+    def is_outdated(self, data: bytes) -> bool:
+        """Return whether JSON holds a secret that is unencrypted, or encrypted with a known key of a lower number."""
+        if (newest := self.store_key) is None:
+            return False
+        older = {_id(key) for key in self.shared if key.number < newest.number}
+        return bool(_PLAIN.search(data)) or any(it[2] in older for it in _ENCRYPTED.finditer(data))
+
+
+class EncryptedStore:
+    """The key-value store, as the configuration sees it: with plain seals in its rows.
+
+    Args:
+        ask_keys: Returns the storage keys of other members.
+
+    Attributes:
+        has_outdated: Whether `renew` may have work to do.
+    """
+
+    def __init__(
+        self, send: SendToStore, cipher: SecretCipher, ask_keys: Callable[[], Awaitable[Iterable[StorageKey]]]
+    ) -> None:
+        self.has_outdated = True
+        self._send = send
+        self._cipher = cipher
+        self._ask_keys = ask_keys
+
+    async def send(self, request: str, payload: dict[str, Any]) -> Any:
+        """Send `fdn.kv.get`, `fdn.kv.txn` or `fdn.kv.watch`."""
+        cipher = self._cipher
+        if "then" in payload:
+            has_secret = any(_PLAIN.search(it.get("value", b"")) for it in payload["then"])
+            if has_secret and cipher.may_encrypt() and not cipher.shared:
+                with contextlib.suppress(Unreachable):  # a member with a key encrypts the row later
+                    cipher.learn(await self._ask_keys())
+            steps = [it | {"value": cipher.for_store(it["value"])} if "value" in it else it for it in payload["then"]]
+            payload = payload | {"then": steps}
+        answer = await self._send(request, payload)
+        for row in rows_in(answer):
+            if cipher.lacks_key(value := bytes(row["value"])):
+                cipher.learn(await self._ask_keys())
+            self.has_outdated |= cipher.is_outdated(value)
+            row["value"] = cipher.decrypted(value)
+        return answer
+
+    async def renew(self) -> int:
+        """Encrypt each outdated row with the newest key, and return the number of such rows.
+
+        Raises:
+            Error: The store does not answer.
+        """
+        rows, cipher, count = DesiredRows(self._send), self._cipher, 0
+        self.has_outdated = False
+        try:
+            for row in (await rows.read_prefix(ROWS))[0]:
+                if row.value and cipher.is_outdated(row.value):
+                    value = cipher.for_store(cipher.decrypted(row.value))
+                    if not cipher.is_outdated(value):  # an altered value stays outdated
+                        count += 1
+                        self.has_outdated |= not await rows.replace([row], {row.key: value})
+        except BaseException:
+            self.has_outdated = True
+            raise
+        return count
+
+
+def _id(key: StorageKey) -> bytes:
+    return hashlib.blake2b(key=key.secret, digest_size=4, person=b"fdn key id").hexdigest().encode()
+
+
+def _aes(key: StorageKey) -> Any:
+    from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # only a node that stores a secret pays for it
+
+    return AESGCM(key.secret)
+
+
+def _encrypted(data: bytes, key: StorageKey | None) -> bytes:
+    if key is None:
+        return data
+
+    def encrypt(found: re.Match[bytes]) -> bytes:
+        nonce = os.urandom(_NONCE_BYTES)
+        raw = nonce + _aes(key).encrypt(nonce, base64.b64decode(found[0]), None)
+        return b"%s%d:%s:%s" % (ENCRYPTED.encode(), key.number, _id(key), base64.b64encode(raw))
+
+    return _PLAIN.sub(encrypt, data)
