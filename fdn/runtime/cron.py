@@ -45,7 +45,7 @@ class Cron:
             ) from error
         try:
             self.first(0.0)
-        except (cronsim.CronSimError, StopIteration) as error:
+        except (cronsim.CronSimError, StopIteration, ValueError) as error:  # `int` refuses some digits and lengths
             why = str(error) or "it is never due"
             raise ConfigError(
                 f"cron={expression!r}: {why}",
