@@ -19,6 +19,7 @@ from fdn.keys.keyring import Keyring, KeyWatch
 from fdn.keys.permissions import Permissions
 from fdn.keys.repetitions import Repetitions
 from fdn.keys.spreading import Spreading, reserved
+from fdn.parts import MEMBERS
 from fdn.runtime.control_plane import ControlPlane
 from fdn.runtime.facts import Fact, HandshakeRefused
 from fdn.runtime.sessions import Session
@@ -146,6 +147,10 @@ class Access:
         if changes and not self.keyring.may_change(session.key):
             why = f"the key of {session.peer} is a client's: only nodes change the authorised keys"
             self.audit("request denied", session.peer, f"{request}: {why}")
+            return Denied(why)
+        if permission_of(request) == MEMBERS and not self.keyring.may_change(session.key):
+            why = f"the key of {session.peer} is a client's: only members send {request}"
+            self.audit("request denied", session.peer, why)
             return Denied(why)
         denied = self.permissions.objection_to(session.peer, request, payload)
         if changes and denied is None:

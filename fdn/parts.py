@@ -11,7 +11,18 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 if TYPE_CHECKING:
     from fdn.port import Request
 
-__all__ = ("ADMIN", "FREE", "MEMBERS_ONLY", "PARTS", "PartOf", "Permission", "Requests", "resolve", "typed_request")
+__all__ = (
+    "ADMIN",
+    "FREE",
+    "MEMBERS",
+    "MEMBERS_ONLY",
+    "PARTS",
+    "PartOf",
+    "Permission",
+    "Requests",
+    "resolve",
+    "typed_request",
+)
 
 
 class Permission(NamedTuple):
@@ -130,6 +141,7 @@ def _each(prefix: str, names: str, permission: Permission) -> dict[str, Permissi
 
 
 FREE: Final = Permission("")
+MEMBERS: Final = Permission("", "<member>")  # every member, whatever the rules deny it, and no client
 ADMIN: Final = Permission("admin")
 # Prefixes of system services that no node forwards for a client, because they lie behind a permission check.
 MEMBERS_ONLY: Final = ("fdn.replica.",)
@@ -519,6 +531,8 @@ PARTS: Final = [
         plane="control",
         commands={"restart": ("fdn.services.restart.commands", "Drain a node, and start it again.")},
         requests=Requests("fdn.restart.", "fdn.services.restart.requests"),
+        rows="upgrade",
+        no_backup="its row describes a rolling restart of this cluster's nodes",
         exports=("fdn.services.restart.commands", "fdn.services.restart.requests"),
     ),
     PartOf(

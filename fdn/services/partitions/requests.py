@@ -4,7 +4,7 @@ from typing import Final
 
 import msgspec
 
-from fdn.parts import ADMIN, FREE, Permission
+from fdn.parts import ADMIN, MEMBERS, Permission
 from fdn.port import Request, request
 from fdn.services.partitions.tenant import PARTITIONS
 from fdn.services.streams.records import StreamRow
@@ -54,7 +54,7 @@ class RecoverPartitions(Request[list[PartitionInfo]]):
     empty: bool = False
 
 
-@request("fdn.partition.create", FREE)  # the first task may come from a member that may not write rows
+@request("fdn.partition.create", MEMBERS)  # the first task may come from a member that may not write rows
 class CreatePartitions(Request[None]):
     """Creates the empty partitions, unless they exist."""
 
@@ -66,7 +66,7 @@ class AwaitPartitions(Request[str]):
     serial: int
 
 
-@request("fdn.partition.rows", FREE)
+@request("fdn.partition.rows", MEMBERS)
 class ReadPartitionRows(Request[tuple[int, list[StreamRow], dict[str, tuple[str, ...]]]]):
     """Asks a member for its serial and the partitions' rows that follow `after`."""
 

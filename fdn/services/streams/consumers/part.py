@@ -24,6 +24,7 @@ from fdn.services.streams.consumers.options import durable_options
 from fdn.services.streams.consumers.requests import (
     POLL_S,
     FindStreams,
+    JoinGroup,
     LeaderQuery,
 )
 from fdn.services.streams.consumers.subscription import DurableSubscription
@@ -139,6 +140,11 @@ class ConsumersPart(Part):
             await streams.settled()
             return sorted(streams.overlapping(valid_pattern(request.pattern)))
         assert isinstance(request, LeaderQuery)
+        if isinstance(request, JoinGroup):  # the permission covers the pattern, which must not open every stream
+            await streams.settled()
+            if request.stream not in streams.overlapping(valid_pattern(request.pattern)):
+                message = f"no stream {request.stream[:200]!r} stores a subject of {request.pattern!r}"
+                raise NotFound(message, hint="`fdn stream ls` lists the streams and their subjects")
         name = request.NAME.replace(_PREFIX, _AT_LEADER)
         return await streams.ask(request.stream, name, request, timeout_s=timeout_s or 2 * POLL_S)
 

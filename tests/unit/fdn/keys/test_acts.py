@@ -74,7 +74,11 @@ def test_a_declared_subject_takes_fields_of_the_payload(payload, subject, monkey
         ({"op": "put", "key": "fdn.alerts/ledger"}, "alerts"),
         ({"op": "add", "key": "fdn.streams/orders"}, "streams"),
         ({"op": "delete", "key": "fdn.config/head"}, "config"),
-        ({"op": "delete", "key": "fdn.", "prefix": True}, "alerts backup config healing partitions streams tuning"),
+        ({"op": "put", "key": "fdn.upgrade/run"}, "upgrade"),
+        (
+            {"op": "delete", "key": "fdn.", "prefix": True},
+            "alerts backup config healing partitions streams tuning upgrade",
+        ),
         ({"op": "delete", "key": "fdn."}, ""),
         ({"op": "get", "key": "fdn.alerts/ledger"}, ""),
         ({"op": "add", "key": "fdn.counter/visits"}, ""),
