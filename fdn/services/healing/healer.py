@@ -160,6 +160,8 @@ class HealingLoop:
             return ended("right", f"the problem was still there after {rough_duration(age_s)}") if is_right else action
         if action.outcome == "undoing":
             return ended("undone", action.result) if self._ordered == (action.number, "undoing") else action
+        if event := remedy.obsolete(action, situation):
+            return ended("stopped", f"{event} after {rough_duration(age_s)}")
         if verdict := remedy.check(action, situation):
             return ended("helped", f"{action.expect}, after {rough_duration(age_s)}")
         if verdict is None and age_s < action.within_s:

@@ -105,7 +105,7 @@ class ReplaceRemedy(Remedy):
             if (member := situation.members.get(gone.node)) is None or member.status != "dead":
                 continue
             short = [it for it in situation.of_kind(*_SHORTFALLS) if gone.id in it.causes]
-            stores = sum(it.storage == "disk" and not it.witness for it in living)
+            stores = sum(it.storage == "disk" and not (it.witness or it.stateless or it.retiring) for it in living)
             curable = [it for it in short if it.numbers.get("wanted_copies", 3) <= stores]
             has_vote = member.node in _voters(situation)
             has_learner = any(it.role == "learner" for it in living)
@@ -121,7 +121,7 @@ class ReplaceRemedy(Remedy):
                     basis=process_of(member),
                     action=f"give the {what} of {member.name} to other members",
                     expect=f"the cluster has its full redundancy without {member.name}",
-                    obstacle="" if lost else "no spare member can take over; start another node with a data_dir",
+                    obstacle="" if lost else "no spare member can take over; start another state node with a data_dir",
                 )
                 steps.append(step)
         return steps
@@ -134,6 +134,10 @@ class ReplaceRemedy(Remedy):
         _give_up_copies(self, node)
         if (consensus := self.kernel.consensus.awake) is not None:
             consensus.give_up_voter(node)
+
+    def obsolete(self, action: HealingAction, situation: Situation) -> str:
+        member = situation.members.get(action.node)
+        return f"{action.node} came back" if member is not None and member.reachable else ""
 
     def check(self, action: HealingAction, situation: Situation) -> bool | None:
         has_learner = any(

@@ -26,7 +26,8 @@ _WHY_MAX: Final = 700
 class Remedy(abc.ABC):
     """One way to end a kind of problem. All methods run on the control plane's loop.
 
-    The healer calls `precondition`, `actors` and `check`. Each acting node checks the fence, and calls `act` or `undo`.
+    The healer calls `precondition`, `actors`, `obsolete` and `check`.
+    Each acting node checks the fence, and calls `act` or `undo`.
     A new healer repeats its predecessor's order, so `act` and `undo` must be harmless the second time.
     """
 
@@ -47,6 +48,10 @@ class Remedy(abc.ABC):
     @abc.abstractmethod
     async def act(self, action: HealingAction) -> None:
         """Carry the action out on this node."""
+
+    def obsolete(self, action: HealingAction, situation: Situation) -> str:
+        """Return the event that has ended the action's cause, if any. The action gets no credit for its effect."""
+        return ""
 
     def check(self, action: HealingAction, situation: Situation) -> bool | None:
         """Return True if the action has helped, False if it does harm, and None while neither is known."""

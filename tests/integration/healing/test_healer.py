@@ -2,10 +2,12 @@
 
 import asyncio
 import contextlib
+from unittest.mock import AsyncMock
 
 import pytest
 
 import fdn
+from fdn.services.healing.node_remedies import ReplaceRemedy
 from fdn.settings import ConsensusSettings
 from fdn.testing import Cluster, virtual
 
@@ -136,6 +138,26 @@ async def test_a_dead_healers_vote_and_copy_are_replaced_and_its_late_order_is_r
         await outcome(cluster, "helped", other)
         await cluster.advance(5)
         assert [it.id for it in await cluster[other].problems.ls()] == [f"node_gone:{former.name}"]
+
+
+@pytest.mark.parametrize("has_spare", [False, True])
+@virtual
+async def test_replace_needs_a_spare_that_stores_and_takes_no_credit_for_a_return(has_spare, monkeypatch):
+    monkeypatch.setattr(ReplaceRemedy, "act", AsyncMock())  # the copies are still missing when the node returns
+    slow = {"streaming": {"repair_after_s": 3600}, "healing": {"enable": ["replace"]}}
+    async with Cluster(3, parts=slow, consensus=ConsensusSettings(voters_target=3, dead_after_s=3600)) as cluster:
+        await cluster[0].streams.create("orders", "orders.>")
+        await cluster.advance(5)
+        await cluster.start("w1", stateless=not has_spare)
+        await cluster.advance(10)
+        cluster.partition(["n1", "n2", "w1"], ["n3"])
+        await cluster.advance(35)
+        plan = await cluster[0].healing.plan()
+        assert [it.obstacle[:15] for it in plan] == ["no spare member"] * (not has_spare)
+        cluster.heal()
+        await cluster.advance(20)
+        actions = (await cluster[0].healing.history()).actions
+        assert [(it.outcome, it.result[:12]) for it in actions] == [("stopped", "n3 came back")] * has_spare
 
 
 @pytest.mark.parametrize(
