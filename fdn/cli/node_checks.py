@@ -89,7 +89,7 @@ _Fault = tuple[Verdict, str, str]
 def _answers(missing: Mapping[str, str]) -> Iterator[_Fault]:
     hints = {
         "outdated": "upgrade them, or run `fdn doctor` on their machines",
-        "denied": "allow the answering node `admin doctor`, or name another node with --join",
+        "denied": "allow the answering node `admin doctor.read`, or name another node with --join",
     }
     for reason, names in _grouped(missing).items():
         hint = hints.get(reason, f"see `fdn why {names[0]}`")

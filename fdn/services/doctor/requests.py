@@ -9,7 +9,7 @@ from fdn.port import Request, request
 
 __all__ = ("ClusterCheckup", "ExamineCluster", "ExamineNode", "KeyCheckup", "NodeCheckup")
 
-_DOCTOR = Permission("admin", "doctor")
+_DOCTOR = Permission("admin", "doctor.read")
 
 
 class KeyCheckup(msgspec.Struct, frozen=True):

@@ -10,6 +10,7 @@ import pytest
 import fdn
 from fdn.keys.authorized import AuthorizedKey
 from fdn.keys.files import KeyFolder
+from fdn.keys.patterns import admin_requests
 from fdn.keys.rules import Rule
 from fdn.parts import PARTS
 from fdn.testing import Cluster, virtual
@@ -91,3 +92,8 @@ async def test_a_permission_for_one_name_opens_no_other(tmp_path):
         assert await client.call("fdn.stream.join", join | {"stream": "news"}, channel="coordination")
         with pytest.raises(fdn.NotFound, match="stores a subject"):
             await client.call("fdn.stream.join", join | {"stream": "orders"}, channel="coordination")
+
+
+def test_no_subject_of_admin_has_only_one_part():
+    """`deny NAME admin *` denies every request only as long as that pattern matches none."""
+    assert [it for it in admin_requests() if "." not in it] == []
