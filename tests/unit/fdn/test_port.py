@@ -56,7 +56,7 @@ async def test_a_node_answers_every_declared_request():
         fields |= {"ids": [], "tasks": [], "signal": "s", "signal_id": "1", "index": 0, "data": b"x", "act": "stop"}
         fields |= {"file": {"id": "a" * 16, "size": 1, "digest": b""}, "tree": {"name": "t"}}
         fields |= {"module": "m", "digest": "d", "words": [], "modules": []}
-        of_prefix = {"task": {"id": "1"}, "child": {"after": 0}}
+        of_prefix = {"task": {"id": "1"}, "child": {"after": 0}, "foresight": {"match": []}}
         of_prefix["backup"] = {"id": "1", "offset": 0, "error": "", "file": "", "manifest": {"id": "1"}, "only": ["x"]}
         for name, kind in (each for requests in TYPED for each in requests.kinds.items()):
             given = fields | of_prefix.get(name.split(".")[1], {})
