@@ -11,6 +11,7 @@ import itertools
 import logging
 import math
 import secrets
+import threading
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, Protocol
 
@@ -423,7 +424,7 @@ class Requester:
                 elif self._held:
                     self._open_session()  # those that are late are told so by `_look`
                 return
-            self.session = SessionRequests(answer.result)
+            self.session = SessionRequests(answer.result, threading.Lock())
             self._renew_later()
             self._release_held()
 

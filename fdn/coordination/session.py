@@ -1,7 +1,7 @@
 """One session's requests: their numbers, and up to which of them the answers have come."""
 
-import threading
-from typing import Final
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any, Final
 
 __all__ = ("WINDOW", "SessionRequests")
 
@@ -9,20 +9,21 @@ WINDOW: Final = 256  # as many answers as a session's state keeps, see `MachineL
 
 
 class SessionRequests:
-    """The numbers of one session. Both loops of a node may use it.
+    """The numbers of one session.
 
     Args:
         handle: What the session goes by.
+        lock: A lock, if two threads use the session.
 
     Attributes:
         handle: As given.
     """
 
-    def __init__(self, handle: int) -> None:
+    def __init__(self, handle: int, lock: AbstractContextManager[Any] | None = None) -> None:
         self.handle = handle
         self._next = 1
         self._open: dict[int, None] = {}  # without their answer, the oldest first
-        self._lock = threading.Lock()
+        self._lock = nullcontext() if lock is None else lock
 
     @property
     def full(self) -> bool:

@@ -48,7 +48,7 @@ class ActorMethod:
         self.returns = _decodable(f"the result of {target}", hints.get("return", Any))
 
     def name_arguments(
-        self, args: Sequence[_Encoded] | dict[str, _Encoded], kwargs: Mapping[str, _Encoded]
+        self, args: Sequence[_Encoded] | dict[str, bytes] | dict[str, msgspec.Raw], kwargs: Mapping[str, _Encoded]
     ) -> dict[str, bytes]:
         """Return a call's encoded arguments by name.
 
@@ -57,6 +57,7 @@ class ActorMethod:
         """
         if not (args or kwargs or self.required):
             return {}
+        named: dict[str, _Encoded]
         named = dict(args) if isinstance(args, dict) else dict(zip(self._positions, args, strict=False))
         named.update(kwargs)
         if len(named) != len(args) + len(kwargs) or not self.required <= named.keys() <= self._types.keys():

@@ -57,7 +57,9 @@ async def test_a_link_that_gets_slower_is_announced_and_a_long_one_is_not(rises)
         seen = [it for each in await watch(cluster, "link_degrading", 62, delay) for it in each]
         first, second = (node.name for node in cluster.nodes)
         assert {it.subject for it in seen} == ({f"{first}@{second}", f"{second}@{first}"} if rises else set())
-        assert not rises or seen[0].numbers["left_s"] > 5
+        if rises:  # by 8 ms of round trip a second
+            first = seen[0].numbers
+            assert 0 < first["left_s"] == pytest.approx((first["limit_s"] - first["round_trip_s"]) / 0.008, rel=0.25)
 
 
 @pytest.mark.parametrize("step_s", [1, 10])
