@@ -296,7 +296,7 @@ PARTS: Final = [
         "tasks",
         "fdn.services.tasks.part:TasksPart",
         settings=("fdn.services.tasks.settings:TaskSettings",),
-        commands={"task": ("fdn.services.tasks.commands", "List, inspect, submit, retry and cancel background tasks.")},
+        commands={"task": ("fdn.services.tasks.commands", "List, inspect, submit and steer tasks and workflows.")},
         page="fdn.services.tasks.page",
         backup="fdn.services.tasks.backup:TasksBackup",
         requests=Requests("fdn.task.", "fdn.services.tasks.requests"),

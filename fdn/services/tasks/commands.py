@@ -148,7 +148,7 @@ def _is_known(client: "Client", name: str) -> bool:
 @examples("fdn task stats", "fdn task ls --state failed --since 2h", "fdn task retry --all --error Timeout")
 @click.group("task")
 def command() -> None:
-    """List, inspect, submit, retry and cancel background tasks and workflows."""
+    """List, inspect, submit and steer tasks and workflows."""
 
 
 @examples("fdn task ls", "fdn task ls thumbnail --state failed --since 2h", "fdn task ls --error Timeout --json")

@@ -35,7 +35,7 @@ _ATTEMPTS: Final = (
 @examples("fdn tune status", "fdn tune history", "fdn tune off")
 @click.group("tune")
 def command() -> None:
-    """Show, stop and resume the self-tuning of fdn's own pools, windows and batches."""
+    """Show, stop and resume the self-tuning of fdn's limits."""
 
 
 @examples("fdn tune status", "fdn tune status --json")
