@@ -184,8 +184,8 @@ def recover(invocation: Invocation, /, folders: tuple[Path, ...], dry_run: bool,
 
     Stop all nodes first, and pass the data directories of all survivors. Start the chosen node without `join`: it
     founds a new cluster. Join the other nodes to it with their directories, which keep their streams. For a directory
-    on another machine, run the command there with --into. Then run `fdn stream recover '*'`. Writes that only the
-    lost voters stored are lost.
+    on another machine, run the command there with --into. Then run `fdn stream recover '*'`, and
+    `fdn partition recover` for tasks and actors. Writes that only the lost voters stored are lost.
     """
     from fdn.coordination.recovery import Remains, follow_recovery, recover_from
 
@@ -206,6 +206,7 @@ def recover(invocation: Invocation, /, folders: tuple[Path, ...], dry_run: bool,
                 note(f"then start {identity.name} with its data_dir, and let it join")
             note(f"empty no surviving data_dir, as it may hold streams: `fdn raft recover DIR --into {cluster_id}`")
             note("when all survivors run, continue the streams: `fdn stream recover '*'`")
+            note("and continue the tasks and actors: `fdn partition recover`")
     invocation.emit(rows, *_SURVEY)
     return ExitCode.OK if remains.best is not None else ExitCode.DEGRADED
 

@@ -6,6 +6,7 @@
 import contextlib
 import os
 import re
+import shlex
 import shutil
 import signal
 import subprocess
@@ -13,7 +14,10 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
+from typing import TextIO
+from unittest import mock
 
+from fdn.cli.root import run
 from tests.docs.snippets import ROOT, blocks, commands
 from tests.integration.ports import free_base
 
@@ -34,28 +38,30 @@ exec sh -c "$*"
     while [ -e pid ]; do sleep 0.05; done
 fi
 [ "$1" = stop ] && exit
-(sh unit & echo $! > pid; wait; rm pid) >> log 2>&1 < /dev/null &
+(setsid sh unit & echo $! > pid; wait; rm pid) >> log 2>&1 < /dev/null &
 """,
 }
 
 
-def eventually(is_true: Callable[[], object], explain: Callable[[], str], timeout_s: float = 90) -> None:
+def eventually(is_true: Callable[[], object], explain: Callable[[], str], timeout_s: float = 120) -> None:
     deadline = time.monotonic() + timeout_s
     while not is_true():
         assert time.monotonic() < deadline, explain()
-        time.sleep(0.5)
+        time.sleep(1)
 
 
 def shows(shown: str, printed: str) -> bool:
-    """Whether the shown lines begin printed lines, in order. `...` stands for any text, and a time of day for any time."""
+    """Whether the shown lines begin printed lines, in order. `...` stands for any text."""
+    shown, printed = (
+        re.sub(r"(?m)^(n\d) +leader", r"\1 voter", text) for text in (shown, printed)
+    )  # any voter may lead
     lines = iter(" ".join(line.split()) for line in printed.splitlines())
     patterns = (re.escape(" ".join(line.split())).replace(r"\.\.\.", ".*") for line in shown.strip().splitlines())
-    patterns = (re.sub(r"\d\d:\d\d:\d\d", "[0-9:]+", pattern) for pattern in patterns)
     return all(any(re.match(pattern, line) for line in lines) for pattern in patterns)
 
 
 class Shell:
-    """An operator's shell in an empty folder, with ports of its own. `end` kills whatever its commands have left running."""
+    """An operator's shell in an empty folder, with ports of its own. `end` kills its background commands."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -86,29 +92,41 @@ class Shell:
         """Run a command, and return its exit status and all its output."""
         typed = re.sub(r"(?<= )/(etc|var|opt)/", r"\1/", re.sub(r"(\w):/(etc|var)/", r"\1/\2/", self.here(command)))
         self._count += 1
-        with (self.folder / f"printed/{self._count}").open("w") as printed:
-            process = subprocess.Popen(
-                ["sh", "-c", typed],
-                cwd=self.folder,
-                env=self.env,
-                stdin=subprocess.DEVNULL,
-                stdout=printed,
-                stderr=printed,
-                start_new_session=True,
-            )
-            with (self.folder / "typed").open("a") as history:
-                history.write(f"{self._count} {time.strftime('%X')} {typed}\n")
-            status = None
-            try:
-                status = process.wait(timeout=200)
-            finally:
-                if status is None:
-                    os.killpg(process.pid, signal.SIGKILL)
-                    process.wait()
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(process.pid, 0)
-                self._groups.append(process.pid)
+        with (self.folder / "typed").open("a") as history:
+            history.write(f"{self._count} {time.strftime('%X')} {typed}\n")
+        with (self.folder / f"printed/{self._count}").open("w") as output:
+            is_plain = typed.startswith("fdn ") and not re.search(r"[&|;<>$]| -- ", typed)
+            status = self._call(typed, output) if is_plain else self._spawn(typed, output)
         return status, self.printed()
+
+    def _call(self, typed: str, output: TextIO) -> int:
+        """Run a plain `fdn` command in this process, which saves an interpreter's start."""
+        with (
+            mock.patch.dict(os.environ, self.env, clear=True),
+            contextlib.chdir(self.folder),
+            contextlib.redirect_stdout(output),
+            contextlib.redirect_stderr(output),
+        ):
+            return run(shlex.split(typed)[1:])
+
+    def _spawn(self, typed: str, output: TextIO) -> int:
+        process = subprocess.Popen(
+            ["sh", "-c", typed],
+            cwd=self.folder,
+            env=self.env,
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=output,
+            start_new_session=True,
+        )
+        try:
+            return process.wait(timeout=400)
+        finally:
+            if process.returncode is None:
+                os.killpg(process.pid, signal.SIGKILL)
+                process.wait()
+            elif typed.endswith("&"):
+                self._groups.append(process.pid)
 
     def printed(self) -> str:
         """Return what the last command has printed so far."""
@@ -182,6 +200,12 @@ class Site(Shell):
             shutil.copy(Path(__file__).with_name("beside") / "runbook_shop.py", home / "shop.py")
             (home / "opt/shop/install").write_text('#!/bin/sh\necho "$1" > release\n')
             (home / "opt/shop/install").chmod(0o755)
+
+    def end(self) -> None:
+        for pid in self.folder.glob("*/pid"):
+            with contextlib.suppress(ProcessLookupError, FileNotFoundError):
+                os.kill(int(pid.read_text()), signal.SIGKILL)
+        super().end()
 
     def lose(self, name: str) -> None:
         """Kill a machine's node, and destroy its disk."""

@@ -1,4 +1,4 @@
-"""Each runbook's commands end the fault that its page describes, in one cluster of real processes that loses no data."""
+"""Each runbook's commands end the fault that its page describes, in one cluster of real processes."""
 
 import contextlib
 import http.server
@@ -30,7 +30,9 @@ class Shop(Site):
         self.orders: list[int] = []
 
     def begin(self) -> None:
-        self.run(f"fdn keys init --dir keys && for name in ops {' '.join(NODES)}; do fdn keys issue $name; done")
+        self.run("fdn keys init")
+        for name in ("ops", *NODES):
+            self.run(f"fdn keys issue {name}")
         for name in NODES:
             self.run(f"scp keys/{name}.key keys/authorized {name}:/etc/fdn/keys/ && ssh {name} systemctl start shop")
         self.settle()
@@ -42,13 +44,13 @@ class Shop(Site):
     def settle(self) -> None:
         """Wait until both workers serve, and the stream has three copies."""
         self.look("fdn service ls prices", "prices w1\nprices w2")
-        self.look("fdn stream ls", "orders ... n1")
+        self.look("fdn stream ls", "orders ... n..., n..., n... -")
 
     def order(self) -> None:
         number = len(self.orders)
         with self.client() as client:
             client.kv.put(f"order/{number}", "paid", timeout=60)
-            client.publish("orders.new", number, id=str(number), timeout=60)
+            client.publish("orders.new", number, id=str(number))
             client.submit("fulfil", number, id=f"order-{number}")
             client.actor("cart", "ann").add(number)
             assert client.submit("double", number).result(timeout=60) == 2 * number
@@ -120,7 +122,7 @@ def test_stuck_tasks(shop: Shop):
 def test_leaked_key(shop: Shop):
     leaked = shop.folder / "leaked"
     shutil.copytree(shop.folder / "w1/etc/fdn/keys", leaked)
-    shop.run("FDN_KEY_FILE=leaked/w1.key fdn kv ls")
+    shop.run("FDN_KEY_FILE=leaked/w1.key fdn kv ls", "order/0")
     shop.follow(PAGES / "leaked-key.md", "Symptom", "Steps", "Check")
     status, printed = shop.attempt("FDN_KEY_FILE=leaked/w1.key fdn kv ls")
     assert status, printed
@@ -142,7 +144,7 @@ def test_slow_service(shop: Shop):
     (shop.folder / "w2/slow").touch()
     with shop.traffic() as errors:
         shop.follow(PAGES / "slow-service.md", "Symptom", "Steps")
-        shop.look("fdn service ls prices", "prices w2 ... draining")
+        shop.look("fdn service ls prices", "prices w2 serving no")
         (shop.folder / "w2/slow").unlink()
         shop.follow(PAGES / "slow-service.md", "After the repair", "Check")
     assert not errors
@@ -163,7 +165,8 @@ def test_upgrade(shop: Shop):
 def test_lost_majority(shop: Shop):
     shop.lose("n2")
     shop.lose("n3")
-    shop.follow(PAGES / "lost-majority.md", "Symptom", "Steps", "Check")
+    printed = shop.follow(PAGES / "lost-majority.md", "Symptom", "Steps", "Check")
+    assert any("recovered as cluster" in text and "`fdn partition recover`" in text for text in printed)
     shop.settle()
 
 
@@ -219,7 +222,9 @@ def test_production_in_ten_minutes(tmp_path: Path):
             shell.follow(page, "Keys", "Start", "Alerts, backup and dashboard")
             eventually(lambda: "token=" in shell.printed(), shell.printed)
             address, token = re.findall(r"(http://\S+/)\?token=(\S+)", shell.printed())[0]
-            request = urllib.request.Request(f"{address}api/feed/overview", headers={"Authorization": f"Bearer {token}"})
+            request = urllib.request.Request(
+                f"{address}api/feed/overview", headers={"Authorization": f"Bearer {token}"}
+            )
             with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=30) as answer:
                 assert b"n3" in answer.read()
             assert notifications

@@ -1,4 +1,4 @@
-"""The application of the runbooks: a service, tasks, a workflow that waits, an actor, a stream and live configuration."""
+"""The app of the runbooks: a service, tasks, a workflow that waits, an actor, a stream and live configuration."""
 
 import asyncio
 from pathlib import Path
