@@ -90,7 +90,7 @@ class Shell:
 
     def attempt(self, command: str) -> tuple[int, str]:
         """Run a command, and return its exit status and all its output."""
-        typed = re.sub(r"(?<= )/(etc|var|opt)/", r"\1/", re.sub(r"(\w):/(etc|var)/", r"\1/\2/", self.here(command)))
+        typed = re.sub(r"(?<=[ '])/(etc|var|opt)/", r"\1/", re.sub(r"(\w):/(etc|var)/", r"\1/\2/", self.here(command)))
         self._count += 1
         with (self.folder / "typed").open("a") as history:
             history.write(f"{self._count} {time.strftime('%X')} {typed}\n")

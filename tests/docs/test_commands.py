@@ -17,6 +17,7 @@ SHELL = re.compile(
     r"source \.venv/bin/activate|kill -9 \d+|pip install /path/to/the/clone|dig @127\.0\.0\.1 -p \d+ .*"
     r"|traefik (--(entrypoints|providers\.consulcatalog)\.[\w.]+=\S+ ?)+"  # run by tests/integration/services
 )
+IN_A_SHELL = re.compile(r"docs/(runbooks/|how-to/production)")  # test_runbooks.py types these pages into a shell
 
 LINES = [
     pytest.param(document, command, id=f"{name_of(document)}: {command}")
@@ -24,6 +25,7 @@ LINES = [
     for block in blocks(document)
     if block.language in ("console", "sh")
     for command, _ in commands(block)
+    if not (IN_A_SHELL.match(name_of(document)) and re.match(r"(for|ssh|scp) |.* &$", command))
 ]
 INLINE = [
     pytest.param(found[1].split(), id=f"{name_of(document)}: fdn {found[1]}")

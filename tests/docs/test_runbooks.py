@@ -184,7 +184,7 @@ def test_full_disk(shop: Shop):
     if not shutil.which("nsenter") or shop.attempt("unshare -rm true")[0]:
         pytest.skip("a small disk needs a mount namespace")
     shop.run("ssh n3 systemctl stop shop && mv n3/var n3/moved && mkdir n3/var")
-    mount = "mount -t tmpfs -o size=64m disk n3/var && cp -a n3/moved/. n3/var && echo $$ > n3/namespace && sleep 3600"
+    mount = "mount -t tmpfs -o size=256m disk n3/var && cp -a n3/moved/. n3/var && echo $$ > n3/namespace && sleep 3600"
     shop.run(f"unshare -rm sh -c '{mount}' &")
     shop.look("ssh n3 test -d /var/lib/fdn", "")
     shop.run("ssh n3 systemctl start shop")
