@@ -206,7 +206,7 @@ VERBS: Final = {
     "fuzz": Verb("a hostile peer with real sockets against real nodes: crashes, memory, latency; --help", _RUN, fuzz),
     "docs": Verb("run every snippet and check every link; arguments go to pytest; --help", _DEV, docs, _DOCS_OPTIONS),
     "release": Verb(
-        "wheel and source archive in dist/, the wheel tested in an empty environment", _DEV, release.release, ""
+        "wheel and source archive in dist/; wheel and git URL run the README's example", _DEV, release.release, ""
     ),
 }
 

@@ -1,4 +1,8 @@
-"""`release`: build wheel and source archive, test the wheel where nothing else is installed, put both into dist/."""
+"""`release`: build wheel and source archive, test them where nothing else is installed, and put both into dist/.
+
+The wheel and the checkout's git URL are each installed into an empty environment, and run the README's example there.
+The git URL installs the last commit, without uncommitted changes.
+"""
 
 import os
 import shutil
@@ -43,7 +47,7 @@ def build(root: Path, into: Path) -> list[Path]:
 
 
 def release(root: Path, arguments: Sequence[str]) -> int:
-    """Build, test the wheel, and only then fill dist/."""
+    """Build, test both ways to install, and only then fill dist/."""
     if arguments:
         print(f"tools: release takes no arguments, got {' '.join(arguments)!r}", file=sys.stderr)
         return 2
@@ -51,7 +55,7 @@ def release(root: Path, arguments: Sequence[str]) -> int:
         files = build(root, Path(scratch))
         (wheel,) = (file for file in files if file.suffix == ".whl")
         tested = subprocess.run(
-            [sys.executable, "-m", "pytest", "tests/house/test_wheel.py"],
+            [sys.executable, "-m", "pytest", "tests/house/test_wheel.py", "--long"],
             cwd=root,
             env={**os.environ, "WHEEL_UNDER_TEST": str(wheel)},
             check=False,

@@ -1,6 +1,7 @@
 """The built wheel holds one package, three aliases and the `fdn` command, and works where nothing else is installed.
 
 `python3 -m tools release` names the wheel to test in WHEEL_UNDER_TEST; otherwise one is built here.
+Only that command runs the README's example, from the wheel and from the checkout's git URL.
 """
 
 import json
@@ -13,6 +14,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.docs.conftest import PORTS, Stage
+from tests.docs.readme import survive_kill
+from tests.integration.ports import free_base
 from tools import release
 from tools.progress import StepFailedError
 
@@ -148,3 +152,31 @@ def test_pytest_finds_the_plugin_when_installed(installed: Environment):
 def test_installed_libraries_agree(installed: Environment):
     done = installed.pip("check")
     assert done.returncode == 0, done.stdout
+
+
+def run_readme(environment: Environment, folder: Path) -> None:
+    stage = Stage(folder, free_base(groups=PORTS // 4), installed=environment.bin)
+    try:
+        where = stage.run("python -c 'import fdn; print(fdn.__file__)'")
+        assert Path(where.strip()).is_relative_to(environment.folder)
+        survive_kill(stage)
+    finally:
+        stage.end()
+
+
+@pytest.mark.long
+def test_wheel_runs_the_readme(installed: Environment, tmp_path: Path):
+    run_readme(installed, tmp_path)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(480)
+def test_git_url_runs_the_readme(tmp_path_factory: pytest.TempPathFactory, tmp_path: Path):
+    if not (ROOT / ".git").exists():
+        pytest.skip("this copy is no git checkout")
+    environment = Environment(tmp_path_factory.mktemp("git"))
+    done = environment.pip("install", "--disable-pip-version-check", f"git+{ROOT.as_uri()}")
+    if done.returncode:
+        skip_without_index(done.stdout + done.stderr)
+    assert done.returncode == 0, done.stderr
+    run_readme(environment, tmp_path)
