@@ -34,6 +34,7 @@ __all__ = (
     "duration",
     "long_duration",
     "output_options",
+    "split_addresses",
     "target_options",
 )
 
@@ -224,6 +225,11 @@ def output_options(command: _Command) -> _Command:
     return command
 
 
+def split_addresses(typed: tuple[str, ...]) -> tuple[str, ...]:
+    """Split each `--join` at its commas, as `FDN_JOIN` is split. A value without an address stays, to be refused."""
+    return tuple(address for text in typed for address in text.replace(",", " ").split() or [text])
+
+
 def target_options(command: _Command) -> _Command:
     """Add `--join`, `--context` and `--timeout`; for every command that talks to a running node."""
     options = (
@@ -234,7 +240,7 @@ def target_options(command: _Command) -> _Command:
             metavar="HOST:PORT",
             help="A node to talk to; may be repeated.",
             expose_value=False,
-            callback=_store(lambda invocation, value: setattr(invocation, "join", tuple(value))),
+            callback=_store(lambda invocation, value: setattr(invocation, "join", split_addresses(value))),
         ),
         click.option(
             "--context",

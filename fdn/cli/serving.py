@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from fdn._dataclass import dataclass
-from fdn.cli.options import DEFAULT_TARGET, Invocation
+from fdn.cli.options import DEFAULT_TARGET, Invocation, split_addresses
 from fdn.cli.output import note
 from fdn.config_file import Loaded
 from fdn.environments import ENVIRONMENTS
@@ -68,7 +68,7 @@ class NodeOptions:
         if stateless:
             given["stateless"] = True
         if alone or join:
-            given["join"] = join
+            given["join"] = split_addresses(join)
         if alone or discover:
             given["discovery.sources"] = sources
         if alone or discover == ("",):

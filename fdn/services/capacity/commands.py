@@ -67,7 +67,7 @@ def command(invocation: Invocation, /, utilization: str | None, instances: bool,
     else:
         invocation.emit(report["services"], *_SERVICES)
     if not report["services"]:
-        note("no member offers a service")
+        note("no member that answered offers a service" if silent else "no member offers a service")
     return ExitCode.DEGRADED if silent else ExitCode.OK
 
 

@@ -1,16 +1,20 @@
 """`fdn advise`: settings and lines of code to change, each with its measurement."""
 
+from typing import Final
+
 import click
 
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.gathered import echo
 from fdn.cli.options import Invocation, output_options, target_options
-from fdn.services.foresight.commands.shared import duration_within, findings, selection_options
+from fdn.services.foresight.commands.shared import duration_within, findings, note_unknown, selection_options
 from fdn.services.foresight.requests import ListAdvice
 from fdn.units import format_duration
 
 __all__ = ("command",)
+
+_RULES: Final = ("blocking_handler", "too_few_workers", "too_few_instances", "hot_key", "hot_instance")
 
 
 @examples("fdn advise", "fdn advise blocking_handler --for 30s", "fdn advise orders --json")
@@ -34,6 +38,8 @@ def command(invocation: Invocation, /, match: tuple[str, ...], limit: int, watch
     """
     with connected(invocation) as client:
         found = findings(client, ListAdvice(match, limit, watch_s=watch_s), extra_s=watch_s)
+        if not found.rows:
+            note_unknown(client, match, "rule", _RULES)
     if invocation.is_json:
         invocation.emit(found.rows)
         return

@@ -10,8 +10,16 @@ from fdn.cli.gathered import clock, echo
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Column, note
 from fdn.metrics.forecast import DAY_S
-from fdn.services.foresight.commands.shared import bars, duration_within, figure, findings, selection_options
+from fdn.services.foresight.commands.shared import (
+    bars,
+    duration_within,
+    figure,
+    findings,
+    note_unknown,
+    selection_options,
+)
 from fdn.services.foresight.requests import Anomaly, ListAnomalies
+from fdn.services.foresight.signals import OF_CLUSTER, OF_NODE
 from fdn.units import format_duration
 
 __all__ = ("command",)
@@ -35,6 +43,8 @@ def command(invocation: Invocation, /, match: tuple[str, ...], limit: int, last:
     """
     with connected(invocation) as client:
         found = findings(client, ListAnomalies(match, limit, last_s=last))
+        if not found.rows:
+            note_unknown(client, match, "signal", (it.name for it in (*OF_NODE, *OF_CLUSTER)))
     if found.young:
         note(f"note: {found.young:,} series have too little history; a detector needs a minute")
     if invocation.is_json or found.rows:

@@ -1,20 +1,23 @@
 """What the three commands share: their arguments, their request, and the text of figures."""
 
-from collections.abc import Callable, Sequence
+import difflib
+from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
+from fdn.cli.connection import ask
 from fdn.cli.gathered import note_missing
 from fdn.cli.options import long_duration
-from fdn.cli.output import note
+from fdn.cli.output import note, printable
+from fdn.errors import Error
 from fdn.services.foresight.requests import Findings, ForesightQuery
 from fdn.units import format_duration, format_size
 
 if TYPE_CHECKING:
     from fdn.sync import Client
 
-__all__ = ("bars", "duration_within", "figure", "findings", "selection_options")
+__all__ = ("bars", "duration_within", "figure", "findings", "note_unknown", "selection_options")
 
 _Row = TypeVar("_Row")
 _Command = TypeVar("_Command", bound=Callable[..., Any])
@@ -49,6 +52,21 @@ def findings(
     if found.omitted:
         note(f"note: {found.omitted:,} more are not shown; raise --limit or the setting foresight.series_max")
     return found
+
+
+def note_unknown(client: "Client", match: Sequence[str], kind: str, kinds: Iterable[str]) -> None:
+    """Note each word that names no `kind`, service or node, so that a misspelling does not read as "all is well"."""
+    if not (words := [it for it in match if not set(it) & set("*?[@:/")]):
+        return
+    try:
+        services, members = ask(client, "fdn.node.services"), ask(client, "fdn.node.members")
+    except Error:  # a key may lack these permissions
+        return
+    names = {it.lower(): it for it in (*kinds, *(it["service"] for it in services), *(it["name"] for it in members))}
+    for word in words:
+        if (typed := word.strip().lower()) not in names and typed.rpartition(".")[0] not in names:
+            near = "".join(f"; did you mean {names[it]!r}?" for it in difflib.get_close_matches(typed, names, 1))
+            note(printable(f"note: no {kind}, service or node is named {word!r}{near}"))
 
 
 def figure(value: float | None, unit: str) -> str:
