@@ -496,7 +496,7 @@ PARTS: Final = [
         ),
         settings=("fdn.services.backup.settings:BackupSettings",),
         commands={
-            "backup": ("fdn.services.backup.commands.backup", "Write one consistent file of everything that the cluster stores."),
+            "backup": ("fdn.services.backup.commands.backup", "Write one file of everything that the cluster stores."),
             "restore": ("fdn.services.backup.commands.restore", "Fill a new cluster from a backup."),
         },
         requests=Requests("fdn.backup.", "fdn.services.backup.requests"),

@@ -41,7 +41,7 @@ class _BackupGroup(click.Group):
 @examples("fdn backup create shop.fdn", "fdn backup verify shop.fdn", "fdn backup status")
 @click.group("backup", cls=_BackupGroup, subcommand_metavar="FILE | COMMAND [ARGS]...")
 def command() -> None:
-    """Write one consistent file of everything that the cluster stores.
+    """Write one file of everything that the cluster stores.
 
     `fdn backup FILE` is short for `fdn backup create FILE`.
     """

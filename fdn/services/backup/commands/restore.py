@@ -48,7 +48,9 @@ def command(
     yes: bool,
     passphrase_file: str | None,
 ) -> None:
-    """Fill a new, running cluster from the backup FILE, or from standard input for `-`.
+    """Fill a new cluster from a backup.
+
+    The cluster must be running. FILE is the backup, or `-` for standard input.
 
     The whole file is checked before anything changes. Repeat the command after an interruption.
     `fdn backup verify FILE` lists the names for --only.

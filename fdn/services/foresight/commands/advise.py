@@ -32,7 +32,9 @@ _RULES: Final = ("blocking_handler", "too_few_workers", "too_few_instances", "ho
 )
 @click.pass_obj
 def command(invocation: Invocation, /, match: tuple[str, ...], limit: int, watch_s: float) -> None:
-    """Name the settings and lines of code to change: blocking handlers, hot keys, too few workers.
+    """Name settings and lines of code to change.
+
+    The advice covers blocking handlers, hot keys and too few workers.
 
     Run it while the cluster has traffic. Each MATCH is a rule, a subject or a node, and may hold *.
     """

@@ -37,7 +37,9 @@ _COLUMNS: Final = tuple(map(Column, ("score", "signal", "subject", "detector", "
 )
 @click.pass_obj
 def command(invocation: Invocation, /, match: tuple[str, ...], limit: int, last: float) -> None:
-    """Rank what moved: outliers, changes of level, unusual times of day, and instances unlike their siblings.
+    """Rank the series that moved.
+
+    The detectors find outliers, changes of level, unusual times of day, and instances unlike their siblings.
 
     Each MATCH is a signal, a service, a node or a queue, and may hold *. An anomaly raises no alert.
     """

@@ -44,7 +44,9 @@ _COLUMNS: Final = (
 def command(
     invocation: Invocation, /, match: tuple[str, ...], limit: int, ahead: tuple[float, ...], peak: bool
 ) -> None:
-    """Forecast load, processor, memory, disk, descriptors and backlogs, with a 90 % bound.
+    """Forecast load, resources and backlogs.
+
+    The resources are processor, memory, disk and descriptors. Each forecast has a 90 % bound.
 
     Each MATCH is a signal, a service, a node or a queue, and may hold *. A forecast needs a history of twice its
     horizon, and of two days at most.
