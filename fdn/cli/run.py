@@ -81,11 +81,15 @@ def command(
 
 
 def _plans(options: NodeOptions, loaded: Loaded, apps: Sequence[str], count: int) -> "list[Any]":
+    from fdn.keys.files import read_key
     from fdn.processes.workers import WorkerPlan
-    from fdn.runtime.identity import default_name
+    from fdn.runtime.identity import default_name, kept_name
 
     settings = loaded.settings
-    base = settings.name or default_name()  # made here, so that a worker keeps its name when it is started again
+    base = settings.name
+    if not base and count == 1:
+        base = read_key(settings.key_file).entry.name if settings.key_file else kept_name(settings.data_dir)
+    base = base or default_name()  # made here, so that a worker keeps its name when it is started again
     plans = []
     for number in range(count):
         name = f"{base}-{number + 1}" if count > 1 else base

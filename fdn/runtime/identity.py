@@ -27,6 +27,7 @@ __all__ = (
     "NodeIdentity",
     "default_name",
     "establish",
+    "kept_name",
     "visit",
 )
 
@@ -136,6 +137,15 @@ def default_name() -> str:
         "-"
     )
     return f"{host[:40] or 'node'}-{os.urandom(4).hex()}"
+
+
+def kept_name(data_dir: str) -> str:
+    """Return the name of the node that owns a data directory, or "" if none can be read."""
+    try:
+        kept = _read(Path(data_dir) / _FILE) if data_dir else None
+    except OSError:  # `establish` names the cause
+        return ""
+    return "" if kept is None else str(kept["name"])
 
 
 def establish(name: str, data_dir: str) -> NodeIdentity:

@@ -144,18 +144,18 @@ async def test_a_dead_healers_vote_and_copy_are_replaced_and_its_late_order_is_r
 @virtual
 async def test_replace_needs_a_spare_that_stores_and_takes_no_credit_for_a_return(has_spare, monkeypatch):
     monkeypatch.setattr(ReplaceRemedy, "act", AsyncMock())  # the copies are still missing when the node returns
-    slow = {"streaming": {"repair_after_s": 3600}, "healing": {"enable": ["replace"]}}
+    slow = {"streaming": {"repair_after_s": 3600}, "healing": {"enable": ["replace"], "replace_after_s": 2}}
     async with Cluster(3, parts=slow, consensus=ConsensusSettings(voters_target=3, dead_after_s=3600)) as cluster:
         await cluster[0].streams.create("orders", "orders.>")
-        await cluster.advance(5)
+        await cluster.advance(2)
         await cluster.start("w1", stateless=not has_spare)
-        await cluster.advance(10)
+        await cluster.advance(3)
         cluster.partition(["n1", "n2", "w1"], ["n3"])
-        await cluster.advance(35)
+        await cluster.advance(20)
         plan = await cluster[0].healing.plan()
         assert [it.obstacle[:15] for it in plan] == ["no spare member"] * (not has_spare)
         cluster.heal()
-        await cluster.advance(20)
+        await cluster.advance(10)
         actions = (await cluster[0].healing.history()).actions
         assert [(it.outcome, it.result[:12]) for it in actions] == [("stopped", "n3 came back")] * has_spare
 

@@ -10,6 +10,7 @@ from fdn.cli.root import run
 from fdn.node import Node
 from fdn.processes import workers
 from fdn.processes.workers import WorkerOptions, WorkerReporter
+from fdn.runtime.identity import establish
 
 
 @pytest.fixture(autouse=True)
@@ -97,6 +98,14 @@ def test_ephemeral_ports_and_a_name_that_stays(ordered: list[WorkerOptions]) -> 
     assert first["bind"] == second["bind"] == "tcp://127.0.0.1:0"
     assert first["name"].removesuffix("-1") == second["name"].removesuffix("-2")
     assert "data-dir" not in first
+
+
+def test_a_single_worker_takes_its_name_from_its_key_or_its_data_dir(ordered: list[WorkerOptions]) -> None:
+    assert run(["keys", "init"]) == run(["keys", "issue", "n1"]) == 0
+    establish("n2", "d").release()
+    assert run(["run", "shop_of_this_test:app", "--supervise", "--key-file", "keys/n1.key"]) == 0
+    assert run(["run", "shop_of_this_test:app", "--reload", "--data-dir", "d"]) == 0
+    assert [words(order)[0]["name"] for order in ordered] == ["n1", "n2"]
 
 
 def test_reload_watches_the_source(ordered: list[WorkerOptions], tmp_path: Path) -> None:
