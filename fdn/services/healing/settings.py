@@ -63,6 +63,8 @@ class HealingSettings:
     drift_after_s: Seconds = duration(15.0, 0.0, 7 * 86_400.0)
 
     def __post_init__(self) -> None:
+        if isinstance(self.enable, str):
+            object.__setattr__(self, "enable", (self.enable,))
         try:
             remedy_kinds(self.enable)
         except BadRequest as error:

@@ -87,7 +87,7 @@ async def test_a_slow_instance_is_first_only_planned_then_ejected_and_tried_agai
 
 @virtual
 async def test_the_switch_brings_an_ejected_instance_back():
-    async with shop(parts={"healing": {"enable": ["all"]}}) as (cluster, delays, served):
+    async with shop(parts={"healing": {"enable": "all"}}) as (cluster, delays, served):
         delays["n3"] = 0.1
         await outcome(cluster, "running")
         await cluster.advance(1)
