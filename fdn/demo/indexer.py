@@ -1,4 +1,4 @@
-"""The app of the demonstration, run by every node: an `index` service that keeps what it has indexed in memory."""
+"""The app of the demonstration, run by every node: an `index` service that keeps its entries in memory, and a task."""
 
 import os
 
@@ -6,11 +6,13 @@ import msgspec
 
 from fdn.app import App
 from fdn.context import Context
+from fdn.demo.orders import SLOTS, ship
 from fdn.demo.source import IndexEntry, index_source
 
 __all__ = ("FileSource", "IndexShard", "Indexed", "Sum", "add", "app")
 
 app = App("demo")
+app.task(retries=5, slots=SLOTS, keep="1h")(ship)
 
 
 class FileSource(msgspec.Struct, frozen=True):

@@ -20,6 +20,7 @@ PROMISES: Mapping[str, str] = {
     "work_went_on": "files were indexed while it was gone",
     "rejoined": "it came back as the same node, in its next generation, in every view",
     "worked_again": "it was given files again",
+    "tasks_survived": "the killed node's tasks ran again, and every task succeeded",
     "no_file_lost": "every file is in the index",
     "none_counted_twice": "the nodes' shares add up to the number of files",
     "digests_equal": "every digest and count is the one that a single process found",

@@ -6,7 +6,8 @@
    dealt to those that are left.
 3. The node is started again with its data directory, and is the same member in its next life. What it held in memory
    died with it: those files are dealt again, to all nodes, itself included.
-4. The index is queried on all nodes, and compared with one made by a single process.
+4. Tasks were running on every node at the kill. Those of the killed node run again, and all succeed.
+5. The index is queried on all nodes, and compared with one made by a single process.
 
 The driver is a member of the cluster that serves nothing.
 """
@@ -26,8 +27,10 @@ from typing import Any, Final, TextIO
 import msgspec
 
 from fdn.calls.retry import Retry
+from fdn.client.client import Client
 from fdn.demo.indexer import FileSource, Indexed, Sum
 from fdn.demo.ledger import Ledger
+from fdn.demo.orders import WAIT_S, PendingOrders
 from fdn.demo.progress import ProgressBar
 from fdn.demo.reference import ReferenceResult
 from fdn.demo.report import DETECT_MS_MAX, Report
@@ -35,7 +38,7 @@ from fdn.demo.source import choose_files, library_root
 from fdn.errors import DeadlineExceeded, Error, NotFound
 from fdn.node import Node
 from fdn.processes import leash
-from fdn.processes.cluster import LocalCluster, LocalNode
+from fdn.processes.cluster import DRIVER, LocalCluster, LocalNode
 from fdn.processes.views import Rows, until_seen
 from fdn.runtime.facts import Fact, MemberDead, MemberSuspect
 from fdn.transports.channel import Channel
@@ -100,7 +103,11 @@ class Demonstration:
             self._tell_members()
             await self._tell_channels()
             await self._take_turns()
-            await self._index()
+            plan, seed = self._cluster.plan, self._cluster.nodes[0].endpoint
+            async with Client(seed, cluster=plan.cluster, key_file=plan.key_file(DRIVER), timeout=WAIT_S) as client:
+                orders = await self._submit_tasks(client)
+                await self._index()
+                await self._finish_tasks(orders)
             await self._query()
             await self._compare()
         finally:
@@ -122,6 +129,7 @@ class Demonstration:
         holders = [result.node for result in self.ledger.results.values() if name in result.entry.names]
         return [
             f"{fdn} members",
+            f"{fdn} task ls",
             f"{fdn} service call add '[2, 3]'",
             f"{fdn} service call index.find@{holders[0] if holders else 'n1'} '\"{name}\"'",
         ]
@@ -329,7 +337,22 @@ class Demonstration:
             case _:
                 pass
 
-    # -- 4: is it right?
+    # -- 4: tasks
+
+    async def _submit_tasks(self, client: Client) -> PendingOrders:
+        orders = PendingOrders(client)
+        await orders.submit(len(self._cluster.nodes), self._victim.name)
+        self._say(f"tasks running: {len(orders.runs)}, of which {len(orders.interrupted)} on {self._victim.name}")
+        return orders
+
+    async def _finish_tasks(self, orders: PendingOrders) -> None:
+        assert self._killed is not None
+        finished_by = await orders.finish()
+        again = [task for task in orders.interrupted if finished_by[task] != self._killed.pid]
+        self.report.promises["tasks_survived"] = 0 < len(again) == len(orders.interrupted)
+        self._say(f"tasks succeeded: {len(finished_by)}, of which {len(again)} ran again after the kill")
+
+    # -- 5: is it right?
 
     async def _query(self) -> None:
         nodes = self._cluster.nodes

@@ -171,6 +171,7 @@ async def _driver(order: UpOptions, cluster: LocalCluster) -> AsyncIterator[Node
         bind="tcp://127.0.0.1:0",
         advertise="",
         data_dir="",
+        stateless=True,
         join=seeds,
         key_file=cluster.plan.key_file(DRIVER),
     )
