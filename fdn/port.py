@@ -140,6 +140,9 @@ class Port(abc.ABC):
         """Call a service, as the face's `call` does. Only the ports of the four faces can."""
         raise NotImplementedError
 
+    def declare_repeated(self, name: str) -> None:  # noqa: B027  # only a client's port needs it
+        """Declare that the handle repeats lost requests of this name or service, so that a client may abandon them."""
+
     @abc.abstractmethod
     async def sleep(self, seconds: float) -> None:
         """Wait in the way of the face."""

@@ -22,7 +22,7 @@ class SeedAddresses:
         self._seeds = tuple(dict.fromkeys(seeds))
         self._chance = chance
         self._remembered: tuple[str, ...] = ()
-        self._lost = ""
+        self._lost = self._preferred = ""
         self._failed_rounds = 0
 
     @property
@@ -38,6 +38,14 @@ class SeedAddresses:
         """Whether there is another than this one."""
         return any(each != endpoint for each in (*self._remembered, *self._seeds))
 
+    def seeds_and(self, members: Sequence[str], beside: str) -> list[str]:
+        """Return the members and then the seeds, each once, without the endpoint `beside`."""
+        return [each for each in dict.fromkeys((*members, *self._seeds)) if each != beside]
+
+    def prefer(self, endpoint: str) -> None:
+        """Try this endpoint first, until a round has succeeded."""
+        self._preferred = endpoint
+
     def on_members(self, rows: Any) -> None:
         """The answer to `fdn.node.members`: remember those that can be talked to."""
         found = [_endpoint(row) for row in rows] if isinstance(rows, list) else []
@@ -51,14 +59,14 @@ class SeedAddresses:
 
     def on_connected(self) -> None:
         """A round has succeeded."""
-        self._failed_rounds = 0
+        self._failed_rounds, self._preferred = 0, ""
 
     def round(self) -> list[str]:
         """Whom to try, in this order: the seeds as given; once something was lost, the other members first."""
         if not self._lost:
             return list(self._seeds)
-        others = [each for each in dict.fromkeys((*self._shuffled(), *self._seeds)) if each != self._lost]
-        return [*others, self._lost]
+        members = [self._preferred, *self._shuffled()] if self._preferred else self._shuffled()
+        return [*self.seeds_and(members, self._lost), self._lost]
 
     def pause_s(self) -> float:
         """Seconds to wait after a round in which nobody answered; doubles with each, with full jitter."""

@@ -29,6 +29,7 @@ from fdn.errors import ConfigError, Denied, Error, Unreachable, VersionMismatch
 __all__ = (
     "ATTEMPT_S_MAX",
     "CHANNELS",
+    "SCOUT",
     "ClientConnection",
     "ClientLink",
     "Hang",
@@ -40,6 +41,7 @@ __all__ = (
 )
 
 CHANNELS: Final = ("coordination", "data", "events")
+SCOUT: Final = "scout"  # the name of the socket of `ClientConnection.make_scout`
 _VERSIONS: Final = (1, 1)
 _ATTEMPT_S_LEAST: Final = 0.5
 ATTEMPT_S_MAX: Final = 30.0  # even without a time limit, a silent address yields to the next one
@@ -281,11 +283,35 @@ class ClientConnection:
         self.phase = Phase.IDLE
         self.changed.fire()
 
-    def move_on(self, why: str, now: float) -> None:
-        """Say goodbye to the node, and find another. What was sent has been answered."""
+    def move_on(self, why: str, now: float, is_warning: bool = False) -> None:
+        """Say goodbye to the node, and find another. Requests in flight fail."""
         self._sweeps = False
         self._hang_all(_FAREWELL)
-        self._lose(why, now, is_warning=False)
+        self._lose(why, now, is_warning)
+
+    def make_scout(self, owner: Owner) -> "ClientConnection":
+        """Return a second connection for `visit`. It has one socket, named `SCOUT`, and logs nothing."""
+
+        def emit(effect: OpenSocket | Hang | Sweep | LogNotice) -> None:
+            if isinstance(effect, OpenSocket | Hang):
+                self._emit(effect._replace(channel=SCOUT))
+
+        return ClientConnection(
+            self.addresses,
+            cluster=self._cluster,
+            identity=self._identity,
+            timeout_s=self.timeout_s,
+            reconnect=False,
+            epoch=self._epoch,
+            owner=owner,
+            emit=emit,
+        )
+
+    def visit(self, endpoint: str, home: "ClientConnection", timeout_s: float, now: float) -> None:
+        """Hang up, and dial one node of the cluster that `home` is connected to."""
+        self.hang_up()
+        self.addresses, self._cluster, self.timeout_s = SeedAddresses([endpoint], float), home._cluster, timeout_s
+        self._begin_round(now)
 
     # -- what the sockets tell
 

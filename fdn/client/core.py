@@ -18,6 +18,7 @@ from typing import Any, Final
 from fdn.client.addresses import SeedAddresses
 from fdn.client.codec import Kind, Meta, ReceivedEnvelope, encode, meta_of
 from fdn.client.connection import ClientConnection, Hang, LogNotice, OpenSocket, Owner, Sweep
+from fdn.client.failover import PartitionFailover
 from fdn.client.inbox import ClientEvent, Inbox, event_of
 from fdn.client.outbox import QueuedEnvelope
 from fdn.client.pending import Pending, ReplyStream
@@ -41,6 +42,7 @@ _MEMBERS: Final = "fdn.node.members"
 _MEMBERS_EVERY_S: Final = 30.0
 _MEMBERS_TIMEOUT_S: Final = 5.0
 _DRAINING: Final = "fdn.draining"
+_CUT_OFF: Final = "fdn.cut_off"
 _BRIEF: Final = ("fdn.kv.", "fdn.line.", "fdn.session.", "fdn.quorum.", "fdn.eventual.")
 _REST_S: Final = 1.0  # how long new work is kept back from a node that drains, while what is under way comes to its end
 _TO_CALLEE: Final = "request"  # `to` of what belongs to a request stream
@@ -67,6 +69,7 @@ class Core(Owner):
     Attributes:
         node: Our id.
         connection: To the node.
+        failover: Moves the client away from a node that is cut off.
         events_unconfirmed: Events sent on this connection since the last flush.
         lost_events: Whether events may have been lost since `flush` last looked.
         node_drains: Whether a node has said that it will stop, since this client was made.
@@ -102,6 +105,7 @@ class Core(Owner):
             emit=self._effects.append,
         )
         self._calls: dict[int, Pending] = {}
+        self.failover = PartitionFailover(self, self._calls, chance)
         self._inboxes: dict[int, Inbox] = {}
         self._services: dict[str, ServedName] = {}
         self._jobs: dict[int, ClientJob] = {}
@@ -119,6 +123,11 @@ class Core(Owner):
     def reconnects(self) -> bool:
         """Whether it goes on at another node when ours is lost."""
         return self._reconnect
+
+    @property
+    def serves(self) -> bool:
+        """Whether this client offers a service, or still runs a handler."""
+        return bool(self._services or self._jobs)
 
     def new_number(self) -> int:
         """An id that nothing of ours has."""
@@ -149,10 +158,13 @@ class Core(Owner):
             self._ask_members(now)
         if self._rests_until:
             self._move_on(now)
+        elif self.failover.due_at:
+            self.failover.tick(now)
 
     def next_deadline(self) -> float | None:
         """When to `tick` at the latest."""
-        times = [at for at in (self.connection.next_deadline(), self._members_at, self._rests_until) if at]
+        leaves_at = self._rests_until or self.failover.due_at
+        times = [at for at in (self.connection.next_deadline(), self._members_at, leaves_at) if at]
         return min(times, default=None)
 
     def close(self) -> None:
@@ -171,6 +183,7 @@ class Core(Owner):
         for link in self.connection.links.values():
             link.outbox.clear()
         self._members_at = self._rests_until = 0.0
+        self.failover.reset()
         self.connection.hang_up()
 
     # -- calls, casts and events
@@ -405,6 +418,7 @@ class Core(Owner):
                     maybe_carried_out=pending.sent,
                 )
             )
+        self.failover.reset()
         for link in self.connection.links.values():
             link.outbox.on_lost()
         if self.events_unconfirmed:
@@ -446,6 +460,8 @@ class Core(Owner):
                 self.node_drains = True
                 if self._reconnect:
                     self._rest(now)
+            case Kind.CORE if received.to == _CUT_OFF and channel == "coordination" and self._reconnect:
+                self.failover.on_notice(now)
             case Kind.CORE if received.to == "fdn.streams":
                 self.stream_changes += 1
                 self.connection.links["events"].has_streams = True
@@ -611,14 +627,18 @@ class Core(Owner):
         if self._members_asked is not None:
             self.forget(self._members_asked)
         asked = Pending(_MEMBERS, "coordination", self.new_number(), now + _MEMBERS_TIMEOUT_S)
-        asked.signal.add(lambda: self._on_members(asked))
+        asked.signal.add(lambda: self._on_members(asked, now))
         self.call(asked, encode(None))
         self._members_asked = asked
         self._members_at = now + _MEMBERS_EVERY_S * (0.5 + self._chance())
 
-    def _on_members(self, asked: Pending) -> None:
+    def _on_members(self, asked: Pending, now: float) -> None:
         if asked.over and asked.error is None:
-            self.connection.addresses.on_members(asked.result())
+            rows = asked.result()
+            self.connection.addresses.on_members(rows)
+            # A client that connects during a partition has missed the node's notice.
+            if not self.failover.due_at and isinstance(rows, list) and any(map(_is_lost, rows)):
+                self.failover.on_notice(now)
 
     # -- the rest
 
@@ -638,6 +658,10 @@ class Core(Owner):
 
     def _put(self, channel: str, outgoing: QueuedEnvelope) -> None:
         self.connection.links[channel].outbox.put(outgoing)
+
+
+def _is_lost(member: Any) -> bool:
+    return isinstance(member, dict) and member.get("status") in ("suspect", "dead")
 
 
 def _is_brief(request: str) -> bool:

@@ -34,6 +34,9 @@ class ClientPort(Port):
         """Run `work` in the background: as a task, or on a thread of the blocking client."""
         self.client._in_background(work)
 
+    def declare_repeated(self, name: str) -> None:
+        self.client._core.failover.repeated.add(name)
+
     def wall(self) -> float:
         return self.client._wall()
 

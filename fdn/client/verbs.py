@@ -22,6 +22,7 @@ from fdn.errors import (
     BadRequest,
     DeadlineExceeded,
     Error,
+    NoQuorum,
     NotFound,
     Unreachable,
     VersionMismatch,
@@ -106,10 +107,25 @@ class Verbs:
                     self.core.call(pending, body, headers=headers, wishes=tries.announced(wishes))
                     return (yield from self.answer(pending))
             except Error as error:
+                if self.core.failover.due_at and (yield from self._moves_after(error, target, deadline_at)):
+                    continue
                 pause_s = tries.pause_after(error)
                 if pause_s is None or self._clock() + pause_s + retry_needs_s(error) >= deadline_at:
                     raise
                 yield from self.sleep(pause_s)
+
+    def _moves_after(self, error: Error, target: str, deadline_at: float) -> Steps[bool]:
+        """Wait while the client looks for a larger side. Return whether to repeat a request that never ran."""
+        is_unoffered = isinstance(error, NotFound) and error.facts.get("unoffered") == target
+        if not is_unoffered and not isinstance(error, Unreachable | NoQuorum | DeadlineExceeded):
+            return False
+        failover, since, connected = self.core.failover, self._clock(), self._connection.connected
+        failover.on_refused(since)
+        if not is_unoffered and not error.retryable:
+            return False
+        while self._clock() < (until := failover.hold_until(since, deadline_at)):
+            yield Wait(failover.changed, until)
+        return not self.closed and (self._connection.phase is not Phase.READY or self._connection.connected > connected)
 
     def answer(self, pending: Pending) -> Steps[Any]:
         """Wait for it."""

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, cast
 import zmq
 
 from fdn.client.addresses import host_name
-from fdn.client.connection import ClientLink, Hang, LogNotice, OpenSocket, Sweep
+from fdn.client.connection import SCOUT, ClientConnection, ClientLink, Hang, LogNotice, OpenSocket, Sweep
 from fdn.client.core import Core, StartJob, Stop
 from fdn.errors import Denied, Error, Unreachable
 
@@ -130,6 +130,9 @@ class Wires:
         self._keys = keys
         self._blocks = blocks
         self._context: zmq.Context[zmq.Socket[bytes]] | None = None
+        connection, scout = core.connection, core.failover.scout
+        self._connections: dict[str, ClientConnection] = dict.fromkeys(connection.links, connection) | {SCOUT: scout}
+        self._links = connection.links | {SCOUT: scout.links["coordination"]}
         self._open: dict[str, _Wire] = {}
         self._lookups: dict[str, NameLookup] = {}
         self._pid = os.getpid()
@@ -145,7 +148,7 @@ class Wires:
         if self._lookups:
             self._finish_lookups()
         for name, wire in tuple(self._open.items()):
-            more = self._pump_one(wire, self._core.connection.links[name]) or more
+            more = self._pump_one(wire, name) or more
         return self.push() or more
 
     def push(self) -> bool:
@@ -155,12 +158,10 @@ class Wires:
         self._obey()
         # What one channel brings may give another something to send, or dial it.
         while sendable := [
-            (wire, link)
-            for name, wire in self._open.items()
-            if (link := core.connection.links[name]).has_frame and not wire.is_full
+            (wire, name) for name, wire in self._open.items() if self._links[name].has_frame and not wire.is_full
         ]:
-            for wire, link in sendable:
-                more = self._pump_one(wire, link) or more
+            for wire, name in sendable:
+                more = self._pump_one(wire, name) or more
             core.tick(self._clock())
             self._obey()
         return more
@@ -185,7 +186,8 @@ class Wires:
         if context is not None:
             context.term()
 
-    def _pump_one(self, wire: _Wire, link: ClientLink) -> bool:
+    def _pump_one(self, wire: _Wire, name: str) -> bool:
+        connection, link = self._connections[name], self._links[name]
         socket, core, budget = wire.socket, self._core, _MESSAGES_MAX
         while budget > 0 and not socket.closed:
             now = self._clock()
@@ -194,7 +196,7 @@ class Wires:
                 while budget > 0:
                     frames = socket.recv_multipart(zmq.NOBLOCK)
                     budget -= 1
-                    core.on_frame(link.name, frames[0], now, frames[1:])
+                    connection.on_frame(link.name, frames[0], now, frames[1:])
                     if core.has_effects:
                         self._obey()
                         if socket.closed:
@@ -208,8 +210,8 @@ class Wires:
                 if wire.key is not None and not link.ready and how == zmq.EVENT_DISCONNECTED and wire.other_keys:
                     self._try_next_key(wire, link)
                     return True
-                self._take_in(wire, link, now)
-                core.connection.on_lost(link.name, now, _explain(wire, how))
+                self._take_in(wire, name, now)
+                connection.on_lost(link.name, now, _explain(wire, how))
                 return False
             events = _events(socket)
             may_send = link.has_frame and not (wire.is_full and not events & zmq.POLLOUT)
@@ -236,12 +238,12 @@ class Wires:
         if wire.first is not None:
             link.hold(wire.first)
 
-    def _take_in(self, wire: _Wire, link: ClientLink, now: float) -> None:
+    def _take_in(self, wire: _Wire, name: str, now: float) -> None:
         """All that has come on a socket: it is read before its end is believed."""
         try:
             while not wire.socket.closed:
                 frame, *attachments = wire.socket.recv_multipart(zmq.NOBLOCK)
-                self._core.on_frame(link.name, frame, now, attachments)
+                self._connections[name].on_frame(self._links[name].name, frame, now, attachments)
                 self._obey()
         except zmq.Again:
             pass  # that was all
@@ -249,18 +251,18 @@ class Wires:
     def _finish_lookups(self) -> None:
         self._obey()  # a lookup may have been abandoned meanwhile
         while name := next((name for name, lookup in self._lookups.items() if lookup.done), ""):
-            lookup = self._lookups[name]
+            lookup, connection, channel = self._lookups[name], self._connections[name], self._links[name].name
             self._hang(name, None, 0)
             try:
-                self._core.connection.on_resolved(name, lookup.hosts(), self._clock())
+                connection.on_resolved(channel, lookup.hosts(), self._clock())
             except OSError as error:
-                self._core.connection.on_unresolved(name, error.strerror or str(error), self._clock())
+                connection.on_unresolved(channel, error.strerror or str(error), self._clock())
             self._obey()
 
     def _sweep(self) -> None:
         now = self._clock()
         for name, wire in tuple(self._open.items()):
-            self._take_in(wire, self._core.connection.links[name], now)
+            self._take_in(wire, name, now)
         self._core.connection.on_swept(now)
 
     def _obey(self) -> None:
@@ -286,7 +288,7 @@ class Wires:
         if host := host_name(endpoint):
             from fdn.client.lookup import NameLookup  # a client that dials addresses needs no resolver
 
-            self._core.connection.links[channel].resolving = True
+            self._links[channel].resolving = True
             self._lookups[channel] = NameLookup(host)
             self._watch(self._lookups[channel].descriptor)
             return
@@ -295,14 +297,14 @@ class Wires:
 
             wire = cast("_Wire", MemoryWire(endpoint, self._keys.public if self._keys else None, self._blocks))
         else:
-            wire = _Wire(self._context, channel, endpoint, self._keys)
+            wire = _Wire(self._context, self._links[channel].name, endpoint, self._keys)
             if self._keys is not None:
                 wire.other_keys = self._keys.nodes([each.key for each in self._open.values() if each.key is not None])
         try:
             wire.connect()
         except zmq.ZMQError as error:
             wire.close()
-            self._core.connection.on_undialled(channel, str(error), self._clock())
+            self._connections[channel].on_undialled(self._links[channel].name, str(error), self._clock())
             return
         self._open[channel] = wire
         for descriptor in wire.descriptors:

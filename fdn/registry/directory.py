@@ -214,7 +214,7 @@ class RegistryDirectory:
             hint = f"{service!r} has {', '.join(siblings)}"
         else:
             hint = "`fdn service ls` shows what is offered"
-        return NotFound(f"no node offers {target!r}", hint=hint)
+        return NotFound(f"no node offers {target!r}", hint=hint, unoffered=target)
 
     def _none_ready(self, target: str) -> Error:
         """None of those that there are takes calls now."""

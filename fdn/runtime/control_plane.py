@@ -34,6 +34,7 @@ from fdn.runtime.own_record import OwnRecord
 from fdn.runtime.pump import CorePump, Driven
 from fdn.runtime.route_driver import RELAY, RELAY_FEATURE, RouteDriver
 from fdn.runtime.sessions import Session
+from fdn.runtime.sides import CutOffNotices
 from fdn.runtime.stall_watch import LoopStall
 from fdn.runtime.view import EMPTY_VIEW, NodeRecord, Standing, View
 from fdn.runtime.view_pacer import ViewPacer
@@ -137,6 +138,7 @@ class ControlPlane:
         self.seeds = self._joiner.seeds
         self.next_view = self._views.next_view
         self._view = EMPTY_VIEW
+        self._cut_off = CutOffNotices(lambda: self.links.send_clients(Envelope(Kind.CORE, "fdn.cut_off")))
         self._malformed = self._unknown_kinds = 0
         self._closed = self._is_in_touch = False
 
@@ -482,6 +484,7 @@ class ControlPlane:
         if self.overlays is not None and (held := self._records) is not None:
             self.overlays.grow(lambda node: adapts(held.get(node)))
         view = self._make_view()
+        self._cut_off.on_view(view)
         self._data_side.view_changed(view)
         for layer in self.layers:
             layer.on_view(view)

@@ -15,6 +15,7 @@ import msgspec
 from fdn.errors import BadRequest, ConfigError
 from fdn.runtime.control_plane import ControlPlane
 from fdn.runtime.control_requests import Answer
+from fdn.runtime.sides import describe_side
 from fdn.runtime.view import View
 from fdn.settings import Settings
 
@@ -43,6 +44,10 @@ def answers(
     def info(payload: Any) -> dict[str, Any]:
         return _describe(control.view(), settings, version, where()) | {"time": wall()}
 
+    def members(payload: Any) -> Any:
+        wants_side = isinstance(payload, dict) and payload.get("side") is True
+        return describe_side(control.view()) if wants_side else _members(control)
+
     def join(payload: Any) -> Any:
         if not isinstance(payload, list) or not all(isinstance(seed, str) for seed in payload):
             raise BadRequest("fdn.node.join takes a list of addresses", hint='such as ["tcp://127.0.0.1:7400"]')
@@ -59,7 +64,7 @@ def answers(
     return {
         "fdn.node.ping": lambda payload: None,
         "fdn.node.info": info,
-        "fdn.node.members": lambda payload: _members(control),
+        "fdn.node.members": members,
         "fdn.node.ways": lambda payload: control.routes.explain(),
         "fdn.node.stats": lambda payload: dataclasses.asdict(control.stats()),
         "fdn.node.why": why,

@@ -66,7 +66,8 @@ class _ActorCaller:
         port, actor, pause_s = self._port, (name, call.key), 0.005
         gives_up_at, misses = port.wall() + (port.timeout_s if timeout_s is None else timeout_s), 0
         while True:
-            holder = self._holders.get(actor)
+            if not (holder := self._holders.get(actor)):
+                port.declare_repeated(name)
             target = f"{name}.{method}@{holder}" if holder else f"{name}.{method}"
             try:
                 outcome: CallOutcome = await port.call(target, call, CallOutcome, timeout_s)

@@ -41,6 +41,7 @@ class TaskSender:
 
     def __init__(self, port: Port) -> None:
         self._port = port
+        port.declare_repeated(AwaitTasks.NAME)
         self._submissions: dict[str, list[tuple[NewTask, asyncio.Future[None]]]] = {}
         self._waits: dict[str, _Waiters] = {}
         self._background: set[asyncio.Task[None]] = set()
@@ -53,6 +54,7 @@ class TaskSender:
     async def ask(self, request: Request[_A], timeout_s: float | None = None) -> _A:
         """Send an idempotent request. Repeat it if a client's node is lost, or gives up before the face's timeout."""
         ends_at = self._port.wall() + (timeout_s or self._port.timeout_s)
+        self._port.declare_repeated(request.NAME)
         for tries in itertools.count(1):
             try:
                 return await self._port.ask(request, timeout_s)

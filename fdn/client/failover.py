@@ -1,0 +1,197 @@
+"""Moves a client away from a node that a partition has cut off. Wire format: section 5, "Partitions".
+
+The node says that it is cut off. Once a request fails or hangs, the client asks the lost members on a second connection
+how much of the cluster they reach. It moves only to a larger side that offers every target of the present side, and
+only when its callers repeat every request in flight. The side grows with each move, so a client cannot move in circles.
+"""
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from fdn.client.codec import Kind, Meta, ReceivedEnvelope, encode
+from fdn.client.connection import Owner, Phase
+from fdn.client.outbox import QueuedEnvelope
+from fdn.client.pending import Pending
+from fdn.client.signals import Signal
+
+if TYPE_CHECKING:
+    from fdn.client.core import Core
+
+__all__ = ("PartitionFailover",)
+
+_MEMBERS: Final = "fdn.node.members"
+_QUESTION: Final = {"side": True}
+_CHECK_S: Final = 0.25  # a request that is in flight at two checks hangs
+_ANSWER_S: Final = 2.0  # for one member's handshake and answer
+_PAUSE_S: Final = 0.5  # between two searches; it doubles
+_PAUSE_S_MAX: Final = 8.0
+_CANDIDATES_MAX: Final = 8  # in one search
+_HOLD_S_MAX: Final = 3.0  # that a refused request waits for the result of a search
+_POLLS: Final = (".wait", ".watch", ".pull", ".renew")  # system requests that their callers send in a loop
+
+
+class _Side(NamedTuple):
+    is_cut_off: bool
+    size: tuple[int, int]  # voters, members
+    lost: dict[str, str]  # coordination endpoints by node id
+    targets: frozenset[int]
+
+
+class PartitionFailover(Owner):
+    """The state of one client's search for a larger side. It owns the second connection.
+
+    Attributes:
+        due_at: The time of the next `tick`; 0 while the node is not cut off.
+        changed: Fires when a search has ended, and when the client has left its node.
+        repeated: The targets and services whose callers repeat a request that is lost with its connection.
+    """
+
+    def __init__(self, core: "Core", calls: dict[int, Pending], chance: Callable[[], float]) -> None:
+        self._core = core
+        self._calls = calls
+        self._chance = chance
+        self.scout = core.connection.make_scout(self)
+        self.changed = Signal()
+        self.repeated: set[str] = set()
+        self.due_at = 0.0
+        self._asked: Pending | None = None  # the question to the client's own node
+        self._own: _Side | None = None
+        self._untried: list[str] = []
+        self._answer_by = self._search_at = 0.0
+        self._pause_s = _PAUSE_S
+        self._in_flight: set[int] = set()
+        self._is_needed = self._is_decided = False
+        self._found = ""
+
+    def on_notice(self, now: float) -> None:
+        """The node may be cut off, or its side has changed."""
+        self._end_search()
+        self._found, self._is_decided, self._pause_s = "", False, _PAUSE_S
+        self._ask_own(now)
+
+    def reset(self) -> None:
+        """The node is not cut off, or the client has left it."""
+        self._end_search()
+        self._own, self._found, self._is_needed, self.due_at = None, "", False, 0.0
+        self.changed.fire()
+
+    def on_refused(self, now: float) -> None:
+        """A request has failed at a node that is cut off."""
+        self._is_needed, self.due_at = True, now
+
+    def hold_until(self, since: float, deadline_at: float) -> float:
+        """Return the time until which a request that was refused at `since` may wait for a move; 0 for no wait."""
+        if self._found and all(each.deadline_at < deadline_at for each in self._calls.values() if self._binds(each)):
+            return deadline_at - 0.05 * (deadline_at - since)
+        if self.due_at and not self._is_decided:
+            return since + min(_HOLD_S_MAX, (deadline_at - since) / 2)
+        return 0.0
+
+    def tick(self, now: float) -> None:
+        """Go on with the search, and move if a larger side is known."""
+        if self._asked is not None:
+            if self._asked.over or now >= self._answer_by:
+                self._on_own(self._asked, now)
+        elif self._answer_by:
+            self.scout.tick(now)
+            if now >= self._answer_by or self.scout.phase not in (Phase.DIALLING, Phase.READY):
+                self._try_next(now)
+        elif self._found and not any(map(self._binds, self._calls.values())) and not self._core.serves:
+            connection = self._core.connection
+            connection.addresses.prefer(self._found)
+            connection.move_on(f"the node at {connection.endpoint} is cut off from its cluster", now, is_warning=True)
+        if self.due_at and now >= self.due_at:
+            self.due_at = now + _CHECK_S
+            self._check(now)
+
+    def on_ready(self, channel: str, now: float) -> None:
+        """Ask the member that the scout has reached."""
+        outbox = self.scout.links[channel].outbox
+        outbox.clear()
+        outbox.put(QueuedEnvelope(Kind.CALL, _MEMBERS, 1, encode(_QUESTION)))
+
+    def on_envelope(self, channel: str, received: ReceivedEnvelope, now: float) -> None:
+        """Compare the member's side with the side of the client's node."""
+        if received.kind not in (Kind.REPLY, Kind.ERROR) or self._own is None:
+            return
+        own, other = self._own, _side_of(received.body)
+        # A member that has lost the client's node belongs to its cluster, and confirms the partition.
+        if other is None or self._core.connection.node.get("node") not in other.lost:
+            self._try_next(now)
+        elif other.size > own.size and own.targets <= other.targets:
+            self._decide(self.scout.endpoint, now)
+        else:
+            self._try_next(now)
+
+    def _check(self, now: float) -> None:
+        in_flight = {number for number, each in self._calls.items() if each.sent and not self._binds(each)}
+        self._is_needed = self._is_needed or not in_flight.isdisjoint(self._in_flight)
+        self._in_flight = in_flight
+        if self._is_needed and not self._answer_by and now >= self._search_at:
+            self._ask_own(now)
+
+    def _binds(self, pending: Pending) -> bool:
+        """Return whether a request in flight keeps the client at its node."""
+        if not pending.sent or pending.outgoing is None or pending.outgoing.kind == Kind.EVENT:
+            return False  # an event that waits for its receipt goes to the next node
+        target = pending.target.partition("@")[0]
+        if target in self.repeated or target.rpartition(".")[0] in self.repeated:
+            return False
+        has_retry = Meta.RETRIES in (pending.outgoing.meta or {})
+        if pending.channel == "coordination":
+            return not has_retry and not target.endswith(_POLLS)
+        import zlib  # a script that meets no partition need not load it
+
+        return not has_retry or self._own is None or zlib.crc32(target.encode()) in self._own.targets
+
+    def _ask_own(self, now: float) -> None:
+        self._answer_by, self.due_at = now + _ANSWER_S, now + _CHECK_S
+        self._asked = Pending(_MEMBERS, "coordination", self._core.new_number(), self._answer_by)
+        self._core.call(self._asked, encode(_QUESTION))
+
+    def _on_own(self, asked: Pending, now: float) -> None:
+        is_answered = asked.over and asked.error is None
+        self._end_search()
+        if not is_answered:
+            self._decide("", now)
+            return
+        self._own = _side_of(asked.result())
+        if self._own is None or not self._own.is_cut_off:
+            self.reset()
+        elif self._core.serves:  # the node's side may depend on this client
+            self._decide("", now)
+        elif self._is_needed:
+            self._untried = sorted(filter(None, self._own.lost.values()), key=lambda _: self._chance())
+            self._untried = self._core.connection.addresses.seeds_and(self._untried, self._core.connection.endpoint)
+            del self._untried[_CANDIDATES_MAX:]
+            self._try_next(now)
+
+    def _try_next(self, now: float) -> None:
+        if self._untried:
+            self._answer_by = now + _ANSWER_S
+            self.scout.visit(self._untried.pop(0), self._core.connection, _ANSWER_S, now)
+        else:
+            self._decide("", now)
+
+    def _decide(self, found: str, now: float) -> None:
+        self._end_search()
+        self._found, self._is_decided, self._is_needed = found, True, bool(found)
+        self._search_at = now + self._pause_s
+        self._pause_s = min(2 * self._pause_s, _PAUSE_S_MAX)
+        self.changed.fire()
+
+    def _end_search(self) -> None:
+        if self._asked is not None:
+            self._core.forget(self._asked)
+        self._asked, self._answer_by, self._search_at = None, 0.0, 0.0
+        self.scout.hang_up()
+
+
+def _side_of(answer: Any) -> _Side | None:
+    """Read a node's side. An older node answers with the list of members, which gives None."""
+    match answer:
+        case {"voters": int(voters), "members": int(members), "lost": dict(lost), "targets": list(targets)}:
+            endpoints = {node: each for node, each in lost.items() if isinstance(each, str)}
+            checksums = frozenset(each for each in targets if isinstance(each, int))
+            return _Side(answer.get("cut_off") is True, (voters, members), endpoints, checksums)
+    return None

@@ -1,0 +1,60 @@
+"""This node's side of a network partition, as its clients learn it. Wire format: section 5, "Partitions"."""
+
+import zlib
+from collections.abc import Callable
+from typing import Any, Final
+
+from fdn.messages.offers import decode_offers
+from fdn.runtime.view import Member, View
+
+__all__ = ("CutOffNotices", "describe_side")
+
+_VOTING: Final = ("leader", "voter", "witness")
+
+
+class CutOffNotices:
+    """Calls `notify` when a node is cut off, at each change of its side meanwhile, and when the cut ends."""
+
+    def __init__(self, notify: Callable[[], object]) -> None:
+        self._notify = notify
+        self._told: tuple[int, int] | None = None
+
+    def on_view(self, view: View) -> None:
+        """Compare a new view with the last notice."""
+        reached, lost = _split(view)
+        state = (len(reached), sum(each.status == "dead" for each in lost)) if _is_cut_off(reached, lost) else None
+        if state != self._told:
+            self._told = state
+            self._notify()
+
+
+def describe_side(view: View) -> dict[str, Any]:
+    """Return the answer to `fdn.node.members` with `side`. It holds checksums of targets, because any key may ask."""
+    reached, lost = _split(view)
+    records = {view.offers[each.node] for each in reached if each.node in view.offers}
+    offers = (offer for record in records for offer in decode_offers(record).services)
+    targets = {f"{it.name}.{method}" if method else it.name for it in offers for method in it.methods or ("",)}
+    return {
+        "cut_off": _is_cut_off(reached, lost),
+        "voters": _voters(reached),
+        "members": len(reached),
+        "lost": {each.node: each.endpoints.get("coordination", "") for each in lost},
+        "targets": sorted(zlib.crc32(target.encode()) for target in targets),
+    }
+
+
+def _split(view: View) -> tuple[list[Member], list[Member]]:
+    """Return the reachable members and the lost members. A member that has left or restarted is not lost."""
+    reached = [each for each in view.members.values() if each.reachable]
+    if len(reached) == len(view.members):
+        return reached, []
+    names = {each.name for each in reached}
+    return reached, [it for it in view.members.values() if it.status in ("suspect", "dead") and it.name not in names]
+
+
+def _is_cut_off(reached: list[Member], lost: list[Member]) -> bool:
+    return bool(lost) and (len(lost) >= len(reached) or _voters(lost) > _voters(reached))
+
+
+def _voters(members: list[Member]) -> int:
+    return sum(each.standing.role in _VOTING for each in members)
