@@ -36,7 +36,7 @@ def describe_side(view: View) -> dict[str, Any]:
     targets = {f"{it.name}.{method}" if method else it.name for it in offers for method in it.methods or ("",)}
     return {
         "cut_off": _is_cut_off(reached, lost),
-        "voters": _voters(reached),
+        "voters": sum(role in _VOTING for role in _roles(reached)),
         "members": len(reached),
         "lost": {each.node: each.endpoints.get("coordination", "") for each in lost},
         "targets": sorted(zlib.crc32(target.encode()) for target in targets),
@@ -53,8 +53,12 @@ def _split(view: View) -> tuple[list[Member], list[Member]]:
 
 
 def _is_cut_off(reached: list[Member], lost: list[Member]) -> bool:
-    return bool(lost) and (len(lost) >= len(reached) or _voters(lost) > _voters(reached))
+    if not lost:
+        return False
+    roles = _roles(reached)
+    return len(lost) >= len(reached) or (bool(roles) and "leader" not in roles)
 
 
-def _voters(members: list[Member]) -> int:
-    return sum(each.standing.role in _VOTING for each in members)
+def _roles(members: list[Member]) -> list[str]:
+    """Return the roles of the members that take part in consensus."""
+    return [each.standing.role for each in members if each.standing is not None and each.standing.role]

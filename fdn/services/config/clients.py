@@ -102,6 +102,7 @@ class _PatientPort(ClientPort):
 
     async def send(self, name: str, payload: Any, timeout_s: float | None = None) -> Any:
         client, pause_s = self.client, 0.0
+        self.declare_repeated(name)
         while True:
             await resolved(client._do(client._verbs.pause_watch(pause_s)))
             try:

@@ -42,9 +42,12 @@ async def start(cluster: Cluster, *apps: list[fdn.App]) -> None:
     for number, each in enumerate(apps):
         await cluster.start(f"n{number}", *each)
     await cluster.settle()
-    await cluster.advance(5)
+    await cluster[0].kv.put("first", "value")
+    while any(each.standing.role not in ("leader", "voter") for each in cluster[0].members()):
+        await cluster.advance(1)
 
 
+@pytest.mark.long
 @virtual
 async def test_repeatable_work_goes_on_at_the_larger_side_and_runs_once():
     async with Cluster() as cluster:
