@@ -47,7 +47,6 @@ async def start(cluster: Cluster, *apps: list[fdn.App]) -> None:
         await cluster.advance(1)
 
 
-@pytest.mark.long
 @virtual
 async def test_repeatable_work_goes_on_at_the_larger_side_and_runs_once():
     async with Cluster() as cluster:

@@ -143,13 +143,13 @@ def test_a_flood_leaves_a_turn_to_others(hand: Hand, node: FakeNode):
     hand.connect()
     node.answer = lambda channel, envelope: [[6, "", 0, 0, None, None]] * 900 if envelope[0] == 5 else []
     heard: list[int] = []
-    on_frame = hand.core.on_frame
+    on_frame = hand.core.connection.on_frame
 
     def counting(channel: str, frame: bytes, now: float, attachments: Sequence[bytes] = ()) -> None:
         heard.append(1)
         on_frame(channel, frame, now, attachments)
 
-    hand.core.on_frame = counting  # type: ignore[method-assign]
+    hand.core.connection.on_frame = counting  # type: ignore[method-assign]
     hand.call(None)
     hand.wires.push()
     node.hears("data", 5)
