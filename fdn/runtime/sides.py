@@ -1,10 +1,8 @@
 """This node's side of a network partition, as its clients learn it. Wire format: section 5, "Partitions"."""
 
-import zlib
 from collections.abc import Callable
 from typing import Any, Final
 
-from fdn.messages.offers import decode_offers
 from fdn.runtime.view import Member, View
 
 __all__ = ("CutOffNotices", "describe_side")
@@ -29,17 +27,13 @@ class CutOffNotices:
 
 
 def describe_side(view: View) -> dict[str, Any]:
-    """Return the answer to `fdn.node.members` with `side`. It holds checksums of targets, because any key may ask."""
+    """Return the size of this node's side, and the members that it has lost."""
     reached, lost = _split(view)
-    records = {view.offers[each.node] for each in reached if each.node in view.offers}
-    offers = (offer for record in records for offer in decode_offers(record).services)
-    targets = {f"{it.name}.{method}" if method else it.name for it in offers for method in it.methods or ("",)}
     return {
         "cut_off": _is_cut_off(reached, lost),
         "voters": sum(role in _VOTING for role in _roles(reached)),
         "members": len(reached),
         "lost": {each.node: each.endpoints.get("coordination", "") for each in lost},
-        "targets": sorted(zlib.crc32(target.encode()) for target in targets),
     }
 
 

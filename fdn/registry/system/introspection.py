@@ -7,12 +7,14 @@ section on system requests, lists them.
 import dataclasses
 import os
 import sys
+import zlib
 from collections.abc import Callable, Mapping
 from typing import Any
 
 import msgspec
 
 from fdn.errors import BadRequest, ConfigError
+from fdn.messages.offers import decode_offers
 from fdn.runtime.control_plane import ControlPlane
 from fdn.runtime.control_requests import Answer
 from fdn.runtime.sides import describe_side
@@ -46,7 +48,7 @@ def answers(
 
     def members(payload: Any) -> Any:
         wants_side = isinstance(payload, dict) and payload.get("side") is True
-        return describe_side(control.view()) if wants_side else _members(control)
+        return _side(control.view()) if wants_side else _members(control)
 
     def join(payload: Any) -> Any:
         if not isinstance(payload, list) or not all(isinstance(seed, str) for seed in payload):
@@ -79,6 +81,14 @@ def _members(control: ControlPlane) -> list[Any]:
         msgspec.structs.asdict(member) | {"gone_s": round(gone_s[node])} if node in gone_s else member
         for node, member in control.view().members.items()
     ]
+
+
+def _side(view: View) -> dict[str, Any]:
+    """Describe this node's side of a partition. Targets are checksums, because every key may ask."""
+    records = {record for node, record in view.offers.items() if view.members[node].reachable}
+    offers = (offer for record in records for offer in decode_offers(record).services)
+    targets = {f"{it.name}.{method}" if method else it.name for it in offers for method in it.methods or ("",)}
+    return describe_side(view) | {"targets": sorted(zlib.crc32(target.encode()) for target in targets)}
 
 
 def _describe(view: View, settings: Settings, version: str, endpoints: Mapping[str, str]) -> dict[str, Any]:
