@@ -127,7 +127,9 @@ class ClusterHealth(msgspec.Struct, frozen=True):
         # Without a former list, a warning may be as old as the cluster.
         levels = ("critical",) if before.problems is None else ("critical", "warning")
         for key, (level, sentence) in (self.problems or {}).items():
-            if level in levels and key not in (before.problems or ()):
+            kind, _, subject = key.partition(":")
+            was_gone = kind == "node_gone" and subject not in before.serving  # a restart can undo its acknowledgement
+            if level in levels and key not in (before.problems or ()) and not was_gone:
                 yield key, sentence
 
     def _serving(self) -> set[str]:

@@ -57,6 +57,8 @@ def test_only_what_is_new_counts_as_worse():
     problems = {**WELL.problems, "error_budget:echo": ("critical", "Calls fail"), "x": ("notice", "Harmless")}
     worse = replace(without("c"), services={"echo": {"a", "b"}}, problems=problems)
     assert not WELL.regressions(WELL.baseline())
+    gone = replace(without("c"), problems={"node_gone:c": ("critical", "c is dead")})
+    assert not gone.regressions(without("c").baseline())
     assert [*worse.regressions(WELL.baseline())] == ["node:c", "service:shop@w", "error_budget:echo"]
     assert not worse.regressions(WELL.baseline(), ["node:*", "service:shop", "error_budget"])
     assert not WELL.regressions(replace(WELL, problems=None).baseline())  # an old release lists no problems
