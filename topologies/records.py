@@ -56,8 +56,8 @@ from fdn.topologies.anti_entropy import (
     encode,
 )
 from fdn.topologies.identity import NodeId
+from fdn.topologies.sizes import LARGE_MEMBERS
 from fdn.topologies.swim.interface import Tick
-from fdn.topologies.swim.settings import LARGE_MEMBERS
 
 __all__ = (
     "Broadcasts",

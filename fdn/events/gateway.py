@@ -167,7 +167,7 @@ class EventGateway:
         if envelope.id:
             self._fail(session, envelope.id, error)
         else:
-            self._lost.report(session.peer, error)
+            self._lost.report(session.peer, error.with_traceback(None))  # a refusal, and no fault of this node
 
     async def _publish_surely(
         self, session: Session, envelope: Envelope, meta: dict[int, Any], options: SendOptions

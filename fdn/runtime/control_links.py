@@ -17,7 +17,7 @@ from fdn.runtime.link import Link
 from fdn.runtime.mesh_pacer import MeshPacer
 from fdn.runtime.sessions import Session, Sessions, SessionsStats
 from fdn.settings import LinkSettings
-from fdn.topologies.swim import LARGE_MEMBERS
+from fdn.topologies.sizes import LARGE_MEMBERS
 from fdn.transports.channel import Channel
 from fdn.transports.transport import (
     Batch,

@@ -44,6 +44,7 @@ from fdn.topologies.anti_entropy import Entries
 from fdn.topologies.anti_entropy import Message as RecordsMessage
 from fdn.topologies.errors import RemoteProtocolError
 from fdn.topologies.identity import NodeId
+from fdn.topologies.sizes import LARGE_MEMBERS
 from fdn.topologies.swim.messages import Gossip, PushPull
 from fdn.transports.channel import Channel
 from fdn.transports.transport import ConnectionEvent, EventKind, Transport
@@ -158,7 +159,7 @@ class ControlPlane:
         self._ack_timeout_s = swim_settings.ack_timeout_s
         me = claim_of(identity)
         node, pump = NodeId(identity.node), self._pump
-        self._own.start(pump.on_other_timer, lambda: len(self._claims) >= swim.LARGE_MEMBERS)
+        self._own.start(pump.on_other_timer, lambda: len(self._claims) >= LARGE_MEMBERS)
         pump.on_wake = self._own.on_wake
         self._swim = swim.Swim(me, swim_settings, self._rng)
         sync = records.RecordsSettings.local() if self._settings.pace == "local" else records.RecordsSettings()
@@ -516,7 +517,7 @@ class ControlPlane:
                 assert_never(effect)
 
     def _set_records_slack(self) -> None:
-        is_urgent = self._records is None or self._records.has_batch or len(self._claims) < swim.LARGE_MEMBERS
+        is_urgent = self._records is None or self._records.has_batch or len(self._claims) < LARGE_MEMBERS
         if driven := self._driven.get(RECORDS):
             driven.slack_s = 0.0 if is_urgent else _RECORDS_SLACK_S
 
@@ -565,7 +566,7 @@ class ControlPlane:
         """Whether an accusation needs no broadcast. In a large cluster, gossip carries many in one message."""
         assert self._swim is not None
         stats = self._swim.stats()
-        return stats.members >= swim.LARGE_MEMBERS and (is_live(change.after) or stats.suspects > 0)
+        return stats.members >= LARGE_MEMBERS and (is_live(change.after) or stats.suspects > 0)
 
     def _send_request(self, node: str, envelope: Envelope, channel: Channel) -> bool:
         claim = self._claims.get(NodeId(node))

@@ -22,8 +22,9 @@ from fdn.topologies.client_server import ClientServer, ClientServerSettings
 from fdn.topologies.full_mesh import FullMesh
 from fdn.topologies.hyparview import HyParView, HyParViewSettings, Peer
 from fdn.topologies.identity import NodeId
+from fdn.topologies.sizes import LARGE_MEMBERS
 from fdn.topologies.static import StaticOverlay
-from fdn.topologies.swim import LARGE_MEMBERS, MemberChanged, MemberClaim, Status
+from fdn.topologies.swim import MemberChanged, MemberClaim, Status
 from fdn.topologies.switching import Shape
 
 __all__ = ("OVERLAY", "OVERLAY_FEATURE", "Overlays", "OverlaysOwner", "shape_named")

@@ -17,6 +17,7 @@ from typing import Any, Final
 from fdn.topologies import overlay, swim
 from fdn.topologies.hyparview import HyParView, HyParViewSettings, Peer
 from fdn.topologies.identity import NodeId
+from fdn.topologies.sizes import LARGE_MEMBERS
 from fdn.topologies.swim.messages import Gossip, PushPull
 from tools.sim.study import Study, StudyRequest
 
@@ -125,7 +126,7 @@ class _Node:
         unguarded = swim.SwimSettings(crowd_members_min=1 << 30, crowd_intervals_max=0)
         self.swim = swim.Swim(me, swim.SwimSettings() if is_guarded else unguarded, rng)
         self.swim.handle(swim.Neighbours(frozenset()), 0.0)
-        large = swim.LARGE_MEMBERS if is_guarded else 1 << 30
+        large = LARGE_MEMBERS if is_guarded else 1 << 30
         views = HyParViewSettings(shuffle_interval_s=30.0, large_members=large)
         self._overlay = HyParView(Peer(name, me.incarnation, me.endpoints), views, rng, self._is_crowded)
         self._neighbours: frozenset[NodeId] = frozenset()

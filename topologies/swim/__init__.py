@@ -19,12 +19,11 @@ from fdn.topologies.swim.interface import (
     Told,
 )
 from fdn.topologies.swim.messages import MemberClaim, Message, Status, decode, encode
-from fdn.topologies.swim.settings import LARGE_MEMBERS, SwimSettings
+from fdn.topologies.swim.settings import SwimSettings
 from fdn.topologies.swim.statements import Statement
 from fdn.topologies.swim.swim import Swim
 
 __all__ = (
-    "LARGE_MEMBERS",
     "Admitted",
     "Effect",
     "Evidence",

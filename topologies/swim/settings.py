@@ -2,13 +2,11 @@
 
 import dataclasses
 import math
-from typing import Final
 
+from fdn.topologies.sizes import LARGE_MEMBERS
 from fdn.topologies.swim.messages import CLAIMS_MAX
 
-__all__ = ("LARGE_MEMBERS", "SwimSettings")
-
-LARGE_MEMBERS: Final = 16  # other members, from which a cluster saves messages and connections
+__all__ = ("SwimSettings",)
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
