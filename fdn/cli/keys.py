@@ -93,27 +93,31 @@ def issue(invocation: Invocation, /, name: str, client: bool, folder: Path | Non
     _issue(invocation, folder, name, days, client=client, anew=False)
 
 
-@examples("fdn keys rotate n1", "fdn keys ls n1", "fdn keys revoke 8f1c03ab", "fdn keys rotate --storage")
+@examples("fdn keys rotate n1", "fdn keys ls n1", "fdn keys revoke 8f1c03ab")
 @command.command("rotate")
 @output_options
 @folder_option
 @_days
-@click.option("--storage", is_flag=True, help="Add a key for stored secrets to each node's key file in the folder.")
-@click.argument("name", required=False)
+@click.argument("name")
 @click.pass_obj
-def rotate(invocation: Invocation, /, name: str | None, storage: bool, folder: Path | None, days: float | None) -> None:
+def rotate(invocation: Invocation, /, name: str, folder: Path | None, days: float | None) -> None:
     """Make a new key for NAME. The former one stays authorised until it is revoked.
 
     To rotate without downtime, distribute `authorized`, restart NAME with the new key, then revoke the old key.
     """
-    if storage == (name is not None) or (storage and days is not None):
-        raise click.UsageError("give either NAME, or --storage without --days")
-    if name is None:
-        invocation.emit({"files": [str(path) for path in key_folder(invocation, folder).rotate_storage_key()]})
-        note("copy each file to its node, and restart the nodes one at a time")
-        return
     former = _issue(invocation, folder, name, days, client=False, anew=True)
     note(f"once {name} runs with it, revoke the old key: fdn keys revoke {former.key.hex()[:16]}")
+
+
+@examples("fdn keys rotate-storage")
+@command.command("rotate-storage")
+@output_options
+@folder_option
+@click.pass_obj
+def rotate_storage(invocation: Invocation, /, folder: Path | None) -> None:
+    """Add a new key for stored secrets to each node's key file in the folder."""
+    invocation.emit({"files": [str(path) for path in key_folder(invocation, folder).rotate_storage_key()]})
+    note("copy each file to its node, and restart the nodes one at a time")
 
 
 @examples("fdn keys authorize n4 8f1c03ab... # as `fdn keys ls` shows it where it was made")

@@ -33,10 +33,11 @@ ENTRIES = [
 def test_each_message_is_read_and_written(vector: dict[str, Any]) -> None:
     [envelope], _ = decode_batch(bytes.fromhex(vector["hex"]))
     codec = CODECS[envelope.to]
-    longer = msgpack.packb([*msgpack.unpackb(envelope.body), "of a later version"])
+    said = msgpack.unpackb(envelope.body)
+    defaults = msgspec.structs.astuple(codec.decode(envelope.body))[len(said) - 1 :]  # of the fields added since
+    longer = msgpack.packb([*said, *defaults, "of a later version"])
     assert codec.decode(longer) == codec.decode(envelope.body)
     written = msgpack.unpackb(codec.encode(codec.decode(envelope.body)))
-    said = msgpack.unpackb(envelope.body)
     assert written[: len(said)] == said
 
 

@@ -220,6 +220,7 @@ PLANS = {
     "keys init": Plan(talks=False),
     "keys issue": Plan(("n1",), talks=False, before=(("keys", "init"),)),
     "keys rotate": Plan(("n1",), talks=False, before=KEYS, missing=("nobody",)),
+    "keys rotate-storage": Plan((), talks=False, before=KEYS),
     "keys authorize": Plan(("n2", "0f" * 32), talks=False, before=(("keys", "init"),)),
     "keys revoke": Plan(("n1", "--yes"), talks=False, before=KEYS, missing=("nobody", "--yes")),
     "keys ls": Plan(talks=False, before=KEYS),

@@ -34,7 +34,7 @@ const ADVICE = [
 const YOUNG = [
   SERIES,
   ui.figure("Now", "now", withUnit),
-  ui.column("Forecast", "history_s", (has, { needed_s }) =>
+  ui.prose("Forecast", "history_s", (has, { needed_s }) =>
     ui.quiet(`Too little history: has ${seconds(has)}, needs ${seconds(needed_s)}`),
   ),
 ];

@@ -92,8 +92,8 @@ async def test_secrets_are_encrypted_once_the_upgrade_is_confirmed_and_again_aft
             await cluster[0].config(Shop).set(key="another")
         assert files_with(b"aes1:", keys) == set()
         assert "config.json" in files_with(PLAIN, keys)
-    for number, rotation in ((b"1", "n1"), (b"2", "--storage")):
-        assert run(["keys", "rotate", rotation, "--dir", str(keys)]) == 0
+    for number, rotation in ((b"1", ["rotate", "n1"]), (b"2", ["rotate-storage"])):
+        assert run(["keys", *rotation, "--dir", str(keys)]) == 0
         async with running(keys) as cluster:
             await asyncio.sleep(10)
             assert await key_numbers(cluster[0]) == {number}
