@@ -38,7 +38,7 @@ _NO_LIMIT_S: Final = 86_400.0
 class _Known:
     """The router's record of one replica."""
 
-    mine: float = 0.0
+    mine: int = 0
     others: int = 0
     unit_s: float = 0.0
     heard_at: float = -math.inf
@@ -151,7 +151,7 @@ class Router:
         self, version: str, value: Any, context: Context, streams: bool
     ) -> AsyncGenerator[Any, None]:
         own = self.replicas.get(version)
-        size = (own and own.size_of(value)) or self._mean_size
+        size = (own and own.size_of(value)) or round(self._mean_size)  # whole, so that `mine` returns to 0
         failures: dict[str, Error] = {}
         declines = 0
         while len(failures) < _FAILURES_MAX and (
@@ -179,7 +179,7 @@ class Router:
                     raise
                 failures[node] = error
             finally:
-                known.mine = round(known.mine - size, 6)
+                known.mine -= size
         raise next(iter(failures.values()), Unreachable(f"no node has version {version!r} of the model {self.name}"))
 
     def _choose(self, candidates: Sequence[Placed], size: float, key: Key | None) -> tuple[str, float, float]:

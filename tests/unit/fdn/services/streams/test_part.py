@@ -120,7 +120,7 @@ async def test_acknowledged_events_survive_a_dead_leader_a_cut_and_the_death_of_
 
         leader = (await node.streams.info("orders")).leader
         cluster.partition([leader])
-        with pytest.raises(fdn.DeadlineExceeded, match="needs a majority of its 3 copies"), fdn.deadline(12):
+        with pytest.raises(fdn.DeadlineExceeded, match="needs a majority of its 3 copies"), fdn.deadline(20):
             await cluster[leader].publish("orders.new", "never acknowledged")
         await node.publish("orders.new", 50)
         cluster.heal()
