@@ -32,7 +32,7 @@ const REMEDIES = [
   ui.column("Remedy", "name", (name, { enabled }) => [name, " ", enabled ? ui.tag("enabled") : ui.quiet("off")]),
   ui.prose("Effect", "order", (_, { name }) => EFFECTS[name]),
   ui.prose("Record", "record", (text) => text || ui.quiet("none")),
-  ui.column("", "enabled", toggle),
+  ui.column("Switch", "enabled", toggle),
 ];
 const ACTIONS = [
   ui.moment(),
