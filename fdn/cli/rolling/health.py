@@ -46,7 +46,7 @@ class ReplicatedLog(msgspec.Struct, frozen=True):
 
 
 class HealthBaseline(msgspec.Struct, frozen=True):
-    """What worked, and what was wrong, before the first restart. `problems` is None if no node could list them."""
+    """The health of the cluster before the first restart. `problems` is None if no node could list them."""
 
     serving: list[str]
     services: dict[str, list[str]]

@@ -21,7 +21,7 @@ class KeyCheckup(msgspec.Struct, frozen=True):
 
 
 class NodeCheckup(msgspec.Struct, frozen=True):
-    """What one node finds on its machine.
+    """One node's findings about its machine.
 
     Attributes:
         versions: By program: fdn, Python, libzmq and SQLite.

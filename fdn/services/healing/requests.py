@@ -92,7 +92,7 @@ class HealingAction(HealingStep, frozen=True, kw_only=True):
 
 
 class HealingPolicy(msgspec.Struct, frozen=True):
-    """What the operators have decided.
+    """The operators' choices for healing.
 
     Attributes:
         enabled: The remedies that the healer carries out.
@@ -108,7 +108,7 @@ class HealingPolicy(msgspec.Struct, frozen=True):
 
 
 class HealingPlan(msgspec.Struct, frozen=True):
-    """What the healer would do now. It iterates over its steps, and is false if there is none.
+    """The healer's next steps. It iterates over its steps, and is false if there is none.
 
     Attributes:
         steps: The most urgent first.

@@ -1,4 +1,4 @@
-"""What both commands share: the passphrase, the progress line, and the check of a file."""
+"""The passphrase, the progress line and the check of a file, for `fdn backup` and `fdn restore`."""
 
 import contextlib
 import datetime
