@@ -4,10 +4,12 @@ Nine simple rules each make a guess, such as "as now", "as yesterday" and "the r
 of the guesses, weighted by the rules' recent errors. The bound adds a quantile of the forecast's own past errors, and
 adjusts that quantile after each miss (adaptive conformal inference).
 """
+# ruff: noqa: FURB136 - in the code of each step, a comparison is cheaper than a call of `min` or `max`
 
 import bisect
 import collections
 import math
+import operator
 from collections.abc import Iterable, Sequence
 from typing import Final
 
@@ -68,8 +70,9 @@ class SortedWindow:
 
     def quantile(self, share: float) -> float:
         """Return the value that this share of the window lies under; 0 for an empty window."""
-        ordered = self.ordered
-        return ordered[max(0, min(len(ordered) - 1, int(share * len(ordered))))] if ordered else 0.0
+        if not (ordered := self.ordered):
+            return 0.0
+        return ordered[-1 if share >= 1 else int(share * len(ordered)) if share > 0 else 0]
 
 
 class Forecaster:
@@ -87,12 +90,14 @@ class Forecaster:
         self._memory = max(_CHECKS_MIN * _CHECKS_PER_HORIZON, season // self._every)  # in checks
         self._days = [season * (math.ceil(ahead / season) + day) for day in range(_WEEK)]  # lags, in steps
         self._week = _WEEK * season * math.ceil(ahead / (_WEEK * season))
+        self._day_levels = operator.itemgetter(*(-1 - lag for lag in self._days))
+        self._day_outcomes = operator.itemgetter(*(ahead - 1 - lag for lag in self._days))
         self._kept = max(self._days[-1], self._week) + ahead + 1
         self._count = 0
         self._levels: list[float] = []  # the values, smoothed
         self._outcomes: list[float] = []  # for each step, what a forecast of that step should have said
         self._recent: collections.deque[float] = collections.deque(maxlen=self._width)
-        self._open: collections.deque[tuple[int, list[float], float, float]] = collections.deque()
+        self._open: collections.deque[tuple[int, list[float], tuple[float, float]]] = collections.deque()
         self._losses = [0.0] * _RULES
         self._typical, self._rises = SortedWindow(self._memory), SortedWindow(self._memory)
         self._errors = SortedWindow(3 * self._memory)
@@ -106,14 +111,15 @@ class Forecaster:
             value = recent[-1] if recent else 0.0
         recent.append(value)
         levels.append((levels[-1] + value) / 2 if levels else value)
-        outcomes.append(max(recent))
-        self._count += 1
-        if self._open and self._open[0][0] == self._count:
-            self._check(*self._open.popleft()[1:])
-        if self._count % self._every == 0 and self._count >= self._width:
-            self._typical.add(outcomes[-1])
+        outcomes.append(outcome := max(recent))
+        self._count = count = self._count + 1
+        if (waiting := self._open) and waiting[0][0] == count:
+            _, guesses, (median, high) = waiting.popleft()
+            self._check(outcome, guesses, median, high)
+        if count % self._every == 0 and count >= self._width:
+            self._typical.add(outcome)
             guesses = self._guesses()
-            self._open.append((self._count + self._ahead, guesses, *self._combine(guesses)))
+            waiting.append((count + self._ahead, guesses, self._combine(guesses)))
         if len(levels) > 2 * self._kept:
             del levels[: -self._kept], outcomes[: -self._kept]
 
@@ -127,9 +133,12 @@ class Forecaster:
     def _guesses(self) -> list[float]:
         levels, outcomes, ahead = self._levels, self._outcomes, self._ahead
         known, level, same = len(levels), levels[-1], outcomes[-1]
-        days = [lag for lag in self._days if lag < known]
         yesterday = usual_day = last_week = last_week_scaled = same
-        if days:
+        if self._days[-1] < known:
+            then = self._day_outcomes(outcomes)
+            yesterday, usual_level = then[0], sorted(self._day_levels(levels))[_WEEK // 2]
+            usual_day = sorted(then)[_WEEK // 2] * _scale(level, usual_level)
+        elif days := self._days[: bisect.bisect_left(self._days, known)]:
             yesterday = outcomes[ahead - 1 - days[0]]
             usual_level = _middle([levels[-1 - lag] for lag in days])
             usual_day = _middle([outcomes[ahead - 1 - lag] for lag in days]) * _scale(level, usual_level)
@@ -139,35 +148,35 @@ class Forecaster:
         seen = known - self._width  # a history that is shorter than the horizon gives its rise in whole days
         base = ahead if seen >= ahead else seen // self._season * self._season
         drift = same + (same - outcomes[-1 - base]) * ahead / base if base > 0 else same
-        usual_rise = level + self._rises.quantile(0.5)
-        typical = self._typical.quantile(0.5) if self._typical.ordered else same
+        rises, typicals = self._rises.ordered, self._typical.ordered
+        usual_rise = level + rises[len(rises) // 2] if rises else level
+        typical = typicals[len(typicals) // 2] if typicals else same
         return [self._recent[-1], same, usual_rise, drift, typical, yesterday, usual_day, last_week, last_week_scaled]
 
     def _combine(self, guesses: list[float]) -> tuple[float, float]:
         best = min(self._losses) + _TINY
         weights = [(best / (loss + _TINY)) ** _SHARPNESS for loss in self._losses]
         left = sum(weights) / 2
-        for median, weight in sorted(zip(guesses, weights, strict=True)):  # noqa: B007 - the loop finds the median
-            if (left := left - weight) <= 0:
+        for rule in sorted(range(_RULES), key=guesses.__getitem__):
+            if (left := left - weights[rule]) <= 0:
                 break
-        margin = self._errors.quantile(self._cover)
+        median, margin = guesses[rule], self._errors.quantile(self._cover)
         if self._checked < _CHECKS_MIN:
             margin = max(margin, max(guesses) - min(guesses))
-        return median, median + max(0.0, margin)
+        return median, median + margin if margin > 0 else median
 
-    def _check(self, guesses: list[float], median: float, high: float) -> None:
-        outcome = self._outcomes[-1]
-        self._checked += 1
-        size, gain = abs(outcome) + _TINY, 1 / min(self._checked, self._memory)
-        self._losses = [
-            loss + gain * (abs(guess - outcome) / (abs(guess) + size) - loss)
-            for guess, loss in zip(guesses, self._losses, strict=True)
-        ]
+    def _check(self, outcome: float, guesses: list[float], median: float, high: float) -> None:
+        self._checked = checked = self._checked + 1
+        size, gain = abs(outcome) + _TINY, 1 / (checked if checked < self._memory else self._memory)
+        losses = self._losses
+        for rule, guess in enumerate(guesses):
+            losses[rule] += gain * (abs(guess - outcome) / (abs(guess) + size) - losses[rule])
         self._rises.add(outcome - self._levels[-1 - self._ahead])
         self._errors.add(outcome - median)
         self._close += abs(median - outcome) <= _CLOSE * size
         self._covered += (is_covered := outcome <= high + 1e-9 * size)
-        self._cover = min(1.0, max(0.5, self._cover + _COVER_GAIN * (_COVER - is_covered)))
+        cover = self._cover + _COVER_GAIN * (_COVER - is_covered)
+        self._cover = 0.5 if cover < 0.5 else 1.0 if cover > 1.0 else cover
 
 
 def history_needed_s(ahead_s: float) -> float:
@@ -206,4 +215,5 @@ def _middle(values: list[float]) -> float:
 
 
 def _scale(level: float, earlier: float) -> float:
-    return min(_SCALE_MAX, max(1 / _SCALE_MAX, level / earlier)) if earlier else 1.0
+    scale = level / earlier if earlier else 1.0
+    return _SCALE_MAX if scale > _SCALE_MAX else scale if scale > 1 / _SCALE_MAX else 1 / _SCALE_MAX
