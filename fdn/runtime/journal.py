@@ -11,11 +11,12 @@ import msgspec
 from fdn.runtime.hybrid_clock import HybridClock
 from fdn.runtime.redaction import redacted
 
-__all__ = ("AFTER_CRASH", "AFTER_SILENCE", "Journal", "JournalEntry")
+__all__ = ("AFTER_CRASH", "AFTER_SILENCE", "ORDERED_TO_RESTART", "Journal", "JournalEntry")
 
 # The causes of a member's return. The list of problems counts them.
 AFTER_CRASH: Final = "it restarted without having left"
 AFTER_SILENCE: Final = "it had been declared dead"
+ORDERED_TO_RESTART: Final = "is ordered to restart"  # ends the text of the healer's entry, which explains a return
 
 _TEXT_MAX: Final = 300
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from fdn.problems import Problem
-from fdn.runtime.journal import AFTER_CRASH, AFTER_SILENCE, JournalEntry
+from fdn.runtime.journal import AFTER_CRASH, AFTER_SILENCE, ORDERED_TO_RESTART, JournalEntry
 from fdn.runtime.stall_watch import LoopStall
 from fdn.runtime.trends import Samples, counted, is_recurring, rough_duration
 from fdn.services.alerts.trends import GAP_MAX_S
@@ -19,6 +19,7 @@ MEMORY_S: Final = 900.0  # of crashes; Kubernetes waits up to five minutes befor
 
 _CRASHES_MIN: Final = 3
 _QUIET_S: Final = 30.0
+_ORDER_S: Final = 120.0  # between the healer's order and the restart that it explains
 _TOGETHER_S: Final = 5.0  # between the returns of the members after one cut
 _ELECTIONS_MIN: Final = 4
 _ELECTIONS_S: Final = 300.0
@@ -30,14 +31,25 @@ _DROPS_S: Final = 30.0
 
 
 def crash_loops(me: str, entries: Sequence[JournalEntry], members: int, now: float) -> Iterator[Problem]:
-    """Find the members that crash again and again, or that are declared dead and return without a restart."""
+    """Find the members that again and again crash, need the healer's restart, or are declared dead and return."""
     crashes: dict[str, list[float]] = collections.defaultdict(list)
     silences: dict[str, list[float]] = collections.defaultdict(list)
+    orders: dict[str, dict[str, JournalEntry]] = collections.defaultdict(dict)  # by name, and by the action's key
     for entry in entries:
         if entry.kind == "member" and entry.cause in (AFTER_CRASH, AFTER_SILENCE):
             (crashes if entry.cause == AFTER_CRASH else silences)[entry.subject].append(entry.at)
+        elif entry.kind == "member" and entry.text.endswith(ORDERED_TO_RESTART):
+            orders[entry.subject].setdefault(entry.key, entry)
     own = [it for it in entries if it.subject == me and it.kind in ("deployment", "member") and it.actor == me]
     crashes[me] = [after.at for before, after in itertools.pairwise(own) if before.kind == after.kind == "deployment"]
+    for name, given in orders.items():
+        times = [it.at for it in given.values()]
+        returns = [*crashes[name], *(it.at for it in entries if it.text == f"{name} left")]
+        ordered = {min((at for at in returns if 0 <= at - order_at < _ORDER_S), default=0.0) for order_at in times}
+        crashes[name] = [at for at in crashes[name] if at not in ordered]
+        if is_recurring(times, now, _CRASHES_MIN, _QUIET_S):
+            what, reason = "was restarted by the healer", f"the last time, {[*given.values()][-1].cause}"
+            yield _repeated("restart_loop", name, what, reason, times, now, "restarts")
     silences = _apart(silences, members)
     flapping = {name: times for name, times in silences.items() if is_recurring(times, now, _CRASHES_MIN, _QUIET_S)}
     for name, times in crashes.items():

@@ -15,7 +15,7 @@ BUILTIN: Final = ("error_budget", "instance_worse", "node_gone", "service_gone",
 KINDS: Final = (
     *BUILTIN,
     *("service_slow", "service_impaired", "service_missing", "retry_storm", "traffic_stopped"),
-    *("node_unwell", "crash_loop", "node_flapping", "loop_stalls", "leader_changes"),
+    *("node_unwell", "crash_loop", "restart_loop", "node_flapping", "loop_stalls", "leader_changes"),
     *("backlog_filling", "link_degrading"),
     *("group_behind", "group_without_consumer", "dead_letters"),
     *("subscription_stopped", "subscription_waiting", "subscription_starting"),

@@ -8,18 +8,19 @@ from typing import Final
 from fdn.errors import Conflict, Error
 from fdn.problems import Problem
 from fdn.restarts import RESTARTERS
+from fdn.runtime.journal import ORDERED_TO_RESTART, Journal
 from fdn.runtime.view import NodeState
 from fdn.services.healing.planning import Situation, process_of
 from fdn.services.healing.remedy import AUTHOR, Remedy
 from fdn.services.healing.requests import HealingAction, HealingStep
 from fdn.services.restart.requests import CheckRestart, RestartNode
 
-__all__ = ("RepairRemedy", "ReplaceRemedy", "RestartRemedy")
+__all__ = ("RepairRemedy", "ReplaceRemedy", "RestartRemedy", "note_restart")
 
 _CONFIRM_S: Final = 2.0
 _LEAKS: Final = ("memory", "descriptors")
 _STORES: Final = {"streams": "streaming", "partitions": "partitions"}  # the stem of a store's files, and its part
-_SHORTFALLS: Final = ("stream_copies", "partition_copies")
+_SHORTFALLS: Final = {"stream_copies": "streaming", "partition_copies": "partitions"}  # a problem, and its part
 _OUTAGES: Final = ("stream_majority", "partition_majority")
 _ASKED_MAX: Final = 3  # nodes whose safety one plan checks
 
@@ -53,9 +54,11 @@ class RestartRemedy(Remedy):
         return steps
 
     def actors(self, action: HealingAction, situation: Situation) -> list[str]:
-        return [] if f"node_frozen:{action.node}" in action.problems else [action.node]
+        others = [name for name in _living(situation) if name != action.node]
+        return others if f"node_frozen:{action.node}" in action.problems else [action.node, *others]
 
     async def act(self, action: HealingAction) -> None:
+        note_restart(self.kernel.journal, action)
         if self._is_own_process(action):
             await self.ask(RestartNode(f"action {action.number}: {action.why}", AUTHOR))
 
@@ -105,8 +108,7 @@ class ReplaceRemedy(Remedy):
             if (member := situation.members.get(gone.node)) is None or member.status != "dead":
                 continue
             short = [it for it in situation.of_kind(*_SHORTFALLS) if gone.id in it.causes]
-            stores = sum(it.storage == "disk" and not (it.witness or it.stateless or it.retiring) for it in living)
-            curable = [it for it in short if it.numbers.get("wanted_copies", 3) <= stores]
+            curable = [it for it in short if self._has_spare_store(it)]
             has_vote = member.node in _voters(situation)
             has_learner = any(it.role == "learner" for it in living)
             lost = ["vote"] * (has_vote and has_learner) + ["copies"] * bool(curable)
@@ -148,6 +150,11 @@ class ReplaceRemedy(Remedy):
         )
         return None if (is_vote_lost and has_learner) or situation.problems.keys() & action.problems[1:] else True
 
+    def _has_spare_store(self, shortfall: Problem) -> bool:
+        """Return whether placement would find a store for each wanted copy."""
+        logs = self.kernel.started(_SHORTFALLS[shortfall.kind])
+        return logs is not None and len(logs.health.fit) >= shortfall.numbers.get("wanted_copies", 3)
+
 
 class RepairRemedy(RestartRemedy):
     """Sets a damaged store aside during a restart, so that the intact copies refill it."""
@@ -172,12 +179,10 @@ class RepairRemedy(RestartRemedy):
             if it.node in situation.members
         ]
 
-    def actors(self, action: HealingAction, situation: Situation) -> list[str]:
-        return _living(situation)
-
     async def act(self, action: HealingAction) -> None:
         _give_up_copies(self, action.basis.rpartition("/")[0])
         if not self._is_own_process(action):
+            await super().act(action)
             return
         folder, stem = self.kernel.identity.folder, action.target.partition("@")[0]
         if folder is None or stem not in _STORES:
@@ -195,6 +200,12 @@ class RepairRemedy(RestartRemedy):
         rows = [] if logs is None else list(logs.catalog.rows.values())
         mine = (copy for row in rows for copy in row.copies if logs.name_of(copy) == action.node)
         return any(copy not in logs.health.fit for copy in mine)
+
+
+def note_restart(journal: Journal, action: HealingAction, age_s: float = 0.0) -> None:
+    """Record the order on this member. A hung node cannot leave, so its restart would otherwise count as a crash."""
+    text, key = f"{action.node} {ORDERED_TO_RESTART}", f"action {action.number}"
+    journal.write("member", action.node, text, cause=action.why, actor=AUTHOR, key=key, age_s=age_s)
 
 
 def _living(situation: Situation) -> list[str]:

@@ -23,7 +23,7 @@ from fdn.runtime.responding import answers
 from fdn.runtime.view import Member, View
 from fdn.services.healing import requests
 from fdn.services.healing.healer import HealingLoop
-from fdn.services.healing.node_remedies import RepairRemedy, ReplaceRemedy, RestartRemedy
+from fdn.services.healing.node_remedies import RepairRemedy, ReplaceRemedy, RestartRemedy, note_restart
 from fdn.services.healing.planning import process_of, summary_of
 from fdn.services.healing.requests import HealingHistory, HealingPlan, HealingPolicy
 from fdn.services.healing.sensors import FrozenReports
@@ -43,6 +43,7 @@ _MARK: Final = "healing.on"
 _STORE_S: Final = 2.0
 _BEAT_S: Final = 1.0
 _SEEDS_MAX: Final = 3
+_RECALLS: Final = 10
 _BY_MAX: Final = 100
 
 
@@ -173,6 +174,17 @@ class HealingPart(Part):
             self._spawn("healer", self._heal)
             if (restarter := RESTARTERS.get(self.kernel.node)) is not None and restarter.has_watchdog:
                 self._spawn("beats", self._beat)
+                self._spawn("order", self._recall_order)
+
+    async def _recall_order(self) -> None:
+        """Record the order that has ended this node's former process, which was frozen and could not record it."""
+        for _ in range(_RECALLS):
+            with contextlib.suppress(Error):
+                action, _holder = await self._store.standing_order()
+                if action is not None and f"node_frozen:{self.kernel.identity.name}" in action.problems:
+                    note_restart(self.kernel.journal, action, max(0.0, self.kernel.wall() - action.at))
+                return
+            await asyncio.sleep(_BEAT_S)
 
     async def _follow_policy(self) -> None:
         while self._settings.enable and self._policy is None:

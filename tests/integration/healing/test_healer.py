@@ -140,15 +140,19 @@ async def test_a_dead_healers_vote_and_copy_are_replaced_and_its_late_order_is_r
         assert [it.id for it in await cluster[other].problems.ls()] == [f"node_gone:{former.name}"]
 
 
-@pytest.mark.parametrize("has_spare", [False, True])
+@pytest.mark.parametrize(
+    ("fourth", "given"),
+    [({}, "vote and copies"), ({"stateless": True}, ""), ({"parts": {"streaming": {"stores": False}}}, "vote")],
+)
 @virtual
-async def test_replace_needs_a_spare_that_stores_and_takes_no_credit_for_a_return(has_spare, monkeypatch):
+async def test_replace_needs_a_spare_that_stores_and_takes_no_credit_for_a_return(fourth, given, monkeypatch):
+    has_spare = bool(given)
     monkeypatch.setattr(ReplaceRemedy, "act", AsyncMock())  # the copies are still missing when the node returns
     slow = {"streaming": {"repair_after_s": 3600}, "healing": {"enable": ["replace"], "replace_after_s": 2}}
     async with Cluster(3, parts=slow, consensus=ConsensusSettings(voters_target=3, dead_after_s=3600)) as cluster:
         await cluster[0].streams.create("orders", "orders.>")
         await cluster.advance(2)
-        await cluster.start("w1", stateless=not has_spare)
+        await cluster.start("w1", **fourth)
         await cluster.advance(3)
         cluster.partition(["n1", "n2", "w1"], ["n3"])
         await cluster.advance(20)
@@ -158,6 +162,7 @@ async def test_replace_needs_a_spare_that_stores_and_takes_no_credit_for_a_retur
         await cluster.advance(10)
         actions = (await cluster[0].healing.history()).actions
         assert [(it.outcome, it.result[:12]) for it in actions] == [("stopped", "n3 came back")] * has_spare
+        assert all(it.action == f"give the {given} of n3 to other members" for it in actions)
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ import contextlib
 import pytest
 
 import fdn
-from fdn.runtime.journal import AFTER_CRASH, AFTER_SILENCE, JournalEntry
+from fdn.runtime.journal import AFTER_CRASH, AFTER_SILENCE, ORDERED_TO_RESTART, JournalEntry
 from fdn.runtime.stall_watch import LoopStall
 from fdn.runtime.trends import Backlog
 from fdn.services.alerts.recurrences import crash_loops, leader_changes, loop_stalls
@@ -202,6 +202,11 @@ def entries(kind, subject, times, text="", cause=""):
     return [JournalEntry(at, at, kind, subject, text or f"{subject} {at}", cause, subject) for at in times]
 
 
+def orders(name, times):
+    text = f"{name} {ORDERED_TO_RESTART}"
+    return [JournalEntry(at, at, "member", name, text, "it hangs", "healer", key=f"action {at}") for at in times]
+
+
 @pytest.mark.parametrize(
     ("journal", "found"),
     [
@@ -217,6 +222,19 @@ def entries(kind, subject, times, text="", cause=""):
         ),
         (entries("deployment", "n1", [760, 770, 780, 790]), ["crash_loop:n1"]),
         (entries("deployment", "n1", [760, 770, 780, 790]) + entries("member", "n1", [775], "n1 left"), []),
+        (
+            orders("n2", [690, 740, 780]) + entries("member", "n2", [700, 750, 790], cause=AFTER_CRASH),
+            ["restart_loop:n2"],
+        ),
+        (orders("n2", [690]) + entries("member", "n2", [700, 750, 790], cause=AFTER_CRASH), []),
+        (orders("n2", [690]) + entries("member", "n2", [700, 730, 750, 790], cause=AFTER_CRASH), ["crash_loop:n2"]),
+        (  # the ordered restart was orderly, and explains no crash
+            orders("n2", [690])
+            + entries("member", "n2", [691], "n2 left")
+            + entries("member", "n2", [700, 750, 790], cause=AFTER_CRASH),
+            ["crash_loop:n2"],
+        ),
+        (orders("n1", [765, 775]) + entries("deployment", "n1", [760, 770, 780, 790]), []),
         (entries("leader", "n2", [730, 750, 770, 790]), ["leader_changes"]),
         (entries("leader", "n2", [730, 750, 770, 790]) + entries("member", "n3", [751], "n3 left"), []),
     ],
