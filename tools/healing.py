@@ -28,7 +28,7 @@ import fdn
 from fdn.services.healing.requests import HealingAction, ReadHealingHistory
 from fdn.testing.fault_proxy import FaultProxy
 from tools.healing_app import LIMITS
-from tools.healing_cluster import MARKER, NAMES, SupervisedCluster, until
+from tools.healing_cluster import MARKER, NAMES, SupervisedCluster, insist, until
 
 __all__ = ("FAULTS", "judged", "run")
 
@@ -78,7 +78,7 @@ class _Trials:
 
         await until(has_holders, _MEND_S)
         victim = cluster.victim = (holders or NAMES)[(turn + len(self.trials)) % 3]
-        member = (await cluster.members())[victim]
+        member = (await insist(cluster.members))[victim]
         self._process, self._began_at = member["incarnation"][0], time.monotonic()
         target = await self._plant(kind, turn, victim, member["pid"])
         trial: dict[str, Any] = {"fault": kind, "target": target}
@@ -102,7 +102,7 @@ class _Trials:
         cluster = self._cluster
         for name in NAMES:
             cluster.victim = name
-            member = (await cluster.members())[name]
+            member = (await insist(cluster.members))[name]
             self._process = member["incarnation"][0]
             async with fdn.Client(member["endpoints"]["coordination"], cluster="soak") as client:
                 await client.call("fdn.restart.begin", {"why": "rolling restart"}, channel="coordination")
@@ -113,7 +113,7 @@ class _Trials:
 
     async def _plant(self, kind: str, turn: int, victim: str, pid: int) -> str:
         """Cause the fault, and return the target that its remedy should have."""
-        cluster, client = self._cluster, await self._cluster.observer()
+        cluster, client = self._cluster, await insist(self._cluster.observer)
         if kind == "kill":
             cluster.kill(victim)
         elif kind == "cut":
@@ -126,7 +126,8 @@ class _Trials:
             await client.call(f"plant_{victim}", "slow")
             return f"work@{victim}"
         elif kind == "bad_release":
-            return f"release {(await cluster.ask('fdn.config.set', {'values': {'shop.is_broken': True}}))['number']}"
+            release = await insist(lambda: cluster.ask("fdn.config.set", {"values": {"shop.is_broken": True}}))
+            return f"release {release['number']}"
         elif kind == "drift":
             with (cluster.folder / f"{victim}.toml").open("a") as file:
                 file.write(f"limit_{turn} = 99\n")
@@ -231,7 +232,7 @@ class _Trials:
         return [it for it in reversed(found.actions) if it.number > self._judged]
 
     async def _record(self, trial: dict[str, Any], is_right: Callable[[HealingAction], bool]) -> None:
-        actions = await self._actions() if self._heals else []
+        actions = await insist(self._actions) if self._heals else []
         self._judged = max([self._judged, *(it.number for it in actions)])
         trial["actions"] = [f"{it.remedy} {it.target}: {it.outcome}" for it in actions]
         trial["wrong"] = [f"{it.action}: {it.why}" for it in actions if not is_right(it)]
@@ -260,7 +261,7 @@ async def _lane(faults: Sequence[str], options: argparse.Namespace, *, has_phase
         try:
             async with cluster.running():
                 if not options.off:
-                    await cluster.ask("fdn.heal.enable", {"kinds": ["all"]})
+                    await insist(lambda: cluster.ask("fdn.heal.enable", {"kinds": ["all"]}))
                 await trials.idle(options.idle if has_phases else 10)
                 for turn in range(1 if options.off else options.times):
                     for kind in faults:
@@ -269,6 +270,7 @@ async def _lane(faults: Sequence[str], options: argparse.Namespace, *, has_phase
                     await trials.rolling_restart()
         except (RuntimeError, fdn.Error) as failure:
             error = f"{failure} (logs in {folder})"
+            print(f"soak: {error}", file=sys.stderr, flush=True)
     if error or any(it["wrong"] or (it.get("is_cut_off") and not options.off) for it in trials.trials):
         print(f"soak: the logs are in {folder}", file=sys.stderr)
     else:

@@ -8,7 +8,7 @@ import subprocess
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 import fdn
 from fdn.processes import leash
@@ -17,7 +17,7 @@ from fdn.transports.channel import Channel
 from fdn.transports.endpoint import Endpoint
 from tools.healing_app import SLOW_S
 
-__all__ = ("MARKER", "NAMES", "ClientRequest", "SupervisedCluster", "until")
+__all__ = ("MARKER", "NAMES", "ClientRequest", "SupervisedCluster", "insist", "until")
 
 NAMES: Final = ("n1", "n2", "n3", "n4")
 MARKER: Final = b"an order that is stored"
@@ -26,6 +26,8 @@ _CALLS_PER_EVENT: Final = 20
 _TIMEOUT_S: Final = 2.0
 _START_S: Final = 120.0
 _POLL_S: Final = 1.0
+_INSIST_S: Final = 60.0
+_T = TypeVar("_T")
 # Apart from these, the healer has its defaults. An hour's budget would not last for 40 faults.
 _SETTINGS: Final = """\
 preset = "lan"
@@ -63,6 +65,16 @@ async def until(probe: Callable[[], Awaitable[object]], limit_s: float) -> bool:
                 return True
         await asyncio.sleep(_POLL_S)
     return False
+
+
+async def insist(step: Callable[[], Awaitable[_T]]) -> _T:
+    """Repeat a step of the soak itself through an election or a lost connection. Raises the last `fdn.Error`."""
+    ends_at = time.monotonic() + _INSIST_S
+    while time.monotonic() < ends_at:
+        with contextlib.suppress(fdn.Error):
+            return await step()
+        await asyncio.sleep(_POLL_S)
+    return await step()
 
 
 class SupervisedCluster:
