@@ -31,6 +31,8 @@ _ORDER_S: Final = 10.0
 _EVIDENCE_S: Final = 10.0  # after which a healer that was held up looks again
 _STEPS_MAX: Final = 50
 _WATCHED_MAX: Final = 10
+_ATTEMPTS: Final = 3
+_TURNED_OFF: Final = "the remedy was turned off"
 _VERBS: Final = {
     "running": "begins",
     "undoing": "is being undone",
@@ -118,6 +120,25 @@ class HealingLoop:
             if running is not None and is_due:
                 await self._order(running, situation, is_repeat=running in rows.actions)
 
+    async def stop_disabled(self) -> None:
+        """End the open actions of the remedies that are turned off. No round follows the switch that ends all.
+
+        Raises:
+            Error: There is no majority.
+        """
+        for _ in range(_ATTEMPTS):
+            rows = await self._store.read()
+            policy, now = rows.policy or HealingPolicy(), self._kernel.wall()
+            stopped = {
+                it.number: replace(it, outcome="stopped", result=_TURNED_OFF, ended_at=now)
+                for it in rows.actions
+                if not it.ended_at and _is_turned_off(it, policy)
+            }
+            if not stopped or await self._store.write(rows, [stopped.get(it.number, it) for it in rows.actions]):
+                for action in stopped.values():
+                    self._note(action)
+                return
+
     def _begun(self, plan: HealingPlan, situation: Situation) -> list[HealingAction]:
         """Return the first real step that may run, and the steps of disabled remedies that are not recorded yet."""
 
@@ -144,12 +165,8 @@ class HealingLoop:
         def ended(outcome: Any, result: str) -> HealingAction:
             return replace(action, outcome=outcome, result=result, ended_at=situation.now)
 
-        if (
-            remedy is None
-            or not situation.policy.watching
-            or (action.enabled and action.remedy not in situation.policy.enabled)
-        ):
-            return ended("stopped", "the remedy was turned off")
+        if remedy is None or _is_turned_off(action, situation.policy):
+            return ended("stopped", _TURNED_OFF)
         if not action.enabled:
             if action.remedy == "restart" and process_of(situation.members.get(action.node)) not in ("", action.basis):
                 return ended("right", f"{action.node} had to restart anyway, after {rough_duration(age_s)}")
@@ -201,3 +218,7 @@ class HealingLoop:
         _log.log(logging.WARNING if is_grave else logging.INFO, "healing: %s: %s", text, cause)
         level = "warning" if is_grave else "info"
         self._kernel.journal.write("healing", action.target, text, cause=cause, actor=AUTHOR, level=level)
+
+
+def _is_turned_off(action: HealingAction, policy: HealingPolicy) -> bool:
+    return not policy.watching or (action.enabled and action.remedy not in policy.enabled)

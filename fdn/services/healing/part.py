@@ -73,7 +73,7 @@ class HealingPart(Part):
     def problems(self) -> Iterator[Problem]:
         yield from self._frozen.problems()
         yield from self._healer.drift.problems()
-        if self._healer.halt is not None and self._is_watching.is_set() and self._decides():
+        if self._healer.halt is not None and self._decides():
             yield self._healer.halt
 
     async def close(self) -> None:
@@ -125,6 +125,9 @@ class HealingPart(Part):
         text = f"enabled remedies: {', '.join(policy.enabled) or 'none'}" if policy.watching else "healing is off"
         self.kernel.journal.write("healing", "policy", text, cause=asked.why, actor=by)
         self._take_policy(policy)
+        if not is_on:
+            with contextlib.suppress(Error):  # the switch is in force, and the next round would end them too
+                await self._healer.stop_disabled()
         return policy
 
     async def _read(self, *, watch: bool) -> tuple[HealingRows, bool]:
@@ -219,11 +222,8 @@ class HealingPart(Part):
     async def _heal(self) -> None:
         while True:
             await self._is_watching.wait()
-            decided = self._decides()
             await asyncio.sleep(self._settings.interval_s)
-            if (
-                self._decides() if self._is_watching.is_set() else decided
-            ):  # one more round after the switch ends the open actions
+            if self._decides():
                 try:
                     await self._healer.round()
                 except Error as error:
@@ -255,7 +255,7 @@ class HealingPart(Part):
 
     def _decides(self) -> bool:
         healer = self._healer_member()
-        return not self._is_watching.is_set() or (healer is not None and healer.me)
+        return self._is_watching.is_set() and healer is not None and healer.me
 
     async def _ask_store(self, request: str, payload: Any) -> Any:
         return await self.kernel.consensus.ask_store(request, payload)

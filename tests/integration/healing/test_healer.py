@@ -86,13 +86,14 @@ async def test_a_slow_instance_is_first_only_planned_then_ejected_and_tried_agai
 
 
 @virtual
-async def test_the_switch_brings_an_ejected_instance_back():
+async def test_the_switch_ends_the_action_and_brings_an_ejected_instance_back():
     async with shop(parts={"healing": {"enable": "all"}}) as (cluster, delays, served):
         delays["n3"] = 0.1
         await outcome(cluster, "running")
         await cluster.advance(1)
         assert not (await cluster[1].healing.disable()).watching
-        await outcome(cluster, "stopped")
+        assert [it.outcome for it in await cluster[0].healing.history()] == ["stopped"]
+        await cluster.advance(2)
         assert "n3" in served[-5:]
         assert not (await cluster[0].healing.plan()).policy.watching
 

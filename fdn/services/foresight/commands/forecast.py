@@ -62,8 +62,8 @@ def command(
     invocation.emit(rows if invocation.is_json else [*map(_line, rows)], *_COLUMNS)
     if rows and all(it.median is None for it in rows):
         history_s = min(3600, max(it.history_s for it in rows))
-        nearer = f"try --ahead {format_duration(history_s // 25 * 10)}. " if history_s >= 25 else ""
-        note(f"note: too little history for a forecast; {nearer}Only a node with a data_dir keeps more than an hour")
+        nearer = f"; try --ahead {format_duration(history_s // 25 * 10)}" if history_s >= 25 else ""
+        note(f"note: too little history for a forecast{nearer}. Only a node with a data_dir keeps more than an hour")
 
 
 def _line(it: Outlook) -> dict[str, str]:
