@@ -2,7 +2,7 @@
 
 The cluster is healthy when all nodes that can serve do so, three of them vote, three hold the stream, the fault's own
 trace is gone, and the client has had 2 s of quick answers. The time counts from the fault; for a leak, from its
-announcement or its first failed request. An action is wrong unless it is the fault's remedy on the fault's target.
+announcement or the end of its descriptors. An action is wrong unless it is the fault's remedy on the fault's target.
 
 `--off FAULT` measures one fault without the healer, cut off at 600 s, and keeps the figure in `--parts`. The parts can
 run side by side. A run with the healer compares itself with the parts that it finds there.
@@ -24,10 +24,12 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+import psutil
+
 import fdn
 from fdn.services.healing.requests import HealingAction, ReadHealingHistory
 from fdn.testing.fault_proxy import FaultProxy
-from tools.healing_app import LIMITS
+from tools.healing_app import DESCRIPTORS_MAX, LIMITS
 from tools.healing_cluster import MARKER, NAMES, SupervisedCluster, insist, until
 
 __all__ = ("FAULTS", "judged", "run")
@@ -47,6 +49,7 @@ _HEALTHY_S_MAX: Final = 60.0
 _GAIN_MIN: Final = 0.9
 _ANNOUNCED_MIN: Final = 0.9
 _QUIET_S: Final = 2.0
+_SPARE_DESCRIPTORS: Final = 5  # with fewer, requests begin to fail
 _GIVE_UP_S: Final = 150.0  # with the healer
 _MEND_S: Final = 120.0
 
@@ -83,7 +86,7 @@ class _Trials:
         target = await self._plant(kind, turn, victim, member["pid"])
         trial: dict[str, Any] = {"fault": kind, "target": target}
         if kind == "leak":
-            trial |= await self._await_leak(victim)
+            trial |= await self._await_leak(victim, psutil.Process(member["pid"]))
         healthy_at = await self._await_health(kind, victim)
         trial["healthy_after_s"] = round(self._limit_s if healthy_at is None else healthy_at - self._began_at, 1)
         trial["is_cut_off"] = healthy_at is None
@@ -141,18 +144,22 @@ class _Trials:
             return f"streams@{victim}"
         return victim
 
-    async def _await_leak(self, victim: str) -> dict[str, Any]:
-        """Wait until the leak is announced or hurts, and start the clock then."""
+    async def _await_leak(self, victim: str, process: psutil.Process) -> dict[str, Any]:
+        """Wait until the leak is announced or has used all descriptors, and start the clock then."""
         found: dict[str, Any] = {"is_announced": False}
 
         async def shows() -> bool:
-            failures = [it for it in self._cluster.requests if it.at > self._began_at and not it.is_ok]
+            try:
+                if process.num_fds() >= DESCRIPTORS_MAX - _SPARE_DESCRIPTORS:
+                    return True
+            except psutil.Error:
+                return True
             for problem in (await self._cluster.ask("fdn.alerts.problems", {}))["problems"]:
                 if (problem["kind"], problem["subject"]) == ("resource_full", f"descriptors@{victim}"):
                     lead_s = problem["numbers"]["left_s"]
-                    found.update(is_announced=lead_s > 0 and not failures, lead_s=lead_s)
+                    found.update(is_announced=lead_s > 0, lead_s=lead_s)
                     return True
-            return bool(failures) or await self._has_restarted()
+            return False
 
         await until(shows, self._limit_s)
         found["built_up_s"] = round(time.monotonic() - self._began_at, 1)
