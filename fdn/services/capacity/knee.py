@@ -19,6 +19,7 @@ _SAMPLE_CALLS_MIN: Final = 20
 _SAMPLE_S_MIN: Final = 2.0
 _SPREAD_MIN: Final = 1.5  # between the highest and the lowest rate, for a fit
 _WAIT_SHARE_MIN: Final = 0.15  # of the handler's time at the highest rate
+_OWN_SHARE_MAX: Final = 0.8  # of the measured load; a smaller remainder would be noise
 _DISTINCT: Final = 0.7  # of the lowest other estimate
 _UNEXPLAINED_MAX: Final = 0.3  # of the variance of the handler's time
 
@@ -53,12 +54,14 @@ class InstanceShape(NamedTuple):
         has_inner_queue: Whether the handler's time includes the wait for a worker, as it does for threads.
         cores: The cores that the instance may use.
         worker_cpu_s: The processor time of one call in a worker process.
+        control_load: The share of a core that the node's control thread uses, with or without calls.
     """
 
     workers: int
     has_inner_queue: bool = False
     cores: float = 1.0
     worker_cpu_s: float = 0.0
+    control_load: float = 0.0
 
 
 class Knee(NamedTuple):
@@ -77,10 +80,14 @@ def find_knee(samples: Sequence[LoadSample], shape: InstanceShape) -> Knee | Non
         return None
     if samples[0].calls < calls / 4:  # the first interval may hold the processor time of the imports
         samples, calls = samples[1:], calls - samples[0].calls
+    if samples[-1].calls < calls / 4 and samples[-1].seconds < samples[0].seconds:  # and the open one this survey's
+        samples, calls = samples[:-1], calls - samples[-1].calls
     busy = [it for it in samples if it.calls >= _SAMPLE_CALLS_MIN and it.seconds >= _SAMPLE_S_MIN]
     mean_s = sum(it.handler_s for it in samples) / calls
     variability = (1 + min(1.0, min(busy, key=lambda it: it.rate).variation if busy else 1.0)) / 2
-    idle, loop_s = _line([it for it in samples if it.calls or not busy])
+    quiet = [it.loop_s / it.seconds for it in samples if not it.calls and it.seconds >= _SAMPLE_S_MIN]
+    own_load = min(quiet) if quiet else shape.control_load
+    idle, loop_s = _line([it for it in samples if it.calls or not busy], own_load)
     limits: dict[Bottleneck, float] = {
         "workers": _ratio(shape.workers, mean_s),
         "event loop": _ratio(min(1.0, shape.cores) - idle, loop_s),
@@ -107,15 +114,21 @@ def _has_spread(samples: Sequence[LoadSample]) -> bool:
     return len(rates) >= 3 and max(rates) > _SPREAD_MIN * min(rates)
 
 
-def _line(samples: Sequence[LoadSample]) -> tuple[float, float]:
-    """Return the interpreter's load without this service, and its seconds for each call."""
+def _line(samples: Sequence[LoadSample], own_load: float) -> tuple[float, float]:
+    """Return the interpreter's load without this service, and its seconds for each call.
+
+    Args:
+        own_load: The node's load without calls, for a steady rate at which no line can be fitted.
+    """
     if _has_spread(samples):
         whole = [it for it in samples if it.seconds >= _SAMPLE_S_MIN]
         rates, loads = [it.rate for it in whole], [it.loop_s / it.seconds for it in whole]
         slope, idle = statistics.linear_regression(rates, loads)
         if slope > 0 and idle >= 0 and statistics.correlation(rates, loads) ** 2 > 1 - _UNEXPLAINED_MAX:
             return idle, slope
-    return 0.0, sum(it.loop_s for it in samples) / sum(it.calls for it in samples)
+    busy_s, seconds = sum(it.loop_s for it in samples), sum(it.seconds for it in samples)
+    idle = min(own_load, _OWN_SHARE_MAX * busy_s / seconds)
+    return idle, (busy_s - idle * seconds) / sum(it.calls for it in samples)
 
 
 def _utilization(present: float, workers: int, variability: float) -> float:

@@ -2,6 +2,7 @@
 
 import collections
 import contextlib
+import time
 from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
@@ -39,6 +40,8 @@ async def own_knees(kernel: "Kernel", metrics: MetricsPart) -> list[InstanceKnee
     pools: Mapping[str, Any] = {}
     with contextlib.suppress(TimeoutError, RuntimeError, Error):  # the loop is blocked, or the node is not running
         pools = (await run_on(kernel.loop, kernel.node.stats, _PATIENCE_S)).parts.get("workers", {})
+    has_thread = kernel.host.loop is not kernel.loop
+    control_load = time.thread_time() / max(1.0, kernel.loop.time() - kernel.started_at) if has_thread else 0.0
     for last_s, step_s in _PERIODS:
         if all(it.load_seen >= ROUGH_BELOW for it in found.values()):
             break
@@ -48,16 +51,20 @@ async def own_knees(kernel: "Kernel", metrics: MetricsPart) -> list[InstanceKnee
         series += await metrics.read(MetricsQuery([_CPU, _QUOTA], **period))
 
         def measure(series: Sequence[MetricSeries] = series) -> None:
-            for knee in _knees(kernel.identity.name, services, pools, series):
+            for knee in _knees(kernel.identity.name, services, pools, series, control_load):
                 if (before := found[knee.service]).load_seen < ROUGH_BELOW and knee.load_seen >= before.load_seen:
                     found[knee.service] = knee
 
-        measure() if kernel.host.loop is kernel.loop else await offload(measure)
+        await offload(measure) if has_thread else measure()
     return list(found.values())
 
 
 def _knees(
-    node: str, services: Mapping[str, "Service"], pools: Mapping[str, Any], series: Sequence[MetricSeries]
+    node: str,
+    services: Mapping[str, "Service"],
+    pools: Mapping[str, Any],
+    series: Sequence[MetricSeries],
+    control_load: float,
 ) -> list[InstanceKnee]:
     inline = {name for name, it in services.items() if all(method.inline for method in it.methods.values())}
     quota = next((it.max for it in series if it.name == _QUOTA and it.max), cores())
@@ -71,7 +78,8 @@ def _knees(
             is_threaded = not any(it.is_coroutine or it.is_stream for it in service.methods.values())
             workers = min(service.concurrency, pool.get("size") or (is_threaded and service.threads) or 2**31)
         has_queue = name not in inline and workers < service.concurrency
-        knee = find_knee(samples, InstanceShape(workers, has_queue, min(quota, cores()), _worker_cpu_s(pool)))
+        shape = InstanceShape(workers, has_queue, min(quota, cores()), _worker_cpu_s(pool), control_load)
+        knee = find_knee(samples, shape)
         calls = sum(it.calls for it in samples)
         if knee is None:
             knees.append(InstanceKnee(name, node, calls))

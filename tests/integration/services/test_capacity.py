@@ -42,6 +42,14 @@ def test_the_knee_is_found_from_at_most_60_percent_of_it(servers, service_s, cpu
     assert (found.rate, found.bottleneck) == (pytest.approx(knee, rel=0.12), bottleneck)
 
 
+@pytest.mark.parametrize(("quiet", "control_load"), [(3, 0.0), (0, 0.02)])
+def test_a_steady_low_rate_is_not_charged_with_the_nodes_own_work(quiet, control_load) -> None:
+    start, survey = LoadSample(4, 0, 0, 0, 1.5), LoadSample(1, 5, 0.1, 0, 0.3)
+    steady = [LoadSample(10, 0, 0, 0, 0.2)] * quiet + [LoadSample(10, 50, 1.0, 0, 0.2 + 50 * 0.002)] * 4
+    found = find_knee([start, *steady, survey], InstanceShape(64, control_load=control_load))
+    assert found.rate == pytest.approx(0.98 / 0.002)
+
+
 def test_a_forecast_raises_the_number_of_instances_and_never_lowers_it() -> None:
     nodes = [InstanceKnee("a", f"n{number}", 1000, 100.0, "workers", 0.5) for number in range(6)]
 
