@@ -96,6 +96,10 @@ class _Asked:
         self.times = 0
         self.is_direct = False  # whether its only attempt came from the user's loop
 
+    def rests_until(self) -> float:
+        """Return the time before which a watch that waits at its holder needs no look; 0 for any other request."""
+        return self.ends_at - _ASK_AGAIN_S if self.sent_to and self.patience_s == math.inf else 0.0
+
     def is_overdue(self, now: float) -> bool:
         if self.sent_to and self.patience_s == math.inf:
             return self.ends_at - now < _ASK_AGAIN_S
@@ -288,6 +292,7 @@ class Requester:
                 self._hint = error.leader if error.leader != asked.sent_to else ""
             if isinstance(error, NotLeader | NoQuorum | Overloaded) or error.facts.get("maybe_carried_out"):
                 asked.sent_to = ""  # asked again, soon: what changes state carries its number
+                self._look_later()
                 if self._hint and isinstance(error, NotLeader) and asked.times <= _HINTS_MAX:
                     self._send([asked])  # at once, unless two name each other
                 continue
@@ -314,6 +319,7 @@ class Requester:
         for asked in self._asked.values():
             if asked.sent_to == node:
                 asked.sent_to = ""
+                self._look_later()
 
     async def close(self) -> None:
         """End the session, if it can be done at once, and answer whoever waits. Idempotent."""
@@ -366,10 +372,15 @@ class Requester:
             for one in asked:
                 one.sent_to = ""
                 one.times -= 1
+            self._look_later()
 
-    def _look_later(self) -> None:
-        if self._timer is None and not self._closed:
-            self._timer = self._loop.call_later(_LOOK_S, self._look)
+    def _look_later(self, due: float = 0.0) -> None:
+        due = max(due, self._loop.time() + _LOOK_S)
+        if self._closed or (self._timer is not None and self._timer.when() <= due):
+            return
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = self._loop.call_at(due, self._look)
 
     def _look(self) -> None:
         """Give up what is late, and ask again what is lost."""
@@ -385,8 +396,10 @@ class Requester:
         self._send([it for it in self._asked.values() if not it.sent_to or now - it.sent_at > it.patience_s])
         if any(it.is_overdue(now) for it in self._asked.values()):
             self.on_overdue()
-        if self._asked or self._held:
+        if self._held:
             self._look_later()
+        elif self._asked:
+            self._look_later(min(asked.rests_until() for asked in self._asked.values()))
 
     def late(self, maybe: bool) -> Error:
         """Why there is no answer yet.
