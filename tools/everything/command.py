@@ -20,7 +20,7 @@ from tools.everything.virtual import run_virtual
 
 __all__ = ("run",)
 
-_VIRTUAL_SCALE: Final = 0.02
+_VIRTUAL_SCALE: Final = 0.01
 
 
 def run(arguments: Sequence[str]) -> int:

@@ -6,6 +6,7 @@ import logging
 import math
 import random
 import sys
+import time
 from pathlib import Path
 from typing import Any, Final
 
@@ -24,11 +25,19 @@ __all__ = ("run_virtual",)
 _NAMES: Final = ("n1", "n2", "n3")  # the first node is never restarted, so that a leak in it shows
 _HARM_S: Final = 30.0
 _CALM_S: Final = 1170.0
-# Heartbeats are nearly all the work of a virtual hour, so the nodes use those of a wide-area network.
-_SLOW_HEARTBEATS: Final = {
+# Periodic work is most of a virtual hour. The nodes use the heartbeats of a wide-area network, and sample less often.
+_SLOW_TIMERS: Final = {
     "FDN_PRESET": "wan",
-    "FDN_CONSENSUS__HEARTBEAT_INTERVAL_S": "0.6",
-    "FDN_CONSENSUS__ELECTION_TIMEOUT_S": "2",
+    "FDN_CONSENSUS__HEARTBEAT_INTERVAL_S": "1",
+    "FDN_CONSENSUS__ELECTION_TIMEOUT_S": "3",
+    "FDN_DATA__BEAT_INTERVAL_S": "2",
+    "FDN_DATA__STALL_WARN_S": "5",
+    "FDN_RELAY__INTERVAL_S": "10",
+    "FDN_REGISTRY__LOAD_INTERVAL_S": "30",
+    "FDN_ALERTS__INTERVAL_S": "30",
+    "FDN_HEALING__INTERVAL_S": "30",
+    "FDN_ACTORS__BALANCE_INTERVAL_S": "60",
+    "FDN_DEBUG__BLACKBOX_INTERVAL_S": "60",
 }
 _KINDS: Final = ("kill", "cut", "rolling_restart")
 
@@ -36,8 +45,10 @@ _KINDS: Final = ("kill", "cut", "rolling_restart")
 def run_virtual(hours: float, scale: float, warm_up_h: float, seed: int) -> dict[str, Any]:
     """Cause three faults in each virtual hour. The working directory gets records and data."""
     logging.getLogger("fdn").addHandler(logging.FileHandler("nodes.log"))
+    began = time.monotonic()
     with asyncio.Runner(loop_factory=lambda: VirtualLoop(busy_s_max=math.inf)) as runner:
-        return runner.run(_play(hours, scale, warm_up_h, seed))
+        result = runner.run(_play(hours, scale, warm_up_h, seed))
+    return result | {"real_s": round(time.monotonic() - began), "processor_s": round(time.process_time())}
 
 
 async def _play(hours: float, scale: float, warm_up_h: float, seed: int) -> dict[str, Any]:
@@ -45,7 +56,7 @@ async def _play(hours: float, scale: float, warm_up_h: float, seed: int) -> dict
     record, caused, errors = LapRecord(), collections.Counter[str](), list[str]()
     clock_var.set(loop.time)
     loop.set_exception_handler(lambda _, fault: errors.append(f"{fault['message']}: {fault.get('exception')!r}"))
-    settings = load(env=ENVIRONMENT | _SLOW_HEARTBEATS | {"FDN_ALERTS__NOTIFY": "always"}, files=()).settings
+    settings = load(env=ENVIRONMENT | _SLOW_TIMERS | {"FDN_ALERTS__NOTIFY": "always"}, files=()).settings
     async with Cluster(app=app, seed=seed, settings=settings) as cluster:
         for name in _NAMES:
             await cluster.start(name, data_dir=f"{name}.data")
