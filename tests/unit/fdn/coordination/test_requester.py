@@ -185,3 +185,16 @@ async def test_who_refuses_is_asked_again_after_a_pause() -> None:
     full = Overloaded("no room")
     assert await refuse({"a": NotLeader("no", leader="c"), "c": full}) < 30, "whoever is overloaded is left alone"
     assert await refuse({"a": NotLeader("no", leader="c"), "c": NotLeader("no", leader="a")}) < 30, "each names another"
+
+
+@virtual
+async def test_a_waiting_watch_needs_no_timer_and_is_repeated_soon_after_a_lost_connection() -> None:
+    played, loop = Played(), asyncio.get_running_loop()
+    played.requester.ask(QuestionKind.WATCH, b"", 60.0, played.outcomes.append)
+    node, _ = await played.next()
+    await asyncio.sleep(1)
+    assert played.requester._timer is not None
+    assert played.requester._timer.when() > loop.time() + 50
+    played.requester.on_lost(node)
+    await until(lambda: played.asked, timeout_s=0.1)
+    await until(lambda: played.outcomes, timeout_s=59.1)
