@@ -1,6 +1,7 @@
 """`fdn run`: serve apps, in this process, or in several that are kept alive, or replaced when their source changes."""
 
 import asyncio
+import contextlib
 import json
 import os
 import sys
@@ -16,6 +17,7 @@ from fdn.cli.options import Invocation, output_options
 from fdn.cli.output import note
 from fdn.cli.serving import NodeOptions, node_options, serve
 from fdn.config_file import Loaded
+from fdn.errors import Error
 from fdn.transports.channel import Channel
 
 __all__ = ("command",)
@@ -89,6 +91,8 @@ def _plans(options: NodeOptions, loaded: Loaded, apps: Sequence[str], count: int
     base = settings.name
     if not base and count == 1:
         base = read_key(settings.key_file).entry.name if settings.key_file else kept_name(settings.data_dir)
+    idle = _idle_workers(settings.data_dir) if count > 1 else []
+    base = base or next((name.removesuffix("-1") for name in idle if name.endswith("-1")), "")
     base = base or default_name()  # made here, so that a worker keeps its name when it is started again
     plans = []
     for number in range(count):
@@ -102,7 +106,21 @@ def _plans(options: NodeOptions, loaded: Loaded, apps: Sequence[str], count: int
             data_dir=folder,
         )
         plans.append(WorkerPlan(name, ("node", "run", *arguments, *apps)))
+    if unused := sorted({*idle} - {plan.name for plan in plans}):
+        note(f"note: {settings.data_dir} holds data of workers that this command does not start: {' '.join(unused)}")
     return plans
+
+
+def _idle_workers(data_dir: str) -> list[str]:
+    """Return the subfolders that belong to a stopped worker, the most recently changed first."""
+    from fdn.runtime.identity import visit
+
+    found: dict[str, float] = {}
+    for folder in Path(data_dir).glob("*-[0-9]*") if data_dir else ():
+        with contextlib.suppress(Error, OSError):
+            visit(str(folder)).release()
+            found[folder.name] = folder.stat().st_mtime
+    return sorted(found, key=found.__getitem__, reverse=True)
 
 
 def _next(written: str, bind: Bind, further: int) -> str:

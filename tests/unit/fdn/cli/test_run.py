@@ -108,6 +108,18 @@ def test_a_single_worker_takes_its_name_from_its_key_or_its_data_dir(ordered: li
     assert [words(order)[0]["name"] for order in ordered] == ["n1", "n2"]
 
 
+def test_unnamed_workers_return_to_their_folders(
+    ordered: list[WorkerOptions], capsys: pytest.CaptureFixture[str]
+) -> None:
+    for name in ("old-1", "old-2", "old-3"):
+        establish(name, f"d/{name}").release()
+    running_one = establish("other-1", "d/other-1")
+    assert run(["run", "shop_of_this_test:app", "--workers", "2", "--data-dir", "d"]) == 0
+    running_one.release()
+    assert [it["data-dir"] for it in words(ordered[0])] == ["d/old-1", "d/old-2"]
+    assert capsys.readouterr().err.endswith("does not start: old-3\n")
+
+
 def test_reload_watches_the_source(ordered: list[WorkerOptions], tmp_path: Path) -> None:
     Path("inner_of_this_test").mkdir()
     Path("inner_of_this_test/__init__.py").write_text("")
