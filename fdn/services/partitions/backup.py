@@ -86,7 +86,8 @@ class PartitionBackupServer(LogBackupServer):
             rows = led.scan(_decode(asked.body, type=str), _LAST_KEY, _SCAN_ROWS)
             return [(key, value if key.startswith(_OUTBOX) else b"") for key, value in rows]
         if asked.verb == "write" and led.copy.row.restoring:
-            return await led.write(dict(_decode(asked.body, type=list[BackupRow])))
+            await led.write(dict(_decode(asked.body, type=list[BackupRow])))
+            return await holder.sweep([led.copy.row.name])  # the leader holds each row in memory until it is folded
         raise NotFound(f"partition {led.number} takes no backup request {asked.verb[:100]!r} now")
 
 

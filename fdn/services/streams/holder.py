@@ -314,7 +314,7 @@ class CopyHolder(Generic[Led]):
             due = [name for name, at in self._sweeps_at.items() if at <= wall]
             with contextlib.suppress(Error):  # the streams stay due
                 for start in range(0, len(due), _SWEEP_LOGS_MAX):
-                    await self._sweep(due[start : start + _SWEEP_LOGS_MAX])
+                    await self.sweep(due[start : start + _SWEEP_LOGS_MAX])
                 is_shrinking = await disk.run(disk.store.shrink)
             with contextlib.suppress(Error):
                 await disk.run(disk.measure)
@@ -328,7 +328,8 @@ class CopyHolder(Generic[Led]):
                     async with asyncio.timeout(min(pause_s, _SWEEP_S_MAX)):
                         await self._has_work.wait()
 
-    async def _sweep(self, names: list[str]) -> None:
+    async def sweep(self, names: list[str]) -> None:
+        """Fold and trim these logs now."""
         copies = [self.copies[name] for name in names if name in self.copies]
         logs = [(copy.row, copy.settled) for copy in copies]
         self.disk.store.may_compact = self.is_upgraded()

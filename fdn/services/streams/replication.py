@@ -204,6 +204,8 @@ class StreamCopy:
         self.last = self._ends[batch.epoch] = batch.index
         is_small = len(batch.events) + len(batch.changes) < _SMALL_BYTES
         self._tail = [*self._tail[1 - (_SMALL_TAIL_MAX if is_small else _TAIL_MAX) :], batch]
+        if not is_small:  # a batch that every follower has would only take memory
+            del self._tail[: -max([2, *(self.last - it.match for it in self._followers.values())])]
         self._eager = self._fastest() if is_small else None
         for copy, follower in self._followers.items():
             if self._is_due(copy, follower):

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import inspect
 import itertools
+import tracemalloc
 
 import pytest
 
@@ -329,3 +330,22 @@ async def test_a_backup_with_large_values_outlives_a_leader_and_an_old_node_stay
         assert await events_of(new) == events
         assert (await new.kv.get("large")).value == large
         assert (await new.tasks.get("large")).arguments_bytes > 2 * len(large)
+
+
+@virtual
+async def test_a_leader_keeps_no_restored_rows_in_memory(tmp_path):
+    async with Cluster(1, data_dir=str(tmp_path / "old")) as old:
+        await asyncio.gather(*(old[0].submit("waits", bytes(50_000)) for _ in range(160)))
+        blocks = await backed_up(old[0])
+    async with Cluster(1, data_dir=str(tmp_path / "new")) as new:
+        (parser := RecordParser()).feed(b"".join(blocks))
+        id, offset = await ask(new[0], requests.BeginRestore(parser.manifest(), "a.fdn")), 0
+        tracemalloc.start()
+        try:
+            for block in blocks:
+                await ask(new[0], requests.WriteRestore(id, offset, block))
+                offset += len(block)
+            held, _ = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+        assert held < offset / 3
