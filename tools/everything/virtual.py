@@ -5,10 +5,12 @@ import collections
 import logging
 import math
 import random
+import signal
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar, TypeVarTuple
 
 import psutil
 
@@ -39,14 +41,38 @@ _SLOW_TIMERS: Final = {
     "FDN_ACTORS__BALANCE_INTERVAL_S": "60",
     "FDN_DEBUG__BLACKBOX_INTERVAL_S": "60",
 }
+# At the lower rate, only smaller logs fill during the warm-up.
+_SMALL_LOGS: Final = {"FDN_PARTITIONS__LOG_BYTES": "16KiB", "FDN_CONFIG__RELEASES_MAX": "10"}
 _KINDS: Final = ("kill", "cut", "rolling_restart")
+_T = TypeVar("_T")
+_Ts = TypeVarTuple("_Ts")
+
+
+class _ThreadlessLoop(VirtualLoop):
+    """Runs each executor job itself. The clock stands still during a job anyway, and a switch of threads is dear."""
+
+    def run_in_executor(self, executor: Any, func: Callable[[*_Ts], _T], *args: *_Ts) -> asyncio.Future[_T]:
+        future = self.create_future()
+
+        def work() -> None:
+            if not future.cancelled():
+                try:
+                    future.set_result(func(*args))
+                except Exception as error:
+                    future.set_exception(error)
+
+        self.call_soon(work)
+        return future
 
 
 def run_virtual(hours: float, scale: float, warm_up_h: float, seed: int) -> dict[str, Any]:
-    """Cause three faults in each virtual hour. The working directory gets records and data."""
+    """Cause three faults in each virtual hour. The working directory gets records and data.
+
+    After SIGTERM, the run ends with the present hour, and judges the hours that it has played.
+    """
     logging.getLogger("fdn").addHandler(logging.FileHandler("nodes.log"))
     began = time.monotonic()
-    with asyncio.Runner(loop_factory=lambda: VirtualLoop(busy_s_max=math.inf)) as runner:
+    with asyncio.Runner(loop_factory=lambda: _ThreadlessLoop(busy_s_max=math.inf)) as runner:
         result = runner.run(_play(hours, scale, warm_up_h, seed))
     return result | {"real_s": round(time.monotonic() - began), "processor_s": round(time.process_time())}
 
@@ -56,14 +82,16 @@ async def _play(hours: float, scale: float, warm_up_h: float, seed: int) -> dict
     record, caused, errors = LapRecord(), collections.Counter[str](), list[str]()
     clock_var.set(loop.time)
     loop.set_exception_handler(lambda _, fault: errors.append(f"{fault['message']}: {fault.get('exception')!r}"))
-    settings = load(env=ENVIRONMENT | _SLOW_TIMERS | {"FDN_ALERTS__NOTIFY": "always"}, files=()).settings
+    environment = ENVIRONMENT | _SLOW_TIMERS | _SMALL_LOGS | {"FDN_ALERTS__NOTIFY": "always"}
+    settings = load(env=environment, files=()).settings
     async with Cluster(app=app, seed=seed, settings=settings) as cluster:
         for name in _NAMES:
             await cluster.start(name, data_dir=f"{name}.data")
         await cluster.settle()
         traffic, stop = ClientTraffic(cluster.client(timeout=TIMEOUT_S), scale), asyncio.Event()
         sending, began = asyncio.create_task(traffic.run(stop)), loop.time()
-        while loop.time() - began < 3600 * hours:
+        loop.add_signal_handler(signal.SIGTERM, (ended := asyncio.Event()).set)
+        while loop.time() - began < 3600 * hours and not ended.is_set():
             for kind in _KINDS:
                 await asyncio.sleep(_CALM_S)
                 own = psutil.Process()
@@ -79,7 +107,7 @@ async def _play(hours: float, scale: float, warm_up_h: float, seed: int) -> dict
         await asyncio.sleep(_HARM_S)  # for the handlers of the last events
         healed = count_remedies(await cluster[0].healing.history(limit=300))
     found = {"faults": dict(caused), "healing": healed, "errors": errors[:10]}
-    return summarize(traffic, scale, record, warm_up_h) | found
+    return summarize(traffic, scale, record, min(warm_up_h, record.laps[-1]["hour"] / 2)) | found
 
 
 async def _cause(kind: str, cluster: Cluster, rng: random.Random) -> None:
