@@ -115,12 +115,13 @@ class DashboardPart(Part):
 
     def _audit(self, done: _OperatorAction) -> None:
         kernel, text, is_allowed = self.kernel, f"{done.action} {done.detail}".strip(), done.outcome != "denied"
+        actor = self.signed(done.actor, is_forwarded=True)  # a client may claim any name
         if kernel.audit is not None:
-            kernel.audit(f"dashboard action {done.outcome}", done.actor, text, always=is_allowed)
+            kernel.audit(f"dashboard action {done.outcome}", actor, text, always=is_allowed)
         if is_allowed:
             level = "info" if done.outcome == "requested" else "warning"
             text = f"{done.outcome}: {text}"
-            kernel.journal.write("operator", done.action, text, cause="dashboard", actor=done.actor, level=level)
+            kernel.journal.write("operator", done.action, text, cause="dashboard", actor=actor, level=level)
 
     async def _serve(self) -> None:
         from fdn.services.dashboard.admission import DashboardAdmission

@@ -94,6 +94,23 @@ async def test_a_permission_for_one_name_opens_no_other(tmp_path):
             await client.call("fdn.stream.join", join | {"stream": "orders"}, channel="coordination")
 
 
+@virtual
+async def test_a_key_that_watches_the_cluster_can_forge_nothing_and_read_no_payload(tmp_path):
+    watching = ("metrics.>", "dashboard.>", "blackbox.get", "debug.>", "stream.ls", "stream.dead.ls", "values.mine")
+    async with guest_of_a_node(tmp_path, *(f"admin {it}" for it in watching)) as (node, client):
+        tap, letter = {"id": "a" * 16, "values": True}, {"stream": "orders", "group": "billing", "sequence": 1}
+        assert not await is_refused(client, "fdn.debug.values", tap | {"target": "mine"})
+        for name, payload in (
+            ("fdn.metrics.adopt", []),
+            *(("fdn.debug.values", tap | {"target": it}) for it in ("other", "mine.x", "*", ">", "")),
+            *((f"fdn.stream.{it}", letter) for it in ("dead.show", "dead.drop", "group.delete", "purge", "create")),
+        ):
+            assert await is_refused(client, name, payload), (name, payload)
+        claim = {"outcome": "requested", "actor": "alice", "action": "kv.delete"}
+        await client.call("fdn.dashboard.audit", claim, channel="coordination")
+        assert [it.actor for it in node._journal.entries(0) if it.kind == "operator"] == ["guest (alice)"]
+
+
 def test_no_subject_of_admin_has_only_one_part():
     """`deny NAME admin *` denies every request only as long as that pattern matches none."""
     assert [it for it in admin_requests() if "." not in it] == []
