@@ -4,6 +4,8 @@ import asyncio
 import contextlib
 from typing import TYPE_CHECKING, Final
 
+from msgspec.structs import replace
+
 from fdn.errors import Error
 from fdn.messages.offers import decode_offers
 from fdn.problems import Problem
@@ -23,6 +25,7 @@ _CONFIRM_S: Final = 5.0
 _WATCH_S: Final = 10.0  # for which the remaining instances must bear the load
 _DOUBLINGS_MAX: Final = 4
 _DATING_S: Final = 7.0  # by which the windows of errors can date a problem too early
+_RISE: Final = 3.0  # of the share of errors, from a mild problem to a new regression
 _COINCIDENT_S: Final = 30.0
 _REGRESSIONS: Final = ("error_budget", "service_slow")
 _NODE_FAULTS: Final = ("node_gone", "node_unwell", "node_frozen", "crash_loop", "partition")
@@ -135,8 +138,12 @@ class RollbackRemedy(_ConfigRemedy):
 
     KIND = "rollback"
 
+    def __init__(self, kernel: "Kernel", settings: HealingSettings) -> None:
+        super().__init__(kernel, settings)
+        self._mild: dict[str, tuple[float, float]] = {}  # by problem: the last look that found it mild, and its share
+
     async def precondition(self, situation: Situation) -> list[HealingStep]:
-        regressions, last = [it for it in situation.of_kind(*_REGRESSIONS) if self._is_unexplained(it, situation)], None
+        regressions, last = [it for it in self._dated(situation) if self._is_unexplained(it, situation)], None
         if regressions:
             with contextlib.suppress(Error):
                 last = await self._last_release()
@@ -164,11 +171,28 @@ class RollbackRemedy(_ConfigRemedy):
         why = f"action {action.number}: {action.why}"[:400]
         await self.ask(RollbackConfig(base=int(action.basis), author=AUTHOR, why=why))
 
+    def check(self, action: HealingAction, situation: Situation) -> bool | None:
+        """Mild errors may have been there before the release, so they may stay."""
+        left = (situation.problems[key] for key in action.problems if key in situation.problems)
+        return None if any(map(_is_serious, left)) else True
+
+    def _dated(self, situation: Situation) -> list[Problem]:
+        """Return the regressions. One that grew out of mild errors is dated from its rise."""
+        found, dated = situation.of_kind(*_REGRESSIONS), []
+        self._mild = {it.id: self._mild[it.id] for it in found if it.id in self._mild}
+        for problem in found:
+            share = problem.numbers.get("error_share", 0.0)
+            if not _is_serious(problem):
+                self._mild[problem.id] = situation.now, share
+            at, before = self._mild.get(problem.id, (problem.since, 0.0))
+            dated.append(replace(problem, since=at) if share >= _RISE * before else problem)
+        return dated
+
     def _is_unexplained(self, problem: Problem, situation: Situation) -> bool:
         """Return whether a regression is serious, and neither a node's fault nor an earlier action explains it."""
         faults = situation.of_kind(*_NODE_FAULTS)
         return (
-            (problem.kind == "service_slow" or problem.level == "critical")
+            _is_serious(problem)
             and problem.since + _DATING_S > situation.settled_at
             and not any(cause.partition(":")[0] in _NODE_FAULTS for cause in problem.causes)
             and not any(abs(it.since - problem.since) < _COINCIDENT_S for it in faults)
@@ -211,3 +235,7 @@ class DriftRemedy(_ConfigRemedy):
 
     async def act(self, action: HealingAction) -> None:
         await self.ask(FixConfig(path=action.path, author=AUTHOR, why=f"action {action.number}: {action.why}"[:400]))
+
+
+def _is_serious(regression: Problem) -> bool:
+    return regression.kind == "service_slow" or regression.level == "critical"

@@ -26,7 +26,7 @@ def make_app(delays: dict[str, float], served: list[str]) -> fdn.App:
     async def pay(node: fdn.Node) -> None:
         served.append(node.name)
         await asyncio.sleep(delays.get(node.name, 0.002))
-        if node.config(Shop).now.is_broken or delays.get("database"):
+        if node.config(Shop).now.is_broken or delays.get("database") or ("flaky" in delays and len(served) % 35 == 0):
             raise OSError("broken")
 
     return app
@@ -110,6 +110,16 @@ async def test_a_release_before_a_regression_is_taken_back_and_restored_if_that_
         assert (action.target, config.now.batch) == ("release 1", 16 if is_to_blame else 99)
         await cluster.advance(6)
         assert len(await cluster[0].healing.history()) == 1
+
+
+@virtual
+async def test_mild_errors_from_before_a_release_do_not_hide_its_regression():
+    async with shop(1, parts={"healing": {"enable": ["rollback"]}}) as (cluster, delays, _):
+        delays["flaky"] = 1
+        await cluster.advance(30)
+        assert [(it.id, it.level) for it in await cluster[0].problems.ls()] == [("error_budget:pay", "notice")]
+        await cluster[0].config(Shop).set(is_broken=True)
+        assert (await outcome(cluster, "helped")).target == "release 1"
 
 
 @virtual
