@@ -20,6 +20,7 @@ _COUNT_MIN: Final = 100  # in a measurement, for a load and for a gain
 _LOSS_COUNT_MIN: Final = 20
 _SURE: Final = 0.95  # of all pairs of samples must show a gain
 _LIKELY: Final = 0.8  # of all pairs of samples suffice for a loss
+_BLURRED: Final = 2.0  # times `tuning.gain_min`, between the medians, for a second measurement
 _FAILURES_MORE: Final = 0.01
 _SIMILAR: Final = 0.5
 _MIX_MAX: Final = 16
@@ -43,10 +44,15 @@ class ClusterActivity(NamedTuple):
 
 
 class TuningVerdict(NamedTuple):
-    """The gain of a value, or 0 if it is to be rejected, with the figures as a sentence."""
+    """The gain of a value, or 0 if it is to be rejected, with the figures as a sentence.
+
+    Attributes:
+        is_blurred: Whether the medians show a large gain that single samples contradict, as after a stall.
+    """
 
     gain: float
     evidence: str
+    is_blurred: bool = False
 
 
 def merged(nodes: Iterable[NodeActivity]) -> ClusterActivity:
@@ -83,6 +89,8 @@ def judge(before: Sequence[ClusterActivity], after: Sequence[ClusterActivity], g
                 return TuningVerdict(0.0, f"worse: {text}")
             if total >= _COUNT_MIN and (gain := _lead(olds, news, _SURE)) >= gain_min and not best.gain:
                 best = TuningVerdict(gain, text)
+            elif total >= _COUNT_MIN and not best.gain and _lead(olds, news, 0.0) >= _BLURRED * gain_min:
+                best = TuningVerdict(0.0, f"no clear gain: {text}", is_blurred=True)
             elif best.evidence == "no clear gain":
                 best = TuningVerdict(0.0, f"no clear gain: {text}")
     return best

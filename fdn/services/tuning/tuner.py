@@ -124,7 +124,8 @@ class LimitTuner:
             verdict = TuningVerdict(0.0, refusal)
         else:
             after = await self._measure()
-            verdict = judge(before, after, gain_min)
+            if (verdict := judge(before, after, gain_min)).is_blurred:  # a rejection would last for a day
+                verdict = judge(before, after := await self._measure(), gain_min)
             if verdict.gain and not KNOBS[setting].is_pool:  # the offered load may have risen meanwhile
                 await self._release(state.values, f"self-tuning checks the gain of {setting}")
                 verdict = min(verdict, judge(await self._measure(), after, gain_min))

@@ -36,7 +36,7 @@ def samples(*rates: float, failed: int = 0, other: float = 50) -> list[ClusterAc
     [
         (samples(150, 160, 140, 150, 155), 0.5, "a: 150 a second, against 100"),
         (samples(105, 106, 107, 108, 109), 0, "no clear gain"),
-        (samples(150, 90, 160, 80, 150), 0, "no clear gain"),
+        (samples(150, 90, 160, 80, 150), 0, "no clear gain: a: 150"),
         (samples(150, 160, 140, 150, 155, other=40), 0, "worse: b"),
         (samples(150, 160, 140, 150, 155, failed=5), 0, "worse: 3.3% of the a failed"),
     ],
@@ -45,6 +45,7 @@ def test_only_a_clear_gain_without_any_loss_counts(after, gain, evidence) -> Non
     verdict = judge(samples(100, 98, 102, 100, 101), after, 0.1)
     assert verdict.gain == pytest.approx(gain)
     assert verdict.evidence.startswith(evidence)
+    assert verdict.is_blurred == (evidence == "no clear gain: a: 150")
 
 
 @pytest.mark.parametrize("verdicts", range(8))
