@@ -258,15 +258,17 @@ def _flip_bits(database: Path) -> None:
         file.write(content.replace(MARKER, bytes([MARKER[0] ^ 1]) + MARKER[1:]))
 
 
-async def _lane(faults: Sequence[str], options: argparse.Namespace, *, has_phases: bool) -> dict[str, Any]:
+async def _lane(
+    faults: Sequence[str], options: argparse.Namespace, starting: asyncio.Lock, *, has_phases: bool
+) -> dict[str, Any]:
     """Run faults in a cluster of their own. After an error or a wrong action, its folder stays."""
     folder = Path(tempfile.mkdtemp(prefix="fdn-"))
-    with FaultProxy() as proxy:
+    with FaultProxy() if "cut" in faults else contextlib.nullcontext() as proxy:
         cluster = SupervisedCluster(folder, proxy)
         trials = _Trials(cluster, options.cut_off if options.off else _GIVE_UP_S, heals=not options.off)
         error = ""
         try:
-            async with cluster.running():
+            async with cluster.running(starting):
                 if not options.off:
                     await insist(lambda: cluster.ask("fdn.heal.enable", {"kinds": ["all"]}))
                 await trials.idle(options.idle if has_phases else 10)
@@ -320,9 +322,10 @@ def judged(lanes: Sequence[dict[str, Any]], off_s: dict[str, float]) -> dict[str
 
 
 async def _soak(options: argparse.Namespace) -> dict[str, Any]:
+    starting = asyncio.Lock()
     if options.off:
         kinds = list(FAULTS) if "all" in options.off else options.off
-        lanes = await asyncio.gather(*(_lane([kind], options, has_phases=False) for kind in kinds))
+        lanes = await asyncio.gather(*(_lane([kind], options, starting, has_phases=False) for kind in kinds))
         parts = {kind: lane["trials"][-1] | lane for kind, lane in zip(kinds, lanes, strict=True) if not lane["error"]}
         options.parts.mkdir(parents=True, exist_ok=True)
         for kind, part in parts.items():
@@ -335,7 +338,7 @@ async def _soak(options: argparse.Namespace) -> dict[str, Any]:
             "missed": [lane["error"] for lane in lanes if lane["error"]],
         }
     shares = [share for index in range(options.clusters) if (share := options.faults[index :: options.clusters])]
-    lanes = await asyncio.gather(*(_lane(it, options, has_phases=it is shares[0]) for it in shares))
+    lanes = await asyncio.gather(*(_lane(it, options, starting, has_phases=it is shares[0]) for it in shares))
     paths = {kind: options.parts / f"{kind}.json" for kind in FAULTS}
     off_s = {kind: json.loads(path.read_text())["healthy_after_s"] for kind, path in paths.items() if path.exists()}
     if absent := [kind for kind in options.faults if kind not in off_s]:

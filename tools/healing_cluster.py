@@ -1,4 +1,4 @@
-"""The cluster of `soak healing`: four nodes under `fdn run --supervise` behind a fault proxy, and one client's load."""
+"""The cluster of `soak healing`: four nodes under `fdn run --supervise` with a fault proxy, and one client's load."""
 
 import asyncio
 import contextlib
@@ -78,38 +78,37 @@ async def insist(step: Callable[[], Awaitable[_T]]) -> _T:
 
 
 class SupervisedCluster:
-    """The processes, the proxy and the load.
+    """The processes, the proxy and the load. Only a cluster with a proxy can be cut.
 
     Attributes:
         requests: The client's finished requests.
         victim: The node that the observer must not connect to.
     """
 
-    def __init__(self, folder: Path, proxy: FaultProxy) -> None:
+    def __init__(self, folder: Path, proxy: FaultProxy | None) -> None:
         self.folder = folder
         self.requests: list[ClientRequest] = []
         self.victim = ""
         self._proxy = proxy
         self._parents: dict[str, subprocess.Popen[bytes]] = {}
         self._observers: dict[str, fdn.Client] = {}
-        self._advertised = {
-            name: proxy.listen(name, {it.value: str(self._bind(name).for_channel(it)) for it in Channel})
-            for name in NAMES
-        }
+        bound = {name: {it.value: str(self._bind(name).for_channel(it)) for it in Channel} for name in NAMES}
+        self._advertised = {name: proxy.listen(name, it) if proxy else it for name, it in bound.items()}
         (folder / "fdn.toml").write_text(_SETTINGS)
 
     @contextlib.asynccontextmanager
-    async def running(self) -> AsyncIterator[None]:
-        """Start the nodes and the load, and end all of them afterwards."""
+    async def running(self, starting: asyncio.Lock) -> AsyncIterator[None]:
+        """Start the nodes and the load, and end all of them afterwards. Clusters take turns at `starting`."""
         async with contextlib.AsyncExitStack() as stack:
             stack.push_async_callback(self._close)
-            for name in NAMES:
-                (self.folder / f"{name}.toml").write_text("[config.shop]\n")
-                self.start(name)
-                if name == NAMES[0] and not await until(self.members, _START_S):
-                    raise RuntimeError(f"{name} did not start; see its log in {self.folder}")
-            if not await until(self.is_whole, _START_S):
-                raise RuntimeError(f"the cluster did not form; see the logs in {self.folder}")
+            async with starting:
+                for name in NAMES:
+                    (self.folder / f"{name}.toml").write_text("[config.shop]\n")
+                    self.start(name)
+                    if name == NAMES[0] and not await until(self.members, _START_S):
+                        raise RuntimeError(f"{name} did not start")
+                if not await until(self.is_whole, _START_S):
+                    raise RuntimeError("the cluster did not form")
             client = await stack.enter_async_context(fdn.Client(*map(self._endpoint, NAMES), cluster="soak"))
             load = asyncio.create_task(self._load(client))
             try:
@@ -149,6 +148,7 @@ class SupervisedCluster:
 
     def cut(self, name: str, *, is_cut: bool) -> None:
         """Cut a node off from the other nodes and from clients, silently, or end that."""
+        assert self._proxy is not None
         for other in ("", *(it for it in NAMES if it != name)):
             self._proxy.change(name, other, cut=is_cut)
             self._proxy.change(other, name, cut=is_cut)
