@@ -239,6 +239,7 @@ class RecordsStats:
     pushed: int
     compared: int  # replica comparisons that this node started
     ignored: int  # records that were too long, invalid, from or about a departed member, or over the limit
+    version: Version = (0, 0)  # of our own record
 
 
 class Records:
@@ -308,6 +309,7 @@ class Records:
             pushed=self._pushed_count + replica.given,
             compared=replica.rounds,
             ignored=self._ignored_count + replica.ignored,
+            version=self._version,
         )
 
     def handle(self, input: RecordsInput, now: float) -> list[RecordsEffect]:

@@ -4,6 +4,7 @@
 and with `faults=True` puts a proxy between the nodes that makes a bad network of loopback.
 """
 
+import functools
 import os
 import shutil
 import subprocess
@@ -14,6 +15,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from fdn.durations import Duration, to_seconds
+from fdn.messages.record_acks import KNOWS
 from fdn.processes.views import is_whole
 from fdn.testing.fault_proxy import FaultProxy
 from fdn.testing.node_process import LaunchPlan, NodeProcess, audible_interrupts, eventually, tail_of
@@ -25,6 +27,7 @@ from fdn.units import parse_size
 __all__ = ("ProcessCluster", "Which")
 
 _LOG_LINES: Final = 40
+_KNOWS_MS: Final = 1000  # for which a node may wait for a record before it answers
 
 Which = int | str | NodeProcess  # a node by its place in `nodes`, or by its name
 
@@ -130,7 +133,7 @@ class ProcessCluster:
         return fresh
 
     def settle(self, timeout_s: Duration = 60.0) -> None:
-        """Wait until each running node sees exactly the running nodes as alive and reachable."""
+        """Wait until each running node sees exactly the running nodes as alive and reachable, with what they offer."""
         running = self._running()
         wanted = [node.id for node in running]
         for node in running:
@@ -139,6 +142,10 @@ class ProcessCluster:
                 lambda node=node: is_whole(list(node.members().values()), wanted),  # type: ignore[misc]
                 timeout_s,
             )
+        # Nodes that start together may see each other before their services and subscriptions have arrived.
+        versions = {node.id: version for node in running if (version := _record_version(node))}
+        for node in running:
+            eventually(f"{node.name} knows what all offer", functools.partial(_knows, node, versions), timeout_s)
 
     def __getitem__(self, which: int | str) -> NodeProcess:
         return self._find(which)
@@ -352,3 +359,16 @@ def _own_environment(home: Path) -> dict[str, str]:
 
 def _rate(text: str | float) -> float:
     return float(parse_size(text.removesuffix("/s")) if isinstance(text, str) else text)
+
+
+def _record_version(node: NodeProcess) -> list[int] | None:
+    """Return the version of the node's own record. A node of an earlier release does not tell it."""
+    with node.client() as client:
+        version: list[int] | None = client.call("fdn.node.stats", channel="coordination")["records"].get("version")
+    return version
+
+
+def _knows(node: NodeProcess, versions: Mapping[str, list[int]]) -> bool:
+    with node.client() as client:
+        others = ([other, version, _KNOWS_MS] for other, version in versions.items() if other != node.id)
+        return all(client.call(KNOWS, question, channel="coordination") for question in others)
