@@ -22,6 +22,7 @@ import dataclasses
 import math
 from typing import assert_never
 
+from fdn.topologies.lazy_dataclass import dataclass
 from fdn.topologies.swim.interface import Tick
 from fdn.topologies.switching.shapes import Shape
 
@@ -39,7 +40,7 @@ __all__ = (
 )
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class AdvisorSettings:
     """Prices, and how sure the advisor must be.
 
@@ -70,7 +71,7 @@ class AdvisorSettings:
     news_s: float = 60.0
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Seen:
     """What is known of a cluster.
 
@@ -87,7 +88,7 @@ class Seen:
     news_per_s: float
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Cost:
     """What an overlay would cost this cluster; the parts as in the module."""
 
@@ -133,17 +134,17 @@ def _cost(shape: Shape, peers: float, copies: float, hops: float, seen: Seen, se
 # -- inputs and effects
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class BroadcastHeard:
     """An input: something that all members hear."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class TopologyInstalled:
     """An input: the overlay is another."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Looked:
     """An input: the overlay that runs, and the cluster; `news_per_s` is filled in here."""
 
@@ -151,12 +152,12 @@ class Looked:
     seen: Seen
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Survey:
     """An effect: look at the cluster, and say what is seen."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Recommend:
     """An effect: another overlay has been much cheaper for a while."""
 

@@ -56,6 +56,7 @@ from fdn.topologies.anti_entropy import (
     encode,
 )
 from fdn.topologies.identity import NodeId
+from fdn.topologies.lazy_dataclass import dataclass
 from fdn.topologies.sizes import LARGE_MEMBERS
 from fdn.topologies.swim.interface import Tick
 
@@ -93,7 +94,7 @@ _BATCH_S: Final = 0.2  # between two batches of records to the neighbours
 _LISTED_MAX: Final = 128  # in a cluster up to this size differences are found in one step, for 60 bytes a node
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Record:
     """What one node says of itself."""
 
@@ -105,14 +106,14 @@ class Record:
 # -- inputs
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Publish:
     """This is our record from now on."""
 
     payload: bytes
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class RecordReceived:
     """A message came in. `passes_on` is False if the other members get its records another way."""
 
@@ -121,14 +122,14 @@ class RecordReceived:
     passes_on: bool = False
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class PassOn:
     """Send this owner's record to the neighbours, with the next batch."""
 
     owner: NodeId
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class PeerUp:
     """A link to this peer has opened. Without `compares`, the peer gets only our own record."""
 
@@ -136,7 +137,7 @@ class PeerUp:
     compares: bool = True
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class PeerAlive:
     """It is a living member, neighbour or not; messages to it find a way.
 
@@ -148,21 +149,21 @@ class PeerAlive:
     restarted: bool = False
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class PeerGone:
     """It is dead, has left, or is forgotten."""
 
     peer: NodeId
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class PeerDown:
     """It is no neighbour any more, and lives."""
 
     peer: NodeId
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Broadcasts:
     """Whether what is published is broadcast, instead of sent to each peer."""
 
@@ -174,7 +175,7 @@ RecordsInput = Publish | RecordReceived | PassOn | PeerAlive | PeerUp | PeerDown
 # -- effects
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class RecordSend:
     """Send to `peer` if there is a way to it; may be lost."""
 
@@ -182,7 +183,7 @@ class RecordSend:
     message: Message
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class RecordChanged:
     """Another node's record is this now; None: it is gone."""
 
@@ -191,7 +192,7 @@ class RecordChanged:
     payload: bytes | None
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class RecordPublished:
     """Our record, for everybody."""
 
@@ -201,7 +202,7 @@ class RecordPublished:
 RecordsEffect = RecordSend | RecordChanged | RecordPublished
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class RecordsSettings:
     """Bounds and pace; how replicas are compared is in `AntiEntropySettings`.
 
@@ -230,7 +231,7 @@ class RecordsSettings:
         return cls(sync_interval_s=1.0)
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class RecordsStats:
     """Sizes, and counters since the start."""
 

@@ -3,10 +3,12 @@
 import dataclasses
 import math
 
+from fdn.topologies.lazy_dataclass import dataclass
+
 __all__ = ("AntiEntropySettings",)
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class AntiEntropySettings:
     """How replicas are compared. All nodes of a cluster should agree.
 

@@ -21,6 +21,7 @@ import math
 import random
 
 from fdn.topologies.identity import NodeId
+from fdn.topologies.lazy_dataclass import dataclass
 from fdn.topologies.swim.awareness import Awareness
 from fdn.topologies.swim.settings import SwimSettings
 
@@ -36,7 +37,7 @@ _CONGESTION_INTERVALS = 30.0  # at most
 _RTT_GAIN = 1 / 8  # RFC 6298
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class PingPeer:
     """Send a Ping with this `seq`."""
 
@@ -44,7 +45,7 @@ class PingPeer:
     seq: int
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class AskHelpers:
     """Send each helper a PingReq with this `seq`."""
 
@@ -53,7 +54,7 @@ class AskHelpers:
     helpers: tuple[NodeId, ...]
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class ProbeFailed:
     """Neither the peer nor a helper answered in time."""
 
@@ -62,7 +63,7 @@ class ProbeFailed:
     helpers: tuple[NodeId, ...]
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class TellRequester:
     """Send a Nack: the one whom we pinged for `requester` has not answered yet."""
 
@@ -73,7 +74,7 @@ class TellRequester:
 ProbeEvent = PingPeer | AskHelpers | ProbeFailed | TellRequester
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class ForwardAck:
     """The Ack that came is for `requester`, who knows it as `seq`."""
 
@@ -84,7 +85,7 @@ class ForwardAck:
     expires: float
 
 
-@dataclasses.dataclass(slots=True)
+@dataclass(slots=True)
 class _Probe:
     peer: NodeId
     started: float

@@ -3,10 +3,12 @@
 import dataclasses
 import math
 
+from fdn.topologies.lazy_dataclass import dataclass
+
 __all__ = ("SwitchingSettings",)
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class SwitchingSettings:
     """How patient a switch is.
 
