@@ -50,6 +50,7 @@ from fdn.runtime.fork import ForkGuard
 from fdn.runtime.greeting import Greeter, fingerprint
 from fdn.runtime.identity import NodeIdentity
 from fdn.runtime.journal import Journal
+from fdn.runtime.machine_load import is_overloaded
 from fdn.runtime.part_host import PartHost
 from fdn.runtime.plane_limits import control_limits, data_limits
 from fdn.runtime.plane_thread import InlinePlane, PlaneHost, PlaneThread
@@ -205,6 +206,7 @@ class Assembly:
                 loop=self._host.loop,
                 rng=random.Random(self._rng.getrandbits(64)),
                 data_side=data_side,
+                is_overloaded=is_overloaded if self._make_transport == self._zmq_transport else bool,
             )
             made.append(control)
             return control
@@ -216,7 +218,7 @@ class Assembly:
         self._closers.append(lambda: self._host.run(close_control()))
         self._control = await self._host.call(make_control)
         self._control.requests.hooks = self._changes.request_hooks()
-        self._record_acks = RecordAcks(self._control, self._host.loop, self._caught_up, settings.events.direct_max)
+        self._record_acks = RecordAcks(self._control, self._host.loop, self._caught_up)
         self._control.requests.answers = answers(
             self._control, settings, __version__, lambda: self._endpoints, stop_soon, self._wall
         ) | {KNOWS: self._record_acks.answer, **topology_answers(self._control)}

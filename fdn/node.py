@@ -428,7 +428,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             self._announcer.is_offering = True
             if self._apps:
                 self._announcer.publish()
-                await self._host.run(self._record_acks.wait_told(_SETTLE_S))
+                await self._host.run(self._record_acks.wait_told(_SETTLE_S, is_start=True))
                 self._on_view(await self._host.call(self._control.view))
         except BaseException:
             await self._host.call(lambda: self._control.leave("did not start"))

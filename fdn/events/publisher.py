@@ -89,7 +89,6 @@ class Publisher:
         self._turn_at = self.sends_per_pass_max  # the number of events at which the loop has its turn
         self._sent_to: dict[int, Settled[int]] = {}  # the answers of events that had nothing to wait for
         self._sent_to_none, self._sent_to_one = settled(0, loop), settled(1, loop)
-        self._direct_max_of_few = settings.events.direct_max
         self._direct_max = sys.maxsize  # nodes; events for more of them go along the trees
         self._links: dict[str, Link] = {}
         self._failing: dict[str, Link] = {}  # those that could not be opened the last time
@@ -234,7 +233,7 @@ class Publisher:
         """The cluster has changed."""
         others = sum(not each.me and each.status in ("alive", "suspect") for each in view.members.values())
         self.savings.on_members(others, self.published)
-        self._direct_max = self._direct_max_of_few if view.few_links else sys.maxsize
+        self._direct_max = view.direct_max
         for links in (self._links, self._failing):
             for node in [node for node in links if node not in view.members]:
                 del links[node]

@@ -37,7 +37,6 @@ class RecordAcks:
     Args:
         control: Whose loop this runs on.
         caught_up: Returns when the user's loop has taken over all views that it was handed before.
-        asked_max: Members up to which all are asked, also where links are few.
     """
 
     def __init__(
@@ -45,22 +44,23 @@ class RecordAcks:
         control: "ControlPlane",
         loop: asyncio.AbstractEventLoop,
         caught_up: Callable[[], Awaitable[None]],
-        asked_max: int,
     ) -> None:
         self._control = control
         self._loop = loop
         self._caught_up = caught_up
-        self._asked_max = asked_max
         self._waiting = 0
 
-    async def wait_told(self, timeout_s: float) -> tuple[str, ...]:
+    async def wait_told(self, timeout_s: float, *, is_start: bool = False) -> tuple[str, ...]:
         """Return when whoever is asked has taken over our record as it is now, or the time is up.
+
+        Args:
+            is_start: In a crowd, only the neighbours are asked then. Otherwise every joiner would dial every other.
 
         Returns:
             The names of those that have not.
         """
         ends_at = self._loop.time() + timeout_s
-        told = {node: self._loop.create_task(self._told(node, ends_at)) for node in self._asked()}
+        told = {node: self._loop.create_task(self._told(node, ends_at)) for node in self._asked(is_start)}
         try:
             async with asyncio.timeout_at(ends_at):
                 await self._until_all(told)
@@ -93,10 +93,10 @@ class RecordAcks:
             self._waiting -= 1
         return True
 
-    def _asked(self) -> set[str]:
+    def _asked(self, is_start: bool) -> set[str]:
         view = self._control.view()
         living = _living(view)
-        if not view.few_links or len(living) <= self._asked_max:
+        if len(living) <= view.direct_max and not (is_start and self._control.is_crowded()):
             return living
         return {node for node in living if view.members[node].neighbour}
 

@@ -37,6 +37,7 @@ class Advising:
         overlays: Whose overlay is judged, and changed if `overlay.automatic` says so.
         rtt_s: The shortest measured round trip to a member, if there is one.
         publish: Takes the fact that another overlay is recommended.
+        is_slow: Returns whether all members are slow just now. Round trips then say nothing of the overlay.
     """
 
     def __init__(
@@ -46,7 +47,9 @@ class Advising:
         settings: OverlaySettings,
         rtt_s: Callable[[NodeId], float | None],
         publish: Callable[[Fact], None],
+        is_slow: Callable[[], bool] = bool,
     ) -> None:
+        self._is_slow = is_slow
         self._overlays = overlays
         self._shape = overlays.shape
         self._told: Shape | None = None  # what was recommended in its place: said once, not every minute
@@ -90,7 +93,8 @@ class Advising:
                 if self._overlays.shape is not self._shape:
                     self._shape, self._told = self._overlays.shape, None
                     self._driven.feed_now(TopologyInstalled())
-                self._driven.feed_now(Looked(self._overlays.shape, self._seen()))
+                if not self._is_slow():
+                    self._driven.feed_now(Looked(self._overlays.shape, self._seen()))
             case Recommend(shape, why):
                 if shape is not self._told:
                     self._told = shape

@@ -30,6 +30,7 @@ def make_view(
     broadcast_peers: frozenset[NodeId],
     routes: Mapping[NodeId, tuple[NodeId, ...]],
     former: View = EMPTY_VIEW,
+    direct_max: int = EMPTY_VIEW.direct_max,
 ) -> View:
     """The cluster as of now.
 
@@ -82,7 +83,12 @@ def make_view(
             if said.parts:
                 parts[node] = said.parts
     return View(
-        types.MappingProxyType(members), types.MappingProxyType(offers), neighbours is not None, broadcast_peers, parts
+        types.MappingProxyType(members),
+        types.MappingProxyType(offers),
+        neighbours is not None,
+        broadcast_peers,
+        parts,
+        direct_max,
     )
 
 

@@ -89,9 +89,9 @@ class ControlLinks:
         rng: random.Random,
         publish: Callable[[Fact], None],
         owner: LinksOwner,
-        is_crowded: Callable[[], bool] = bool,
+        is_patient: Callable[[], bool] = bool,
     ) -> None:
-        self._is_crowded = is_crowded
+        self._is_patient = is_patient
         self._transport = transport
         self._greeter = greeter
         self._settings = settings
@@ -429,7 +429,7 @@ class ControlLinks:
             loop=self._loop,
             rng=self._rng,
         )
-        link.patience = lambda: _CROWD_PATIENCE if endpoint in self._slow or self._is_crowded() else 1
+        link.patience = lambda: _CROWD_PATIENCE if endpoint in self._slow or self._is_patient() else 1
         return link
 
     def on_link_open(self, link: Link, welcome: Welcome) -> None:

@@ -77,6 +77,7 @@ class ControlPlane:
     Args:
         identity: Who we are; the endpoints are filled in by `start`.
         greeter: Its objection to a HELLO is replaced with ours.
+        is_overloaded: Returns whether the machine has far too few processors just now.
 
     Attributes:
         layers: The layers above this plane, in the order in which they get views and messages.
@@ -93,7 +94,9 @@ class ControlPlane:
         loop: asyncio.AbstractEventLoop,
         rng: random.Random,
         data_side: DataPlaneSide,
+        is_overloaded: Callable[[], bool] = bool,
     ) -> None:
+        self._is_overloaded = is_overloaded
         self._transport = transport
         self._settings = settings
         self._identity = identity
@@ -110,7 +113,7 @@ class ControlPlane:
             rng=rng,
             publish=data_side.fact,
             owner=self,
-            is_crowded=self.is_crowded,
+            is_patient=self._is_patient,
         )
         make_link = functools.partial(Link, transport=transport, settings=settings.links, loop=loop, rng=rng)
         self.duplicates = DuplicateWatch(greeter, loop, make_link)
@@ -141,6 +144,7 @@ class ControlPlane:
         self._view = EMPTY_VIEW
         self._cut_off = CutOffNotices(lambda: self.links.send_clients(Envelope(Kind.CORE, "fdn.cut_off")))
         self._malformed = self._unknown_kinds = 0
+        self._load_due_at = loop.time()
         self._closed = self._is_in_touch = False
 
     # -- life
@@ -160,7 +164,7 @@ class ControlPlane:
         me = claim_of(identity)
         node, pump = NodeId(identity.node), self._pump
         self._own.start(pump.on_other_timer, lambda: len(self._claims) >= LARGE_MEMBERS)
-        pump.on_wake = self._own.on_wake
+        pump.on_wake = self._on_wake
         self._swim = swim.Swim(me, swim_settings, self._rng)
         sync = records.RecordsSettings.local() if self._settings.pace == "local" else records.RecordsSettings()
         self._records = records.Records(node, identity.incarnation[0], sync, self._rng)
@@ -175,8 +179,11 @@ class ControlPlane:
         )
         self._admitting = Admitting(self._claims, self._records, self.send_core, self._broadcast_on_tree)
         self.overlays = Overlays(me=me, settings=self._settings, links=self.links, pump=pump, rng=self._rng, owner=self)
-        self.advising = Advising(self.overlays, pump, self._settings.overlay, self._swim.least_rtt_s, self.fact)
+        self.advising = Advising(
+            self.overlays, pump, self._settings.overlay, self._swim.least_rtt_s, self.fact, self._is_patient
+        )
         self._own.offer(offers, draining=False)
+        self._on_wake()
 
     def offer(self, offers: bytes, draining: bool) -> None:
         """Tell the cluster what this node serves from now on."""
@@ -202,6 +209,9 @@ class ControlPlane:
     def is_crowded(self) -> bool:
         """Whether many members have arrived recently, so that all members are slow."""
         return self._swim is not None and self._swim.is_crowded(self._loop.time())
+
+    def _is_patient(self) -> bool:
+        return self._swim is not None and self._swim.is_patient(self._loop.time())
 
     def is_well(self) -> bool:
         """Whether the user's loop turns, or has not stood for long."""
@@ -439,7 +449,7 @@ class ControlPlane:
             message = swim.decode(body)
             self._feed(SWIM, swim.Received(sender, message))
             if isinstance(message, PushPull):
-                self._joiner.on_member_list(sender)
+                self._joiner.on_member_list(sender, [claim.subject for claim in message.claims])
                 self._pump.run(lambda: None)  # ends the joining
         elif protocol == RECORDS:
             self._on_records_message(sender, records.decode(body))
@@ -489,6 +499,13 @@ class ControlPlane:
         self._data_side.view_changed(view)
         for layer in self.layers:
             layer.on_view(view)
+
+    def _on_wake(self) -> None:
+        self._own.on_wake()
+        if (now := self._loop.time()) >= self._load_due_at:
+            self._load_due_at = now + self._ack_timeout_s
+            if self._is_overloaded():
+                self._feed(SWIM, swim.Starved())
 
     def _on_late(self, lag_s: float) -> float:
         self._driven[SWIM].feed_now(swim.Late(lag_s))  # before what has come: it begins its probes again with that
@@ -668,6 +685,7 @@ class ControlPlane:
             broadcast_peers=frozenset() if self.overlays is None else self.overlays.broadcast_peers,
             routes={} if self.routes.core is None else self.routes.core.routes(),
             former=self._view,
+            direct_max=(self.overlays or EMPTY_VIEW).direct_max,
         )
         return self._view
 

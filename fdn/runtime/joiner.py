@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import random
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from fdn.runtime.joining import VACANT, Joining, coordination_endpoint
@@ -150,13 +150,15 @@ class Joiner:
         if not is_live(change.after):
             self._told.discard(change.subject)
 
-    def on_member_list(self, by: NodeId) -> None:
-        """A member has sent its member list."""
+    def on_member_list(self, by: NodeId, members: Iterable[NodeId]) -> None:
+        """A member has sent its member list. A list that names a seed is as good as that seed's own."""
         claim = self._claims.get(by)
         if claim is not None and is_live(claim):
             self._told.add(by)
             for joining in self._joinings:
                 joining.learned(by, claim.endpoints.values())
+                for seed in joining.answered.intersection(members):  # its own list may have been lost
+                    joining.learned(seed)
 
     def _knows(self, claim: swim.MemberClaim | None) -> bool:
         """Whether this member and we are in one cluster; one that has only shaken hands may know more than we do."""

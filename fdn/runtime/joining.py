@@ -38,7 +38,7 @@ class Joining:
         self._heard: dict[str, str] = dict.fromkeys(seeds, "no answer yet")
         self._nobody_else: set[str] = set()  # seeds where nobody listens, and our own
         self.names_us = False
-        self._answered: set[str] = set()  # node ids
+        self.answered: set[str] = set()  # node ids
         self._started = now
 
     def heard(self, endpoint: str, outcome: Identity | Refused | ConnectionEvent, me: str, now: float) -> None:
@@ -48,7 +48,7 @@ class Joining:
         match outcome:
             case Identity():
                 if outcome.node != me:
-                    self._answered.add(outcome.node)
+                    self.answered.add(outcome.node)
                     self._heard[endpoint] = f"{outcome.name} answered, but sent no member list"
                     return
                 self._heard[endpoint] = "that is this node itself"
@@ -76,7 +76,7 @@ class Joining:
 
         It may have found us before our dial found it: then its endpoints tell which seed it is.
         """
-        if not self.done.done() and (by in self._answered or not self._heard.keys().isdisjoint(endpoints)):
+        if not self.done.done() and (by in self.answered or not self._heard.keys().isdisjoint(endpoints)):
             self.done.set_result(None)
 
     @property

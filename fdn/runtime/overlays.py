@@ -9,6 +9,7 @@ import collections
 import logging
 import math
 import random
+import sys
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Protocol
 
@@ -32,6 +33,7 @@ __all__ = ("OVERLAY", "OVERLAY_FEATURE", "Overlays", "OverlaysOwner", "shape_nam
 OVERLAY = "fdn.overlay"
 OVERLAY_FEATURE = "overlay"  # in HELLO and WELCOME: speaks of overlays, and passes broadcasts on
 _SHUFFLE_INTERVAL_S = 30.0  # rarer than in the paper: membership already removes the dead from passive views
+_GROWN_DIRECT_MIN = 100  # a program that chose no topology keeps the full mesh's guarantees at a full mesh's sizes
 _HISTORY_MAX = 32
 _KEY = "fdn/topology"  # of what consensus has decided
 _log = logging.getLogger(__name__)
@@ -115,6 +117,13 @@ class Overlays:
     def neighbours(self) -> frozenset[NodeId] | None:
         """To whom links are wanted; None: to all members."""
         return self._core.neighbours() if self._core.shape.is_partial else None
+
+    @property
+    def direct_max(self) -> int:
+        """The largest number of nodes that a publisher or a new subscriber contacts directly."""
+        if not self._core.shape.is_partial:
+            return sys.maxsize
+        return max(self._settings.events.direct_max, _GROWN_DIRECT_MIN if self._core.has_grown else 0)
 
     @property
     def broadcast_peers(self) -> frozenset[NodeId]:

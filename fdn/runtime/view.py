@@ -4,6 +4,7 @@ The control plane makes them; the data plane, the user and the command line read
 """
 
 import enum
+import sys
 import types
 from collections.abc import Mapping
 from typing import Final
@@ -167,6 +168,7 @@ class View(msgspec.Struct, frozen=True):
         few_links: Whether this node holds links to some of them only.
         broadcast_peers: Node ids of those that pass broadcasts on to us, and ours on to others.
         parts: The bytes that parts gossip on living members, by node id and part name.
+        direct_max: The largest number of nodes that a publisher or a new subscriber contacts directly.
     """
 
     members: Mapping[str, Member]
@@ -174,6 +176,7 @@ class View(msgspec.Struct, frozen=True):
     few_links: bool = False
     broadcast_peers: frozenset[str] = frozenset()
     parts: Mapping[str, Mapping[str, bytes]] = {}
+    direct_max: int = sys.maxsize
 
     def named(self, name: str) -> Member | None:
         """The member with this node id or, failing that, this name; the living before the dead."""

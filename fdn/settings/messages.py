@@ -209,7 +209,7 @@ class EventSettings:
 
     # In a sparse `topology`: largest number of nodes that a publisher or a new subscriber contacts directly. Events for
     # more nodes use broadcast trees, which pass through every member. Higher is faster for mid-sized audiences, and
-    # opens more connections.
+    # opens more connections. A cluster that has outgrown the full mesh by itself uses at least 100.
     direct_max: int = within(32, 0, 100_000)
 
     # Seconds that an event from a broadcast tree waits for its publisher's previous event. Higher loses fewer events

@@ -14,6 +14,7 @@ import random
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
+from fdn.runtime.machine_load import RUNNABLE_PER_CORE
 from fdn.topologies import overlay, swim
 from fdn.topologies.hyparview import HyParView, HyParViewSettings, Peer
 from fdn.topologies.identity import NodeId
@@ -52,7 +53,7 @@ class _Machine:
         self.now = self.used_s = 0.0
         self.nodes: dict[NodeId, _Node] = {}
         self.counts: collections.Counter[str] = collections.Counter()
-        self._free = cores
+        self._cores = self._free = cores
         self._runnable: collections.deque[_Node] = collections.deque()
         self._events: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
         self._order = itertools.count()
@@ -66,6 +67,10 @@ class _Machine:
         if not node.is_runnable:
             node.is_runnable = True
             self._runnable.append(node)
+
+    @property
+    def is_overloaded(self) -> bool:
+        return len(self._runnable) > RUNNABLE_PER_CORE * self._cores
 
     def run(self, until: float) -> None:
         while True:
@@ -137,6 +142,7 @@ class _Node:
 
     def join(self) -> None:
         self.swim.is_joining = self._is_guarded
+        self._look_at_load()
         self._dial(_SEED)
 
     def notice_lag(self) -> None:
@@ -160,6 +166,11 @@ class _Node:
         self._timer_at = self._due_at = math.inf
         self._feed(swim.Tick())
         self._feed_overlay(swim.Tick())
+        self._look_at_load()
+
+    def _look_at_load(self) -> None:
+        if self._is_guarded and self._machine.is_overloaded:
+            self._feed(swim.Starved())
 
     def _is_crowded(self) -> bool:
         return self.swim.is_crowded(self._machine.now)
@@ -244,7 +255,7 @@ class _Node:
             self._machine.counts["dials"] += 1
             self.owed_s += _DIAL_S
             self._emit(peer, self._machine.nodes[peer]._on_hello, self.swim.me, link)
-            timeout_s = _HANDSHAKE_S * (_CROWD_PATIENCE if self._is_crowded() else patience)
+            timeout_s = _HANDSHAKE_S * (_CROWD_PATIENCE if self.swim.is_patient(self._machine.now) else patience)
             self._machine.at(self._machine.now + self.owed_s + timeout_s, self._on_handshake_due, peer, link)
         return self._links[peer]
 

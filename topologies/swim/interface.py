@@ -1,9 +1,9 @@
 """What goes into the SWIM core and what comes out of it."""
 
 import enum
-from dataclasses import dataclass
 
 from fdn.topologies.identity import NodeId
+from fdn.topologies.lazy_dataclass import dataclass
 from fdn.topologies.swim.messages import MemberClaim, Message
 
 __all__ = (
@@ -20,6 +20,7 @@ __all__ = (
     "Received",
     "Refuted",
     "Send",
+    "Starved",
     "SwimStats",
     "Tick",
     "Told",
@@ -97,7 +98,12 @@ class Late:
     lag_s: float
 
 
-Input = Received | Met | Evidence | LeaveCluster | Tick | Neighbours | Told | Late
+@dataclass(frozen=True, slots=True)
+class Starved:
+    """This node's machine has far too few processors just now. Members that share it answer late."""
+
+
+Input = Received | Met | Evidence | LeaveCluster | Tick | Neighbours | Told | Late | Starved
 
 # -- effects
 

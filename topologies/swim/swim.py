@@ -29,6 +29,7 @@ Where we depart, and why:
   closed the links over which it had asked, and it would accuse them for not answering.
 - While a crowd arrives (`crowd`), silence proves little: probes and suspicions last longer, and a member that many
   joiners dial answers them in batches. A joiner does not pass on its first member list, which is news to nobody else.
+  Silence proves as little on a `Starved` machine, where a crowd shows before any joiner has dialled.
 
 The driver's duties, in order:
 
@@ -75,6 +76,7 @@ from fdn.topologies.swim.interface import (
     Received,
     Refuted,
     Send,
+    Starved,
     SwimStats,
     Tick,
     Told,
@@ -111,7 +113,7 @@ _PAUSE_INTERVALS = 3.0  # that we did not run, after which somebody has probed u
 _PAUSES_APART = 30.0  # intervals between two such pauses that are told
 _BATCHES_FROM = 12  # other members, from which joiners may have to wait
 _SETTLED_INTERVALS = 3.0  # after the last arrival of a crowd, when views are compared
-_BUSY_INTERVALS = 10.0  # for which a seed's announcement of a crowd counts
+_BUSY_INTERVALS = 10.0  # for which a seed's announcement of a crowd, or an overloaded machine, counts
 _STRAY_RARER = 6
 _RING_AFTER = 3  # suspects at once, from which some members may have died with all their neighbours
 _EVERYBODY = NodeId("")  # who said what came by a broadcast
@@ -142,6 +144,7 @@ class Swim:
         self._admission = Admission(settings)
         self.is_joining = False
         self._busy_until = -math.inf  # a seed has announced a crowd
+        self._overloaded_until = -math.inf
         self._ring_at = -math.inf  # until when the successor in the order of ids is watched
         self._successor: NodeId | None = None  # that was probed for this reason
         self._neighbours: frozenset[NodeId] | None = None  # None: all members
@@ -183,8 +186,13 @@ class Swim:
         return self._prober.least_rtt_s(peer)
 
     def is_crowded(self, now: float) -> bool:
-        """Whether many members of a large cluster have arrived recently, or wait at a seed."""
-        return now < self._busy_until or (self._is_large and self._unrest.is_high(now))
+        """Whether many members of a large cluster have arrived recently, wait at a seed, or lack processor time."""
+        is_slow = self._unrest.is_high(now) or now < self._overloaded_until
+        return now < self._busy_until or (self._is_large and is_slow)
+
+    def is_patient(self, now: float) -> bool:
+        """Whether silence proves little just now, whatever the size of the cluster."""
+        return self.is_joining or now < self._overloaded_until or self.is_crowded(now)
 
     def is_admitting(self, peer: NodeId) -> bool:
         """Whether this joiner waits for its batch."""
@@ -239,6 +247,8 @@ class Swim:
                 self._on_leave(reason)
             case Told(claims):
                 self._on_told(claims, now)
+            case Starved():
+                self._overloaded_until = now + _BUSY_INTERVALS * self._settings.probe_interval_s
             case Late():
                 pass
             case _:
@@ -316,7 +326,7 @@ class Swim:
         if not self._left:
             if now >= self._admission.due_at:
                 self._admit(now)
-            if self.is_joining or self.is_crowded(now):
+            if self.is_patient(now):
                 interval_s = self._settings.probe_interval_s
                 self._prober.extend(now, self._settings.crowd_intervals_max * interval_s)
                 self._suspicions.extend(now, interval_s, self._settings.crowd_intervals_max * interval_s)

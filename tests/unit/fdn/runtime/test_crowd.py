@@ -6,7 +6,9 @@ import random
 
 import pytest
 
-from fdn.settings import OverlaySettings, Settings
+from fdn.runtime.admitting import SWIM
+from fdn.runtime.control_plane import ControlPlane
+from fdn.settings import EventSettings, OverlaySettings, Settings
 from fdn.testing import Cluster, virtual
 
 
@@ -60,3 +62,31 @@ async def test_a_member_with_an_explicit_topology_keeps_the_mesh_until_it_leaves
         await cluster[1].topology.set("full-mesh")
         await cluster.advance(5)
         assert {(await node.topology.show())["topology"] for node in cluster.nodes[1:]} == {"full-mesh"}
+
+
+@virtual
+async def test_a_cluster_that_outgrew_the_mesh_keeps_its_guarantees_for_events():
+    small = {"overlay": OverlaySettings(mesh_members_max=4, active_max=3), "events": EventSettings(direct_max=2)}
+    async with Cluster(1, **small) as cluster:
+        await start_at_once(cluster, [""] * 7)
+        await cluster.advance(5)
+        assert (await cluster[0].topology.show())["topology"] == "hyparview"
+        for count, node in enumerate(cluster.nodes, 1):
+            await node.subscribe("news")
+            assert [await it.publish("news", count) for it in cluster.nodes] == [count] * 8
+        assert {it._events.publisher._direct_max for it in cluster.nodes} == {100}
+
+
+@virtual
+async def test_a_joiner_starts_although_the_member_list_of_its_seed_is_lost(monkeypatch):
+    take_in = ControlPlane._take_in
+
+    def lose_lists_of_seed(plane, sender, protocol, body):
+        if not (plane.node.startswith("late") and sender == seed and protocol == SWIM and b"PushPull" in bytes(body)):
+            take_in(plane, sender, protocol, body)
+
+    async with Cluster(3) as cluster:
+        seed = cluster[0].id
+        monkeypatch.setattr(ControlPlane, "_take_in", lose_lists_of_seed)
+        late = await cluster.start("late", join=[cluster[0].endpoint])
+        assert len(late.members()) == 4

@@ -18,6 +18,7 @@ from fdn.topologies.swim import (
     Received,
     Refuted,
     Send,
+    Starved,
     Status,
     Swim,
     SwimSettings,
@@ -773,3 +774,16 @@ def test_an_accusation_by_a_broadcast_is_refuted_by_every_way(claim_about):
     (refuted,) = driver.feed(Told((MemberClaim(ME, (1, 0), Status.SUSPECT, "me", by=N1),)))
     assert isinstance(refuted, Refuted)
     assert driver.swim._news
+
+
+def test_an_overloaded_machine_bears_with_silence_but_not_with_a_refusal(claim_about):
+    driver = Driver(claim_about("n1"), claim_about("n2"))
+    for _ in range(3):
+        driver.feed(Starved())
+        assert changes(driver.tick(driver.now + 2.0)) == []
+    driver.feed(Starved())
+    driver.feed(Evidence(N1, EvidenceKind.REFUSED))
+    driver.tick(driver.now + 0.3)
+    assert (driver.status(N1), driver.status(N2)) == ("dead", "alive")
+    driver.tick(driver.now + 10.0)
+    assert driver.status(N2) == "dead"

@@ -1,0 +1,18 @@
+"""Whether far more threads want to run on this machine than it has processors."""
+
+import os
+from typing import Final
+
+__all__ = ("RUNNABLE_PER_CORE", "is_overloaded")
+
+RUNNABLE_PER_CORE: Final = 8  # a thread then waits for a processor most of the time
+
+
+def is_overloaded() -> bool:
+    """Read the number of runnable threads. The load average would follow a crowd too late. False outside Linux."""
+    try:
+        with open("/proc/loadavg", "rb", buffering=0) as file:
+            runnable = int(file.read(128).split()[3].partition(b"/")[0])
+    except (OSError, ValueError, IndexError):
+        return False
+    return runnable > RUNNABLE_PER_CORE * (os.cpu_count() or 1)
