@@ -93,21 +93,28 @@ def opened(file: str) -> Iterator[BinaryIO]:
 
 
 def verified(reader: BackupReader, passphrase: bytes, only: Collection[str] = ()) -> BackupManifest:
-    """Read a whole backup, and return its manifest.
+    """Read a whole backup, and return its manifest. If `only` selects some keys, their item counts only those.
 
     Raises:
         Corrupt: The file is damaged or cut short.
         NotFound: A pattern for keys selects none.
     """
     parser, unmatched = RecordParser(), {it for it in only if it.startswith(f"{KEYS}/")}
+    some_keys, count, size = set() if any(is_named(KEYS, it) for it in only) else {*unmatched}, 0, 0
     with TransferProgress("verifying") as progress:
         for block in reader.blocks(passphrase):
             for record in parser.feed(block):
                 if unmatched and record.name == KEYS:
                     names = [f"{KEYS}/{key}" for key, _ in record.rows]
                     unmatched = {it for it in unmatched if not any(is_named(name, it) for name in names)}
+                for key, value in record.rows if some_keys and record.name == KEYS else ():
+                    if any(is_named(f"{KEYS}/{key}", it) for it in some_keys):
+                        count, size = count + 1, size + len(key) + len(value or b"")
             progress.show(reader.size)
     manifest = parser.manifest()
+    for item in manifest.items:
+        if some_keys and item.name == KEYS:
+            item.count, item.size = count, size
     if unmatched:
         hint = "name a key, a folder of keys, or a glob such as 'kv/order*'"
         raise NotFound(f"the backup holds no key named {min(unmatched)!r}", hint=hint)

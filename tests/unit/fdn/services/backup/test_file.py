@@ -12,7 +12,7 @@ from fdn.errors import Corrupt
 from fdn.runtime.backup_hooks import BackupRecord
 from fdn.services.backup import file
 from fdn.services.backup.commands.reading import verified
-from fdn.services.backup.requests import BackupManifest
+from fdn.services.backup.requests import BackupItem, BackupManifest
 
 RECORDS = file.framed(BackupRecord("consensus", "kv", "", [("tea", b"green"), ("gone", None)], 1))
 RECORDS += file.framed(file.manifest_record(BackupManifest("id")))
@@ -66,3 +66,10 @@ def test_mutated_records_behind_valid_checksums_raise_only_corrupt():
         with contextlib.suppress(Corrupt):
             intact += isinstance(read(written(bytes(records))), BackupManifest)
     assert 0 < intact < 1500
+
+
+@pytest.mark.parametrize(("only", "count"), [(["kv/tea"], 1), (["kv/tea", "kv"], 2), ([], 2)])
+def test_a_restore_by_name_counts_only_the_selected_keys(only, count):
+    records = file.framed(BackupRecord("consensus", "kv", "", [("tea", b"green"), ("milk", b"oat")], 2))
+    records += file.framed(file.manifest_record(BackupManifest("id", items=[BackupItem("kv", "consensus", 2)])))
+    assert verified(file.BackupReader(io.BytesIO(written(records)), "a.fdn"), b"", only).items[0].count == count
