@@ -36,7 +36,7 @@ _UNDER_WAY: Final = 64
 _EVENT_BYTES: Final = 2000
 _TIME_RATIO_MAX: Final = 12.0
 _COMMAND_GROWTH_MIB_MAX: Final = 10.0
-_NODE_GROWTH_MIB_MAX: Final = 40.0  # caches of SQLite and of the allocator fill up to their limits
+_NODE_GROWTH_MIB_MAX: Final = 20.0  # caches of SQLite and of the allocator fill up to their limits
 _COMMAND_S: Final = 600.0
 _MIB: Final = 2**20
 
