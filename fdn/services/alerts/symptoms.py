@@ -76,7 +76,7 @@ class _Failures:
         self._budget = budget
         self.sources = tuple(sorted({node for node, it in reports if it.windows[1][1] > 0}))
         self.error = max((it for _, it in reports), key=lambda it: (it.direction != "out", it.windows[0][1])).error
-        self.failing_s = max(it.failing_s for _, it in reports)
+        self.failing_s = _failing_s([it for _, it in reports])
         self.windows = {
             span_s: _Window.of((it.direction, min(span_s, it.covered_s), *it.windows[index]) for _, it in reports)
             for index, span_s in enumerate(BURN_WINDOWS_S)
@@ -93,6 +93,15 @@ class _Failures:
     def _burns(self, long_s: int, short_s: int, rate: float) -> bool:
         long, short = self.windows[long_s], self.windows[short_s]
         return long.errors >= _ERRORS_MIN and min(long.share, short.share) >= self.threshold(rate)
+
+
+def _failing_s(reports: list[ServiceErrors]) -> float:
+    """Return the members' median, weighted by their errors. A restarted member dates its errors too early."""
+    left = sum(it.windows[0][1] for it in reports) / 2
+    for report in sorted(reports, key=lambda it: -it.failing_s):
+        if (left := left - report.windows[0][1]) <= 0:
+            break
+    return report.failing_s
 
 
 def _present(windows: list[_Window], spans_s: list[float], recent_share: float) -> _Window | None:

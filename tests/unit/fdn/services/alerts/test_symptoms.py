@@ -28,6 +28,13 @@ def test_the_budget_burns_over_two_windows(calls, errors, burns):
     assert any(each.level == "critical" and each.hold_s <= 5 for each in judge([Vitals(both)])) == burns
 
 
+@pytest.mark.parametrize(("errors", "since"), [((50, 50, 50), -6), ((50, 0, 0), -16)])
+def test_a_problem_is_dated_by_most_of_its_errors(errors, since):
+    reports = zip(errors, (16, 6, 5), strict=True)
+    vitals = [Vitals([ServiceErrors("shop", "in", [(50, count)] * 5, failing_s=age_s)]) for count, age_s in reports]
+    assert [it.since for it in judge(vitals)] == [since]
+
+
 @pytest.mark.parametrize(
     ("batches", "worse"),
     [
