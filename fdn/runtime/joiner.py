@@ -100,8 +100,8 @@ class Joiner:
         if found:
             self._note_found(seeds)
         if known.intersection(seeds):
-            if self._settings.expect:  # a founder must learn which member answers at each address
-                self._feed(SeedsFound(seeds) if found else SeedsAdded(seeds))
+            # A seed that leaves and returns has no seeds of its own. A founder also learns who answers at each address.
+            self._feed(SeedsFound(seeds) if found else SeedsAdded(seeds))
             return
         joining = Joining(seeds, self._loop.create_future(), self._loop.time(), has_key=bool(self._settings.key_file))
         self._joinings.append(joining)

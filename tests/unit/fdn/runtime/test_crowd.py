@@ -90,3 +90,16 @@ async def test_a_joiner_starts_although_the_member_list_of_its_seed_is_lost(monk
         monkeypatch.setattr(ControlPlane, "_take_in", lose_lists_of_seed)
         late = await cluster.start("late", join=[cluster[0].endpoint])
         assert len(late.members()) == 4
+
+
+@virtual
+async def test_a_seed_is_dialled_after_its_restart_although_it_was_known_before_the_join():
+    async with Cluster(2) as cluster:
+        seed, other = cluster.nodes
+        late = await cluster.start("late", join=[other.endpoint])
+        await late.join(seed.endpoint)
+        await other.stop()
+        await seed.stop()
+        await cluster.advance(1)
+        await cluster.start(seed.name, join=[])
+        await cluster.settle(10)
