@@ -63,6 +63,7 @@ class ControlBulk:
         first_id: Begin of the transfers' numbers: random at each start, so that no two lives of this node share one.
         deliver: Called with (peer, protocol, body) when a message has come whole.
         settings: See there.
+        endpoint_of: Returns a living member's `gossip` endpoint. A member that is no neighbour is dialled there.
     """
 
     def __init__(
@@ -72,7 +73,9 @@ class ControlBulk:
         first_id: int,
         deliver: Callable[[str, str, bytearray], None],
         settings: BulkSettings | None = None,
+        endpoint_of: Callable[[str], str] = lambda peer: "",
     ) -> None:
+        self._endpoint_of = endpoint_of
         self.settings = settings or BulkSettings()
         self._links = links
         self._loop = loop
@@ -91,7 +94,7 @@ class ControlBulk:
         piece `attempts_max` times, or past a bound of `BulkSettings`. Each failure is counted and logged.
 
         Args:
-            peer: A member. With no open link, it waits for one.
+            peer: A member. With no open link, it dials one, or waits for it.
             protocol: As in the `to` of a CORE.
             body: Not empty.
             on_ended: Called once, perhaps before this returns.
@@ -111,7 +114,7 @@ class ControlBulk:
         match message:
             case Piece():
                 answer, delivered = self._receiver.on_piece(peer, message, self._loop.time())
-                self._links.send(peer, Channel.GOSSIP, _envelope(answer))
+                self._links.send(peer, Channel.GOSSIP, _envelope(answer), self._endpoint_of(peer))
                 self._set_timer()
                 if delivered is not None:
                     self._deliver(peer, delivered.protocol, delivered.body)
@@ -149,6 +152,7 @@ class ControlBulk:
     def _carry_out(self, effect: BulkEffect) -> None:
         match effect:
             case WaitIdle(peer):
+                self._links.reach(peer, Channel.GOSSIP, self._endpoint_of(peer))
                 self._links.when_idle(peer, Channel.GOSSIP, lambda: self._feed(Idle(peer)))
             case BulkSend(peer, piece):
                 self._links.send(peer, Channel.GOSSIP, _envelope(piece))

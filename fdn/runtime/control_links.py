@@ -227,13 +227,7 @@ class ControlLinks:
         Args:
             endpoint: Where to dial if there is no link at all; empty does not.
         """
-        link = self._links.get((node, channel))
-        if link is None and node in self._pacer:
-            self._open(node)
-            link = self._links.get((node, channel))
-        if link is None and endpoint and len(self._passing) < _PASSING_MAX:
-            link = self._make(node, channel, endpoint, kept=False)
-            self._pass(link)
+        link = self._links.get((node, channel)) or self.reach(node, channel, endpoint)
         if link is not None:
             connection = link.connection
             if connection is not None and connection.full:
@@ -243,6 +237,16 @@ class ControlLinks:
                 return True
         self.unsent += 1
         return False
+
+    def reach(self, node: str, channel: Channel, endpoint: str) -> Link | None:
+        """Return the link to a node. Without one, dial `endpoint` for a link that closes when idle."""
+        if (node, channel) not in self._links and node in self._pacer:
+            self._open(node)
+        link = self._links.get((node, channel))
+        if link is None and endpoint and len(self._passing) < _PASSING_MAX:
+            self._pass(link := self._make(node, channel, endpoint, kept=False))
+            link.open()
+        return link
 
     def send_direct(self, node: str, protocol: str, body: bytes) -> bool:
         """Answer a member on its direct link. Returns False if it has none, or the message does not fit."""

@@ -118,7 +118,7 @@ class ControlPlane:
         make_link = functools.partial(Link, transport=transport, settings=settings.links, loop=loop, rng=rng)
         self.duplicates = DuplicateWatch(greeter, loop, make_link)
         self.requests = ControlRequests(identity.node, loop, rng.getrandbits(63), self._send_request)
-        self.bulk = ControlBulk(self.links, loop, rng.getrandbits(63), self._on_bulk)
+        self.bulk = ControlBulk(self.links, loop, rng.getrandbits(63), self._on_bulk, endpoint_of=self._gossip_endpoint)
         self._pump = CorePump(loop, self._settle)
         self.overlays: Overlays | None = None
         self.advising: Advising | None = None
@@ -439,6 +439,10 @@ class ControlPlane:
         if not is_live(self._claims.get(sender)):  # nobody would ever tell us to forget what it sends
             raise RemoteProtocolError(f"bulk from {sender}, which is not a living member")
         self.bulk.on_message(sender, body)
+
+    def _gossip_endpoint(self, node: str) -> str:
+        claim = self._claims.get(NodeId(node))
+        return claim.endpoints.get(Channel.GOSSIP.value, "") if claim is not None and is_live(claim) else ""
 
     def _on_bulk(self, sender: str, protocol: str, body: bytearray) -> None:
         """A message of a core has come in pieces, and is whole."""

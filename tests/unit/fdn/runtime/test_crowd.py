@@ -7,9 +7,10 @@ import random
 import pytest
 
 from fdn.runtime.admitting import SWIM
+from fdn.runtime.control_bulk import BULK_FEATURE
 from fdn.runtime.control_plane import ControlPlane
 from fdn.settings import EventSettings, OverlaySettings, Settings
-from fdn.testing import Cluster, virtual
+from fdn.testing import Cluster, until, virtual
 
 
 async def start_at_once(cluster: Cluster, names: list[str], **settings: object) -> None:
@@ -103,3 +104,18 @@ async def test_a_seed_is_dialled_after_its_restart_although_it_was_known_before_
         await cluster.advance(1)
         await cluster.start(seed.name, join=[])
         await cluster.settle(10)
+
+
+@virtual
+async def test_a_large_message_reaches_a_member_whose_link_has_closed():
+    async with Cluster(7, topology="hyparview", overlay=OverlaySettings(active_max=3)) as cluster:
+        await cluster.advance(5)
+        one = cluster[0]
+        far = next(it for it in cluster.nodes[1:] if it.name not in {member.name for member in one.neighbours()})
+        one._control.send_core(far.id, "fdn.unknown", b"\xc0")
+        await until(lambda: one._control.links.speaks(far.id, BULK_FEATURE), "the link has opened")
+        await until(lambda: not one._control.links.has(far.id) and not far._control.links.has(one.id), "it closed", 60)
+        ended = asyncio.get_running_loop().create_future()
+        one._control.bulk.send(far.id, "fdn.unknown", bytes(200_000), ended.set_result)
+        async with asyncio.timeout(0.5):
+            assert await ended == ""
