@@ -161,7 +161,8 @@ class Detours:
                 continue
             if ticks >= _PROBE_DIRECTLY or peer in self._relays:
                 self._post(peer, _Step.PROBE, peer)
-            if ticks >= _PROBE_RELAYS:
+            # In a crowd the peer is slow for everybody, and each relay would cost it another connection.
+            if ticks >= _PROBE_RELAYS and (peer in self._relays or not self._control.is_crowded()):
                 for relay in self._candidates(peer):
                     self._post(relay, _Step.PROBE, peer)
         if self._silent_ticks or self._relays:

@@ -92,9 +92,9 @@ def make_view(
     )
 
 
-def adapts(record: Record | None) -> bool:
-    """Whether the record's owner lets the cluster choose its topology."""
-    return record is not None and _decoded(record.payload)[0].adapts
+def adapts(record: Record | None) -> bool | None:
+    """Whether the record's owner lets the cluster choose its topology; None without a record."""
+    return None if record is None else _decoded(record.payload)[0].adapts
 
 
 @functools.lru_cache(_DECODED_MAX)  # a view is made with each change, and most records are as they were

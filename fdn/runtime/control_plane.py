@@ -524,6 +524,8 @@ class ControlPlane:
             case swim.Admitted(joiners):
                 assert self._admitting is not None
                 assert self._swim is not None
+                assert self.overlays is not None
+                self.overlays.on_admitted(joiners)
                 self._admitting.on_admitted(joiners, self._swim.is_admitting, self._loop.time())
             case swim.MemberChanged():
                 self._on_member_changed(effect)

@@ -27,6 +27,7 @@ from fdn.topologies.sizes import LARGE_MEMBERS
 from fdn.topologies.static import StaticOverlay
 from fdn.topologies.swim import MemberChanged, MemberClaim, Status
 from fdn.topologies.switching import Shape
+from fdn.topologies.switching.messages import Settle
 
 __all__ = ("OVERLAY", "OVERLAY_FEATURE", "Overlays", "OverlaysOwner", "shape_named")
 
@@ -101,6 +102,7 @@ class Overlays:
         )
         self._driven = pump.drive(self._core, self._carry_out, self._look_around)
         self._loop = pump.loop
+        self._has_known_all = False  # whether every member's record was here at one time
         self._held_back: list[MemberChanged] = []
         self._known: tuple[Any, ...] = ()
         self._waiting: list[asyncio.Future[switching.SwitchEnded]] = []
@@ -192,13 +194,22 @@ class Overlays:
                 str(error), hint="`fdn topology show` shows the current topology and any switch in progress"
             ) from error
 
-    def grow(self, adapts: Callable[[NodeId], bool]) -> None:
-        """Replace a full mesh that has outgrown `overlay.mesh_members_max`, if no member and no operator chose it."""
-        count, layer = len(self.members) + 1, self._core.settled.layer
-        if not self._settings.adapts_topology or count <= self._settings.overlay.mesh_members_max or layer.epoch:
+    def grow(self, adapts: Callable[[NodeId], bool | None]) -> None:
+        """Replace a full mesh that has outgrown `overlay.mesh_members_max`, if no member and no operator chose it.
+
+        Args:
+            adapts: Returns None for a member whose record has not arrived. In a crowd there always is one, so such a
+                member does not count once this node has known its whole cluster.
+        """
+        layer = self._core.settled.layer
+        if not self._settings.adapts_topology or layer.epoch or layer.shape != Shape.FULL_MESH:
             return
-        if layer.shape == Shape.FULL_MESH and self._core.planned is None and all(map(adapts, self.members)):
-            self._driven.feed(switching.Grow(Shape.HYPARVIEW, f"the cluster has grown to {count} members"))
+        answers = collections.Counter(map(adapts, self.members))
+        self._has_known_all |= not answers[None] and bool(self.members or not self._settings.joins)
+        is_large = answers[True] + 1 > self._settings.overlay.mesh_members_max
+        if is_large and self._has_known_all and not answers[False] and self._core.planned is None:
+            why = f"the cluster has grown to {len(self.members) + 1} members"
+            self._driven.feed(switching.Grow(Shape.HYPARVIEW, why))
 
     def describe(self) -> dict[str, Any]:
         """For people: what runs, what is being built, and each link with why it is there."""
@@ -249,6 +260,13 @@ class Overlays:
         changes, self._held_back = self._held_back, []
         for change in changes:
             self._driven.feed_now(change)
+
+    def on_admitted(self, joiners: Collection[NodeId]) -> None:
+        """Tell a batch of joiners that the full mesh is over, before their member list makes them build one."""
+        if self._core.has_grown:
+            body = switching.encode(Settle(self._core.settled))
+            for joiner in joiners:
+                self._owner.send_core(joiner, OVERLAY, body, {})
 
     def on_link(self, node: str, is_up: bool, why: str = "") -> None:
         """The links to a neighbour are open, or one of them was lost."""

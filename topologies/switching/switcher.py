@@ -24,6 +24,7 @@ before all cut over (`Decide`): so a part that is cut off from the majority stay
 they were committed.
 
 A cluster that has outgrown its first overlay needs no leader: each node that is told `Grow` follows the same decision.
+It leaves the old overlay at once, which would otherwise go on dialling every member that arrives.
 
 The driver's duties are those of every overlay (`fdn.topologies.overlay`), and:
 
@@ -228,7 +229,7 @@ class Switcher:
 
     @property
     def has_grown(self) -> bool:
-        """Whether the overlay that runs came from `Grow`."""
+        """Whether the last decision came from `Grow`."""
         return self._settled.layer.epoch > 0 and self._settled.layer.by == _NOBODY
 
     @property
@@ -458,7 +459,7 @@ class Switcher:
         """Build what was decided, unless this node cannot have it."""
         if self._start(self._settled.layer, now):
             return False
-        self._adopt_by, self._adopt_why = now + self._settings.timeout_s, why
+        self._adopt_by, self._adopt_why = now + (0.0 if self.has_grown else self._settings.timeout_s), why
         self._cut_over(why, now)
         return True
 

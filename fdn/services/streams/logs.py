@@ -271,8 +271,10 @@ class LogsPart(Part, Generic[Led]):
                 holder.restore(row, *shapes[row.uid])
 
     async def _until_ready(self) -> None:
-        while not self.kernel.is_ready():  # noqa: ASYNC110  # `on_ready` comes after the lifespans, which may publish
-            await asyncio.sleep(_POLL_S)
+        """Poll, because `on_ready` comes after the lifespans, which may publish. A long join is polled rarely."""
+        began = self._loop.time()
+        while not self.kernel.is_ready():  # noqa: ASYNC110
+            await asyncio.sleep(min(max(_POLL_S, (self._loop.time() - began) / 4), _PULL_S))
 
     async def _run(self) -> None:
         await self._until_ready()
