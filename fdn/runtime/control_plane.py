@@ -135,9 +135,11 @@ class ControlPlane:
         self.decider: TopologyDecider = lambda key, value, timeout_s, done: done(0, "")
         sender = MemberSender(self._claims, self.links, self.bulk)
         self.send, self.send_core = sender.send, sender.send_core
-        self._joiner = Joiner(identity.node, settings, self._claims, self._pump, self.links.dial, self.record_version)
+        self._joiner = Joiner(
+            identity.node, settings, self._claims, self._pump, self.links.dial, self.record_version, self._is_starved
+        )
         self.routes = RouteDriver(self._claims, self._pump, self.send_core, self._on_route_changed)
-        self._views = ViewPacer(self._pump, self._publish_view)
+        self._views = ViewPacer(self._pump, self._publish_view, self._is_starved)
         self.join, self.found, self.wait_settled = self._joiner.join, self._joiner.found, self._joiner.wait_settled
         self.seeds = self._joiner.seeds
         self.next_view = self._views.next_view
@@ -209,6 +211,9 @@ class ControlPlane:
     def is_crowded(self) -> bool:
         """Whether many members have arrived recently, so that all members are slow."""
         return self._swim is not None and self._swim.is_crowded(self._loop.time())
+
+    def _is_starved(self) -> bool:
+        return self._swim is not None and self._swim.is_starved(self._loop.time())
 
     def _is_patient(self) -> bool:
         return self._swim is not None and self._swim.is_patient(self._loop.time())

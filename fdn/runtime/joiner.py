@@ -20,6 +20,7 @@ from fdn.transports.wire.handshake import Identity, Refused
 __all__ = ("Joiner",)
 
 _log = logging.getLogger("fdn.runtime.control_plane")
+_STARVED_S_MAX = 60.0  # longer than a starved seed holds a batch
 
 
 class Joiner:
@@ -29,6 +30,7 @@ class Joiner:
         claims: The control plane's live table of the other members.
         dial: Dials an endpoint once.
         record_version: Returns None for a member whose record has not arrived.
+        is_starved: Returns whether this machine has lacked processors recently.
     """
 
     def __init__(
@@ -39,7 +41,9 @@ class Joiner:
         pump: CorePump,
         dial: Callable[[str], None],
         record_version: Callable[[str], object],
+        is_starved: Callable[[], bool] = bool,
     ) -> None:
+        self._is_starved = is_starved
         self._node = NodeId(node)
         self._settings = settings
         self._claims = claims
@@ -107,14 +111,28 @@ class Joiner:
         self._joinings.append(joining)
         self._feed(SeedsFound(seeds) if found else SeedsAdded(seeds))
         try:
-            async with asyncio.timeout(self._settings.join_timeout_s):
-                await joining.done
+            await self._wait(joining)
         except TimeoutError:
             if not joining.names_us or joining.is_duplicate:
                 raise joining.failure(self._settings.join_timeout_s) from None
             _log.warning("alone for now: %s", joining.heard_so_far)
         finally:
             self._joinings.remove(joining)
+
+    async def _wait(self, joining: Joining) -> None:
+        """Wait `join_timeout_s`, and longer for a seed that has answered while this machine is starved."""
+        began, timeout_s = self._loop.time(), self._settings.join_timeout_s
+        try:
+            await asyncio.wait([joining.done], timeout=timeout_s)
+            while not joining.done.done() and joining.answered and self._is_starved():
+                if self._loop.time() - began >= _STARVED_S_MAX:
+                    break
+                await asyncio.wait([joining.done], timeout=1.0)
+            if not joining.done.done():
+                raise TimeoutError
+            joining.done.result()
+        finally:
+            joining.done.cancel()
 
     def found(self, seeds: Sequence[str]) -> None:
         """These nodes should be in the cluster, by their base addresses, and no others that were found before.

@@ -9,6 +9,7 @@ __all__ = ("ViewPacer",)
 
 _MANY = 16  # members, from which on not each change is worth a view of its own
 _VIEW_PAUSE_S = 0.0001  # for each member: a view costs about a tenth of that
+_STARVED_FACTOR = 100  # on a machine that lacks processors: one view a second among 100 members
 _VIEW_LAG_FACTOR = 3.0  # by how much longer than the loop is late
 _VIEW_LAG_S_MAX = 0.5
 
@@ -20,7 +21,8 @@ class ViewPacer:
         is_stale: Set it inside a step of the pump to request a view. Call `request` elsewhere.
     """
 
-    def __init__(self, pump: CorePump, publish: Callable[[], None]) -> None:
+    def __init__(self, pump: CorePump, publish: Callable[[], None], is_starved: Callable[[], bool] = bool) -> None:
+        self._is_starved = is_starved
         self._pump = pump
         self._loop = pump.loop
         self._publish = publish
@@ -49,7 +51,7 @@ class ViewPacer:
             if members < _MANY:
                 self._loop.call_soon(self._on_next_pass)
             else:
-                pause_s = _VIEW_PAUSE_S * members + self._lag_s
+                pause_s = _VIEW_PAUSE_S * members * (_STARVED_FACTOR if self._is_starved() else 1) + self._lag_s
                 self._loop.call_later(pause_s, self._on_view_pause, self._loop.time() + pause_s)
             self._publish()
             for waiter in list(self._waiters):

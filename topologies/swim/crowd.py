@@ -18,6 +18,9 @@ _UNBATCHED_MAX: Final = 3  # joiners in a row that get their answer immediately
 _QUIET_INTERVALS: Final = 0.5  # without a new joiner, after which a batch is admitted
 _HOLD_INTERVALS: Final = 3.0
 _HOLD_S_MAX: Final = 3.0  # well below the default `join_timeout_s`
+_STARVED_FACTOR: Final = (
+    6.0  # for both times: each batch keeps all members busy, and the seed then waits for a processor
+)
 
 
 class Unrest:
@@ -44,6 +47,7 @@ class Admission:
 
     Attributes:
         due_at: When `take` has a batch; infinite while no joiner waits.
+        starved_until: Until when this machine lacks processors.
     """
 
     def __init__(self, settings: SwimSettings) -> None:
@@ -55,6 +59,7 @@ class Admission:
         self._row = 0
         self._row_ends_at = -math.inf
         self.due_at = math.inf
+        self.starved_until = -math.inf
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -65,10 +70,10 @@ class Admission:
     def holds(self, peer: NodeId, now: float, *, is_large: bool) -> bool:
         """Count a joiner, and return whether it must wait. Joiners of a small cluster never wait."""
         self._row = self._row + 1 if now < self._row_ends_at else 1
-        self._row_ends_at = now + self._hold_s
+        self._row_ends_at = now + self._hold_s * self._stretch(now)
         if not self._is_on or not is_large or self._row <= _UNBATCHED_MAX:
             return False
-        self._waiting.setdefault(peer, now + self._hold_s)
+        self._waiting.setdefault(peer, now + self._hold_s * self._stretch(now))
         self._plan(now)
         return True
 
@@ -93,4 +98,7 @@ class Admission:
     def _plan(self, now: float) -> None:
         first_at = next(iter(self._waiting.values()))
         if first_at > now:  # otherwise a batch is due already
-            self.due_at = min(now + self._quiet_s, first_at)
+            self.due_at = min(now + self._quiet_s * self._stretch(now), first_at)
+
+    def _stretch(self, now: float) -> float:
+        return _STARVED_FACTOR if now < self.starved_until else 1.0

@@ -299,6 +299,10 @@ class Prober:
         self._relays.clear()
         return [self._start(peer, now) for peer in peers]
 
+    def skip_turn(self, now: float) -> None:
+        """Begin no probe in this interval."""
+        self._next_at = now + self._settings.probe_interval_s
+
     def postpone(self, lag_s: float) -> None:
         """We ourselves were late; nobody is to blame for not answering meanwhile."""
         for probe in self._probes.values():

@@ -144,7 +144,6 @@ class Swim:
         self._admission = Admission(settings)
         self.is_joining = False
         self._busy_until = -math.inf  # a seed has announced a crowd
-        self._overloaded_until = -math.inf
         self._ring_at = -math.inf  # until when the successor in the order of ids is watched
         self._successor: NodeId | None = None  # that was probed for this reason
         self._neighbours: frozenset[NodeId] | None = None  # None: all members
@@ -187,12 +186,15 @@ class Swim:
 
     def is_crowded(self, now: float) -> bool:
         """Whether many members of a large cluster have arrived recently, wait at a seed, or lack processor time."""
-        is_slow = self._unrest.is_high(now) or now < self._overloaded_until
-        return now < self._busy_until or (self._is_large and is_slow)
+        return now < self._busy_until or (self._is_large and (self._unrest.is_high(now) or self.is_starved(now)))
+
+    def is_starved(self, now: float) -> bool:
+        """Whether this machine has lacked processors recently."""
+        return now < self._admission.starved_until
 
     def is_patient(self, now: float) -> bool:
         """Whether silence proves little just now, whatever the size of the cluster."""
-        return self.is_joining or now < self._overloaded_until or self.is_crowded(now)
+        return self.is_joining or self.is_starved(now) or self.is_crowded(now)
 
     def is_admitting(self, peer: NodeId) -> bool:
         """Whether this joiner waits for its batch."""
@@ -248,7 +250,7 @@ class Swim:
             case Told(claims):
                 self._on_told(claims, now)
             case Starved():
-                self._overloaded_until = now + _BUSY_INTERVALS * self._settings.probe_interval_s
+                self._admission.starved_until = now + _BUSY_INTERVALS * self._settings.probe_interval_s
             case Late():
                 pass
             case _:
@@ -330,6 +332,8 @@ class Swim:
                 interval_s = self._settings.probe_interval_s
                 self._prober.extend(now, self._settings.crowd_intervals_max * interval_s)
                 self._suspicions.extend(now, interval_s, self._settings.crowd_intervals_max * interval_s)
+            if self.is_joining and self.is_starved(now):  # hundreds of joiners would probe one seed
+                self._prober.skip_turn(now)
             self._carry_out(self._prober.tick(now), now)
             if now < self._ring_at:
                 self._probe_successor(now)
