@@ -5,7 +5,7 @@ from typing import Final
 
 __all__ = ("RUNNABLE_PER_CORE", "is_overloaded")
 
-RUNNABLE_PER_CORE: Final = 8  # a thread then waits for a processor most of the time
+RUNNABLE_PER_CORE: Final = 16  # a busy machine stays below it; a crowd of processes does not
 
 
 def is_overloaded() -> bool:

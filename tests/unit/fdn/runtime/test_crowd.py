@@ -1,16 +1,20 @@
 """Many nodes that start, restart or return at once, in virtual time."""
 
 import asyncio
+import contextlib
 import logging
 import random
 
 import pytest
 
+from fdn.errors import Unreachable
 from fdn.runtime.admitting import SWIM
 from fdn.runtime.control_bulk import BULK_FEATURE
 from fdn.runtime.control_plane import ControlPlane
 from fdn.settings import EventSettings, OverlaySettings, Settings
 from fdn.testing import Cluster, until, virtual
+from fdn.topologies.swim import SwimSettings
+from fdn.topologies.swim.crowd import Admission
 
 
 async def start_at_once(cluster: Cluster, names: list[str], **settings: object) -> None:
@@ -119,3 +123,27 @@ async def test_a_large_message_reaches_a_member_whose_link_has_closed():
         one._control.bulk.send(far.id, "fdn.unknown", bytes(200_000), ended.set_result)
         async with asyncio.timeout(0.5):
             assert await ended == ""
+
+
+@pytest.mark.parametrize("is_starved", [True, False])
+@virtual
+async def test_a_starved_joiner_outlasts_its_time_limit_once_its_seed_has_answered(monkeypatch, is_starved):
+    take_in, loop = ControlPlane._take_in, asyncio.get_running_loop()
+    heard_from = loop.time() + 5
+    monkeypatch.setattr(ControlPlane, "_is_starved", lambda _: is_starved)
+    monkeypatch.setattr(ControlPlane, "_take_in", lambda *given: loop.call_at(heard_from, take_in, *copied(*given)))
+
+    def copied(plane, sender, protocol, body):
+        return plane, sender, protocol, bytearray(body)
+
+    async with Cluster(1, preset="lan") as cluster:
+        with contextlib.nullcontext() if is_starved else pytest.raises(Unreachable, match="sent no member list"):
+            await cluster.start(join=[cluster[0].endpoint], join_timeout_s=2)
+
+
+@pytest.mark.parametrize(("starved_until", "due_at"), [(0.0, 100.5), (110.0, 103.0)])
+def test_a_starved_seed_waits_longer_for_the_next_joiner(starved_until, due_at):
+    admission = Admission(SwimSettings())
+    admission.starved_until = starved_until
+    assert [admission.holds(name, 100.0, is_large=True) for name in "abcd"] == [False, False, False, True]
+    assert admission.due_at == due_at
