@@ -5,15 +5,19 @@ classes made here are standard dataclasses: `fields`, `replace`, `match`, pickle
 """
 
 import dataclasses
+import importlib
 import inspect
 import reprlib
-import sys
 from collections.abc import Callable
 from typing import Any, Final, TypeVar, dataclass_transform
 
 __all__ = ("dataclass", "own_annotations")
 
 _T = TypeVar("_T")
+try:
+    _FORWARD_REFERENCES: dict[str, Any] = {"format": importlib.import_module("annotationlib").Format.FORWARDREF}
+except ImportError:  # before Python 3.14
+    _FORWARD_REFERENCES = {}
 
 
 @dataclass_transform(field_specifiers=(dataclasses.field,))
@@ -45,11 +49,7 @@ def dataclass(
 
 def own_annotations(cls: type) -> dict[str, Any]:
     """Return the annotations in a class's body. From Python 3.14, they may use names that are not defined yet."""
-    if sys.version_info >= (3, 14):
-        import annotationlib
-
-        return annotationlib.get_annotations(cls, format=annotationlib.Format.FORWARDREF)
-    return inspect.get_annotations(cls)
+    return inspect.get_annotations(cls, **_FORWARD_REFERENCES)
 
 
 def _needs_standard_decorator(cls: type) -> bool:
