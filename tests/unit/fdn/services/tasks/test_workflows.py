@@ -68,7 +68,7 @@ async def test_a_workflow_outlives_its_node_and_repeats_no_step():
         run = await cluster[0].submit(fulfil)
         for _ in range(2):
             await run.signal("go", 1, id="once")
-        worker = await cluster.start("worker", app)
+        worker = await cluster.start("worker", app, stateless=True)  # as one of two voters, it would be missed
         await asyncio.sleep(3)
         await rests(run)
         cluster.kill(worker)
