@@ -22,7 +22,6 @@ import dataclasses
 import math
 from typing import assert_never
 
-from fdn.topologies.lazy_dataclass import dataclass
 from fdn.topologies.swim.interface import Tick
 from fdn.topologies.switching.shapes import Shape
 
@@ -40,7 +39,7 @@ __all__ = (
 )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class AdvisorSettings:
     """Prices, and how sure the advisor must be.
 
@@ -71,7 +70,7 @@ class AdvisorSettings:
     news_s: float = 60.0
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class Seen:
     """What is known of a cluster.
 
@@ -88,7 +87,7 @@ class Seen:
     news_per_s: float
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class Cost:
     """What an overlay would cost this cluster; the parts as in the module."""
 
@@ -134,17 +133,17 @@ def _cost(shape: Shape, peers: float, copies: float, hops: float, seen: Seen, se
 # -- inputs and effects
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class BroadcastHeard:
     """An input: something that all members hear."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class TopologyInstalled:
     """An input: the overlay is another."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class Looked:
     """An input: the overlay that runs, and the cluster; `news_per_s` is filled in here."""
 
@@ -152,12 +151,12 @@ class Looked:
     seen: Seen
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class Survey:
     """An effect: look at the cluster, and say what is seen."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class Recommend:
     """An effect: another overlay has been much cheaper for a while."""
 

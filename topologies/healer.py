@@ -24,7 +24,6 @@ from collections.abc import Iterable, Iterator
 from typing import Final, assert_never
 
 from fdn.topologies.identity import NodeId
-from fdn.topologies.lazy_dataclass import dataclass
 from fdn.topologies.swim.interface import MemberChanged, Tick
 from fdn.topologies.swim.messages import Status
 
@@ -33,7 +32,7 @@ __all__ = ("Dial", "Healer", "HealerInput", "HealerSettings", "SeedAnswered", "S
 _LIVE: Final = (Status.ALIVE, Status.SUSPECT)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class HealerSettings:
     """How eagerly to dial.
 
@@ -65,7 +64,7 @@ class HealerSettings:
             )
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class SeedAnswered:
     """Behind this seed is that node."""
 
@@ -73,14 +72,14 @@ class SeedAnswered:
     node: NodeId
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class SeedsAdded:
     """Join through these as well."""
 
     endpoints: tuple[str, ...]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class SeedsFound:
     """Somebody who looks for nodes finds these now, and no others: former ones are seeds no more."""
 
@@ -90,7 +89,7 @@ class SeedsFound:
 HealerInput = MemberChanged | SeedAnswered | SeedsAdded | SeedsFound | Tick
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class Dial:
     """Dial once. `peer` is who used to listen there, None behind a seed; whoever answers is a `Met` for SWIM."""
 

@@ -1,9 +1,9 @@
 """The links that an overlay holds: each is asked for once, however many reasons there are for it."""
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 
 from fdn.topologies.identity import NodeId
-from fdn.topologies.lazy_dataclass import dataclass
 from fdn.topologies.overlay import Connect, DropLink, OverlayEffect
 
 __all__ = ("HeldLinks",)

@@ -15,12 +15,12 @@ The driver's duties, in order:
 """
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import Protocol
 
 import msgspec
 
 from fdn.topologies.identity import NodeId
-from fdn.topologies.lazy_dataclass import dataclass
 from fdn.topologies.swim.interface import MemberChanged, Tick
 
 __all__ = (

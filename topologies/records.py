@@ -56,7 +56,6 @@ from fdn.topologies.anti_entropy import (
     encode,
 )
 from fdn.topologies.identity import NodeId
-from fdn.topologies.lazy_dataclass import dataclass
 from fdn.topologies.sizes import LARGE_MEMBERS
 from fdn.topologies.swim.interface import Tick
 
@@ -94,7 +93,7 @@ _BATCH_S: Final = 0.2  # between two batches of records to the neighbours
 _LISTED_MAX: Final = 128  # in a cluster up to this size differences are found in one step, for 60 bytes a node
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class Record:
     """What one node says of itself."""
 
@@ -106,14 +105,14 @@ class Record:
 # -- inputs
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class Publish:
     """This is our record from now on."""
 
     payload: bytes
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class RecordReceived:
     """A message came in. `passes_on` is False if the other members get its records another way."""
 
@@ -122,14 +121,14 @@ class RecordReceived:
     passes_on: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class PassOn:
     """Send this owner's record to the neighbours, with the next batch."""
 
     owner: NodeId
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class PeerUp:
     """A link to this peer has opened. Without `compares`, the peer gets only our own record."""
 
@@ -137,7 +136,7 @@ class PeerUp:
     compares: bool = True
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class PeerAlive:
     """It is a living member, neighbour or not; messages to it find a way.
 
@@ -149,21 +148,21 @@ class PeerAlive:
     restarted: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class PeerGone:
     """It is dead, has left, or is forgotten."""
 
     peer: NodeId
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class PeerDown:
     """It is no neighbour any more, and lives."""
 
     peer: NodeId
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class Broadcasts:
     """Whether what is published is broadcast, instead of sent to each peer."""
 
@@ -175,7 +174,7 @@ RecordsInput = Publish | RecordReceived | PassOn | PeerAlive | PeerUp | PeerDown
 # -- effects
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class RecordSend:
     """Send to `peer` if there is a way to it; may be lost."""
 
@@ -183,7 +182,7 @@ class RecordSend:
     message: Message
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class RecordChanged:
     """Another node's record is this now; None: it is gone."""
 
@@ -192,7 +191,7 @@ class RecordChanged:
     payload: bytes | None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class RecordPublished:
     """Our record, for everybody."""
 
@@ -202,7 +201,7 @@ class RecordPublished:
 RecordsEffect = RecordSend | RecordChanged | RecordPublished
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class RecordsSettings:
     """Bounds and pace; how replicas are compared is in `AntiEntropySettings`.
 
@@ -231,7 +230,7 @@ class RecordsSettings:
         return cls(sync_interval_s=1.0)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class RecordsStats:
     """Sizes, and counters since the start."""
 

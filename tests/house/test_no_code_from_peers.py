@@ -25,7 +25,7 @@ RUNS = {"eval", "exec", "compile", "__import__", "import_module", "run_path", "r
 # Where something is run or imported by a name that is no constant, and whose word that is.
 BY_NAME = {
     "consensus/storage/__init__.py": "a name of ours",
-    "topologies/lazy_dataclass.py": "the field names of a class of ours",
+    "fdn/_dataclass.py": "the field names of a class of ours",
     "fdn/_moved.py": "a module of ours, by its released name",
     "fdn/__init__.py": "a name of ours",
     "fdn/bench/worker.py": "a role of ours",

@@ -30,8 +30,6 @@ def impurities(source: str) -> Iterator[str]:
 @pytest.mark.parametrize("path", CORES, ids=lambda path: str(path.relative_to(ROOT)))
 def test_core_is_pure(path: Path):
     found = list(impurities(path.read_text(encoding="utf-8")))
-    if path.name == "lazy_dataclass.py":  # no core: it compiles methods from field names, as `dataclasses` does
-        assert found.pop().endswith("exec()")
     assert not found, "a core is handed a seeded random.Random, and leaves files and the terminal to its driver"
 
 

@@ -1,8 +1,9 @@
 """What goes into the anti-entropy core and what comes out of it."""
 
+from dataclasses import dataclass
+
 from fdn.topologies.anti_entropy.messages import Message, VersionedEntry
 from fdn.topologies.identity import NodeId
-from fdn.topologies.lazy_dataclass import dataclass
 from fdn.topologies.swim.interface import Tick
 
 __all__ = (

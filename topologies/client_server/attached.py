@@ -2,10 +2,10 @@
 
 import math
 from collections.abc import Iterator
+from dataclasses import dataclass
 
 from fdn.topologies.client_server.settings import ClientServerSettings
 from fdn.topologies.identity import NodeId
-from fdn.topologies.lazy_dataclass import dataclass
 
 __all__ = ("AttachedClients",)
 

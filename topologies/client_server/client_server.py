@@ -18,6 +18,7 @@ The driver's duties are those of every overlay (`fdn.topologies.overlay`).
 import math
 import random
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import assert_never
 
 from fdn.topologies.client_server.attached import AttachedClients
@@ -26,7 +27,6 @@ from fdn.topologies.client_server.messages import Attach, Attached, Detach, Deta
 from fdn.topologies.client_server.settings import ClientServerSettings
 from fdn.topologies.held_links import HeldLinks
 from fdn.topologies.identity import NodeId
-from fdn.topologies.lazy_dataclass import dataclass
 from fdn.topologies.overlay import (
     LinkDown,
     LinkUp,

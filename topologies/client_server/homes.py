@@ -15,7 +15,8 @@ try:
     from _blake2 import blake2b  # what `hashlib` exports, without initialising OpenSSL: 0.6 MB
 except ImportError:
     from hashlib import blake2b
-from fdn.topologies.lazy_dataclass import dataclass
+
+from dataclasses import dataclass
 
 __all__ = ("Homes", "preference")
 

@@ -39,6 +39,7 @@ import enum
 import math
 import random
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from typing import assert_never
 
 from fdn.topologies.held_links import HeldLinks
@@ -64,7 +65,6 @@ from fdn.topologies.hyparview.roster import Roster
 from fdn.topologies.hyparview.search import Search
 from fdn.topologies.hyparview.settings import HyParViewSettings
 from fdn.topologies.identity import NodeId
-from fdn.topologies.lazy_dataclass import dataclass
 from fdn.topologies.overlay import (
     LinkDown,
     LinkUp,

@@ -1,6 +1,6 @@
 """What HyParView tells of itself; its inputs and effects are those of every overlay (`fdn.topologies.overlay`)."""
 
-from fdn.topologies.lazy_dataclass import dataclass
+from dataclasses import dataclass
 
 __all__ = ("HyParViewStats",)
 

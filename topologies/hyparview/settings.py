@@ -4,14 +4,13 @@ import dataclasses
 import math
 
 from fdn.topologies.hyparview.messages import PEERS_MAX
-from fdn.topologies.lazy_dataclass import dataclass
 
 __all__ = ("HyParViewSettings",)
 
 _MAY_BE_NEVER = ("mix_interval_s", "optimise_interval_s")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class HyParViewSettings:
     """How a node keeps its views. All nodes of a cluster should agree.
 

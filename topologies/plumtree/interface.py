@@ -1,7 +1,8 @@
 """What goes into the Plumtree core and what comes out of it."""
 
+from dataclasses import dataclass
+
 from fdn.topologies.identity import NodeId
-from fdn.topologies.lazy_dataclass import dataclass
 from fdn.topologies.plumtree.messages import BroadcastId, Message
 from fdn.topologies.swim.interface import Tick
 

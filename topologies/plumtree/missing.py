@@ -2,9 +2,9 @@
 
 import heapq
 import math
+from dataclasses import dataclass
 
 from fdn.topologies.identity import NodeId
-from fdn.topologies.lazy_dataclass import dataclass
 from fdn.topologies.plumtree.messages import BroadcastId, HeldBroadcast
 
 __all__ = ("Missing",)

@@ -1,9 +1,9 @@
 """Messages kept for those who ask for them, and the way on which each came."""
 
 from collections import OrderedDict
+from dataclasses import dataclass
 
 from fdn.topologies.identity import NodeId
-from fdn.topologies.lazy_dataclass import dataclass
 from fdn.topologies.plumtree.messages import BroadcastId
 
 __all__ = ("BroadcastCache", "Stored")

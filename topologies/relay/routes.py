@@ -14,10 +14,10 @@ The driver's duties, in order:
 
 import random
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import Final, assert_never
 
 from fdn.topologies.identity import NodeId
-from fdn.topologies.lazy_dataclass import dataclass
 from fdn.topologies.relay.measure import Direct
 from fdn.topologies.relay.messages import RELAYS_MAX, Ask, Echo, Path, Probe, RelayMessage
 from fdn.topologies.relay.settings import RouteSettings

@@ -3,13 +3,12 @@
 import dataclasses
 import math
 
-from fdn.topologies.lazy_dataclass import dataclass
 from fdn.topologies.relay.messages import RELAYS_MAX
 
 __all__ = ("RouteSettings",)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class RouteSettings:
     """When a node talks to another over a third.
 

@@ -1,9 +1,9 @@
 """What goes into the SWIM core and what comes out of it."""
 
 import enum
+from dataclasses import dataclass
 
 from fdn.topologies.identity import NodeId
-from fdn.topologies.lazy_dataclass import dataclass
 from fdn.topologies.swim.messages import MemberClaim, Message
 
 __all__ = (

@@ -21,7 +21,6 @@ import math
 import random
 
 from fdn.topologies.identity import NodeId
-from fdn.topologies.lazy_dataclass import dataclass
 from fdn.topologies.swim.awareness import Awareness
 from fdn.topologies.swim.settings import SwimSettings
 
@@ -37,7 +36,7 @@ _CONGESTION_INTERVALS = 30.0  # at most
 _RTT_GAIN = 1 / 8  # RFC 6298
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class PingPeer:
     """Send a Ping with this `seq`."""
 
@@ -45,7 +44,7 @@ class PingPeer:
     seq: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class AskHelpers:
     """Send each helper a PingReq with this `seq`."""
 
@@ -54,7 +53,7 @@ class AskHelpers:
     helpers: tuple[NodeId, ...]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class ProbeFailed:
     """Neither the peer nor a helper answered in time."""
 
@@ -63,7 +62,7 @@ class ProbeFailed:
     helpers: tuple[NodeId, ...]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class TellRequester:
     """Send a Nack: the one whom we pinged for `requester` has not answered yet."""
 
@@ -74,7 +73,7 @@ class TellRequester:
 ProbeEvent = PingPeer | AskHelpers | ProbeFailed | TellRequester
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class ForwardAck:
     """The Ack that came is for `requester`, who knows it as `seq`."""
 
@@ -85,7 +84,7 @@ class ForwardAck:
     expires: float
 
 
-@dataclass(slots=True)
+@dataclasses.dataclass(slots=True)
 class _Probe:
     peer: NodeId
     started: float

@@ -3,14 +3,13 @@
 import dataclasses
 import math
 
-from fdn.topologies.lazy_dataclass import dataclass
 from fdn.topologies.sizes import LARGE_MEMBERS
 from fdn.topologies.swim.messages import CLAIMS_MAX
 
 __all__ = ("SwimSettings",)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class SwimSettings:
     """How a node watches the others. All nodes of a cluster should agree.
 

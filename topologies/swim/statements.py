@@ -5,8 +5,9 @@ that a verdict can be traced to who had reason for it. Bounded: the last few abo
 than are remembered.
 """
 
+from dataclasses import dataclass
+
 from fdn.topologies.identity import Incarnation, NodeId
-from fdn.topologies.lazy_dataclass import dataclass
 from fdn.topologies.swim.messages import MemberClaim, Status
 
 __all__ = ("Statement", "Statements")

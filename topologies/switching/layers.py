@@ -3,9 +3,9 @@
 import collections
 import math
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 
 from fdn.topologies.identity import NodeId
-from fdn.topologies.lazy_dataclass import dataclass
 from fdn.topologies.overlay import (
     Connect,
     DropLink,

@@ -3,12 +3,10 @@
 import dataclasses
 import math
 
-from fdn.topologies.lazy_dataclass import dataclass
-
 __all__ = ("SwitchingSettings",)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class SwitchingSettings:
     """How patient a switch is.
 

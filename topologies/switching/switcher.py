@@ -40,7 +40,6 @@ from collections.abc import Callable, Collection, Iterable
 from typing import assert_never
 
 from fdn.topologies.identity import NodeId
-from fdn.topologies.lazy_dataclass import dataclass
 from fdn.topologies.overlay import (
     LinkDown,
     LinkUp,
@@ -88,14 +87,14 @@ _EPOCH_LEAP_MAX = 2**40
 _CONFIRM_ROUNDS = 5  # in which a decision is repeated to those who have not confirmed it; then they hear by others
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class Switch:
     """An input: change the cluster's overlay. Only for the node that `coordinator` names."""
 
     shape: Shape
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class Grow:
     """An input, for any node: replace the first overlay with this one. It has no effect after a switch."""
 
@@ -103,7 +102,7 @@ class Grow:
     why: str
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class Switched:
     """An effect: `neighbours()` comes from another overlay from now on."""
 
@@ -112,7 +111,7 @@ class Switched:
     why: str
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class SwitchEnded:
     """An effect, at the node that led: what was decided, and what became of it."""
 
@@ -122,14 +121,14 @@ class SwitchEnded:
     took_s: float
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class Decide:
     """An effect, at the node that leads: this one stands everywhere; may all cut over?"""
 
     layer: Layer
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class Decided:
     """An input: the answer to `Decide`."""
 
@@ -142,7 +141,7 @@ SwitcherInput = OverlayInput | Switch | Grow | Decided
 SwitcherEffect = OverlayEffect | OverlaySend | Decide | Switched | SwitchEnded
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class SwitcherStats:
     """Counters since the start."""
 
@@ -152,7 +151,7 @@ class SwitcherStats:
     ignored: int  # messages that were invalid or for a former overlay
 
 
-@dataclass(slots=True)
+@dataclasses.dataclass(slots=True)
 class _Plan:
     """What is being built here."""
 
@@ -164,7 +163,7 @@ class _Plan:
     is_told: bool = False  # whether the lead knows how we stand
 
 
-@dataclass(slots=True)
+@dataclasses.dataclass(slots=True)
 class _Led:
     """What we lead."""
 

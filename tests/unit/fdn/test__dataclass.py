@@ -7,7 +7,7 @@ import inspect
 import msgspec
 import pytest
 
-from fdn.topologies.lazy_dataclass import dataclass
+from fdn._dataclass import dataclass
 
 
 def declare(decorator):
