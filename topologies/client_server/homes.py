@@ -7,6 +7,7 @@ server takes an equal share from every other while nobody else moves.
 
 import math
 import random
+from dataclasses import dataclass
 
 from fdn.topologies.client_server.settings import ClientServerSettings
 from fdn.topologies.identity import NodeId
@@ -15,8 +16,6 @@ try:
     from _blake2 import blake2b  # what `hashlib` exports, without initialising OpenSSL: 0.6 MB
 except ImportError:
     from hashlib import blake2b
-
-from dataclasses import dataclass
 
 __all__ = ("Homes", "preference")
 
