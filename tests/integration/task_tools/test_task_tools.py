@@ -104,7 +104,7 @@ def test_commands_signal_resume_and_repeat_workflows(task, client):
     assert "not parked" in task("resume", run.id, status=8)
     before = run.steps()
     assert task("retry", run.id, "--step", "label") == "1 task retried\n"
-    eventually("it has failed again", lambda: run.steps()[-1].finished_at > before[-1].finished_at)
+    eventually("it has failed again", lambda: run.status() == "failed")
     assert [new == old for new, old in zip(run.steps(), before, strict=True)] == [True] * 4 + [False] * 3
     run = client.submit("deliver")
     task("signal", run.id, "address", "street=Elm", "number=7")
