@@ -18,7 +18,7 @@ import msgspec
 from fdn.bench.figures import tail
 from fdn.messages.offers import Offer, Offers, encode_offers
 from fdn.registry.directory import RegistryDirectory
-from fdn.runtime.cluster_view import make_view
+from fdn.runtime.cluster_view import DecodedRecords, make_view
 from fdn.runtime.view import EMPTY_VIEW, NodeRecord, View
 from fdn.topologies import swim
 from fdn.topologies.identity import NodeId
@@ -60,6 +60,7 @@ class _Cluster:
         }
         self._view = EMPTY_VIEW
         self._records = {claim.subject: self._record(claim.subject, 1) for claim in self._claims}
+        self._decoded = DecodedRecords(self._records.get)
 
     def change(self, number: int) -> None:
         """One instance of one node tells another load."""
@@ -75,7 +76,7 @@ class _Cluster:
         self._view = make_view(
             me,
             others,
-            record=self._records.get,
+            records=self._decoded,
             rtt_s=lambda node: 0.0005,
             is_linked=lambda node: True,
             neighbours=None,

@@ -39,6 +39,7 @@ from fdn.runtime.request_fields import TIMEOUT_MAX_S, TIMEOUT_S, bounded, bytes_
 
 __all__ = ("TIMEOUT_S", "KvRequests", "Seconds", "bounded", "bytes_of", "read", "transaction_of")
 
+_SWEEP_S: Final = 60.0  # between two searches for sessions that their clients have abandoned
 _READS: Final = {"linearizable": QuestionKind.READ, "lease": QuestionKind.LEASE_READ, "local": QuestionKind.LOCAL_READ}
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -139,6 +140,7 @@ class KvRequests:
         self._loop = loop
         self._sessions_max = sessions_max
         self._opened: dict[int, _Opened] = {}  # by handle
+        self._sweep_at = 0.0
 
     async def answer(self, name: str, payload: Any) -> Any:
         """Answer one of them.
@@ -227,9 +229,10 @@ class KvRequests:
 
     def _make_room(self, owner: bytes | str) -> None:
         each_max = self._sessions_max // 2
-        if len(self._opened) < each_max:
-            return
         now = self._loop.time()
+        if len(self._opened) < each_max and now < self._sweep_at:
+            return
+        self._sweep_at = now + _SWEEP_S
         self._opened = {handle: opened for handle, opened in self._opened.items() if opened.ends_at > now}
         count, whose, bound = len(self._opened), "clients", "consensus.client_sessions_max"
         if count < self._sessions_max:

@@ -3,7 +3,7 @@
 from typing import ClassVar
 
 from fdn._dataclass import dataclass
-from fdn.settings.fields import within
+from fdn.settings.fields import Seconds, duration, within
 
 __all__ = ("MetricsSettings",)
 
@@ -29,6 +29,9 @@ class MetricsSettings:
 
     # Bytes of history. A node with more data than fits stores wider histogram buckets. 0 keeps no history.
     history_bytes_max: int = within(64 * 2**20, 0, 2**36)
+
+    # How far back the history reaches. Its last hour has intervals of 10 s, and the rest has intervals of 30 minutes.
+    history_s: Seconds = duration(30 * 86_400.0, 1800.0, 366 * 86_400.0)
 
     # Whether a node with a key serves /metrics on an address that other machines reach. HTTP checks no key.
     public: bool = False

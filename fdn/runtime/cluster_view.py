@@ -1,6 +1,5 @@
 """How the view of the cluster is made of what the cores know."""
 
-import functools
 import types
 from collections.abc import Callable, Iterable, Mapping
 
@@ -11,19 +10,43 @@ from fdn.topologies import swim
 from fdn.topologies.identity import NodeId
 from fdn.topologies.records import Record
 
-__all__ = ("adapts", "make_view")
+__all__ = ("DecodedRecords", "make_view")
 
 _LIVE = (swim.Status.ALIVE, swim.Status.SUSPECT)
 _record_decoder = msgspec.msgpack.Decoder(NodeRecord)
 _NOTHING_SAID = NodeRecord(), bytes(NodeRecord().offers)
-_DECODED_MAX = 2048
+
+
+class DecodedRecords:
+    """Each member's present record, decoded once: a view is made with each change, and most records are unchanged."""
+
+    def __init__(self, record: Callable[[NodeId], Record | None]) -> None:
+        self._record = record
+        self._held: dict[NodeId, tuple[bytes, tuple[NodeRecord, bytes]]] = {}
+
+    def get(self, node: NodeId) -> tuple[NodeRecord, bytes] | None:
+        """Return the record and its encoded offers, or None if no record has arrived."""
+        if (record := self._record(node)) is None:
+            return None
+        held = self._held.get(node)
+        if held is None or held[0] != record.payload:
+            held = self._held[node] = record.payload, _decoded(record.payload)
+        return held[1]
+
+    def adapts(self, node: NodeId) -> bool | None:
+        """Return whether the member lets the cluster choose its topology, or None without a record."""
+        return None if (said := self.get(node)) is None else said[0].adapts
+
+    def forget(self, node: NodeId) -> None:
+        """Drop the record of a member that membership has forgotten."""
+        self._held.pop(node, None)
 
 
 def make_view(
     me: swim.MemberClaim,
     others: Iterable[swim.MemberClaim],
     *,
-    record: Callable[[NodeId], Record | None],
+    records: DecodedRecords,
     rtt_s: Callable[[NodeId], float | None],
     is_linked: Callable[[str], bool],
     neighbours: frozenset[NodeId] | None,
@@ -37,7 +60,7 @@ def make_view(
     Args:
         me: What we say of ourselves.
         others: What we believe of the others.
-        record: What a node says of itself.
+        records: What each node says of itself.
         rtt_s: The measured round trip to it.
         is_linked: Whether our coordination link to it is open.
         neighbours: To whom links are wanted; None: to all.
@@ -53,8 +76,8 @@ def make_view(
     in_touch = neighbours is not None and any(map(is_linked, neighbours))
     for claim in (me, *others):
         node, is_me, is_live = claim.subject, claim is me, claim.status in _LIVE
-        kept = record(node)
-        said, offered = _NOTHING_SAID if kept is None else _decoded(kept.payload)
+        kept = records.get(node)
+        said, offered = kept or _NOTHING_SAID
         rtt = None if is_me else rtt_s(node)
         is_well = claim.status is swim.Status.ALIVE and said.state is not NodeState.WEDGED
         member = Member(
@@ -92,12 +115,6 @@ def make_view(
     )
 
 
-def adapts(record: Record | None) -> bool | None:
-    """Whether the record's owner lets the cluster choose its topology; None without a record."""
-    return None if record is None else _decoded(record.payload)[0].adapts
-
-
-@functools.lru_cache(_DECODED_MAX)  # a view is made with each change, and most records are as they were
 def _decoded(payload: bytes) -> tuple[NodeRecord, bytes]:
     try:
         said = _record_decoder.decode(payload)

@@ -17,7 +17,7 @@ from fdn.runtime import facts
 from fdn.runtime.admitting import RECORDS, SWIM, Admitting
 from fdn.runtime.advising import Advising
 from fdn.runtime.broadcasting import BROADCAST, Broadcasting
-from fdn.runtime.cluster_view import adapts, make_view
+from fdn.runtime.cluster_view import DecodedRecords, make_view
 from fdn.runtime.control_bulk import BULK, BULK_FEATURE, ControlBulk
 from fdn.runtime.control_interface import ControlLayer, ControlPlaneStats, DataPlaneSide, TopologyDecider
 from fdn.runtime.control_links import DIRECT_FEATURE, ControlLinks
@@ -129,6 +129,7 @@ class ControlPlane:
         self._swim: swim.Swim | None = None
         self._claims: dict[NodeId, swim.MemberClaim] = {}  # what we believe of the others
         self._records: records.Records | None = None
+        self._decoded = DecodedRecords(lambda node: None if self._records is None else self._records.get(node))
         self._driven: dict[str, Driven[Any]] = {}
         self._own = OwnRecord(settings.data, loop, data_side, self._publish_record, adapts=settings.adapts_topology)
         self.layers: list[ControlLayer] = []
@@ -501,8 +502,8 @@ class ControlPlane:
         self._joiner.check_settled()
 
     def _publish_view(self) -> None:
-        if self.overlays is not None and (held := self._records) is not None:
-            self.overlays.grow(lambda node: adapts(held.get(node)))
+        if self.overlays is not None:
+            self.overlays.grow(self._decoded.adapts)
         view = self._make_view()
         self._cut_off.on_view(view)
         self._data_side.view_changed(view)
@@ -569,6 +570,7 @@ class ControlPlane:
         self._views.is_stale = True
         if change.after is None:
             self._claims.pop(change.subject, None)
+            self._decoded.forget(change.subject)
         else:
             self._claims[change.subject] = change.after
         assert self.overlays is not None
@@ -685,11 +687,10 @@ class ControlPlane:
 
     def _make_view(self) -> View:
         assert self._swim is not None
-        assert self._records is not None
         self._view = make_view(
             self._swim.me,
             self._claims.values(),
-            record=self._records.get,
+            records=self._decoded,
             rtt_s=self._swim.rtt_s,
             is_linked=self.links.leads_to,
             neighbours=self._neighbours,

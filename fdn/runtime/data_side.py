@@ -67,6 +67,7 @@ class LoopSide:
         is_inline = threading.get_ident() == self._thread_id
         if not self._has_chores():
             if is_inline:
+                GC.drain()
                 return True
             if self._is_asleep():
                 self.lag.observe(0.0)

@@ -232,7 +232,8 @@ class Sessions:
         """End one session and say so to its peer, now or when it is heard again."""
         # A ROUTER cannot close one connection. A peer that was only paused would go on sending on it, unheard, and
         # never say HELLO again; the goodbye makes it dial anew.
-        if not session.listener.send(session.source, _reply(Kind.BYE, Bye(reason, code))):
+        is_told = session.listener.send(session.source, _reply(Kind.BYE, Bye(reason, code)))
+        if not is_told and not session.listener.gone:
             self._owed[session.channel, session.source] = None  # its queue is full: told when it is heard again
             if len(self._owed) > _OWED_MAX:
                 self._owed.popitem(last=False)

@@ -21,7 +21,7 @@ from fdn.cli.connection import ask
 from fdn.services.partitions.requests import ListPartitions
 from fdn.testing import NodeProcess, ProcessCluster, eventually
 from tools.everything.app import SLOW
-from tools.everything.report import ENVIRONMENT, LapRecord, count_remedies, disk_mb, summarize
+from tools.everything.report import ENVIRONMENT, LapRecord, disk_mb, summarize
 from tools.everything.traffic import TIMEOUT_S, ClientTraffic
 
 __all__ = ("run_real",)
@@ -145,12 +145,12 @@ def run_real(minutes: float, scale: float, warm_up_h: float, seed: int) -> dict[
                     caused[kind] += 1
                     time.sleep(_CALM_S)
                     _sample(record, faults.stores[0], faults.workers[0])
+                with faults.stores[0].client() as client:
+                    record.note_actions(client.healing.history(limit=300))
                 record.end_lap((time.monotonic() - began) / 3600, traffic)
                 print(f"soak: {record.laps[-1]}", file=sys.stderr)
         time.sleep(_CALM_S)  # for the handlers of the last events
-        with faults.stores[0].client() as client:
-            healed = count_remedies(client.healing.history(limit=300))
-    found = {"faults": dict(caused), "healing": healed, "errors": errors}
+    found = {"faults": dict(caused), "errors": errors}
     return summarize(traffic, scale, record, warm_up_h) | found
 
 

@@ -10,7 +10,7 @@ from fdn.services.healing.requests import HealingHistory
 from tools.everything.slopes import slope_of
 from tools.everything.traffic import RATES, ClientTraffic, judge
 
-__all__ = ("ENVIRONMENT", "LapRecord", "count_remedies", "disk_mb", "has_failed", "summarize")
+__all__ = ("ENVIRONMENT", "LapRecord", "disk_mb", "has_failed", "summarize")
 
 # Rings and logs are smaller than by default, so that they fill during the warm-up and later growth is a leak.
 ENVIRONMENT: Final = {
@@ -23,7 +23,9 @@ ENVIRONMENT: Final = {
     "FDN_CONFIG__RELEASES_MAX": "20",
     "FDN_ALERTS__HISTORY_MAX": "20",
     "FDN_HEALING__ENABLE": "all",
-    "FDN_HEALING__ACTIONS_MAX": "60",
+    "FDN_HEALING__WINDOW_S": "10m",
+    "FDN_HEALING__HISTORY_MAX": "4",
+    "FDN_METRICS__HISTORY_S": "30m",
 }
 _AVAILABILITY_MIN: Final = 0.999
 
@@ -38,6 +40,16 @@ class LapRecord:
     def __init__(self) -> None:
         self.laps: list[dict[str, float]] = []
         self._samples: list[dict[str, float]] = []
+        self._actions: dict[int, str] = {}
+
+    @property
+    def remedies(self) -> dict[str, int]:
+        """The number of the healer's actions, by remedy and outcome."""
+        return dict(collections.Counter(self._actions.values()))
+
+    def note_actions(self, history: HealingHistory) -> None:
+        """Keep the actions of a history, which holds only the newest ones."""
+        self._actions |= {it.number: f"{it.remedy}: {it.outcome}" for it in history.actions if it.enabled}
 
     def sample(self, **resources: float) -> None:
         """Keep one reading of the resources."""
@@ -50,11 +62,6 @@ class LapRecord:
         row |= {"hour": hour, "p99_ms": 1000 * latencies[len(latencies) * 99 // 100]}
         self.laps.append({name: round(value, 3) for name, value in row.items()})
         self._samples.clear()
-
-
-def count_remedies(history: HealingHistory) -> dict[str, int]:
-    """Count the healer's actions by remedy and outcome."""
-    return dict(collections.Counter(f"{it.remedy}: {it.outcome}" for it in history.actions if it.enabled))
 
 
 def disk_mb(folder: Path) -> float:
@@ -82,6 +89,7 @@ def summarize(traffic: ClientTraffic, scale: float, record: LapRecord, warm_up_h
         "failed": dict(traffic.failed),
         "alerts_fired": logs.count("FIRING "),
         "alerts_resolved": logs.count("RESOLVED "),
+        "healing": record.remedies,
         "warm_up_h": round(warm_up_h, 2),
         "slopes": slopes,
         "growing": [name for name, slope in slopes.items() if slope and slope["low"] > 0],

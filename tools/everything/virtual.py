@@ -19,7 +19,7 @@ from fdn.context import clock_var
 from fdn.testing import Cluster
 from fdn.testing.clock import VirtualLoop
 from tools.everything.app import app
-from tools.everything.report import ENVIRONMENT, LapRecord, count_remedies, disk_mb, summarize
+from tools.everything.report import ENVIRONMENT, LapRecord, disk_mb, summarize
 from tools.everything.traffic import TIMEOUT_S, ClientTraffic
 
 __all__ = ("run_virtual",)
@@ -98,6 +98,7 @@ async def _play(hours: float, scale: float, warm_up_h: float, seed: int) -> dict
                 record.sample(
                     memory_mb=own.memory_info().rss / 1e6, descriptors=own.num_fds(), disk_mb=disk_mb(Path("n1.data"))
                 )
+                record.note_actions(await cluster[0].healing.history(limit=300))
                 await _cause(kind, cluster, rng)
                 caused[kind] += 1
             record.end_lap((loop.time() - began) / 3600, traffic)
@@ -105,8 +106,7 @@ async def _play(hours: float, scale: float, warm_up_h: float, seed: int) -> dict
         stop.set()
         await sending
         await asyncio.sleep(_HARM_S)  # for the handlers of the last events
-        healed = count_remedies(await cluster[0].healing.history(limit=300))
-    found = {"faults": dict(caused), "healing": healed, "errors": errors[:10]}
+    found = {"faults": dict(caused), "errors": errors[:10]}
     return summarize(traffic, scale, record, min(warm_up_h, record.laps[-1]["hour"] / 2)) | found
 
 

@@ -28,6 +28,7 @@ __all__ = ("AskHelpers", "ForwardAck", "PingPeer", "ProbeEvent", "ProbeFailed", 
 
 _RELAYS_MAX = 1024
 _FAILED_MAX = 256  # probes whose answer may still come
+_FAILED_S_MAX = 600.0
 _PATIENCE_INTERVALS = 3.0  # at most, for one who answers late
 _DIAL_ROUND_TRIPS = 16  # a non-neighbour needs a new connection each way: about 8 round trips, doubled for jitter
 _RECENT_ANSWERS = 5
@@ -257,8 +258,7 @@ class Prober:
                 self.failed_count += 1
                 self._awareness.unanswered(len(probe.helpers), len(probe.nacked))
                 self._drop(probe.peer)
-                if len(self._failed) >= _FAILED_MAX:
-                    del self._failed[next(iter(self._failed))]
+                self._forget_failed(now)
                 self._failed[seq] = (probe.peer, probe.started)
                 events.append(ProbeFailed(probe.peer, now - probe.started, probe.helpers))
             elif now >= probe.ask_at:
@@ -373,6 +373,13 @@ class Prober:
             self._patience_s.pop(peer, None)
         else:
             self._patience_s[peer] = min(patience_s, _PATIENCE_INTERVALS * self._settings.probe_interval_s)
+
+    def _forget_failed(self, now: float) -> None:
+        while self._failed:
+            seq, (_, started) = next(iter(self._failed.items()))
+            if len(self._failed) < _FAILED_MAX and now - started < _FAILED_S_MAX:
+                return
+            del self._failed[seq]
 
     def _drop(self, peer: NodeId) -> None:
         seq = self._probed.pop(peer, None)

@@ -53,7 +53,8 @@ class HealingPart(Part):
     def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
         super().__init__(kernel, declared)
         self._settings: HealingSettings = kernel.settings.section("healing")
-        self._store = HealingStore(DesiredRows(self._ask_store, timeout_s=_STORE_S), kernel.identity.node)
+        rows = DesiredRows(self._ask_store, timeout_s=_STORE_S)
+        self._store = HealingStore(rows, kernel.identity.node, self._settings)
         self._remedies = {kind.KIND: kind(kernel, self._settings) for kind in _REMEDIES}
         self._healer = HealingLoop(self, self._settings, self._store, self._remedies, self._decides)
         self._frozen = FrozenReports(kernel)

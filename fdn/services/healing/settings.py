@@ -43,6 +43,8 @@ class HealingSettings:
     actions_max: int = within(10, 0, 200)
     # Seconds for which an action counts against the budget, and as a repeat.
     window_s: Seconds = duration(3600.0, 1.0, 7 * 86_400.0)
+    # Number of past actions that the history keeps, and half as many of disabled remedies. Those of `window_s` stay.
+    history_max: int = within(200, 2, 200)
     # Seconds before a remedy is repeated on the same target. Each repeat within `window_s` doubles the pause.
     pause_s: Seconds = duration(30.0, 0.0, 86_400.0)
     # Share of the members above which too much looks ill, and the healer stops. One ill member never stops it.

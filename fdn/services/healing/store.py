@@ -9,14 +9,13 @@ from fdn.coordination.decider import Decider
 from fdn.coordination.desired import DesiredRows, StoredRow
 from fdn.errors import Conflict, Corrupt
 from fdn.services.healing.requests import HealingAction, HealingPolicy
+from fdn.services.healing.settings import HealingSettings
 
-__all__ = ("HealingRows", "HealingStore")
+__all__ = ("HealingRows", "HealingStore", "kept_actions")
 
 _POLICY: Final = "fdn.healing/policy"
 _LEDGER: Final = "fdn.healing/ledger"
 _LEASE: Final = "fdn.healing/healer"
-_REAL_MAX: Final = 200  # the largest budget
-_DRY_MAX: Final = 100
 _ATTEMPTS: Final = 5
 _T = TypeVar("_T")
 
@@ -32,7 +31,8 @@ class HealingRows(msgspec.Struct, frozen=True):
 class HealingStore:
     """Reads and writes the rows. Its methods raise `fdn.Error` without a majority."""
 
-    def __init__(self, rows: DesiredRows, me: str) -> None:
+    def __init__(self, rows: DesiredRows, me: str, settings: HealingSettings) -> None:
+        self._settings = settings
         self._rows = rows
         self._decider = Decider(rows, _LEASE, me)
 
@@ -45,8 +45,7 @@ class HealingStore:
         """Take the lease and replace the ledger, unless the policy or the ledger has changed since `read`."""
         if (lease := await self._decider.read()) is not None:
             self._decider.adopt(lease)
-        real, dry = ([it for it in actions if it.enabled is enabled] for enabled in (True, False))
-        kept = sorted([*real[-_REAL_MAX:], *dry[-_DRY_MAX:]], key=lambda it: it.number)
+        kept = kept_actions(actions, self._settings)
         return bool(await self._decider.write(read.stored, {_LEDGER: msgspec.json.encode(kept)}, take=True))
 
     async def standing_order(self) -> tuple[HealingAction | None, str]:
@@ -68,6 +67,15 @@ class HealingStore:
     async def follow_policy(self, take: Callable[[HealingPolicy | None], None]) -> None:
         """Pass the present policy and each later one to `take`. Never returns."""
         await self._rows.follow(_POLICY, lambda row: take(_readable_policy(row)))
+
+
+def kept_actions(actions: Sequence[HealingAction], settings: HealingSettings) -> list[HealingAction]:
+    """Return the newest actions, oldest first. Open actions stay, and so do those that count against the budget."""
+    real, dry = ([it for it in actions if it.enabled is enabled] for enabled in (True, False))
+    newest = {it.number for it in (*real[-settings.history_max :], *dry[-(settings.history_max // 2) :])}
+    counted = {it.number for it in real if real[-1].at - it.at < settings.window_s}
+    kept = (it for it in actions if it.number in newest or it.number in counted or not it.ended_at)
+    return sorted(kept, key=lambda it: it.number)
 
 
 def _readable_policy(row: StoredRow) -> HealingPolicy | None:

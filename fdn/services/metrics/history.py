@@ -1,4 +1,4 @@
-"""The history of one node's metrics: an hour in intervals of 10 s, and on disk thirty days in intervals of 30 min.
+"""The history of one node's metrics: an hour in intervals of 10 s, and on disk `history_s` in intervals of 30 min.
 
 Each interval is one compressed file, so a crash or a bad sector costs one interval. Every interval gets an equal share
 of the byte limit. Sequence numbers give the order, because the wall clock may jump. All methods block.
@@ -7,6 +7,7 @@ of the byte limit. Sequence numbers give the order, because the wall clock may j
 import contextlib
 import functools
 import logging
+import math
 import re
 import threading
 import zlib
@@ -26,7 +27,7 @@ DETAIL_S: Final = 10.0
 
 _log = logging.getLogger(__name__)
 _COARSE_S: Final = 1800.0
-_KEPT: Final = {"detail": 366, "coarse": 1441}
+_DETAILED_S: Final = 3600.0
 _FILE: Final = re.compile(r"(detail|coarse)-([0-9]+)-(-?[0-9]+)-(-?[0-9]+)\.v1")
 _UNPACKED_BYTES_MAX: Final = 2**28
 _WIDTHS: Final = (1, 4, 16, 64)  # buckets joined into one, tried in this order until an interval fits
@@ -54,10 +55,14 @@ class _Entry(NamedTuple):
 class MetricsHistory:
     """Stores intervals in `folder`. Without a folder, or while writes fail, it stores them in memory."""
 
-    def __init__(self, folder: Path | None, bytes_max: int) -> None:
+    def __init__(self, folder: Path | None, bytes_max: int, keep_s: float) -> None:
         self._folder = folder and folder.absolute()
-        self._interval_bytes_max = bytes_max // sum(_KEPT.values())
-        self._tiers: dict[str, list[_Entry]] = {tier: [] for tier in _KEPT}
+        self._kept = {  # the number of intervals; the spare ones cover a period that begins inside an interval
+            "detail": math.ceil(min(keep_s, _DETAILED_S) / DETAIL_S) + 6,
+            "coarse": math.ceil(keep_s / _COARSE_S) + 1,
+        }
+        self._interval_bytes_max = bytes_max // sum(self._kept.values())
+        self._tiers: dict[str, list[_Entry]] = {tier: [] for tier in self._kept}
         self._in_memory: dict[_Entry, bytes] = {}
         self._warned: set[str] = set()
         self._width = 1
@@ -78,7 +83,8 @@ class MetricsHistory:
             coarse = self._tiers["coarse"]
             loose = [each for each in self._tiers["detail"] if not coarse or each.number > coarse[-1].number]
             entry = _Entry("detail", self.newest + 1, round(interval.start * 1000), round(interval.end * 1000))
-            if self._folder and loose and (_half_hour(entry) != _half_hour(loose[0]) or len(loose) >= _KEPT["detail"]):
+            is_full = len(loose) >= self._kept["detail"]
+            if self._folder and loose and (is_full or _half_hour(entry) != _half_hour(loose[0])):
                 total: Readings = {}
                 for each in loose:
                     accumulate(total, self._load(each, lambda name: True) or {})
@@ -116,7 +122,7 @@ class MetricsHistory:
 
     def _store(self, entry: _Entry, readings: Readings) -> None:
         data = self._in_memory[entry] = self._fit(readings)
-        entries, kept = [*self._tiers[entry.tier], entry], _KEPT[entry.tier]
+        entries, kept = [*self._tiers[entry.tier], entry], self._kept[entry.tier]
         self._tiers[entry.tier] = entries[-kept:]  # replaced whole, for readers on other threads
         on_disk = [old for old in entries[:-kept] if self._in_memory.pop(old, None) is None]
         if self._folder is None:

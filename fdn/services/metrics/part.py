@@ -78,7 +78,8 @@ class MetricsPart(Part):
         if self._settings.history_bytes_max:
             data_dir = self.kernel.settings.data_dir
             folder = Path(data_dir, "metrics") if data_dir else None
-            self._history = await self._compute(lambda: MetricsHistory(folder, self._settings.history_bytes_max))
+            limits = self._settings.history_bytes_max, self._settings.history_s
+            self._history = await self._compute(lambda: MetricsHistory(folder, *limits))
             self._stored_number = self._history.newest
             self._counted_boots = await self._compute(self._last_boots)
             self._ticks = asyncio.create_task(self._keep_history(), name="fdn-metrics-history")

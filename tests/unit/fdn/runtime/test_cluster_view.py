@@ -1,7 +1,9 @@
+import sys
+
 import msgspec
 import pytest
 
-from fdn.runtime.cluster_view import make_view
+from fdn.runtime.cluster_view import DecodedRecords, make_view
 from fdn.runtime.view import Member, NodeRecord, NodeState
 from fdn.topologies.identity import NodeId
 from fdn.topologies.records import Record
@@ -26,7 +28,7 @@ def seen(
     view = make_view(
         claim(ME),
         [claim(A, status), claim(B)],
-        record=lambda node: record if node == A else None,
+        records=DecodedRecords({A: record}.get),
         rtt_s=lambda node: 0.002,
         is_linked=linked.__contains__,
         neighbours=neighbours,
@@ -64,3 +66,16 @@ def test_who_is_not_well_is_not_reachable(status: Status):
 
 def test_who_says_that_it_is_stuck_is_not_reachable():
     assert not seen(linked=frozenset((A,)), said=NodeState.WEDGED).reachable
+
+
+def test_a_record_is_decoded_once_and_its_predecessor_is_released():
+    held = {}
+    records = DecodedRecords(held.get)
+    assert records.adapts(A) is None
+    held[A] = Record(A, (1, 1), msgspec.msgpack.encode(NodeRecord(adapts=True)))
+    first = records.get(A)
+    assert records.get(A) is first
+    assert records.adapts(A)
+    held[A] = Record(A, (1, 2), msgspec.msgpack.encode(NodeRecord()))
+    assert records.adapts(A) is False
+    assert sys.getrefcount(first) == 2  # the variable and the argument

@@ -7,14 +7,16 @@ import pytest
 
 from fdn.metrics.distribution import Distribution
 from fdn.metrics.readings import MetricValues
+from fdn.metrics.settings import MetricsSettings
 from fdn.services.metrics.history import MetricsHistory
 from fdn.services.metrics.selection import MetricsInterval
 
+KEEP_S = MetricsSettings().history_s
 ONE = {"hits": MetricValues("counter", {(): 1})}
 
 
-def fill(folder, starts, seconds=10, readings=ONE, bytes_max=2**26):
-    history = MetricsHistory(folder, bytes_max)
+def fill(folder, starts, seconds=10, readings=ONE, bytes_max=2**26, keep_s=KEEP_S):
+    history = MetricsHistory(folder, bytes_max, keep_s)
     for start in starts:
         history.append(MetricsInterval(start, start + seconds, readings))
     return history
@@ -39,6 +41,13 @@ def test_thirty_days_are_kept_in_a_fixed_number_of_files(tmp_path):
     history = fill(tmp_path, range(0, 31 * 86_400, 1800), 1800)
     assert sum(hits(history, since=86_400)) == 30 * 48
     assert len(list(tmp_path.iterdir())) == 1807
+
+
+def test_a_shorter_history_removes_older_files_and_counts_each_interval_once(tmp_path):
+    fill(tmp_path, range(0, 9000, 10))
+    history = fill(tmp_path, range(9000, 12_000, 10), keep_s=3600)
+    assert sum(hits(history)) == (12_000 - 5400) // 10
+    assert len(list(tmp_path.iterdir())) == 366 + 3
 
 
 def test_a_damaged_file_costs_one_interval_and_a_clock_jump_none(tmp_path, caplog):
