@@ -22,6 +22,8 @@ import dataclasses
 import math
 from typing import assert_never
 
+import msgspec
+
 from fdn.topologies.swim.interface import Tick
 from fdn.topologies.switching.shapes import Shape
 
@@ -70,8 +72,7 @@ class AdvisorSettings:
     news_s: float = 60.0
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Seen:
+class Seen(msgspec.Struct, frozen=True):
     """What is known of a cluster.
 
     Attributes:
@@ -87,8 +88,7 @@ class Seen:
     news_per_s: float
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Cost:
+class Cost(msgspec.Struct, frozen=True):
     """What an overlay would cost this cluster; the parts as in the module."""
 
     shape: Shape
@@ -133,31 +133,26 @@ def _cost(shape: Shape, peers: float, copies: float, hops: float, seen: Seen, se
 # -- inputs and effects
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class BroadcastHeard:
+class BroadcastHeard(msgspec.Struct, frozen=True):
     """An input: something that all members hear."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class TopologyInstalled:
+class TopologyInstalled(msgspec.Struct, frozen=True):
     """An input: the overlay is another."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Looked:
+class Looked(msgspec.Struct, frozen=True):
     """An input: the overlay that runs, and the cluster; `news_per_s` is filled in here."""
 
     shape: Shape
     seen: Seen
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Survey:
+class Survey(msgspec.Struct, frozen=True):
     """An effect: look at the cluster, and say what is seen."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Recommend:
+class Recommend(msgspec.Struct, frozen=True):
     """An effect: another overlay has been much cheaper for a while."""
 
     shape: Shape
@@ -185,7 +180,7 @@ class Advisor:
                 self._quiet_until = now + self._settings.cooldown_s
                 self._better = None
             case Looked(shape, seen):
-                return self._on_looked(shape, dataclasses.replace(seen, news_per_s=self.news_per_s(now)), now)
+                return self._on_looked(shape, msgspec.structs.replace(seen, news_per_s=self.news_per_s(now)), now)
             case Tick():
                 if now >= self._look_at:
                     self._look_at = now + self._settings.interval_s

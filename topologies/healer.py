@@ -23,6 +23,8 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Final, assert_never
 
+import msgspec
+
 from fdn.topologies.identity import NodeId
 from fdn.topologies.swim.interface import MemberChanged, Tick
 from fdn.topologies.swim.messages import Status
@@ -64,23 +66,20 @@ class HealerSettings:
             )
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class SeedAnswered:
+class SeedAnswered(msgspec.Struct, frozen=True):
     """Behind this seed is that node."""
 
     endpoint: str
     node: NodeId
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class SeedsAdded:
+class SeedsAdded(msgspec.Struct, frozen=True):
     """Join through these as well."""
 
     endpoints: tuple[str, ...]
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class SeedsFound:
+class SeedsFound(msgspec.Struct, frozen=True):
     """Somebody who looks for nodes finds these now, and no others: former ones are seeds no more."""
 
     endpoints: tuple[str, ...]
@@ -89,8 +88,7 @@ class SeedsFound:
 HealerInput = MemberChanged | SeedAnswered | SeedsAdded | SeedsFound | Tick
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Dial:
+class Dial(msgspec.Struct, frozen=True):
     """Dial once. `peer` is who used to listen there, None behind a seed; whoever answers is a `Met` for SWIM."""
 
     endpoint: str

@@ -1,7 +1,8 @@
 """The links that an overlay holds: each is asked for once, however many reasons there are for it."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+
+import msgspec
 
 from fdn.topologies.identity import NodeId
 from fdn.topologies.overlay import Connect, DropLink, OverlayEffect
@@ -9,8 +10,7 @@ from fdn.topologies.overlay import Connect, DropLink, OverlayEffect
 __all__ = ("HeldLinks",)
 
 
-@dataclass(slots=True)
-class _Link:
+class _Link(msgspec.Struct):
     endpoints: Mapping[str, str]
     is_up: bool = False
 

@@ -15,7 +15,6 @@ The driver's duties, in order:
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from typing import Protocol
 
 import msgspec
@@ -45,32 +44,28 @@ class OverlayMessage(msgspec.Struct, frozen=True, array_like=True, tag=True):
 # -- inputs
 
 
-@dataclass(frozen=True, slots=True)
-class LinkUp:
+class LinkUp(msgspec.Struct, frozen=True):
     """The link to this peer has opened: what is sent now arrives, or the link is lost."""
 
     peer: NodeId
     took_s: float = 0.0  # from the dial to the answer, a few round trips; 0: not known
 
 
-@dataclass(frozen=True, slots=True)
-class LinkDown:
+class LinkDown(msgspec.Struct, frozen=True):
     """The link to this peer was lost, or could not be made."""
 
     peer: NodeId
     why: str = ""
 
 
-@dataclass(frozen=True, slots=True)
-class OverlayReceived:
+class OverlayReceived(msgspec.Struct, frozen=True):
     """A message came in."""
 
     sender: NodeId
     message: OverlayMessage
 
 
-@dataclass(frozen=True, slots=True)
-class Pinned:
+class Pinned(msgspec.Struct, frozen=True):
     """Direct links are kept to these, and to no others for this reason.
 
     All pinned nodes are given the same peers: that we ourselves are among them means nothing. To each belong its
@@ -85,24 +80,21 @@ OverlayInput = MemberChanged | LinkUp | LinkDown | OverlayReceived | Pinned | Ti
 # -- effects
 
 
-@dataclass(frozen=True, slots=True)
-class Connect:
+class Connect(msgspec.Struct, frozen=True):
     """Hold a link to this peer at these endpoints (channel name to endpoint)."""
 
     peer: NodeId
     endpoints: Mapping[str, str]
 
 
-@dataclass(frozen=True, slots=True)
-class DropLink:
+class DropLink(msgspec.Struct, frozen=True):
     """Give up the link to this peer, and what is queued on it."""
 
     peer: NodeId
     reason: str
 
 
-@dataclass(frozen=True, slots=True)
-class OverlaySend:
+class OverlaySend(msgspec.Struct, frozen=True):
     """Say this to a peer. The endpoints are for when there is no link; empty where only membership knows them."""
 
     peer: NodeId

@@ -38,6 +38,8 @@ import random
 from collections.abc import Iterable
 from typing import Final, assert_never
 
+import msgspec
+
 from fdn.topologies.anti_entropy import (
     AntiEntropy,
     AntiEntropyInput,
@@ -93,8 +95,7 @@ _BATCH_S: Final = 0.2  # between two batches of records to the neighbours
 _LISTED_MAX: Final = 128  # in a cluster up to this size differences are found in one step, for 60 bytes a node
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Record:
+class Record(msgspec.Struct, frozen=True):
     """What one node says of itself."""
 
     owner: NodeId
@@ -105,15 +106,13 @@ class Record:
 # -- inputs
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Publish:
+class Publish(msgspec.Struct, frozen=True):
     """This is our record from now on."""
 
     payload: bytes
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class RecordReceived:
+class RecordReceived(msgspec.Struct, frozen=True):
     """A message came in. `passes_on` is False if the other members get its records another way."""
 
     sender: NodeId
@@ -121,23 +120,20 @@ class RecordReceived:
     passes_on: bool = False
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class PassOn:
+class PassOn(msgspec.Struct, frozen=True):
     """Send this owner's record to the neighbours, with the next batch."""
 
     owner: NodeId
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class PeerUp:
+class PeerUp(msgspec.Struct, frozen=True):
     """A link to this peer has opened. Without `compares`, the peer gets only our own record."""
 
     peer: NodeId
     compares: bool = True
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class PeerAlive:
+class PeerAlive(msgspec.Struct, frozen=True):
     """It is a living member, neighbour or not; messages to it find a way.
 
     Attributes:
@@ -148,22 +144,19 @@ class PeerAlive:
     restarted: bool = False
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class PeerGone:
+class PeerGone(msgspec.Struct, frozen=True):
     """It is dead, has left, or is forgotten."""
 
     peer: NodeId
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class PeerDown:
+class PeerDown(msgspec.Struct, frozen=True):
     """It is no neighbour any more, and lives."""
 
     peer: NodeId
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Broadcasts:
+class Broadcasts(msgspec.Struct, frozen=True):
     """Whether what is published is broadcast, instead of sent to each peer."""
 
     on: bool
@@ -174,16 +167,14 @@ RecordsInput = Publish | RecordReceived | PassOn | PeerAlive | PeerUp | PeerDown
 # -- effects
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class RecordSend:
+class RecordSend(msgspec.Struct, frozen=True):
     """Send to `peer` if there is a way to it; may be lost."""
 
     peer: NodeId
     message: Message
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class RecordChanged:
+class RecordChanged(msgspec.Struct, frozen=True):
     """Another node's record is this now; None: it is gone."""
 
     owner: NodeId
@@ -191,8 +182,7 @@ class RecordChanged:
     payload: bytes | None
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class RecordPublished:
+class RecordPublished(msgspec.Struct, frozen=True):
     """Our record, for everybody."""
 
     message: Message

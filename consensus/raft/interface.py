@@ -116,8 +116,7 @@ class ProgressState(enum.Enum):
     SNAPSHOT = "snapshot"  # none: it receives a snapshot
 
 
-@dataclass(frozen=True, slots=True)
-class Durable:
+class Durable(msgspec.Struct, frozen=True):
     """What the disk holds at the start.
 
     For a new group every founding member gets the same `snapshot`: index 0, term 0 and the founding configuration. A
@@ -157,16 +156,14 @@ class Propose(msgspec.Struct, frozen=True):
     proposals: tuple[Proposal, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class Read:
+class Read(msgspec.Struct, frozen=True):
     """From when on may the state machine be read, so that all that was answered before is seen?"""
 
     request: int
     lease: bool = False  # a lease will do, if there is one
 
 
-@dataclass(frozen=True, slots=True)
-class ChangeMembers:
+class ChangeMembers(msgspec.Struct, frozen=True):
     """Make these the voters and these the learners.
 
     `witnesses` are those of the new voters that shall hold no data; one that is a witness already need not be named.
@@ -178,8 +175,7 @@ class ChangeMembers:
     witnesses: frozenset[NodeId] = frozenset()
 
 
-@dataclass(frozen=True, slots=True)
-class TransferLeadership:
+class TransferLeadership(msgspec.Struct, frozen=True):
     """Hand over to a voter; to the one furthest along if none is named."""
 
     request: int
@@ -192,30 +188,26 @@ class Persisted(msgspec.Struct, frozen=True):
     token: int
 
 
-@dataclass(frozen=True, slots=True)
-class Restored:
+class Restored(msgspec.Struct, frozen=True):
     """The state machine holds the snapshot of the `Restore` with this index. Later writes may be done long before."""
 
     index: LogIndex
 
 
-@dataclass(frozen=True, slots=True)
-class PersistFailed:
+class PersistFailed(msgspec.Struct, frozen=True):
     """A write failed. Nothing is known of the disk any more."""
 
     reason: str
 
 
-@dataclass(frozen=True, slots=True)
-class ConnectionLost:
+class ConnectionLost(msgspec.Struct, frozen=True):
     """The connection to a peer ended, or a failure detector gave it up."""
 
     peer: NodeId
     detail: str = ""
 
 
-@dataclass(frozen=True, slots=True)
-class SnapshotTaken:
+class SnapshotTaken(msgspec.Struct, frozen=True):
     """The snapshot asked for by `TakeSnapshot` is on the disk."""
 
     index: LogIndex
@@ -223,20 +215,17 @@ class SnapshotTaken:
     digest: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class SnapshotWanted:
+class SnapshotWanted(msgspec.Struct, frozen=True):
     """Somebody wants a snapshot now, whatever the settings say: `TakeSnapshot` follows, if there is anything new."""
 
 
-@dataclass(frozen=True, slots=True)
-class SnapshotFailed:
+class SnapshotFailed(msgspec.Struct, frozen=True):
     """It could not be taken."""
 
     index: LogIndex
 
 
-@dataclass(frozen=True, slots=True)
-class ChunkRead:
+class ChunkRead(msgspec.Struct, frozen=True):
     """The piece asked for by `ReadChunk`; None if that snapshot is not there any more."""
 
     peer: NodeId
@@ -245,13 +234,11 @@ class ChunkRead:
     data: bytes | None
 
 
-@dataclass(frozen=True, slots=True)
-class ClockJumped:
+class ClockJumped(msgspec.Struct, frozen=True):
     """The clocks disagree about how much time passed: no lease that was counted with them holds."""
 
 
-@dataclass(frozen=True, slots=True)
-class Tick:
+class Tick(msgspec.Struct, frozen=True):
     """`next_deadline` has come."""
 
 
@@ -302,8 +289,7 @@ class Apply(msgspec.Struct, frozen=True):
     requests: Mapping[LogIndex, int]
 
 
-@dataclass(frozen=True, slots=True)
-class RequestResult:
+class RequestResult(msgspec.Struct, frozen=True):
     """What became of a request other than a proposal that was applied.
 
     A read that is DONE may be carried out now: everything up to `index` went out as `Apply` before.
@@ -317,8 +303,7 @@ class RequestResult:
     detail: str = ""
 
 
-@dataclass(frozen=True, slots=True)
-class Changed:
+class Changed(msgspec.Struct, frozen=True):
     """Our role, term or leader is another one."""
 
     role: RaftRole
@@ -330,8 +315,7 @@ class Changed:
     detail: str = ""
 
 
-@dataclass(frozen=True, slots=True)
-class TakeSnapshot:
+class TakeSnapshot(msgspec.Struct, frozen=True):
     """Take a snapshot of the state machine as it is after the last `Apply`, then give `SnapshotTaken`.
 
     Keep index, term and configuration with it: a restart needs them.
@@ -342,15 +326,13 @@ class TakeSnapshot:
     configuration: Configuration
 
 
-@dataclass(frozen=True, slots=True)
-class Compact:
+class Compact(msgspec.Struct, frozen=True):
     """`snapshot` is the one to restart from. Entries up to its index may be deleted, in the same write or later."""
 
     snapshot: Snapshot
 
 
-@dataclass(frozen=True, slots=True)
-class ReadChunk:
+class ReadChunk(msgspec.Struct, frozen=True):
     """Read a piece of a snapshot of ours, then give `ChunkRead`."""
 
     peer: NodeId
@@ -359,8 +341,7 @@ class ReadChunk:
     length: int
 
 
-@dataclass(frozen=True, slots=True)
-class StoreChunk:
+class StoreChunk(msgspec.Struct, frozen=True):
     """Write a piece of a snapshot that we receive, then give `Persisted(token)`; it need not survive a crash.
 
     At offset 0 it replaces what was received before.
@@ -372,8 +353,7 @@ class StoreChunk:
     data: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class Restore:
+class Restore(msgspec.Struct, frozen=True):
     """The snapshot received is whole. Make it the one to restart from, with an empty log, and give `Persisted(token)`.
 
     Then load it, and give `Restored`.

@@ -7,7 +7,8 @@ that its clients do not wait for nothing (section 6.2).
 
 import math
 from collections.abc import Collection
-from dataclasses import dataclass
+
+import msgspec
 
 from fdn.consensus.identity import LogIndex, NodeId, Term
 from fdn.consensus.raft import configuration
@@ -44,16 +45,14 @@ from fdn.consensus.raft.state import State
 __all__ = ("Leadership", "Resignation")
 
 
-@dataclass(frozen=True, slots=True)
-class Resignation:
+class Resignation(msgspec.Struct, frozen=True):
     """Why a leader must step down."""
 
     cause: Cause
     detail: str
 
 
-@dataclass(slots=True)
-class _Transfer:
+class _Transfer(msgspec.Struct):
     request: int
     target: NodeId
     deadline: float

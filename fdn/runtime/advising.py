@@ -5,6 +5,8 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
+import msgspec
+
 from fdn.errors import Conflict
 from fdn.runtime.facts import Fact, TopologyRecommended
 from fdn.runtime.overlays import Overlays
@@ -70,14 +72,14 @@ class Advising:
         """What the advisor makes of the cluster now: what it `saw`, the `costs` of each overlay, the cheapest first,
         and which of them is `recommended`. It changes nothing unless it is `automatic`.
         """
-        seen = dataclasses.replace(self._seen(), news_per_s=self._core.news_per_s(self._loop.time()))
+        seen = msgspec.structs.replace(self._seen(), news_per_s=self._core.news_per_s(self._loop.time()))
         ranked = costs(seen, self._prices)
         return {
             "topology": self._overlays.shape.value,
             "recommended": ranked[0].shape.value,
             "automatic": self._is_automatic,
-            "saw": dataclasses.asdict(seen),
-            "costs": [dataclasses.asdict(cost) for cost in ranked],
+            "saw": msgspec.structs.asdict(seen),
+            "costs": [msgspec.structs.asdict(cost) for cost in ranked],
             "prices": dataclasses.asdict(self._prices),
         }
 

@@ -2,6 +2,8 @@
 
 from dataclasses import dataclass
 
+import msgspec
+
 from fdn.topologies.anti_entropy.messages import Message, VersionedEntry
 from fdn.topologies.identity import NodeId
 from fdn.topologies.swim.interface import Tick
@@ -22,36 +24,31 @@ __all__ = (
 # -- inputs
 
 
-@dataclass(frozen=True, slots=True)
-class LearnEntry:
+class LearnEntry(msgspec.Struct, frozen=True):
     """We know of this entry, by whatever way. An older version than the one held changes nothing."""
 
     entry: VersionedEntry
 
 
-@dataclass(frozen=True, slots=True)
-class Drop:
+class Drop(msgspec.Struct, frozen=True):
     """Forget a key. Whoever still holds it brings it back: a deletion is an entry too, until all have it."""
 
     key: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class Peers:
+class Peers(msgspec.Struct, frozen=True):
     """With these replicas are compared from now on."""
 
     peers: frozenset[NodeId]
 
 
-@dataclass(frozen=True, slots=True)
-class Sync:
+class Sync(msgspec.Struct, frozen=True):
     """Begin a round with this peer now: at first contact, or when it has something that did not reach us."""
 
     peer: NodeId
 
 
-@dataclass(frozen=True, slots=True)
-class AntiEntropyReceived:
+class AntiEntropyReceived(msgspec.Struct, frozen=True):
     """A message came in. `sender` is who the connection's handshake said it is."""
 
     sender: NodeId
@@ -63,16 +60,14 @@ AntiEntropyInput = LearnEntry | Drop | Peers | Sync | AntiEntropyReceived | Tick
 # -- effects
 
 
-@dataclass(frozen=True, slots=True)
-class AntiEntropySend:
+class AntiEntropySend(msgspec.Struct, frozen=True):
     """Send to `peer`, in bulk: it may wait behind everything else, and may be lost."""
 
     peer: NodeId
     message: Message
 
 
-@dataclass(frozen=True, slots=True)
-class EntryChanged:
+class EntryChanged(msgspec.Struct, frozen=True):
     """An entry that we did not have, or a later version of one, came from a peer."""
 
     entry: VersionedEntry

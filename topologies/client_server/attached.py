@@ -2,7 +2,8 @@
 
 import math
 from collections.abc import Iterator
-from dataclasses import dataclass
+
+import msgspec
 
 from fdn.topologies.client_server.settings import ClientServerSettings
 from fdn.topologies.identity import NodeId
@@ -12,8 +13,7 @@ __all__ = ("AttachedClients",)
 _SILENCES_MAX = 3  # in refresh intervals
 
 
-@dataclass(slots=True)
-class _Attachment:
+class _Attachment(msgspec.Struct):
     place: int
     until: float
 

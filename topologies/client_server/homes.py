@@ -7,7 +7,8 @@ server takes an equal share from every other while nobody else moves.
 
 import math
 import random
-from dataclasses import dataclass
+
+import msgspec
 
 from fdn.topologies.client_server.settings import ClientServerSettings
 from fdn.topologies.identity import NodeId
@@ -25,15 +26,13 @@ def preference(client: NodeId, server: NodeId) -> int:
     return int.from_bytes(blake2b(f"{client}\0{server}".encode(), digest_size=8).digest(), "big")
 
 
-@dataclass(slots=True)
-class _Stay:
+class _Stay(msgspec.Struct):
     place: int
     due: float  # to give up asking, or to renew
     is_in: bool = False
 
 
-@dataclass(slots=True)
-class _Avoided:
+class _Avoided(msgspec.Struct):
     until: float
     pause_s: float
 

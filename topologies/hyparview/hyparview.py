@@ -39,8 +39,9 @@ import enum
 import math
 import random
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from typing import assert_never
+
+import msgspec
 
 from fdn.topologies.held_links import HeldLinks
 from fdn.topologies.hyparview.distances import Distances
@@ -93,15 +94,13 @@ class _Why(enum.Enum):
     NEARER = enum.auto()  # as TRADE, if its link opens sooner than that of a neighbour did
 
 
-@dataclass(slots=True)
-class _Neighbor:
+class _Neighbor(msgspec.Struct):
     peer: Peer
     mine: int  # our number of this neighbourship, which the peer's messages name
     theirs: int
 
 
-@dataclass(slots=True)
-class _Request:
+class _Request(msgspec.Struct):
     peer: Peer
     mine: int
     why: _Why
@@ -110,8 +109,7 @@ class _Request:
     is_high: bool = False
 
 
-@dataclass(slots=True)
-class _Draining:
+class _Draining(msgspec.Struct):
     mine: int
     theirs: int
     close_at: float

@@ -2,6 +2,8 @@
 
 from dataclasses import dataclass
 
+import msgspec
+
 from fdn.topologies.identity import NodeId
 from fdn.topologies.plumtree.messages import BroadcastId, Message
 from fdn.topologies.swim.interface import Tick
@@ -23,37 +25,32 @@ __all__ = (
 # -- inputs
 
 
-@dataclass(frozen=True, slots=True)
-class Broadcast:
+class Broadcast(msgspec.Struct, frozen=True):
     """Send this to everybody."""
 
     payload: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class PlumtreeReceived:
+class PlumtreeReceived(msgspec.Struct, frozen=True):
     """A message came in. `sender` is who the connection's handshake said it is."""
 
     sender: NodeId
     message: Message
 
 
-@dataclass(frozen=True, slots=True)
-class NeighborUp:
+class NeighborUp(msgspec.Struct, frozen=True):
     """The overlay has a new neighbour."""
 
     peer: NodeId
 
 
-@dataclass(frozen=True, slots=True)
-class NeighborDown:
+class NeighborDown(msgspec.Struct, frozen=True):
     """A peer is no neighbour any more."""
 
     peer: NodeId
 
 
-@dataclass(frozen=True, slots=True)
-class Learned:
+class Learned(msgspec.Struct, frozen=True):
     """This message, and what it says, came by another way (anti-entropy): do not ask for it, do not deliver it."""
 
     id: BroadcastId
@@ -64,16 +61,14 @@ PlumtreeInput = Broadcast | PlumtreeReceived | NeighborUp | NeighborDown | Learn
 # -- effects
 
 
-@dataclass(frozen=True, slots=True)
-class PlumtreeSend:
+class PlumtreeSend(msgspec.Struct, frozen=True):
     """Send to `peer` over the link that the overlay holds; may be lost."""
 
     peer: NodeId
     message: Message
 
 
-@dataclass(frozen=True, slots=True)
-class Delivered:
+class Delivered(msgspec.Struct, frozen=True):
     """A broadcast is here, our own included; once for each. Messages of one root may overtake one another."""
 
     id: BroadcastId
@@ -81,8 +76,7 @@ class Delivered:
     round: int  # hops that it took; 0 for our own
 
 
-@dataclass(frozen=True, slots=True)
-class Missed:
+class Missed(msgspec.Struct, frozen=True):
     """A broadcast exists that the tree did not bring, and none of these who announced it sent it when asked.
 
     Run anti-entropy with one of them, or with anybody. If it does come by the tree after all it is still `Delivered`.

@@ -2,7 +2,8 @@
 
 import heapq
 import math
-from dataclasses import dataclass
+
+import msgspec
 
 from fdn.topologies.identity import NodeId
 from fdn.topologies.plumtree.messages import BroadcastId, HeldBroadcast
@@ -10,8 +11,7 @@ from fdn.topologies.plumtree.messages import BroadcastId, HeldBroadcast
 __all__ = ("Missing",)
 
 
-@dataclass(slots=True)
-class _Wanted:
+class _Wanted(msgspec.Struct):
     due: float
     announcements: dict[NodeId, HeldBroadcast]  # in the order in which they came
     asked: list[NodeId]

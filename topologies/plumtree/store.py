@@ -1,7 +1,8 @@
 """Messages kept for those who ask for them, and the way on which each came."""
 
 from collections import OrderedDict
-from dataclasses import dataclass
+
+import msgspec
 
 from fdn.topologies.identity import NodeId
 from fdn.topologies.plumtree.messages import BroadcastId
@@ -9,8 +10,7 @@ from fdn.topologies.plumtree.messages import BroadcastId
 __all__ = ("BroadcastCache", "Stored")
 
 
-@dataclass(slots=True)
-class Stored:
+class Stored(msgspec.Struct):
     """One message."""
 
     payload: bytes

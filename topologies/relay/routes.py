@@ -17,6 +17,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final, assert_never
 
+import msgspec
+
 from fdn.topologies.identity import NodeId
 from fdn.topologies.relay.measure import Direct
 from fdn.topologies.relay.messages import RELAYS_MAX, Ask, Echo, Path, Probe, RelayMessage
@@ -48,8 +50,7 @@ _PATIENCE_ROUND_TRIPS: Final = 10  # of a path, for which the direct route must 
 # -- inputs
 
 
-@dataclass(frozen=True, slots=True)
-class LinksUp:
+class LinksUp(msgspec.Struct, frozen=True):
     """Links to exactly these are open now, and they speak relaying.
 
     That there is none to somebody else says nothing of the direct way to it: none may be wanted, or it is being made.
@@ -60,38 +61,33 @@ class LinksUp:
     down: frozenset[NodeId] | None = None  # None: all others
 
 
-@dataclass(frozen=True, slots=True)
-class InUse:
+class InUse(msgspec.Struct, frozen=True):
     """Messages are sent to exactly these; false where a direct connection for them cannot be had."""
 
     targets: Mapping[NodeId, bool]
 
 
-@dataclass(frozen=True, slots=True)
-class Adopt:
+class Adopt(msgspec.Struct, frozen=True):
     """A member has reached us over these relays (in the order in which we would use them)."""
 
     target: NodeId
     relays: Route
 
 
-@dataclass(frozen=True, slots=True)
-class Undeliverable:
+class Undeliverable(msgspec.Struct, frozen=True):
     """These relays do not pass on to `target`."""
 
     target: NodeId
     relays: Route
 
 
-@dataclass(frozen=True, slots=True)
-class PeerGone:
+class PeerGone(msgspec.Struct, frozen=True):
     """It is dead, has left, or is forgotten."""
 
     peer: NodeId
 
 
-@dataclass(frozen=True, slots=True)
-class Received:
+class Received(msgspec.Struct, frozen=True):
     """A message came in from a living member."""
 
     sender: NodeId
@@ -103,16 +99,14 @@ RelayInput = LinksUp | InUse | Adopt | Undeliverable | PeerGone | Received | Tic
 # -- effects
 
 
-@dataclass(frozen=True, slots=True)
-class RelaySend:
+class RelaySend(msgspec.Struct, frozen=True):
     """Send to `peer`, directly, if there is a way; may be lost."""
 
     peer: NodeId
     message: RelayMessage
 
 
-@dataclass(frozen=True, slots=True)
-class RouteChanged:
+class RouteChanged(msgspec.Struct, frozen=True):
     """Messages to `target` take this way from now on."""
 
     target: NodeId
@@ -135,8 +129,7 @@ class RelayStats:
     ignored: int  # answers that were unsolicited or gave no route
 
 
-@dataclass(slots=True)
-class _Offer:
+class _Offer(msgspec.Struct):
     relays: Route
     rtt_s: float | None  # the worst recent round trips of its links, added up; None: not measured yet
 

@@ -3,6 +3,8 @@
 import enum
 from dataclasses import dataclass
 
+import msgspec
+
 from fdn.topologies.identity import NodeId
 from fdn.topologies.swim.messages import MemberClaim, Message
 
@@ -38,23 +40,20 @@ class EvidenceKind(enum.Enum):
 # -- inputs
 
 
-@dataclass(frozen=True, slots=True)
-class Received:
+class Received(msgspec.Struct, frozen=True):
     """A message came in. `sender` is who the connection's handshake said it is."""
 
     sender: NodeId
     message: Message
 
 
-@dataclass(frozen=True, slots=True)
-class Met:
+class Met(msgspec.Struct, frozen=True):
     """A handshake told us that this peer is alive: `claim` is ALIVE, with the identity from HELLO or WELCOME."""
 
     claim: MemberClaim
 
 
-@dataclass(frozen=True, slots=True)
-class Evidence:
+class Evidence(msgspec.Struct, frozen=True):
     """A connection to `peer` told us something."""
 
     peer: NodeId
@@ -62,20 +61,17 @@ class Evidence:
     detail: str = ""  # for people: ends up in the reason of a suspicion
 
 
-@dataclass(frozen=True, slots=True)
-class LeaveCluster:
+class LeaveCluster(msgspec.Struct, frozen=True):
     """We are about to leave for good."""
 
     reason: str = ""
 
 
-@dataclass(frozen=True, slots=True)
-class Tick:
+class Tick(msgspec.Struct, frozen=True):
     """`next_deadline` has come."""
 
 
-@dataclass(frozen=True, slots=True)
-class Neighbours:
+class Neighbours(msgspec.Struct, frozen=True):
     """Under an overlay in which not everybody is linked to everybody: to whom we are. None: to everybody again.
 
     From then on only they are probed, gossiped to and exchanged with, so that none of that opens a link.
@@ -84,22 +80,19 @@ class Neighbours:
     peers: frozenset[NodeId] | None
 
 
-@dataclass(frozen=True, slots=True)
-class Told:
+class Told(msgspec.Struct, frozen=True):
     """These came by a broadcast that everybody gets: they are believed like others, and not gossiped on."""
 
     claims: tuple[MemberClaim, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class Late:
+class Late(msgspec.Struct, frozen=True):
     """This node itself ran so late just now: it was stopped, or has too little processor time."""
 
     lag_s: float
 
 
-@dataclass(frozen=True, slots=True)
-class Starved:
+class Starved(msgspec.Struct, frozen=True):
     """This node's machine has far too few processors just now. Members that share it answer late."""
 
 
@@ -108,16 +101,14 @@ Input = Received | Met | Evidence | LeaveCluster | Tick | Neighbours | Told | La
 # -- effects
 
 
-@dataclass(frozen=True, slots=True)
-class Send:
+class Send(msgspec.Struct, frozen=True):
     """Send to `peer` if there is a way to it; may be lost."""
 
     peer: NodeId
     message: Message
 
 
-@dataclass(frozen=True, slots=True)
-class MemberChanged:
+class MemberChanged(msgspec.Struct, frozen=True):
     """What we believe of another member changed. Accuser and reason are in `after`.
 
     `before` is None for one never heard of, `after` is None for one that is forgotten.
@@ -129,8 +120,7 @@ class MemberChanged:
     at: float
 
 
-@dataclass(frozen=True, slots=True)
-class Refuted:
+class Refuted(msgspec.Struct, frozen=True):
     """We were said to be worse than alive, or another life of ours is believed in: `me` outranks `heard`.
 
     `sender` told us; `heard.by` is whom it names as the accuser. Empty: it was broadcast. Ourselves: nobody has told us
@@ -142,8 +132,7 @@ class Refuted:
     sender: NodeId
 
 
-@dataclass(frozen=True, slots=True)
-class Admitted:
+class Admitted(msgspec.Struct, frozen=True):
     """These joiners have waited, and are sent the member list next. The driver tells the other members about them."""
 
     joiners: tuple[NodeId, ...]

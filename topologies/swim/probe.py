@@ -16,9 +16,10 @@ until it answers at once again: on a busy machine all would else accuse each oth
 """
 
 import collections
-import dataclasses
 import math
 import random
+
+import msgspec
 
 from fdn.topologies.identity import NodeId
 from fdn.topologies.swim.awareness import Awareness
@@ -37,16 +38,14 @@ _CONGESTION_INTERVALS = 30.0  # at most
 _RTT_GAIN = 1 / 8  # RFC 6298
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class PingPeer:
+class PingPeer(msgspec.Struct, frozen=True):
     """Send a Ping with this `seq`."""
 
     peer: NodeId
     seq: int
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class AskHelpers:
+class AskHelpers(msgspec.Struct, frozen=True):
     """Send each helper a PingReq with this `seq`."""
 
     peer: NodeId
@@ -54,8 +53,7 @@ class AskHelpers:
     helpers: tuple[NodeId, ...]
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class ProbeFailed:
+class ProbeFailed(msgspec.Struct, frozen=True):
     """Neither the peer nor a helper answered in time."""
 
     peer: NodeId
@@ -63,8 +61,7 @@ class ProbeFailed:
     helpers: tuple[NodeId, ...]
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class TellRequester:
+class TellRequester(msgspec.Struct, frozen=True):
     """Send a Nack: the one whom we pinged for `requester` has not answered yet."""
 
     requester: NodeId
@@ -74,8 +71,7 @@ class TellRequester:
 ProbeEvent = PingPeer | AskHelpers | ProbeFailed | TellRequester
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class ForwardAck:
+class ForwardAck(msgspec.Struct, frozen=True):
     """The Ack that came is for `requester`, who knows it as `seq`."""
 
     requester: NodeId
@@ -85,8 +81,7 @@ class ForwardAck:
     expires: float
 
 
-@dataclasses.dataclass(slots=True)
-class _Probe:
+class _Probe(msgspec.Struct):
     peer: NodeId
     started: float
     ask_at: float
@@ -94,7 +89,7 @@ class _Probe:
     asked: bool = False
     is_extended: bool = False
     helpers: tuple[NodeId, ...] = ()
-    nacked: set[NodeId] = dataclasses.field(default_factory=set)
+    nacked: set[NodeId] = msgspec.field(default_factory=set)
 
 
 class Prober:
@@ -269,7 +264,7 @@ class Prober:
             del self._relays[seq]
         for seq, relay in self._relays.items():
             if now >= relay.nack_at:
-                self._relays[seq] = dataclasses.replace(relay, nack_at=math.inf)
+                self._relays[seq] = msgspec.structs.replace(relay, nack_at=math.inf)
                 events.append(TellRequester(relay.requester, relay.seq))
         if self._watched and now >= self._next_at:
             interval_s = self._settings.probe_interval_s * self._awareness.stretch
@@ -308,7 +303,7 @@ class Prober:
             probe.ask_at += lag_s
             probe.fail_at += lag_s
         self._relays = {
-            seq: dataclasses.replace(relay, nack_at=relay.nack_at + lag_s, expires=relay.expires + lag_s)
+            seq: msgspec.structs.replace(relay, nack_at=relay.nack_at + lag_s, expires=relay.expires + lag_s)
             for seq, relay in self._relays.items()
         }
 

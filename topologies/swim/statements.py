@@ -5,7 +5,7 @@ that a verdict can be traced to who had reason for it. Bounded: the last few abo
 than are remembered.
 """
 
-from dataclasses import dataclass
+import msgspec
 
 from fdn.topologies.identity import Incarnation, NodeId
 from fdn.topologies.swim.messages import MemberClaim, Status
@@ -13,8 +13,7 @@ from fdn.topologies.swim.messages import MemberClaim, Status
 __all__ = ("Statement", "Statements")
 
 
-@dataclass(frozen=True, slots=True)
-class Statement:
+class Statement(msgspec.Struct, frozen=True):
     """One thing that was said, and believed."""
 
     at: float  # when we heard it, monotonic seconds

@@ -3,7 +3,8 @@
 import collections
 import math
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+
+import msgspec
 
 from fdn.topologies.identity import NodeId
 from fdn.topologies.overlay import (
@@ -29,8 +30,7 @@ _LIVE = (Status.ALIVE, Status.SUSPECT)
 _Effects = list[OverlayEffect | OverlaySend]
 
 
-@dataclass(slots=True)
-class _Link:
+class _Link(msgspec.Struct):
     endpoints: Mapping[str, str]
     holders: set[Layer]
     is_up: bool = False

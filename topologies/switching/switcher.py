@@ -39,6 +39,8 @@ import math
 from collections.abc import Callable, Collection, Iterable
 from typing import assert_never
 
+import msgspec
+
 from fdn.topologies.identity import NodeId
 from fdn.topologies.overlay import (
     LinkDown,
@@ -87,23 +89,20 @@ _EPOCH_LEAP_MAX = 2**40
 _CONFIRM_ROUNDS = 5  # in which a decision is repeated to those who have not confirmed it; then they hear by others
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Switch:
+class Switch(msgspec.Struct, frozen=True):
     """An input: change the cluster's overlay. Only for the node that `coordinator` names."""
 
     shape: Shape
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Grow:
+class Grow(msgspec.Struct, frozen=True):
     """An input, for any node: replace the first overlay with this one. It has no effect after a switch."""
 
     shape: Shape
     why: str
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Switched:
+class Switched(msgspec.Struct, frozen=True):
     """An effect: `neighbours()` comes from another overlay from now on."""
 
     before: Layer
@@ -111,8 +110,7 @@ class Switched:
     why: str
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class SwitchEnded:
+class SwitchEnded(msgspec.Struct, frozen=True):
     """An effect, at the node that led: what was decided, and what became of it."""
 
     settled: TopologyDecision
@@ -121,15 +119,13 @@ class SwitchEnded:
     took_s: float
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Decide:
+class Decide(msgspec.Struct, frozen=True):
     """An effect, at the node that leads: this one stands everywhere; may all cut over?"""
 
     layer: Layer
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Decided:
+class Decided(msgspec.Struct, frozen=True):
     """An input: the answer to `Decide`."""
 
     layer: Layer
@@ -151,20 +147,18 @@ class SwitcherStats:
     ignored: int  # messages that were invalid or for a former overlay
 
 
-@dataclasses.dataclass(slots=True)
-class _Plan:
+class _Plan(msgspec.Struct):
     """What is being built here."""
 
     layer: Layer
     lead: NodeId
     give_up_at: float
-    heard: dict[NodeId, int] = dataclasses.field(default_factory=dict)  # the last round of each that led
+    heard: dict[NodeId, int] = msgspec.field(default_factory=dict)  # the last round of each that led
     why_not: str = ""
     is_told: bool = False  # whether the lead knows how we stand
 
 
-@dataclasses.dataclass(slots=True)
-class _Led:
+class _Led(msgspec.Struct):
     """What we lead."""
 
     layer: Layer
@@ -172,12 +166,12 @@ class _Led:
     until: float
     next_round_at: float = -math.inf
     round: int = 0
-    stand: dict[NodeId, frozenset[NodeId]] = dataclasses.field(default_factory=dict)
+    stand: dict[NodeId, frozenset[NodeId]] = msgspec.field(default_factory=dict)
     refusal: str = ""
     is_asked: bool = False  # whether `Decide` waits for its answer
     decided: TopologyDecision | None = None
     why_not: str = ""
-    agreed: set[NodeId] = dataclasses.field(default_factory=set)
+    agreed: set[NodeId] = msgspec.field(default_factory=set)
 
 
 class Switcher:

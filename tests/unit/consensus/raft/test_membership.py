@@ -3,6 +3,7 @@
 import dataclasses
 import itertools
 
+import msgspec
 import pytest
 
 from fdn.consensus.identity import LogIndex, Term
@@ -87,7 +88,7 @@ def test_matches_of_others_say_nothing_about_it():
 def test_absurd_wishes_are_refused(wanted: ChangeMembers, why: str):
     assert why in (flaw_of_change(Configuration((A,)), wanted) or "")
     cluster = led()
-    cluster.give("a", dataclasses.replace(wanted, request=99))
+    cluster.give("a", msgspec.structs.replace(wanted, request=99))
     assert cluster.answer(99).refusal is Refusal.INVALID
 
 

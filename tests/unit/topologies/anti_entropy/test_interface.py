@@ -1,4 +1,3 @@
-import dataclasses
 
 import pytest
 
@@ -11,6 +10,6 @@ INPUTS = [LearnEntry(VersionedEntry(b"", (1, 0), b"")), Drop(b""), Peers(frozens
 
 @pytest.mark.parametrize("input", INPUTS, ids=lambda it: type(it).__name__)
 def test_inputs_cannot_be_changed(input):
-    field = dataclasses.fields(input)[0].name
-    with pytest.raises(dataclasses.FrozenInstanceError):
+    field = input.__struct_fields__[0]
+    with pytest.raises(AttributeError, match="immutable"):
         setattr(input, field, None)

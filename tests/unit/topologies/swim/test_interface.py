@@ -1,4 +1,3 @@
-import dataclasses
 from typing import get_args
 
 import pytest
@@ -7,8 +6,11 @@ from fdn.topologies.swim import interface
 from fdn.topologies.swim.interface import Effect, Input
 
 
-@pytest.mark.parametrize("kind", [*get_args(Input), *get_args(Effect), interface.SwimStats])
+@pytest.mark.parametrize("kind", [*get_args(Input), *get_args(Effect)])
 def test_inputs_and_effects_are_frozen_values(kind):
-    assert kind.__dataclass_params__.frozen
+    assert kind.__struct_config__.frozen
     assert "__dict__" not in dir(kind)
-    assert all(field.type is not None for field in dataclasses.fields(kind))
+
+
+def test_statistics_are_frozen():
+    assert interface.SwimStats.__dataclass_params__.frozen
