@@ -16,6 +16,7 @@ import psutil
 
 from fdn.config_file import load
 from fdn.context import clock_var
+from fdn.own_process import settle_process
 from fdn.testing import Cluster
 from fdn.testing.clock import VirtualLoop
 from tools.everything.app import app
@@ -71,6 +72,7 @@ def run_virtual(hours: float, scale: float, warm_up_h: float, seed: int) -> dict
     After SIGTERM, the run ends with the present hour, and judges the hours that it has played.
     """
     logging.getLogger("fdn").addHandler(logging.FileHandler("nodes.log"))
+    settle_process()  # as `fdn run` does
     began = time.monotonic()
     with asyncio.Runner(loop_factory=lambda: _ThreadlessLoop(busy_s_max=math.inf)) as runner:
         result = runner.run(_play(hours, scale, warm_up_h, seed))

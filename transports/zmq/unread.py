@@ -37,6 +37,7 @@ _GREETING_OCTETS: Final = 4096  # of a ZMTP handshake, at most
 _PINGS_PER_S: Final = 128  # octets of heartbeats, at most: nobody reads them
 _FRAME_MEMORY: Final = 128  # that libzmq takes for each, beside its octets
 _ENDED_MAX: Final = 1024  # connections that have ended, of which something may still be read
+_ENDED_S: Final = 300.0  # after which all of it has been read: the reading thread itself reports the ends
 _HASTE: Final = 4  # what is closed holds so many times what has come too much: it ends at a third above the bound
 
 
@@ -50,13 +51,15 @@ class Tally:
     Attributes:
         source: Its routing id; empty until something of it was read.
         brought: Octets, when somebody last looked.
+        ended_at: When the connection ended, once it has.
     """
 
-    __slots__ = ("_around", "_frames", "_read", "_since", "brought", "source")
+    __slots__ = ("_around", "_frames", "_read", "_since", "brought", "ended_at", "source")
 
     def __init__(self, with_keys: bool, now: float) -> None:
         self.source = b""
         self.brought = 0
+        self.ended_at = now
         self._around = _CURVE_OCTETS if with_keys else 0
         self._since = now
         self._frames = self._read = 0
@@ -113,8 +116,9 @@ class Tallies:
         """A connection has ended. What it has brought can still be read."""
         tally = self._open.pop(descriptor, None)
         if tally is not None:
+            now = tally.ended_at = self._now()
             self._ended.append(tally)
-            if len(self._ended) > _ENDED_MAX:
+            while len(self._ended) > _ENDED_MAX or now - self._ended[0].ended_at > _ENDED_S:
                 self._of.pop(self._ended.popleft().source, None)
 
     def look(self, found: Traffic, was_empty: bool) -> tuple[dict[int, int], int]:

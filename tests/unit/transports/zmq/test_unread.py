@@ -250,6 +250,14 @@ def test_of_connections_that_have_ended_no_more_than_some_are_remembered() -> No
     assert len(tallies._of) == len(tallies._ended) == 1024
 
 
+def test_a_connection_that_ended_long_ago_is_forgotten() -> None:
+    tallies = Tallies("tcp://127.0.0.1:7", with_keys=False, now=lambda: at)
+    for at in (0.0, 200.0, 400.0):
+        tallies.begin(b"%d" % at, 3)
+        tallies.on_ended(3)
+    assert [tallies.of(source) is not None for source in (b"0", b"200", b"400")] == [False, True, True]
+
+
 def test_memory_of_this_process_is_known() -> None:
     assert resident() > 10 * 1024 * KIB
 
