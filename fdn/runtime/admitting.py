@@ -1,10 +1,11 @@
 """Sends a batch of joiners the records of all members, and tells the other members about the batch."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Final
 
 from fdn.runtime.member_claims import is_live
 from fdn.topologies import records, swim
+from fdn.topologies.anti_entropy import Entries, Message
 from fdn.topologies.identity import NodeId
 from fdn.topologies.swim.messages import Gossip
 
@@ -12,6 +13,7 @@ __all__ = ("RECORDS", "SWIM", "Admitting")
 
 SWIM: Final = "fdn.swim"
 RECORDS: Final = "fdn.records"
+_RECORD_BYTES_MAX: Final = records.RecordsSettings().record_bytes_max
 _RECENT_S: Final = 15.0  # for which a joiner may still lack the neighbours that pass broadcasts on
 _BODY_BYTES_MAX: Final = 48 * 1024  # fits into a broadcast
 
@@ -36,9 +38,22 @@ class Admitting:
         self._held = held
         self._send = send
         self._broadcast = broadcast
+        self._waiting: dict[NodeId, Entries] = {}
         self._recent: dict[NodeId, float] = {}  # when each joiner was admitted
 
-    def on_admitted(self, joiners: Sequence[NodeId], is_waiting: Callable[[NodeId], bool], now: float) -> None:
+    def hold(self, joiner: NodeId, message: Message, waiting: Collection[NodeId]) -> None:
+        """Keep a waiting joiner's own record for `release`. It gets all other records with its batch."""
+        if len(self._waiting) > 2 * len(waiting):
+            self._waiting = {node: held for node, held in self._waiting.items() if node in waiting}
+        for entry in message.entries if isinstance(message, Entries) else ():
+            if entry.key == joiner.encode() and len(entry.value) <= _RECORD_BYTES_MAX:
+                self._waiting[joiner] = Entries((entry,))
+
+    def release(self, joiners: Sequence[NodeId]) -> list[records.RecordReceived]:
+        """Remove and return the records of these joiners."""
+        return [records.RecordReceived(node, self._waiting.pop(node)) for node in joiners if node in self._waiting]
+
+    def on_admitted(self, joiners: Sequence[NodeId], now: float) -> None:
         """Send the records first, so that a receiver knows what a member serves when it learns of the member."""
         snapshot = [records.encode(message) for message in self._held.snapshot(None, _BODY_BYTES_MAX)]
         for joiner in joiners:
@@ -47,9 +62,7 @@ class Admitting:
         news = [(RECORDS, records.encode(message)) for message in self._held.snapshot(joiners, _BODY_BYTES_MAX)]
         news += [(SWIM, body) for body in _told([self._claims[joiner] for joiner in joiners])]
         self._recent = {node: at for node, at in self._recent.items() if now - at < _RECENT_S}
-        earlier = {node for node, claim in self._claims.items() if is_live(claim) and not is_waiting(node)} - set(
-            joiners
-        )
+        earlier = {node for node, claim in self._claims.items() if is_live(claim)} - set(joiners)
         for protocol, body in news:
             has_tree = not earlier <= self._recent.keys() and self._broadcast(protocol, body)
             for node in sorted(earlier & self._recent.keys() if has_tree else earlier):

@@ -31,12 +31,13 @@ from fdn.transports.transport import (
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.handshake import Hello, Identity, Refused, RefusedCode, Welcome
 
-__all__ = ("CONTROL_CHANNELS", "DIRECT_FEATURE", "DIRECT_LANE", "ControlLinks", "LinksOwner")
+__all__ = ("CONTROL_CHANNELS", "DIRECT_FEATURE", "DIRECT_LANE", "NEWCOMER_FEATURE", "ControlLinks", "LinksOwner")
 
 CONTROL_CHANNELS = (Channel.COORDINATION, Channel.GOSSIP)
 DIRECT_FEATURE = "direct"  # a member's user loop may dial `coordination` too, and is answered on that connection
 DIRECT_LANE = 1
 _DIRECT_BYTES_MAX = 128 * 1024  # of an answer there; any frame limit is higher
+NEWCOMER_FEATURE = "newcomer"  # in HELLO: the node has no member list yet, and can wait for one
 _CORE = int(Kind.CORE)
 _ASIDES_MAX = 64
 _SILENT_MAX = 1024  # addresses of which we remember why nobody answers
@@ -48,8 +49,8 @@ _PASSING_S = 2.5  # without a message, after which such a link is closed
 class LinksOwner(Protocol):
     """Who is told; the control plane's driver."""
 
-    def on_met(self, identity: Identity, inbound: bool) -> None:
-        """A handshake has told us directly that this node lives."""
+    def on_met(self, identity: Identity, inbound: bool, is_newcomer: bool = False) -> None:
+        """A handshake has told us directly that this node lives. `is_newcomer`: see `NEWCOMER_FEATURE`."""
 
     def on_evidence(self, node: str, event: ConnectionEvent) -> None:
         """A link to `node` was lost, or could not be made."""
@@ -108,6 +109,7 @@ class ControlLinks:
         self._asides: dict[tuple[str, Channel], Link] = {}  # to where a node says it is, when membership knows better
         self._passing: dict[Link, int] = {}  # made for a message, not by the overlay; messages sent at the last look
         self._sweeper: asyncio.TimerHandle | None = None
+        self._skipped_sweeps = 0
         self._pacer = MeshPacer(loop, rng, self._open)
         self._gossip_only: set[str] = set()
         self._paced: set[str] = set()
@@ -401,7 +403,7 @@ class ControlLinks:
         link = self._links.get((session.peer, session.channel))
         if link is not None:
             link.redial_now()  # it has just shown that it lives
-        self._owner.on_met(identity, True)
+        self._owner.on_met(identity, True, NEWCOMER_FEATURE in session.hello.features)
 
     def _answer(self, session: Session, envelope: Envelope) -> None:
         endpoint = session.hello.identity.endpoints.get(session.channel.value, "")
@@ -551,9 +553,10 @@ class ControlLinks:
             self._sweeper = self._loop.call_later(_PASSING_S, self._sweep)
 
     def _sweep(self) -> None:
-        """Close the links that nobody has used since the last look."""
+        """Close the links that nobody has used since the last look. A crowd looks less often: it would dial again."""
         self._sweeper = None
-        for link, sent_before in list(self._passing.items()):
+        self._skipped_sweeps = (self._skipped_sweeps + 1) % _CROWD_PATIENCE if self._is_patient() else 0
+        for link, sent_before in [] if self._skipped_sweeps else list(self._passing.items()):
             sent = -1 if link.connection is None else link.connection.stats().messages_sent
             if link.connection is not None and sent == sent_before:
                 self._let_go(link, "not needed")

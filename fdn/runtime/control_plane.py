@@ -20,7 +20,7 @@ from fdn.runtime.broadcasting import BROADCAST, Broadcasting
 from fdn.runtime.cluster_view import DecodedRecords, make_view
 from fdn.runtime.control_bulk import BULK, BULK_FEATURE, ControlBulk
 from fdn.runtime.control_interface import ControlLayer, ControlPlaneStats, DataPlaneSide, TopologyDecider
-from fdn.runtime.control_links import DIRECT_FEATURE, ControlLinks
+from fdn.runtime.control_links import DIRECT_FEATURE, NEWCOMER_FEATURE, ControlLinks
 from fdn.runtime.control_requests import ControlRequests
 from fdn.runtime.duplicates import DuplicateWatch, lives_elsewhere
 from fdn.runtime.greeting import Greeter
@@ -40,7 +40,6 @@ from fdn.runtime.view import EMPTY_VIEW, NodeRecord, Standing, View
 from fdn.runtime.view_pacer import ViewPacer
 from fdn.settings import Settings
 from fdn.topologies import records, relay, swim, switching
-from fdn.topologies.anti_entropy import Entries
 from fdn.topologies.anti_entropy import Message as RecordsMessage
 from fdn.topologies.errors import RemoteProtocolError
 from fdn.topologies.identity import NodeId
@@ -137,7 +136,7 @@ class ControlPlane:
         sender = MemberSender(self._claims, self.links, self.bulk)
         self.send, self.send_core = sender.send, sender.send_core
         self._joiner = Joiner(
-            identity.node, settings, self._claims, self._pump, self.links.dial, self.record_version, self._is_starved
+            identity.node, settings, self._claims, self._pump, self.links.dial, self.record_version, self._is_seed_slow
         )
         self.routes = RouteDriver(self._claims, self._pump, self.send_core, self._on_route_changed)
         self._views = ViewPacer(self._pump, self._publish_view, self._is_starved)
@@ -148,7 +147,7 @@ class ControlPlane:
         self._cut_off = CutOffNotices(lambda: self.links.send_clients(Envelope(Kind.CORE, "fdn.cut_off")))
         self._malformed = self._unknown_kinds = 0
         self._load_due_at = loop.time()
-        self._closed = self._is_in_touch = False
+        self._closed = self._is_in_touch = self._is_newcomer = False
 
     # -- life
 
@@ -166,7 +165,7 @@ class ControlPlane:
         self._ack_timeout_s = swim_settings.ack_timeout_s
         me = claim_of(identity)
         node, pump = NodeId(identity.node), self._pump
-        self._own.start(pump.on_other_timer, lambda: len(self._claims) >= LARGE_MEMBERS)
+        self._own.start(pump.on_other_timer, lambda: len(self._claims) >= LARGE_MEMBERS or self._is_seed_slow())
         pump.on_wake = self._on_wake
         self._swim = swim.Swim(me, swim_settings, self._rng)
         sync = records.RecordsSettings.local() if self._settings.pace == "local" else records.RecordsSettings()
@@ -215,6 +214,9 @@ class ControlPlane:
 
     def _is_starved(self) -> bool:
         return self._swim is not None and self._swim.is_starved(self._loop.time())
+
+    def _is_seed_slow(self) -> bool:
+        return self._is_starved() or self.is_crowded()
 
     def _is_patient(self) -> bool:
         return self._swim is not None and self._swim.is_patient(self._loop.time())
@@ -348,7 +350,7 @@ class ControlPlane:
             # The member may have moved: a probe of its former address settles that soon.
             self._feed(SWIM, swim.Evidence(NodeId(them.node), swim.EvidenceKind.CLOSED, "its id dials from elsewhere"))
             return refused
-        return name_objection(hello, (self._swim.me, *self._claims.values()))
+        return name_objection(hello, (self._swim.me, *self._claims.values(), *self._swim.waiting.values()))
 
     def on_beat(self) -> None:
         """The user's loop has answered."""
@@ -365,13 +367,13 @@ class ControlPlane:
 
     # -- the links tell
 
-    def on_met(self, identity: Identity, inbound: bool) -> None:
+    def on_met(self, identity: Identity, inbound: bool, is_newcomer: bool = False) -> None:
         if identity.endpoints and not lives_elsewhere(identity, self._claims.get(NodeId(identity.node))):
             if self._swim is not None and self._records is not None and self._joiner.is_newcomer:
                 self._swim.is_joining = True
                 if identity.node not in self._claims and (record := self._records.published()) is not None:
                     self.send_core(NodeId(identity.node), RECORDS, records.encode(record), identity.endpoints)
-            self._feed(SWIM, swim.Met(claim_of(identity)))
+            self._feed(SWIM, swim.Met(claim_of(identity), is_newcomer))
 
     def on_id_taken(self, refused: Refused) -> None:
         # Without `retry` the refusal is the duplicate's own, and an established member does not give way to it.
@@ -397,12 +399,12 @@ class ControlPlane:
         if channel is Channel.GOSSIP and is_live(self._claims.get(NodeId(node))):
             self._on_within_earshot(NodeId(node))
 
-    def _on_within_earshot(self, peer: NodeId) -> None:
+    def _on_within_earshot(self, peer: NodeId, *, has_records: bool = False) -> None:
         """A living member can be told things; one that is held dead may have had the link before it refuted that."""
         self.bulk.on_link_up(peer)
-        if self._swim is not None and (self._neighbours is None or peer in self._neighbours):
+        if self._neighbours is None or peer in self._neighbours:
             is_paced = self._neighbours is None and self.links.was_paced(peer)
-            self._feed(RECORDS, records.PeerUp(peer, compares=not (is_paced or self._swim.is_admitting(peer))))
+            self._feed(RECORDS, records.PeerUp(peer, compares=not (is_paced or has_records)))
 
     def on_link_down(self, node: str, channel: Channel, why: str) -> None:
         if self.overlays is not None:
@@ -473,9 +475,10 @@ class ControlPlane:
             self._unknown_kinds += 1
 
     def _on_records_message(self, sender: NodeId, message: RecordsMessage) -> None:
-        is_waiting = self._swim is not None and self._swim.is_admitting(sender)
-        if isinstance(message, Entries) or not is_waiting:  # a joiner gets all records with its batch
-            self._feed(RECORDS, records.RecordReceived(sender, message, passes_on=not is_waiting))
+        if self._swim is None or self._admitting is None or sender not in self._swim.waiting:
+            self._feed(RECORDS, records.RecordReceived(sender, message, passes_on=True))
+        else:
+            self._admitting.hold(sender, message, self._swim.waiting)
 
     def _end_joining(self) -> None:
         if self._swim is not None and self.overlays is not None and not self._joiner.is_newcomer:
@@ -496,6 +499,9 @@ class ControlPlane:
 
     def _settle(self) -> None:
         """All cores have done what followed from an input."""
+        if self._joiner.is_newcomer != self._is_newcomer:
+            self._is_newcomer = not self._is_newcomer
+            self._greeter.set_feature(NEWCOMER_FEATURE, self._is_newcomer)
         if self._swim is not None and self._swim.is_joining:
             self._end_joining()
         self._views.publish_if_due(len(self._claims))
@@ -527,12 +533,8 @@ class ControlPlane:
                 if message is not self._encoded[0]:
                     self._encoded = message, swim.encode(message)
                 self.send_core(peer, SWIM, self._encoded[1])
-            case swim.Admitted(joiners):
-                assert self._admitting is not None
-                assert self._swim is not None
-                assert self.overlays is not None
-                self.overlays.on_admitted(joiners)
-                self._admitting.on_admitted(joiners, self._swim.is_admitting, self._loop.time())
+            case swim.Admitted():
+                self._on_admitted(effect)
             case swim.MemberChanged():
                 self._on_member_changed(effect)
             case swim.Refuted(me, heard, sender):
@@ -544,6 +546,19 @@ class ControlPlane:
                     self._broadcast_claim(me)
             case _:
                 assert_never(effect)
+
+    def _on_admitted(self, batch: swim.Admitted) -> None:
+        assert self._admitting is not None
+        assert self.overlays is not None
+        for change in batch.changes:
+            self._on_member_changed(change, is_batched=True)
+        for held in self._admitting.release(batch.joiners):
+            self._driven[RECORDS].feed_now(held)
+        self.overlays.on_admitted(batch.joiners, self._decoded.adapts)
+        self._admitting.on_admitted(batch.joiners, self._loop.time())
+        for joiner in batch.joiners:
+            if self.links.is_open(joiner, Channel.GOSSIP):
+                self._on_within_earshot(joiner, has_records=True)
 
     def _set_records_slack(self) -> None:
         is_urgent = self._records is None or self._records.has_batch or len(self._claims) < LARGE_MEMBERS
@@ -566,7 +581,7 @@ class ControlPlane:
             case _:
                 assert_never(effect)
 
-    def _on_member_changed(self, change: swim.MemberChanged) -> None:
+    def _on_member_changed(self, change: swim.MemberChanged, *, is_batched: bool = False) -> None:
         self._views.is_stale = True
         if change.after is None:
             self._claims.pop(change.subject, None)
@@ -574,13 +589,14 @@ class ControlPlane:
         else:
             self._claims[change.subject] = change.after
         assert self.overlays is not None
-        self.overlays.on_member_changed(change, is_joining=self._swim is not None and self._swim.is_joining)
+        is_joining = self._swim is not None and self._swim.is_joining
+        self.overlays.on_member_changed(change, waits=is_joining or is_batched)
         self._on_news()
         self._joiner.on_member_changed(change)
         self._publish_change(change)
         if is_live(change.after) and not is_live(change.before):
-            self._feed(RECORDS, records.PeerAlive(change.subject, is_restarted(change)))
-            if self.links.is_open(change.subject, Channel.GOSSIP):
+            self._driven[RECORDS].feed_now(records.PeerAlive(change.subject, is_restarted(change)))
+            if not is_batched and self.links.is_open(change.subject, Channel.GOSSIP):
                 self._on_within_earshot(change.subject)
         if is_ours_to_tell(change, NodeId(self._identity.node)) and not self._is_left_to_gossip(change):
             self._broadcast_claim(change.after)

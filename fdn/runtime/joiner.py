@@ -20,7 +20,7 @@ from fdn.transports.wire.handshake import Identity, Refused
 __all__ = ("Joiner",)
 
 _log = logging.getLogger("fdn.runtime.control_plane")
-_STARVED_S_MAX = 60.0  # longer than a starved seed holds a batch
+_SLOW_SEED_S_MAX = 60.0  # longer than a starved seed holds a batch
 
 
 class Joiner:
@@ -30,7 +30,7 @@ class Joiner:
         claims: The control plane's live table of the other members.
         dial: Dials an endpoint once.
         record_version: Returns None for a member whose record has not arrived.
-        is_starved: Returns whether this machine has lacked processors recently.
+        is_seed_slow: Returns whether this machine has lacked processors recently, or a seed has asked for patience.
     """
 
     def __init__(
@@ -41,9 +41,9 @@ class Joiner:
         pump: CorePump,
         dial: Callable[[str], None],
         record_version: Callable[[str], object],
-        is_starved: Callable[[], bool] = bool,
+        is_seed_slow: Callable[[], bool] = bool,
     ) -> None:
-        self._is_starved = is_starved
+        self._is_seed_slow = is_seed_slow
         self._node = NodeId(node)
         self._settings = settings
         self._claims = claims
@@ -120,12 +120,12 @@ class Joiner:
             self._joinings.remove(joining)
 
     async def _wait(self, joining: Joining) -> None:
-        """Wait `join_timeout_s`, and longer for a seed that has answered while this machine is starved."""
+        """Wait `join_timeout_s`, and longer for a seed that has answered and is slow."""
         began, timeout_s = self._loop.time(), self._settings.join_timeout_s
         try:
             await asyncio.wait([joining.done], timeout=timeout_s)
-            while not joining.done.done() and joining.answered and self._is_starved():
-                if self._loop.time() - began >= _STARVED_S_MAX:
+            while not joining.done.done() and joining.answered and self._is_seed_slow():
+                if self._loop.time() - began >= _SLOW_SEED_S_MAX:
                     break
                 await asyncio.wait([joining.done], timeout=1.0)
             if not joining.done.done():

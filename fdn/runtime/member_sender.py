@@ -47,9 +47,10 @@ class MemberSender:
         known = endpoints or {} if claim is None else claim.endpoints
         endpoint = known.get(Channel.GOSSIP.value, "")
         envelope = Envelope(Kind.CORE, protocol, body=msgspec.Raw(body))
-        if claim is not None and not self._links.is_open(peer, Channel.GOSSIP):
+        if not self._links.is_open(peer, Channel.GOSSIP):
             said = self._links.said_endpoint(peer, Channel.GOSSIP)
-            if said and said != endpoint:
+            if claim is not None and said and said != endpoint:
                 self._links.send_aside(peer, Channel.GOSSIP, envelope, said)
                 return
+            endpoint = endpoint or said  # of a joiner that waits
         self._links.send(peer, Channel.GOSSIP, envelope, endpoint)

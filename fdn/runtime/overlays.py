@@ -209,7 +209,7 @@ class Overlays:
         is_large = answers[True] + 1 > self._settings.overlay.mesh_members_max
         if is_large and self._has_known_all and not answers[False] and self._core.planned is None:
             why = f"the cluster has grown to {len(self.members) + 1} members"
-            self._driven.feed(switching.Grow(Shape.HYPARVIEW, why))
+            self._driven.feed_now(switching.Grow(Shape.HYPARVIEW, why))
 
     def describe(self) -> dict[str, Any]:
         """For people: what runs, what is being built, and each link with why it is there."""
@@ -237,11 +237,12 @@ class Overlays:
 
     # -- inputs
 
-    def on_member_changed(self, change: MemberChanged, *, is_joining: bool = False) -> None:
+    def on_member_changed(self, change: MemberChanged, *, waits: bool = False) -> None:
         """In the midst of the effects of SWIM: a link must be wanted before messages for it are sent.
 
         Args:
-            is_joining: The overlay then waits for `on_joined`, because every joiner of a crowd would ask the same seed.
+            waits: The overlay hears of it with `on_joined` or `on_admitted`. Otherwise every joiner of a crowd would
+                ask the same seed, and the seed would dial a batch that ends its full mesh.
         """
         peer, before, after = change.subject, change.before, change.after
         if after is not None and after.status in (Status.ALIVE, Status.SUSPECT):
@@ -250,7 +251,7 @@ class Overlays:
                 self._links.moved(peer, after.endpoints)
         elif self.members.pop(peer, None) is not None:
             self._links.disconnect(peer)
-        if self._held_back or (is_joining and (self._settings.adapts_topology or self.shape is Shape.HYPARVIEW)):
+        if self._held_back or (waits and (self._settings.adapts_topology or self.shape is Shape.HYPARVIEW)):
             self._held_back.append(change)
         else:
             self._driven.feed_now(change)
@@ -261,12 +262,15 @@ class Overlays:
         for change in changes:
             self._driven.feed_now(change)
 
-    def on_admitted(self, joiners: Collection[NodeId]) -> None:
-        """Tell a batch of joiners that the full mesh is over, before their member list makes them build one."""
+    def on_admitted(self, joiners: Collection[NodeId], adapts: Callable[[NodeId], bool | None]) -> None:
+        """Say that the full mesh is over, if it is, before the news of a batch makes anybody extend it."""
+        told = joiners if self._core.has_grown else tuple(self.members)
+        self.grow(adapts)
+        self.on_joined()
         if self._core.has_grown:
             body = switching.encode(Settle(self._core.settled))
-            for joiner in joiners:
-                self._owner.send_core(joiner, OVERLAY, body, {})
+            for node in told:
+                self._owner.send_core(node, OVERLAY, body, {})
 
     def on_link(self, node: str, is_up: bool, why: str = "") -> None:
         """The links to a neighbour are open, or one of them was lost."""

@@ -184,6 +184,8 @@ class _Node:
             elif isinstance(effect, swim.MemberChanged):
                 self._on_changed(effect)
             elif isinstance(effect, swim.Admitted):
+                for change in effect.changes:
+                    self._on_changed(change)
                 self._announce(effect.joiners)
 
     def _on_changed(self, change: swim.MemberChanged) -> None:
@@ -201,7 +203,7 @@ class _Node:
         claims = self.swim.members()
         told = Gossip(tuple(claims[joiner] for joiner in joiners), is_told=True)
         for peer in sorted(claims.keys() - {self._name, *joiners}):
-            if claims[peer].status in _LIVE and not self.swim.is_admitting(peer):
+            if claims[peer].status in _LIVE:
                 self._send(peer, told)
 
     def _feed_overlay(self, input: overlay.OverlayInput) -> None:
@@ -254,15 +256,15 @@ class _Node:
             link = self._links[peer] = _Link()
             self._machine.counts["dials"] += 1
             self.owed_s += _DIAL_S
-            self._emit(peer, self._machine.nodes[peer]._on_hello, self.swim.me, link)
+            self._emit(peer, self._machine.nodes[peer]._on_hello, swim.Met(self.swim.me, self.swim.is_joining), link)
             timeout_s = _HANDSHAKE_S * (_CROWD_PATIENCE if self.swim.is_patient(self._machine.now) else patience)
             self._machine.at(self._machine.now + self.owed_s + timeout_s, self._on_handshake_due, peer, link)
         return self._links[peer]
 
-    def _on_hello(self, claim: swim.MemberClaim, link: _Link) -> None:
+    def _on_hello(self, met: swim.Met, link: _Link) -> None:
         self.owed_s += _ACCEPT_S
-        self._emit(claim.subject, self._machine.nodes[claim.subject]._on_welcome, self.swim.me, link)
-        self._feed(swim.Met(claim))
+        self._emit(met.claim.subject, self._machine.nodes[met.claim.subject]._on_welcome, self.swim.me, link)
+        self._feed(met)
 
     def _on_welcome(self, claim: swim.MemberClaim, link: _Link) -> None:
         peer = claim.subject

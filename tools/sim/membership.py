@@ -45,7 +45,7 @@ from fdn.topologies.swim import (
     SwimSettings,
     Tick,
 )
-from fdn.topologies.swim.messages import CLAIMS_MAX, Gossip, PushPull
+from fdn.topologies.swim.messages import CLAIMS_MAX, PushPull
 from tools.sim.everybody import Everybody
 from tools.sim.network import DialOutcome
 from tools.sim.process import Process
@@ -248,19 +248,12 @@ class Member:
                     self._send(peer, message)
                 case MemberChanged():
                     self._on_changed(effect)
-                case Admitted(joiners):
-                    self._announce(joiners)
+                case Admitted():
+                    raise AssertionError("no node of this model greets as a newcomer")
                 case Refuted(me):
                     self._process.note("refutes", *me.incarnation)
                 case _:
                     assert_never(effect)
-
-    def _announce(self, joiners: tuple[NodeId, ...]) -> None:
-        claims = self.swim.members()
-        told = Gossip(tuple(claims[joiner] for joiner in joiners), is_told=True)
-        for peer, claim in claims.items():
-            if claim.status in (Status.ALIVE, Status.SUSPECT) and peer not in joiners and peer != self._process.name:
-                self._send(peer, told)
 
     def _on_changed(self, change: MemberChanged) -> None:
         peer, after = change.subject, change.after

@@ -8,6 +8,7 @@ import math
 from typing import Final
 
 from fdn.topologies.identity import NodeId
+from fdn.topologies.swim.messages import MemberClaim
 from fdn.topologies.swim.settings import SwimSettings
 
 __all__ = ("Admission", "Unrest")
@@ -18,9 +19,9 @@ _UNBATCHED_MAX: Final = 3  # joiners in a row that get their answer immediately
 _QUIET_INTERVALS: Final = 0.5  # without a new joiner, after which a batch is admitted
 _HOLD_INTERVALS: Final = 3.0
 _HOLD_S_MAX: Final = 3.0  # well below the default `join_timeout_s`
-_STARVED_FACTOR: Final = (
-    6.0  # for both times: each batch keeps all members busy, and the seed then waits for a processor
-)
+_RECOVERY_S: Final = 1.5  # after an overloaded moment; the driver looks at the load once a probe interval
+_STARVED_QUIET_S: Final = 8.0  # without a new joiner, after which the load is not the crowd's
+_STARVED_HOLD_S: Final = 40.0
 
 
 class Unrest:
@@ -41,64 +42,62 @@ class Unrest:
 
 
 class Admission:
-    """The joiners that wait at this member for the member list.
+    """The joiners that wait at this member for the member list. They are no members until they get it.
 
-    The first few joiners wait for nothing. Further joiners form a batch, which closes when no other joiner follows.
+    The first few joiners wait for nothing. Further joiners form a batch, which closes when no other joiner follows and
+    the machine has processors to spare.
 
     Attributes:
-        due_at: When `take` has a batch; infinite while no joiner waits.
-        starved_until: Until when this machine lacks processors.
+        claims: The waiting joiners, the earliest first.
+        starved_at: When this machine last lacked processors.
     """
 
     def __init__(self, settings: SwimSettings) -> None:
         self._is_on = settings.crowd_intervals_max > 0
+        self._waiting_max = settings.members_max
         self._quiet_s = _QUIET_INTERVALS * min(settings.probe_interval_s, 1.0)
         self._hold_s = min(_HOLD_INTERVALS * settings.probe_interval_s, _HOLD_S_MAX)
-        self._waiting: dict[NodeId, float] = {}  # the latest time of admission
+        self.claims: dict[NodeId, MemberClaim] = {}
         self._ready: set[NodeId] = set()
         self._row = 0
-        self._row_ends_at = -math.inf
-        self.due_at = math.inf
-        self.starved_until = -math.inf
+        self._first_at = self._last_at = self.starved_at = -math.inf
 
-    def __len__(self) -> int:
-        return len(self._waiting)
+    @property
+    def due_at(self) -> float:
+        """When to call `take`; infinite while no joiner waits."""
+        if not self.claims:
+            return math.inf
+        due_at = self._first_at + self._hold_s
+        if len(self._ready) == len(self.claims):
+            due_at = min(due_at, self._last_at + self._quiet_s)
+        # Each batch keeps all members busy, and the joiners that have yet to start need those processors.
+        starved_until = min(self.starved_at + _RECOVERY_S, self._last_at + _STARVED_QUIET_S)
+        return max(due_at, min(starved_until, self._first_at + _STARVED_HOLD_S))
 
-    def __contains__(self, peer: NodeId) -> bool:
-        return peer in self._waiting
-
-    def holds(self, peer: NodeId, now: float, *, is_large: bool) -> bool:
+    def holds(self, claim: MemberClaim, now: float, *, is_large: bool) -> bool:
         """Count a joiner, and return whether it must wait. Joiners of a small cluster never wait."""
-        self._row = self._row + 1 if now < self._row_ends_at else 1
-        self._row_ends_at = now + self._hold_s * self._stretch(now)
-        if not self._is_on or not is_large or self._row <= _UNBATCHED_MAX:
+        self._row = self._row + 1 if now < max(self._last_at + self._hold_s, self.starved_at + _RECOVERY_S) else 1
+        self._last_at = now
+        if not self._is_on or not is_large or self._row <= _UNBATCHED_MAX or len(self.claims) >= self._waiting_max:
             return False
-        self._waiting.setdefault(peer, now + self._hold_s * self._stretch(now))
-        self._plan(now)
+        if not self.claims:
+            self._first_at = now
+        self.claims[claim.subject] = claim
         return True
 
-    def on_ready(self, peer: NodeId, now: float) -> None:
+    def on_ready(self, peer: NodeId) -> None:
         """A waiting joiner has asked for the member list, so its record has arrived."""
         self._ready.add(peer)
-        self._plan(now)
 
     def forget(self, peer: NodeId) -> None:
         """Remove a joiner that has died or left."""
-        self._waiting.pop(peer, None)
+        self.claims.pop(peer, None)
         self._ready.discard(peer)
 
-    def take(self, now: float) -> list[NodeId]:
-        """Remove and return the joiners that are ready, or have waited for the longest time allowed."""
-        batch = [peer for peer, latest in self._waiting.items() if peer in self._ready or latest <= now]
-        for peer in batch:
-            self.forget(peer)
-        self.due_at = max(next(iter(self._waiting.values()), math.inf), now + self._quiet_s)
+    def take(self, now: float) -> list[MemberClaim]:
+        """Remove and return the joiners that are ready. Without any, return all: they have waited long enough."""
+        batch = [claim for peer, claim in self.claims.items() if peer in self._ready] or list(self.claims.values())
+        for claim in batch:
+            self.forget(claim.subject)
+        self._first_at = now
         return batch
-
-    def _plan(self, now: float) -> None:
-        first_at = next(iter(self._waiting.values()))
-        if first_at > now:  # otherwise a batch is due already
-            self.due_at = min(now + self._quiet_s * self._stretch(now), first_at)
-
-    def _stretch(self, now: float) -> float:
-        return _STARVED_FACTOR if now < self.starved_until else 1.0

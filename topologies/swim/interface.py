@@ -51,6 +51,7 @@ class Met(msgspec.Struct, frozen=True):
     """A handshake told us that this peer is alive: `claim` is ALIVE, with the identity from HELLO or WELCOME."""
 
     claim: MemberClaim
+    is_newcomer: bool = False  # it has dialled us, knows no cluster, and can wait for a batch
 
 
 class Evidence(msgspec.Struct, frozen=True):
@@ -136,6 +137,7 @@ class Admitted(msgspec.Struct, frozen=True):
     """These joiners have waited, and are sent the member list next. The driver tells the other members about them."""
 
     joiners: tuple[NodeId, ...]
+    changes: tuple[MemberChanged, ...]  # that make them members; no effects of their own
 
 
 Effect = Send | MemberChanged | Refuted | Admitted

@@ -114,6 +114,8 @@ _PAUSES_APART = 30.0  # intervals between two such pauses that are told
 _BATCHES_FROM = 12  # other members, from which joiners may have to wait
 _SETTLED_INTERVALS = 3.0  # after the last arrival of a crowd, when views are compared
 _BUSY_INTERVALS = 10.0  # for which a seed's announcement of a crowd, or an overloaded machine, counts
+_ANNOUNCE_INTERVALS = 7.0
+_BUSY = Gossip((), is_busy=True)
 _STRAY_RARER = 6
 _RING_AFTER = 3  # suspects at once, from which some members may have died with all their neighbours
 _EVERYBODY = NodeId("")  # who said what came by a broadcast
@@ -144,6 +146,7 @@ class Swim:
         self._admission = Admission(settings)
         self.is_joining = False
         self._busy_until = -math.inf  # a seed has announced a crowd
+        self._announce_at = -math.inf  # when this node does so next, if joiners wait
         self._ring_at = -math.inf  # until when the successor in the order of ids is watched
         self._successor: NodeId | None = None  # that was probed for this reason
         self._neighbours: frozenset[NodeId] | None = None  # None: all members
@@ -186,19 +189,22 @@ class Swim:
 
     def is_crowded(self, now: float) -> bool:
         """Whether many members of a large cluster have arrived recently, wait at a seed, or lack processor time."""
-        return now < self._busy_until or (self._is_large and (self._unrest.is_high(now) or self.is_starved(now)))
+        if now < self._busy_until or self._admission.claims:
+            return True
+        return self._is_large and (self._unrest.is_high(now) or self.is_starved(now))
 
     def is_starved(self, now: float) -> bool:
         """Whether this machine has lacked processors recently."""
-        return now < self._admission.starved_until
+        return now < self._admission.starved_at + _BUSY_INTERVALS * self._settings.probe_interval_s
 
     def is_patient(self, now: float) -> bool:
         """Whether silence proves little just now, whatever the size of the cluster."""
         return self.is_joining or self.is_starved(now) or self.is_crowded(now)
 
-    def is_admitting(self, peer: NodeId) -> bool:
-        """Whether this joiner waits for its batch."""
-        return peer in self._admission
+    @property
+    def waiting(self) -> Mapping[NodeId, MemberClaim]:
+        """The joiners that wait for their batch."""
+        return self._admission.claims
 
     def why(self, peer: NodeId) -> tuple[Statement, ...]:
         """What led to what we believe of another member: who accused it, who confirmed that, when it refuted."""
@@ -239,8 +245,9 @@ class Swim:
                 self._on_tick(now)
             case Received(sender, message):
                 self._on_received(sender, message, now)
-            case Met(claim):
-                self._on_met(claim, now)
+            case Met(claim, is_newcomer):
+                if claim.subject not in self.waiting and not (is_newcomer and self._holds(claim, now)):
+                    self._on_met(claim, now)
             case Evidence():
                 self._on_evidence(input, now)
             case Neighbours(peers):
@@ -250,7 +257,7 @@ class Swim:
             case Told(claims):
                 self._on_told(claims, now)
             case Starved():
-                self._admission.starved_until = now + _BUSY_INTERVALS * self._settings.probe_interval_s
+                self._admission.starved_at = now
             case Late():
                 pass
             case _:
@@ -280,7 +287,9 @@ class Swim:
             if verdict_at != math.inf:
                 due = min(due, verdict_at, self._remind_at)
             probe_at = self._prober.next_deadline()
-            due = min(due, self._stray_at, self._admission.due_at, due if probe_at is None else probe_at)
+            due = min(due, self._stray_at, due if probe_at is None else probe_at)
+            if self.waiting:
+                due = min(due, self._admission.due_at, self._announce_at)
         return None if due == math.inf else due
 
     @property
@@ -328,12 +337,14 @@ class Swim:
         if not self._left:
             if now >= self._admission.due_at:
                 self._admit(now)
+            if self.waiting and now >= self._announce_at:
+                self._announce_crowd(now)
             if self.is_patient(now):
                 interval_s = self._settings.probe_interval_s
                 self._prober.extend(now, self._settings.crowd_intervals_max * interval_s)
                 self._suspicions.extend(now, interval_s, self._settings.crowd_intervals_max * interval_s)
-            if self.is_joining and self.is_starved(now):  # hundreds of joiners would probe one seed
-                self._prober.skip_turn(now)
+            if self.is_joining and (self.is_starved(now) or now < self._busy_until):
+                self._prober.skip_turn(now)  # hundreds of joiners would probe one seed
             self._carry_out(self._prober.tick(now), now)
             if now < self._ring_at:
                 self._probe_successor(now)
@@ -355,6 +366,9 @@ class Swim:
     def _on_received(self, sender: NodeId, message: Message, now: float) -> None:
         if sender == self.me.subject:
             self._ignored_count += len(message.claims)
+            return
+        if sender in self.waiting and not self._is_live(sender):
+            self._on_waiting(sender, message)
             return
         self._suspicions.heard(sender)
         refutations = self._refutation_count
@@ -441,6 +455,22 @@ class Swim:
             self._carry_out(self._prober.help(sender, seq, target, now), now)
         else:  # no longer: we would have to open a link, and so would all whom others ask, when many fall silent
             self._send(sender, Nack(seq, self._claims_for(sender)))
+
+    def _holds(self, claim: MemberClaim, now: float) -> bool:
+        held = self._membership.get(claim.subject)
+        if self._left or flaw(claim, held) or (held is not None and held.incarnation[0] >= claim.incarnation[0]):
+            return False
+        if not self._admission.holds(claim, now, is_large=self._membership.live_count >= _BATCHES_FROM):
+            return False
+        if now < self._announce_at:  # otherwise the next tick tells all
+            self._send(claim.subject, _BUSY)
+        return True
+
+    def _on_waiting(self, joiner: NodeId, message: Message) -> None:
+        if any(claim.subject == joiner and claim.status is Status.LEFT for claim in message.claims):
+            self._admission.forget(joiner)
+        elif isinstance(message, PushPull | Compare):
+            self._admission.on_ready(joiner)
 
     def _on_met(self, claim: MemberClaim, now: float) -> None:
         self._apply(claim, claim.subject, now)
@@ -539,9 +569,14 @@ class Swim:
             self._carry_out(self._prober.probe_now(successor, now), now)
 
     def _admit(self, now: float) -> None:
-        joiners = self._admission.take(now)
-        if joiners:
-            self._out.append(Admitted(tuple(joiners)))
+        batch, earlier, self._out = self._admission.take(now), self._out, []
+        self._is_broadcast = True
+        for claim in batch:
+            self._apply(claim, self.me.subject, now)
+        self._is_broadcast = False
+        changes, self._out = tuple(it for it in self._out if isinstance(it, MemberChanged)), earlier
+        if joiners := tuple(claim.subject for claim in batch if self._is_live(claim.subject)):
+            self._out.append(Admitted(joiners, changes))
             snapshot = self._snapshot(now, reply=False)
             for peer in joiners:
                 self._told_all[peer] = now
@@ -665,19 +700,12 @@ class Swim:
         if is_arrival or after.status is Status.ALIVE:
             self._on_arrival(now)
         is_met = is_arrival and peer == sender and after.status is Status.ALIVE
-        is_large = self._membership.live_count > _BATCHES_FROM
-        if is_met and self._admission.holds(peer, now, is_large=is_large):
-            self._news.forget(peer)
-            if len(self._admission) == 1 and not self.is_crowded(now):
-                self._announce_crowd(peer)
-        else:
-            self._spread(after, now)
+        self._spread(after, now)
         self._news.waiting_for(sender).pop(peer, None)
         is_neighbour = self._neighbours is not None and peer in self._neighbours
         if after.status not in _LIVE:
             self._death_count += after.status is Status.DEAD
             self._told_all.pop(peer, None)
-            self._admission.forget(peer)
             self._prober.unwatch(peer)
             if is_neighbour:
                 self._news.follow(self._prober.watched)
@@ -698,13 +726,14 @@ class Swim:
                 self._remind_at = self._next_reminder_at(now)
             self._suspicions.put(peer, Suspicion(after.by, self._membership.live_count + 1, self._settings, now))
             self._watch_ring(now)
-        elif is_met and peer not in self._admission:
+        elif is_met and not (self.is_joining and now < self._busy_until):  # then the seed has promised a list
             # Two parts of the cluster may be meeting here for the first time, or again.
             self._push_pull(peer, now, reply=True)
 
-    def _announce_crowd(self, joiner: NodeId) -> None:
-        """Warn the members that probe us: they hear of the joiners only with the first batch."""
-        self._out += [Send(peer, Gossip((), is_busy=True)) for peer in self._linked() if peer != joiner]
+    def _announce_crowd(self, now: float) -> None:
+        """Ask the joiners for patience, and the members that probe us: they hear of the joiners only with a batch."""
+        self._announce_at = now + _ANNOUNCE_INTERVALS * self._settings.probe_interval_s
+        self._out += [Send(peer, _BUSY) for peer in dict.fromkeys((*self._linked(), *self.waiting))]
 
     def _on_arrival(self, now: float) -> None:
         self._unrest.on_arrival(now)
@@ -823,8 +852,8 @@ class Swim:
         held = self._membership.get(peer)
         if self._left or held is None or held.status not in _LIVE:
             return
-        if peer in self._admission:
-            self._admission.on_ready(peer, now)
+        if peer in self.waiting:
+            self._admission.on_ready(peer)
             return
         # Both sides of a first meeting ask; and nobody can make us repeat everything at will.
         told_at = self._told_all.get(peer)

@@ -62,7 +62,7 @@ class Rig:
         await dialled.inbox.count(1)
         return dialled
 
-    def on_met(self, identity: Identity, inbound: bool) -> None:
+    def on_met(self, identity: Identity, inbound: bool, is_newcomer: bool = False) -> None:
         self.met.append((identity.node, inbound))
 
     def on_evidence(self, node: str, event: ConnectionEvent) -> None:

@@ -13,8 +13,6 @@ from fdn.runtime.control_bulk import BULK_FEATURE
 from fdn.runtime.control_plane import ControlPlane
 from fdn.settings import EventSettings, OverlaySettings, Settings
 from fdn.testing import Cluster, until, virtual
-from fdn.topologies.swim import SwimSettings
-from fdn.topologies.swim.crowd import Admission
 
 
 async def start_at_once(cluster: Cluster, names: list[str], **settings: object) -> None:
@@ -139,11 +137,3 @@ async def test_a_starved_joiner_outlasts_its_time_limit_once_its_seed_has_answer
     async with Cluster(1, preset="lan") as cluster:
         with contextlib.nullcontext() if is_starved else pytest.raises(Unreachable, match="sent no member list"):
             await cluster.start(join=[cluster[0].endpoint], join_timeout_s=2)
-
-
-@pytest.mark.parametrize(("starved_until", "due_at"), [(0.0, 100.5), (110.0, 103.0)])
-def test_a_starved_seed_waits_longer_for_the_next_joiner(starved_until, due_at):
-    admission = Admission(SwimSettings())
-    admission.starved_until = starved_until
-    assert [admission.holds(name, 100.0, is_large=True) for name in "abcd"] == [False, False, False, True]
-    assert admission.due_at == due_at

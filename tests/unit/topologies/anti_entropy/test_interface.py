@@ -1,4 +1,3 @@
-
 import pytest
 
 from fdn.topologies.anti_entropy.interface import Drop, LearnEntry, Peers, Sync
