@@ -35,7 +35,7 @@ The driver's duties, in order:
 import dataclasses
 import math
 import random
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final, assert_never
 
 import msgspec
@@ -92,6 +92,7 @@ _ID_BYTES_MAX: Final = 256
 _ENTRY_BYTES: Final = 32  # around the key and the payload of an encoded record
 _WIDE_ROUND = 6  # a round with a member that is no neighbour costs a connection
 _BATCH_S: Final = 0.2  # between two batches of records to the neighbours
+_STARVED_BATCH_S: Final = 1.5
 _LISTED_MAX: Final = 128  # in a cluster up to this size differences are found in one step, for 60 bytes a node
 
 
@@ -240,9 +241,18 @@ class Records:
         generation: Our boot generation: the first half of our versions.
         settings: See there.
         rng: For the choice of peers and the jitter.
+        is_starved: Returns whether the machine lacks processors. Records are then passed on in fewer messages.
     """
 
-    def __init__(self, me: NodeId, generation: int, settings: RecordsSettings, rng: random.Random) -> None:
+    def __init__(
+        self,
+        me: NodeId,
+        generation: int,
+        settings: RecordsSettings,
+        rng: random.Random,
+        is_starved: Callable[[], bool] = bool,
+    ) -> None:
+        self._is_starved = is_starved
         self._me = me
         self._version: Version = (generation, 0)
         self._settings = settings
@@ -379,7 +389,7 @@ class Records:
                 self._unsent.setdefault(peer, {}).update(dict.fromkeys(owners))
 
     def _send_batch(self) -> None:
-        self._batch_at = self._now + _BATCH_S
+        self._batch_at = self._now + (_STARVED_BATCH_S if self._is_starved() else _BATCH_S)
         unsent, self._unsent = self._unsent, {}
         for peer, owners in unsent.items():
             if peer in self._peers:

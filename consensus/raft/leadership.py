@@ -350,8 +350,7 @@ class Leadership:
 
     def on_tick(self) -> None:
         state = self._state
-        silent_at = self._quorum_heard_at() + state.settings.election_timeout_s
-        if state.now >= silent_at:
+        if state.now >= self._gives_up_at():
             self.resignation = Resignation(Cause.QUORUM_LOST, f"nothing heard from {', '.join(self._silent())}")
             return
         if state.now >= state.disk_silent_since + state.settings.disk_timeout_s:
@@ -367,6 +366,9 @@ class Leadership:
             self._change = None
             detail = f"{', '.join(change.laggards)}; they stay learners"
             self._state.refuse(change.wanted.request, Refusal.NOT_CAUGHT_UP, detail)
+
+    def _gives_up_at(self) -> float:
+        return self._quorum_heard_at() + self._state.settings.election_timeout_s + self._state.patience_s
 
     def _quorum_heard_at(self) -> float:
         return agreed(self._state.configuration, self._heard_at)
@@ -388,7 +390,7 @@ class Leadership:
         return min(
             self._replication.due_at,
             self._heartbeat_at,
-            self._quorum_heard_at() + self._state.settings.election_timeout_s,
+            self._gives_up_at(),
             self._state.disk_silent_since + self._state.settings.disk_timeout_s,
             self._transfer.deadline if self._transfer is not None else math.inf,
             self._change.deadline if self._change is not None and self._change.is_catching_up else math.inf,

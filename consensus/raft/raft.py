@@ -191,6 +191,10 @@ class Raft:
         self._settle()
         return state.flush()
 
+    def bear_silence(self, extra_s: float) -> None:
+        """Wait so much longer for a silent leader, or for a silent majority. Votes and leases do not change."""
+        self._state.patience_s = extra_s
+
     def next_deadline(self) -> float | None:
         """When `Tick` is due; None while nothing is."""
         state = self._state
@@ -202,7 +206,7 @@ class Raft:
         if self._leadership is not None:
             deadline = min(deadline, self._leadership.next_deadline())
         elif state.leader is not None or state.may_campaign:
-            deadline = min(deadline, self._timer.deadline)
+            deadline = min(deadline, self._election_at())
         return None if math.isinf(deadline) else deadline
 
     @property
@@ -325,11 +329,14 @@ class Raft:
         elif state.role is RaftRole.CANDIDATE:
             self._conclude()
 
+    def _election_at(self) -> float:
+        return self._timer.deadline + (0.0 if self._state.leader is None else self._state.patience_s)
+
     def _on_tick(self) -> None:
         state = self._state
         if self._leadership is not None:
             self._leadership.on_tick()
-        elif state.now >= self._timer.deadline:
+        elif state.now >= self._election_at():
             self._on_election_timeout()
         if state.now >= self._forwarded.deadline:
             for request in self._forwarded.take_all():

@@ -52,6 +52,7 @@ class State:
         self.settings = settings
         self.chance = chance
         self.now = now
+        self.patience_s = 0.0
         self.log = Log(durable.snapshot, durable.entries)
         self.durability = Durability(self.log.last_index)
         self.term = durable.term

@@ -28,6 +28,7 @@ DETOUR: Final = "fdn.detour"
 _PROBE_DIRECTLY: Final = 2
 _PROBE_RELAYS: Final = 3
 _GIVE_UP: Final = 8
+_STARVED_FACTOR: Final = 16  # for the length of a tick: on a machine without processors, every peer is silent
 
 
 class _Step(enum.IntEnum):
@@ -149,7 +150,8 @@ class Detours:
             _log.info("consensus messages to %s go directly", self._control.name_of(peer))
 
     def _tick_later(self) -> None:
-        self._timer = self._loop.call_later(self._consensus.settings.consensus.election_timeout_s, self._tick)
+        tick_s = self._consensus.settings.consensus.election_timeout_s
+        self._timer = self._loop.call_later(tick_s * (_STARVED_FACTOR if self._control.is_starved() else 1), self._tick)
 
     def _tick(self) -> None:
         self._timer = None

@@ -74,6 +74,7 @@ from fdn.errors import DeadlineExceeded, Error, NoQuorum, NotLeader
 __all__ = ("Group", "GroupStorage", "state_of")
 
 _log = logging.getLogger(__name__)
+_STARVED_PATIENCE_S: Final = 5.0  # on a machine without processors, each election would only add to the load
 _LATE_S: Final = 0.02  # a loop that is turned later than this was held up
 _JUMP_S: Final = 0.005  # of a machine that slept, or was paused with its clock; less than a lease allows for drift
 _LOOKS_AT_CLOCKS: Final = 3  # this thread may have been stopped between the one and the other
@@ -121,7 +122,9 @@ class Group:
         on_changed: Callable[[Changed], None] = lambda changed: None,
         on_applied: Callable[[], None] = lambda: None,
         on_members: Callable[[], None] = lambda: None,
+        is_starved: Callable[[], bool] = bool,
     ) -> None:
+        self._is_starved = is_starved
         self._loop = loop
         self._on_changed = on_changed
         self._on_applied = on_applied
@@ -578,6 +581,7 @@ class Group:
             self._requests += 1
             self._expiring[self._requests] = expired
             self._give(Propose((Proposal(self._requests, encode_command(ExpireSessions(expired))),)))
+        self._raft.bear_silence(_STARVED_PATIENCE_S if self._is_starved() else 0.0)
         due = self._raft.next_deadline()
         if due is not None and due <= now:
             late_s = now - due

@@ -134,6 +134,7 @@ class ConsensusMember:
             session_ttl_s=own.session_ttl_s,
             unanswered_max=own.requests_max,
             is_well=self._control.is_well,
+            is_starved=self._control.is_starved,
         )
         self._detours = Detours(consensus, loop, rng, self.on_message, self.requester.on_lost)
         self._probes = VoterProbes(
@@ -496,6 +497,7 @@ class ConsensusMember:
             disk_wait_s=self._settings.consensus.disk_wait_s if isinstance(self._loop, PlaneLoop) else 0.0,
             changes_max=self._settings.consensus.log_entries // 10,
             boottime=self._boottime,
+            is_starved=self._control.is_starved,
             on_changed=self._on_changed,
             on_applied=self._on_applied,
             on_members=self._stand_soon,

@@ -38,6 +38,7 @@ _log = logging.getLogger("fdn.coordination.asker")
 _LOOK_S: Final = 0.05  # between two looks at what is unanswered
 _ASK_AGAIN_S: Final = 1.0  # without an answer from one that seems to lead: the question, or the answer, was lost
 _OVERDUE_S: Final = 0.2
+_STARVED_FACTOR: Final = 8
 _HINTS_MAX: Final = 3  # that one question follows without a pause
 _ASKED_ANYBODY: Final = frozenset(
     {QuestionKind.LOCAL_READ, QuestionKind.WATCH, QuestionKind.COPY}
@@ -114,6 +115,7 @@ class Requester:
         session_ttl_s: How long this node may be silent before its session ends.
         unanswered_max: Questions under way; further ones are refused.
         is_well: Whether the user's loop turns: the session of a node that is wedged is not renewed.
+        is_starved: Whether the machine lacks processors. Answers are then late, and repeating a question adds load.
 
     Attributes:
         on_told: Called behind the `done`s of answers that came together.
@@ -135,7 +137,9 @@ class Requester:
         session_ttl_s: float,
         unanswered_max: int,
         is_well: Callable[[], bool],
+        is_starved: Callable[[], bool] = bool,
     ) -> None:
+        self._is_starved = is_starved
         self._name = name
         self._routes = routes
         self._loop = loop
@@ -374,8 +378,11 @@ class Requester:
                 one.times -= 1
             self._look_later()
 
+    def _slowness(self) -> int:
+        return _STARVED_FACTOR if self._is_starved() else 1
+
     def _look_later(self, due: float = 0.0) -> None:
-        due = max(due, self._loop.time() + _LOOK_S)
+        due = max(due, self._loop.time() + _LOOK_S * self._slowness())
         if self._closed or (self._timer is not None and self._timer.when() <= due):
             return
         if self._timer is not None:
@@ -393,8 +400,9 @@ class Requester:
             self._held.remove(held)
             held[2](self.late(False))
         self._release_held()  # the user's loop may have made room in the session's window
-        self._send([it for it in self._asked.values() if not it.sent_to or now - it.sent_at > it.patience_s])
-        if any(it.is_overdue(now) for it in self._asked.values()):
+        slowness = self._slowness()
+        self._send([it for it in self._asked.values() if not it.sent_to or now - it.sent_at > it.patience_s * slowness])
+        if slowness == 1 and any(it.is_overdue(now) for it in self._asked.values()):
             self.on_overdue()
         if self._held:
             self._look_later()

@@ -139,7 +139,7 @@ class ControlPlane:
             identity.node, settings, self._claims, self._pump, self.links.dial, self.record_version, self._is_seed_slow
         )
         self.routes = RouteDriver(self._claims, self._pump, self.send_core, self._on_route_changed)
-        self._views = ViewPacer(self._pump, self._publish_view, self._is_starved)
+        self._views = ViewPacer(self._pump, self._publish_view, self.is_starved)
         self.join, self.found, self.wait_settled = self._joiner.join, self._joiner.found, self._joiner.wait_settled
         self.seeds = self._joiner.seeds
         self.next_view = self._views.next_view
@@ -165,17 +165,17 @@ class ControlPlane:
         self._ack_timeout_s = swim_settings.ack_timeout_s
         me = claim_of(identity)
         node, pump = NodeId(identity.node), self._pump
-        self._own.start(pump.on_other_timer, lambda: len(self._claims) >= LARGE_MEMBERS or self._is_seed_slow())
+        self._own.start(pump.on_other_timer, self._may_rest, self.is_starved)
         pump.on_wake = self._on_wake
         self._swim = swim.Swim(me, swim_settings, self._rng)
         sync = records.RecordsSettings.local() if self._settings.pace == "local" else records.RecordsSettings()
-        self._records = records.Records(node, identity.incarnation[0], sync, self._rng)
+        self._records = records.Records(node, identity.incarnation[0], sync, self._rng, self.is_starved)
         self._driven = {
             SWIM: pump.drive(self._swim, self._on_swim, on_late=self._on_late),
             RECORDS: pump.drive(self._records, self._on_records, self._set_records_slack),
         }
         self._joiner.start(self._rng)
-        self.routes.start(node, self._settings.relay, self._rng)
+        self.routes.start(node, self._settings.relay, self._rng, self._is_patient)
         self._broadcasting = Broadcasting(
             node, identity.incarnation[0], pump, self.send_core, self._on_broadcast, self._repair
         )
@@ -212,11 +212,15 @@ class ControlPlane:
         """Whether many members have arrived recently, so that all members are slow."""
         return self._swim is not None and self._swim.is_crowded(self._loop.time())
 
-    def _is_starved(self) -> bool:
+    def is_starved(self) -> bool:
+        """Whether this machine has lacked processors recently."""
         return self._swim is not None and self._swim.is_starved(self._loop.time())
 
     def _is_seed_slow(self) -> bool:
-        return self._is_starved() or self.is_crowded()
+        return self.is_starved() or self.is_crowded()
+
+    def _may_rest(self) -> bool:
+        return len(self._claims) >= LARGE_MEMBERS or self._is_seed_slow()
 
     def _is_patient(self) -> bool:
         return self._swim is not None and self._swim.is_patient(self._loop.time())

@@ -1,7 +1,7 @@
 """The control plane's way to the user's loop: views, facts and beats handed over, nothing waited for."""
 
 import asyncio
-import contextlib
+import collections
 import os
 import sys
 import threading
@@ -18,6 +18,7 @@ from fdn.runtime.view import View
 __all__ = ("LoopSide",)
 
 _FRAMES_SHOWN_MAX = 3
+_CHORES_S = 1.5  # between two calls of `on_beat` on a sleeping loop
 _QUIET_NS = 2_000_000  # processor time between two beats, above which a loop is busy and its lag is measured
 
 
@@ -51,6 +52,9 @@ class LoopSide:
         has_clock = sys.platform == "linux" and thread_id == threading.get_ident()
         self._cpu_clock = time.pthread_getcpuclockid(thread_id) if has_clock else None
         self._cpu_ns = 0
+        self._chores_at = 0.0
+        self._posted: collections.deque[tuple[Callable[..., None], tuple[Any, ...]]] = collections.deque()
+        self._is_woken = False
         self._was_asleep = False
         self._newest: View | None = None
         self._taken: View | None = None
@@ -64,20 +68,22 @@ class LoopSide:
         self._post(self._on_fact, fact)
 
     def beat(self) -> bool:
-        is_inline = threading.get_ident() == self._thread_id
-        if not self._has_chores():
-            if is_inline:
-                GC.drain()
-                return True
-            if self._is_asleep():
-                self.lag.observe(0.0)
-                GC.drain()
-                return True
-        if is_inline:  # it would only find out that it is late itself
-            self._on_beat()
-        else:
-            self._post(self._take_beat, time.monotonic())
-        return False
+        if threading.get_ident() == self._thread_id:  # it would only find out that it is late itself
+            GC.drain()
+            if has_chores := self._has_chores():
+                self._on_beat()
+            return not has_chores
+        now = time.monotonic()
+        if not self._is_asleep():
+            self._chores_at = now + _CHORES_S
+            self._post(self._take_beat, now)
+            return False
+        self.lag.observe(0.0)
+        GC.drain()
+        if now >= self._chores_at and self._has_chores():
+            self._chores_at = now + _CHORES_S
+            self._post(self._on_beat)
+        return True
 
     def where(self) -> str:
         """The innermost frames of the user's thread; inside C code, the frame that called it."""
@@ -120,6 +126,21 @@ class LoopSide:
             self._on_view(view)
 
     def _post(self, function: Callable[..., None], *arguments: Any) -> None:
-        # The loop is closed when a program forgot to stop its node: then nobody is left to tell.
-        with contextlib.suppress(RuntimeError):
-            self._loop.call_soon_threadsafe(function, *arguments)
+        """Wake the loop once for a row of calls: each wake-up is a system call, and hands the GIL over."""
+        self._posted.append((function, arguments))
+        if not self._is_woken:
+            self._is_woken = True
+            try:
+                self._loop.call_soon_threadsafe(self._take_posted)
+            except RuntimeError:  # a program forgot to stop its node, and nobody is left to tell
+                self._posted.clear()
+                self._is_woken = False
+
+    def _take_posted(self) -> None:
+        self._is_woken = False
+        for _ in range(len(self._posted)):
+            function, arguments = self._posted.popleft()
+            try:
+                function(*arguments)
+            except Exception as error:  # as the loop treats a callback: the rest of the row still runs
+                self._loop.call_exception_handler({"message": f"{function!r} has failed", "exception": error})

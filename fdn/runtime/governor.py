@@ -31,6 +31,8 @@ __all__ = ("PROBE", "FlowStats", "Governor")
 PROBE: Final = "fdn.probe"
 _BUSY_S: Final = 0.05  # between two looks while any link is in use
 _IDLE_S: Final = 0.5
+_RESTING_S: Final = 2.0
+_RESTS_AFTER_S: Final = 10.0  # without a busy link
 _LITTLE: Final = 32  # messages between two looks that make no link busy
 _LITTLE_BYTES: Final = 64 * 1024
 _MESSAGES_MIN: Final = 64  # what a link may always have under way, if the peer lets it
@@ -285,7 +287,9 @@ class Governor:
         if self._acts:
             for first, (size, held_up, waits) in totals.items():
                 self._tune(first, TunerSample(seconds, size, held_up, waits))
-        self._timer = self._loop.call_later(_BUSY_S if busy else _IDLE_S, self._look) if seen else None
+        is_resting = all(now - flow.used_at > _RESTS_AFTER_S for flow in self._flows.values())
+        pause_s = _BUSY_S if busy else _RESTING_S if is_resting else _IDLE_S
+        self._timer = self._loop.call_later(pause_s, self._look) if seen else None
 
     def _sample(
         self, link: Link, flow: _Flow, stats: ConnectionStats, before: ConnectionStats, messages: int, seconds: float

@@ -33,7 +33,7 @@ __all__ = ("OVERLAY", "OVERLAY_FEATURE", "Overlays", "OverlaysOwner", "shape_nam
 
 OVERLAY = "fdn.overlay"
 OVERLAY_FEATURE = "overlay"  # in HELLO and WELCOME: speaks of overlays, and passes broadcasts on
-_SHUFFLE_INTERVAL_S = 30.0  # rarer than in the paper: membership already removes the dead from passive views
+_SHUFFLE_INTERVAL_S = 120.0  # rarer than in the paper: membership already removes the dead from passive views
 _GROWN_DIRECT_MIN = 100  # a program that chose no topology keeps the full mesh's guarantees at a full mesh's sizes
 _HISTORY_MAX = 32
 _KEY = "fdn/topology"  # of what consensus has decided

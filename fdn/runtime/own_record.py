@@ -61,14 +61,22 @@ class OwnRecord:
         self._timer: asyncio.TimerHandle | None = None
         self._is_watching = False
         self._asleep_count = 0
+        self._is_starved: Callable[[], bool] = bool
 
-    def start(self, on_timer: Callable[[float], None], may_rest: Callable[[], bool] = bool) -> None:
+    def start(
+        self,
+        on_timer: Callable[[float], None],
+        may_rest: Callable[[], bool] = bool,
+        is_starved: Callable[[], bool] = bool,
+    ) -> None:
         """Begin to watch the user's loop.
 
         Args:
             on_timer: Gets the due time of each beat, which shows this loop's lag.
             may_rest: Returns whether a sleeping loop may get its beats with `on_wake` only.
+            is_starved: Returns whether the machine lacks processors. All its loops then stall, which is no news.
         """
+        self._is_starved = is_starved
         self._may_rest = may_rest
         self._report_timer = on_timer
         self._is_watching = True
@@ -109,6 +117,8 @@ class OwnRecord:
     def publish(self) -> None:
         """Say it all again."""
         state = NodeState.DRAINING if self._draining else self.watch.state
+        if state is NodeState.STALLED and self._is_starved():
+            state = NodeState.SERVING
         lag_ms = int(self.watch.lag_s(self._loop.time()) * 1000) if state is not NodeState.SERVING else 0
         record = NodeRecord(
             state, lag_ms, self._offers, self._standing, self._parts, os.getpid(), __version__, self._adapts

@@ -83,7 +83,7 @@ class CorePump:
         settled: Called when nothing is left to be done; what it feeds is done, too.
 
     Attributes:
-        on_wake: Called whenever the timer has woken the loop, for work that needs no timer of its own.
+        on_wake: Called first whenever the timer has woken the loop, for work that needs no timer of its own.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, settled: Callable[[], None]) -> None:
@@ -204,11 +204,11 @@ class CorePump:
             self.run(lambda: None)  # notices it
         self._cancel_timer()  # it has ended
         try:
+            self.on_wake()
             for driven in self._driven:
                 due = self._due(driven)
                 if due is not None and due <= now:
                     driven.feed(Tick())
-            self.on_wake()
         finally:  # a fault in one core must not stop the clock of all
             if not self._looks_soon:
                 self.set_timer()

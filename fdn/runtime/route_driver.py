@@ -12,6 +12,7 @@ from fdn.runtime.pump import CorePump
 from fdn.settings import RelaySettings
 from fdn.topologies import relay, swim
 from fdn.topologies.identity import NodeId
+from fdn.topologies.sizes import LARGE_MEMBERS
 
 __all__ = ("RELAY", "RELAY_FEATURE", "RouteDriver")
 
@@ -43,10 +44,12 @@ class RouteDriver:
         self.core: relay.RelayRoutes | None = None
         self.feed: Callable[[Any], None] = lambda message: None
 
-    def start(self, node: NodeId, settings: RelaySettings, rng: random.Random) -> None:
+    def start(self, node: NodeId, settings: RelaySettings, rng: random.Random, is_patient: Callable[[], bool]) -> None:
         """Start the core, if the settings enable relaying."""
         if settings.enabled:
-            self.core = relay.RelayRoutes(node, _relay_settings(settings), rng)
+            self.core = relay.RelayRoutes(
+                node, _relay_settings(settings), rng, lambda: len(self._claims) >= LARGE_MEMBERS, is_patient
+            )
             self.feed = self._pump.drive(self.core, self._carry_out).feed
 
     def explain(self) -> list[dict[str, Any]]:

@@ -132,7 +132,7 @@ class _Node:
         self.swim = swim.Swim(me, swim.SwimSettings() if is_guarded else unguarded, rng)
         self.swim.handle(swim.Neighbours(frozenset()), 0.0)
         large = LARGE_MEMBERS if is_guarded else 1 << 30
-        views = HyParViewSettings(shuffle_interval_s=30.0, large_members=large)
+        views = HyParViewSettings(shuffle_interval_s=120.0, large_members=large)
         self._overlay = HyParView(Peer(name, me.incarnation, me.endpoints), views, rng, self._is_crowded)
         self._neighbours: frozenset[NodeId] = frozenset()
         self._links: dict[NodeId, _Link] = {}

@@ -13,7 +13,7 @@ The driver's duties, in order:
 """
 
 import random
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final, assert_never
 
@@ -46,6 +46,7 @@ Route = tuple[NodeId, ...]
 
 _DIRECT: Final[Route] = ()
 _PATIENCE_ROUND_TRIPS: Final = 10  # of a path, for which the direct route must be down before the path replaces it
+_REST_INTERVALS: Final = 5
 
 # -- inputs
 
@@ -147,6 +148,7 @@ class _Target:
         self.route = _DIRECT
         self.since: float | None = None  # for so long another way has been better
         self.down_since: float | None = None
+        self.rests_until = 0.0
         self.relays_from = 0.0  # when our link to it may be part of a path again, after it was down
         self.why = "no problem was detected"
 
@@ -158,9 +160,21 @@ class RelayRoutes:
         me: Our node id.
         settings: See there.
         rng: Whom to ask, and the first sequence number.
+        is_large: Returns whether the cluster is large. A direct way that works is then measured less often.
+        is_patient: Returns whether all members are slow. Only a lost link then starts a search for a path, because
+            each search makes more members slow.
     """
 
-    def __init__(self, me: NodeId, settings: RouteSettings, rng: random.Random) -> None:
+    def __init__(
+        self,
+        me: NodeId,
+        settings: RouteSettings,
+        rng: random.Random,
+        is_large: Callable[[], bool] = bool,
+        is_patient: Callable[[], bool] = bool,
+    ) -> None:
+        self._is_large = is_large
+        self._is_patient = is_patient
         self._me = me
         self._settings = settings
         self._rng = rng
@@ -341,7 +355,10 @@ class RelayRoutes:
         self._decide(path.target, target, now)
 
     def _on_tick(self, now: float) -> None:
+        is_patient, is_large = self._is_patient(), self._is_large()
         for node, target in list(self._targets.items()):
+            if is_patient:
+                target.direct.forget()
             target.direct.expire(now, self._settings.timeout_s)
             for seq, (peer, sent) in list(target.questions.items()):
                 if now - sent >= self._settings.timeout_s:
@@ -350,6 +367,10 @@ class RelayRoutes:
             if not target.used and target.asked_until <= now:
                 self._drop(node, target)
                 continue
+            is_quiet = not (self._is_down(node, target) or target.route or target.direct.missed or target.since)
+            if is_quiet and (is_patient or (is_large and now < target.rests_until)):
+                continue
+            target.rests_until = now + _REST_INTERVALS * self._settings.interval_s
             if node in self._up:
                 self._seq += 1
                 target.direct.on_sent(self._seq, now)

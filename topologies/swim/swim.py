@@ -239,6 +239,8 @@ class Swim:
         """
         if isinstance(input, Late):  # before the probes that begin again after a pause
             self._awareness.late(input.lag_s / self._settings.ack_timeout_s)
+        elif isinstance(input, Starved):
+            self._admission.starved_at = now
         self._allow_for_pause(now)
         match input:
             case Tick():
@@ -256,9 +258,7 @@ class Swim:
                 self._on_leave(reason)
             case Told(claims):
                 self._on_told(claims, now)
-            case Starved():
-                self._admission.starved_at = now
-            case Late():
+            case Late() | Starved():
                 pass
             case _:
                 assert_never(input)
@@ -321,7 +321,7 @@ class Swim:
 
     def _come_back(self, lag_s: float, now: float) -> None:
         """After a pause in which others must have accused us: refute before we are told, and hear what we missed."""
-        if now < self._back_again_at:  # it is always late: to tell everybody each time would make all of them later
+        if now < self._back_again_at or self.is_starved(now):  # telling everybody would make all of them later
             return
         self._back_again_at = now + _PAUSES_APART * self._settings.probe_interval_s
         former = self.me

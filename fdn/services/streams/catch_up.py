@@ -19,6 +19,7 @@ __all__ = ("CatalogCatchUp",)
 
 _PAGE_ROWS: Final = 200
 _RETRY_S: Final = 0.1
+_RETRY_S_MAX: Final = 1.0
 _Planned = dict[str, tuple[str, ...]]  # subjects by stream
 
 
@@ -77,8 +78,10 @@ class CatalogCatchUp:
         """Fetch until this node is not behind."""
         if not self._catalog.serial or self._unread():  # otherwise the watch usually brings the change
             await self.pull()
+        pause_s = _RETRY_S
         while self.is_behind:
-            await asyncio.sleep(_RETRY_S)
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, _RETRY_S_MAX)
             if self.is_behind:
                 await self.pull()
 

@@ -128,7 +128,7 @@ async def test_a_large_message_reaches_a_member_whose_link_has_closed():
 async def test_a_starved_joiner_outlasts_its_time_limit_once_its_seed_has_answered(monkeypatch, is_starved):
     take_in, loop = ControlPlane._take_in, asyncio.get_running_loop()
     heard_from = loop.time() + 5
-    monkeypatch.setattr(ControlPlane, "_is_starved", lambda _: is_starved)
+    monkeypatch.setattr(ControlPlane, "is_starved", lambda _: is_starved)
     monkeypatch.setattr(ControlPlane, "_take_in", lambda *given: loop.call_at(heard_from, take_in, *copied(*given)))
 
     def copied(plane, sender, protocol, body):
