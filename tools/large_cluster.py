@@ -94,9 +94,10 @@ def run(arguments: Sequence[str]) -> int:
     result |= {"killed": options.kill, "load_average": round(psutil.getloadavg()[0], 1), **dict.fromkeys(_FIGURES)}
     hosts: list[_Host] = []
     former = signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
-    with tempfile.TemporaryDirectory(prefix="fdn-crowd-") as folder:
+    with tempfile.TemporaryDirectory(prefix="fdn-crowd-") as scratch:
+        (folder := (options.folder or Path(scratch)).absolute()).mkdir(parents=True, exist_ok=True)
         try:
-            _measure(Path(folder), hosts, options, result)
+            _measure(folder, hosts, options, result)
             result["failure"] = "living nodes were declared dead" if result["false_deaths"] else ""
         except (AssertionError, OSError, Error, psutil.NoSuchProcess) as error:
             result["failure"] = str(error) or type(error).__name__
@@ -237,7 +238,10 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--agree-timeout", type=duration, default=10.0, help="limit for agreeing on the deaths (10s)")
     parser.add_argument("--join-timeout", type=duration, default=100.0, help="the nodes' join_timeout_s (100s)")
     parser.add_argument("--json", action="store_true", help="print JSON")
+    parser.add_argument("--folder", type=Path, help="keep logs and data in this new folder")
     options = parser.parse_args(arguments)
+    if options.folder is not None and options.folder.exists():
+        parser.error(f"{options.folder} exists; name a new folder")
     if options.kill is None:
         options.kill = max(1, options.nodes // 4)
     if not 0 < options.kill < options.nodes:

@@ -15,7 +15,8 @@ import fdn
 
 __all__ = ("Crowd", "app", "level", "square")
 
-_PAUSE_S: Final = 0.25  # between two reports
+_PAUSE_S: Final = 0.5  # between two reports
+_QUIET_S: Final = 8.0  # after a change, until the views surely show it; then the reporter sleeps
 
 app = fdn.App("crowd")
 
@@ -59,16 +60,19 @@ async def _serve(plan: dict[str, Any]) -> None:
     logging.getLogger("fdn").addHandler(changes)
     nodes = [fdn.Node(*[app] * plan["features"], **settings) for settings in plan["nodes"]]
     await asyncio.gather(*(node.start() for node in nodes))
+    written, quiet_s = "", 0.0
     while True:
-        changes.happened.clear()
         views = [[member for member in node.members() if member.status in ("alive", "suspect")] for node in nodes]
         is_whole = all(member.reachable and member.pid for view in views for member in view)
         report = {"endpoint": nodes[0].endpoint, "seen": [len(view) for view in views], "whole": is_whole}
-        path.with_suffix(".new").write_text(json.dumps(report | changes.counts))
-        os.replace(path.with_suffix(".new"), path)
-        await asyncio.sleep(_PAUSE_S)
-        if is_whole and views == [[it for it in node.members() if it.status in ("alive", "suspect")] for node in nodes]:
+        if (text := json.dumps(report | changes.counts)) != written:
+            path.with_suffix(".new").write_text(written := text)
+            os.replace(path.with_suffix(".new"), path)
+        if is_whole and quiet_s >= _QUIET_S:
             await changes.happened.wait()
+        quiet_s = 0.0 if changes.happened.is_set() else quiet_s + _PAUSE_S
+        changes.happened.clear()
+        await asyncio.sleep(_PAUSE_S)
 
 
 if __name__ == "__main__":

@@ -353,7 +353,7 @@ class Leadership:
         if state.now >= self._gives_up_at():
             self.resignation = Resignation(Cause.QUORUM_LOST, f"nothing heard from {', '.join(self._silent())}")
             return
-        if state.now >= state.disk_silent_since + state.settings.disk_timeout_s:
+        if state.now >= state.disk_hangs_at:
             self._hand_over(Cause.STORAGE_HANGS)
             return
         if state.now >= self._heartbeat_at:
@@ -391,7 +391,7 @@ class Leadership:
             self._replication.due_at,
             self._heartbeat_at,
             self._gives_up_at(),
-            self._state.disk_silent_since + self._state.settings.disk_timeout_s,
+            self._state.disk_hangs_at,
             self._transfer.deadline if self._transfer is not None else math.inf,
             self._change.deadline if self._change is not None and self._change.is_catching_up else math.inf,
             *self._replication.deadlines(),

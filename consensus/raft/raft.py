@@ -192,7 +192,7 @@ class Raft:
         return state.flush()
 
     def bear_silence(self, extra_s: float) -> None:
-        """Wait so much longer for a silent leader, or for a silent majority. Votes and leases do not change."""
+        """Wait so much longer for a silent leader, majority or disk. Votes and leases do not change."""
         self._state.patience_s = extra_s
 
     def next_deadline(self) -> float | None:

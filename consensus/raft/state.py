@@ -121,12 +121,17 @@ class State:
         return len(self._reads)
 
     @property
+    def disk_hangs_at(self) -> float:
+        """From when a disk that finishes nothing counts as hanging."""
+        return self.disk_silent_since + self.settings.disk_timeout_s + self.patience_s
+
+    @property
     def may_campaign(self) -> bool:
         """Whether we would be of use as a leader.
 
         One whose disk hangs could not even keep its own vote, and one that still loads a snapshot would answer nobody.
         """
-        hangs = self.now >= self.disk_silent_since + self.settings.disk_timeout_s
+        hangs = self.now >= self.disk_hangs_at
         is_able = not (hangs or self.is_impaired or self._waits_for_snapshot)
         return is_able and self.configuration.may_lead(self.me)
 

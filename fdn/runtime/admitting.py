@@ -14,6 +14,7 @@ __all__ = ("RECORDS", "SWIM", "Admitting")
 SWIM: Final = "fdn.swim"
 RECORDS: Final = "fdn.records"
 _RECORD_BYTES_MAX: Final = records.RecordsSettings().record_bytes_max
+_DIRECT_MAX: Final = 32  # members that hear directly; their tree may not exist yet if the batch has ended a full mesh
 _RECENT_S: Final = 15.0  # for which a joiner may still lack the neighbours that pass broadcasts on
 _BODY_BYTES_MAX: Final = 48 * 1024  # fits into a broadcast
 
@@ -64,7 +65,8 @@ class Admitting:
         self._recent = {node: at for node, at in self._recent.items() if now - at < _RECENT_S}
         earlier = {node for node, claim in self._claims.items() if is_live(claim)} - set(joiners)
         for protocol, body in news:
-            has_tree = not earlier <= self._recent.keys() and self._broadcast(protocol, body)
+            is_many = len(earlier - self._recent.keys()) > _DIRECT_MAX
+            has_tree = is_many and self._broadcast(protocol, body)
             for node in sorted(earlier & self._recent.keys() if has_tree else earlier):
                 self._send(node, protocol, body)
         self._recent |= dict.fromkeys(joiners, now)
