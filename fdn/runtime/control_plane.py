@@ -599,9 +599,13 @@ class ControlPlane:
         self._joiner.on_member_changed(change)
         self._publish_change(change)
         if is_live(change.after) and not is_live(change.before):
-            self._driven[RECORDS].feed_now(records.PeerAlive(change.subject, is_restarted(change)))
-            if not is_batched and self.links.is_open(change.subject, Channel.GOSSIP):
-                self._on_within_earshot(change.subject)
+            alive = records.PeerAlive(change.subject, is_restarted(change))
+            if is_batched:  # its record follows within this step
+                self._driven[RECORDS].feed_now(alive)
+            else:
+                self._feed(RECORDS, alive)
+                if self.links.is_open(change.subject, Channel.GOSSIP):
+                    self._on_within_earshot(change.subject)
         if is_ours_to_tell(change, NodeId(self._identity.node)) and not self._is_left_to_gossip(change):
             self._broadcast_claim(change.after)
         if not is_live(change.after):

@@ -32,7 +32,7 @@ PROBE: Final = "fdn.probe"
 _BUSY_S: Final = 0.05  # between two looks while any link is in use
 _IDLE_S: Final = 0.5
 _RESTING_S: Final = 2.0
-_RESTS_AFTER_S: Final = 10.0  # without a busy link
+_RESTS_AFTER_S: Final = 10.0  # without a new or busy link
 _LITTLE: Final = 32  # messages between two looks that make no link busy
 _LITTLE_BYTES: Final = 64 * 1024
 _MESSAGES_MIN: Final = 64  # what a link may always have under way, if the peer lets it
@@ -131,12 +131,18 @@ class Governor:
         self._tuners: dict[Link, Tuner] = {}  # by lane 0
         self._looked_at = 0.0
         self._is_closed = False
+        self._rests_at = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
         """Look at the links at intervals, until none is open. Call it whenever a link opens."""
-        if self._timer is None and not self._is_closed:
-            self._looked_at = self._loop.time()
+        now = self._loop.time()
+        was_resting, self._rests_at = now >= self._rests_at, now + _RESTS_AFTER_S
+        if (self._timer is None or was_resting) and not self._is_closed:
+            if self._timer is None:
+                self._looked_at = now
+            else:
+                self._timer.cancel()
             self._timer = self._loop.call_later(_IDLE_S / 2, self._look)
 
     def close(self) -> None:
@@ -287,8 +293,8 @@ class Governor:
         if self._acts:
             for first, (size, held_up, waits) in totals.items():
                 self._tune(first, TunerSample(seconds, size, held_up, waits))
-        is_resting = all(now - flow.used_at > _RESTS_AFTER_S for flow in self._flows.values())
-        pause_s = _BUSY_S if busy else _RESTING_S if is_resting else _IDLE_S
+        self._rests_at = now + _RESTS_AFTER_S if busy else self._rests_at
+        pause_s = _BUSY_S if busy else _IDLE_S if now < self._rests_at else _RESTING_S
         self._timer = self._loop.call_later(pause_s, self._look) if seen else None
 
     def _sample(

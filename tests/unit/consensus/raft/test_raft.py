@@ -471,6 +471,19 @@ def test_a_leader_without_a_quorum_steps_down_and_says_who_is_missing():
     assert cluster.answer(request).outcome is RequestOutcome.UNKNOWN
 
 
+def test_patient_members_bear_a_silence_and_then_elect_as_usual():
+    cluster = Cluster("abc")
+    cluster.elect("a")
+    for name in "abc":
+        cluster[name].bear_silence(5.0)
+    cluster.isolate("a")
+    cluster.elapse(4.0)
+    assert [cluster[name].status().leader for name in "abc"] == ["a"] * 3
+    cluster.elapse(3.0)
+    assert cluster["a"].status().role is not RaftRole.LEADER
+    assert cluster.leader() in ("b", "c")
+
+
 def test_with_one_it_does_not():
     cluster = Cluster("abc")
     cluster.elect("a")

@@ -124,13 +124,16 @@ def test_a_sleeping_loop_is_not_woken_unless_it_has_chores_and_a_blocked_one_is_
 
 async def beat_a_sleeping_and_a_blocked_loop():
     loop, chores = asyncio.get_running_loop(), []
-    side = LoopSide(loop, threading.get_ident(), print, print, lambda: None, lambda: bool(chores))
+    done = threading.Event()
+    side = LoopSide(loop, threading.get_ident(), print, print, done.set, lambda: bool(chores))
     blocked, released = threading.Event(), threading.Event()
 
     def control():
         eventually("the loop counts as idle", side.beat)
+        asyncio.run_coroutine_threadsafe(asyncio.sleep(0), loop).result(20)  # behind the beats that were posted
+        done.clear()
         chores.append("a link")
-        assert not side.beat()
+        eventually("the chores are done", lambda: side.beat() and done.is_set())
         chores.clear()
         eventually("the loop counts as idle again", side.beat)
         loop.call_soon_threadsafe(lambda: (blocked.set(), released.wait(20)))
@@ -140,3 +143,20 @@ async def beat_a_sleeping_and_a_blocked_loop():
         return answers
 
     assert await loop.run_in_executor(None, control) == [False] * 3
+
+
+def test_a_row_of_facts_wakes_the_loop_once_and_survives_a_failing_reader():
+    class Loop:
+        def __init__(self):
+            self.callbacks, self.faults = [], []
+            self.call_soon_threadsafe, self.call_exception_handler = self.callbacks.append, self.faults.append
+
+    loop, read = Loop(), []
+    side = LoopSide(loop, 0, print, lambda fact: read.append(1 / fact), print)
+    for fact in (1, 0, 2):
+        side.fact(fact)
+    (callback,) = loop.callbacks
+    callback()
+    assert (read, len(loop.faults)) == ([1.0, 0.5], 1)
+    side.fact(4)
+    assert len(loop.callbacks) == 2

@@ -66,3 +66,15 @@ async def test_a_problem_is_shortened_when_offers_fill_the_record():
     own.offer(msgspec.msgpack.encode(bytes(RecordsSettings().record_bytes_max - 256)), draining=False)
     own.stand(Standing(problems={"storage": "x" * 600}))
     assert said[-1].standing.problems == {"storage": "see its log"}
+
+
+@virtual
+async def test_a_starved_machine_tells_of_a_wedged_loop_but_not_of_a_stalled_one() -> None:
+    side, said = UserLoop(), list[NodeRecord]()
+    settings = DataSettings(beat_interval_s=0.1, stall_warn_s=0.5, stall_max_s=5.0)
+    own = OwnRecord(settings, asyncio.get_running_loop(), side, said.append)
+    own.start(lambda due: None, is_starved=lambda: True)
+    await asyncio.sleep(6.0)
+    own.close()
+    assert [it.state for it in said] == [NodeState.SERVING, NodeState.WEDGED]
+    assert [fact.state for fact in side.facts] == [NodeState.STALLED, NodeState.WEDGED]

@@ -33,7 +33,9 @@ class Node:
     """Core `a`, and a clock. Round trips over links are those of `rtt`; a peer without one does not answer."""
 
     def __init__(self, **settings: object) -> None:
-        self.core = RelayRoutes(A, RouteSettings(**settings) if settings else SETTINGS, random.Random(1))  # type: ignore[arg-type]
+        self.is_large = self.is_patient = False
+        chosen = RouteSettings(**settings) if settings else SETTINGS  # type: ignore[arg-type]
+        self.core = RelayRoutes(A, chosen, random.Random(1), lambda: self.is_large, lambda: self.is_patient)
         self.now = 0.0
         self.rtt: dict[NodeId, float] = {}
         self.paths: dict[tuple[NodeId, NodeId], tuple[NodeId, ...] | None] = {}
@@ -129,6 +131,29 @@ def test_a_direct_way_that_falls_silent_counts_as_down():
     assert node.routes == {}  # two may be lost
     node.run(3.0)
     assert node.changes == [(C, (B,), "it does not answer directly")]
+
+
+def test_in_a_crowd_only_a_lost_link_starts_a_search():
+    node = meshed()
+    node.is_patient = True
+    del node.rtt[C]
+    node.run(30.0)
+    assert (node.asked, node.changes) == ([], [])
+    node.feed(LinksUp(frozenset((B, D))))
+    node.run(5.0)
+    assert node.changes == [(C, (B,), "the direct link is down")]
+
+
+def test_a_large_cluster_asks_less_about_a_slow_way_and_still_leaves_a_silent_one():
+    small, large = meshed(), meshed()
+    large.is_large = True
+    for node in (small, large):
+        node.rtt = dict.fromkeys((B, C, D), 0.05)
+        node.run(60.0)
+    assert 0 < 4 * len(large.asked) < len(small.asked)
+    large.rtt = {B: 0.001, D: 0.002}
+    large.run(12.0)
+    assert large.routes == {C: (B,)}
 
 
 def test_a_data_connection_that_cannot_be_had_is_gone_round():
