@@ -252,6 +252,7 @@ class Assembly:
             limits=limits,
         )
         links = self._data.links
+        links.is_starved = self._control.is_starved
         links.on_reached = lambda node, relays: self._host.post(self._control.routes.on_reached, node, relays)
         links.on_undeliverable = lambda node, relays: self._host.post(
             self._control.routes.on_undeliverable, node, relays

@@ -13,7 +13,7 @@ import msgspec
 
 from fdn.runtime.facts import DialFailed, Fact, HandshakeRefused, LinkDown, LinkUp, SettingsDiffer
 from fdn.runtime.greeting import Greeter
-from fdn.runtime.link import Link
+from fdn.runtime.link import CROWD_PATIENCE, Link
 from fdn.runtime.mesh_pacer import MeshPacer
 from fdn.runtime.sessions import Session, Sessions, SessionsStats
 from fdn.settings import LinkSettings
@@ -42,7 +42,6 @@ _CORE = int(Kind.CORE)
 _ASIDES_MAX = 64
 _SILENT_MAX = 1024  # addresses of which we remember why nobody answers
 _PASSING_MAX = 1024  # links to members that are no neighbours, for a request or a probe
-_CROWD_PATIENCE = 8  # times `links.handshake_timeout_s`, for a peer that may be busy with a crowd
 _PASSING_S = 2.5  # without a message, after which such a link is closed
 
 
@@ -435,7 +434,7 @@ class ControlLinks:
             loop=self._loop,
             rng=self._rng,
         )
-        link.patience = lambda: _CROWD_PATIENCE if endpoint in self._slow or self._is_patient() else 1
+        link.patience = lambda: CROWD_PATIENCE if endpoint in self._slow or self._is_patient() else 1
         return link
 
     def on_link_open(self, link: Link, welcome: Welcome) -> None:
@@ -555,7 +554,7 @@ class ControlLinks:
     def _sweep(self) -> None:
         """Close the links that nobody has used since the last look. A crowd looks less often: it would dial again."""
         self._sweeper = None
-        self._skipped_sweeps = (self._skipped_sweeps + 1) % _CROWD_PATIENCE if self._is_patient() else 0
+        self._skipped_sweeps = (self._skipped_sweeps + 1) % CROWD_PATIENCE if self._is_patient() else 0
         for link, sent_before in [] if self._skipped_sweeps else list(self._passing.items()):
             sent = -1 if link.connection is None else link.connection.stats().messages_sent
             if link.connection is not None and sent == sent_before:

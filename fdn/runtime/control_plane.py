@@ -147,7 +147,7 @@ class ControlPlane:
         self._cut_off = CutOffNotices(lambda: self.links.send_clients(Envelope(Kind.CORE, "fdn.cut_off")))
         self._malformed = self._unknown_kinds = 0
         self._load_due_at = loop.time()
-        self._closed = self._is_in_touch = self._is_newcomer = False
+        self._closed = self._is_in_touch = self._is_newcomer = self._was_overloaded = False
 
     # -- life
 
@@ -524,7 +524,8 @@ class ControlPlane:
         self._own.on_wake()
         if (now := self._loop.time()) >= self._load_due_at:
             self._load_due_at = now + self._ack_timeout_s
-            if self._is_overloaded():
+            was_overloaded, self._was_overloaded = self._was_overloaded, self._is_overloaded()
+            if was_overloaded and self._was_overloaded:  # one look may meet timers that fire together
                 self._feed(SWIM, swim.Starved())
 
     def _on_late(self, lag_s: float) -> float:

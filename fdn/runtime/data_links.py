@@ -12,7 +12,7 @@ from fdn.runtime.data_routes import DataRoutes, Relays
 from fdn.runtime.facts import Fact, HandshakeRefused, LinkDown, LinkUp
 from fdn.runtime.greeting import Greeter
 from fdn.runtime.lanes import Lanes
-from fdn.runtime.link import Link, LinkOwner, LinkState
+from fdn.runtime.link import CROWD_PATIENCE, Link, LinkOwner, LinkState
 from fdn.runtime.relaying import Relaying
 from fdn.runtime.sessions import Session
 from fdn.runtime.view import EMPTY_VIEW
@@ -103,6 +103,7 @@ class DataLinks:
         self.lender: Callable[[str], Lender | None] = lambda peer: None
         self.on_opened: Callable[[], None] = lambda: None
         self.on_rerouted: Callable[[str], None] = lambda node: None
+        self.is_starved: Callable[[], bool] = bool  # whether the machine lacks processors
         self.on_reached: Callable[[str, Relays], None] = lambda node, relays: None
         self.on_undeliverable: Callable[[str, Relays], None] = lambda node, relays: None
         self.relaying = Relaying(
@@ -301,7 +302,7 @@ class DataLinks:
         transport: Transport,
         owner: LinkOwner | None = None,
     ) -> Link:
-        return Link(
+        link = Link(
             transport=transport,
             channel=channel,
             endpoint=endpoint,
@@ -315,6 +316,8 @@ class DataLinks:
             lane=lane,
             compresses=self._compresses.get(channel, False),
         )
+        link.patience = lambda: CROWD_PATIENCE if self.is_starved() else 1
+        return link
 
     def _lanes_behind(self, first: Link) -> Lanes:
         def make(lane: int) -> Link:

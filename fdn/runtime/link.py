@@ -30,8 +30,9 @@ from fdn.transports.transport import Batch, Connection, ConnectionEvent, EventKi
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.handshake import Bye, Refused, RefusedCode, Role, Welcome, common_version
 
-__all__ = ("Link", "LinkOwner", "LinkState")
+__all__ = ("CROWD_PATIENCE", "Link", "LinkOwner", "LinkState")
 
+CROWD_PATIENCE = 8  # times `links.handshake_timeout_s`, for a peer that may be busy with a crowd
 _log = logging.getLogger(__name__)
 _welcome_decoder = msgspec.msgpack.Decoder(Welcome)
 _refused_decoder = msgspec.msgpack.Decoder(Refused)

@@ -357,7 +357,7 @@ class RelayRoutes:
     def _on_tick(self, now: float) -> None:
         is_patient, is_large = self._is_patient(), self._is_large()
         for node, target in list(self._targets.items()):
-            if is_patient:
+            if is_patient and not target.route:
                 target.direct.forget()
             target.direct.expire(now, self._settings.timeout_s)
             for seq, (peer, sent) in list(target.questions.items()):
@@ -371,7 +371,8 @@ class RelayRoutes:
             if is_quiet and (is_patient or (is_large and now < target.rests_until)):
                 continue
             target.rests_until = now + _REST_INTERVALS * self._settings.interval_s
-            if node in self._up:
+            # Where links are few, a relayed member may have none: only a probe can open the way back.
+            if node in self._up or (target.route and not self._is_cut(node)):
                 self._seq += 1
                 target.direct.on_sent(self._seq, now)
                 self._send(node, Probe(self._seq))
@@ -401,7 +402,8 @@ class RelayRoutes:
             self._out.append(RouteChanged(node, target.route, _DIRECT, "not in use any more"))
 
     def _is_down(self, node: NodeId, target: _Target) -> bool:
-        return self._is_cut(node) or not target.connects or target.direct.missed >= self._settings.missed_max
+        is_silent = not target.connects or target.direct.missed >= self._settings.missed_max
+        return self._is_cut(node) or (is_silent and (bool(target.route) or not self._is_patient()))
 
     def _is_cut(self, node: NodeId) -> bool:
         """Whether there should be a link to it, and is none."""

@@ -137,6 +137,7 @@ def test_in_a_crowd_only_a_lost_link_starts_a_search():
     node = meshed()
     node.is_patient = True
     del node.rtt[C]
+    node.feed(InUse({C: False}))
     node.run(30.0)
     assert (node.asked, node.changes) == ([], [])
     node.feed(LinksUp(frozenset((B, D))))
@@ -154,6 +155,17 @@ def test_a_large_cluster_asks_less_about_a_slow_way_and_still_leaves_a_silent_on
     large.rtt = {B: 0.001, D: 0.002}
     large.run(12.0)
     assert large.routes == {C: (B,)}
+
+
+def test_a_member_without_a_standing_link_is_reached_directly_again():
+    node = meshed()
+    node.feed(LinksUp(frozenset((B, D)), down=frozenset()))
+    node.feed(InUse({C: False}))
+    node.run(5.0)
+    assert node.routes == {C: (B,)}
+    node.feed(InUse({C: True}))
+    node.run(5.0)
+    assert node.changes[1:] == [(C, (), "the direct route is good again")]
 
 
 def test_a_data_connection_that_cannot_be_had_is_gone_round():
