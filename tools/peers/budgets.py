@@ -139,7 +139,8 @@ def _agreement(figures: _Figures) -> tuple[str, bool]:
         raise _Missing(f"only {nodes} nodes ran")
     if cluster["agreed_s"] is None:
         return "not formed" if cluster["formed_s"] is None else "not agreed", False
-    return f"formed in {cluster['formed_s']:g} s, agreed in {cluster['agreed_s']:g} s", True
+    formed_s, agreed_s = cluster["formed_s"], cluster["agreed_s"]
+    return f"formed in {formed_s:g} s, agreed in {agreed_s:g} s", formed_s <= 100 and agreed_s <= 10
 
 
 def _shared(figures: _Figures) -> tuple[str, bool]:
@@ -271,7 +272,7 @@ BUDGETS: Final[tuple[tuple[str, str, _Judge], ...]] = (
     ("`fdn --help`, beside `import asyncio`", "1.5x at most", _start("help_ms", 1.5)),
     ("idle member, processor time", "0.35 % of a core", _idle("idle_cpu", 0.35, "%")),
     ("idle member, resident memory", "38 MB", _idle("idle_rss_mb", 38, "MB")),
-    ("200 real nodes, then 50 killed", "form a cluster, and agree", _agreement),
+    ("200 real nodes, then 50 killed", "form in 100 s, agree in 10 s", _agreement),
 )
 
 

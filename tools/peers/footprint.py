@@ -35,7 +35,8 @@ def imports(rounds: int) -> dict[str, float]:
 
 def cluster(nodes: int, idle_s: float) -> dict[str, Any]:
     """The result of `soak cluster`. It is empty if the soak cannot run, as without enough memory."""
-    options = (f"--nodes={nodes}", f"--settle={idle_s}s", f"--idle={idle_s}s", "--json")
+    options: tuple[str, ...] = (f"--nodes={nodes}", f"--settle={idle_s}s", f"--idle={idle_s}s", "--json")
+    options += ("--timeout=240s", "--agree-timeout=60s")  # a miss still gives its figure
     root = Path(__file__).parents[2]
     done = subprocess.run([sys.executable, "-c", _SOAK, *options], cwd=root, stdout=subprocess.PIPE, check=False)
     return dict(json.loads(done.stdout or "{}"))
