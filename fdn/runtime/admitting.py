@@ -54,6 +54,10 @@ class Admitting:
         """Remove and return the records of these joiners."""
         return [records.RecordReceived(node, self._waiting.pop(node)) for node in joiners if node in self._waiting]
 
+    def is_recent(self, node: NodeId, now: float) -> bool:
+        """Whether this member has just joined in one of this node's batches."""
+        return node in self._recent and now - self._recent[node] < _RECENT_S
+
     def on_admitted(self, joiners: Sequence[NodeId], now: float) -> None:
         """Send the records first, so that a receiver knows what a member serves when it learns of the member."""
         snapshot = [records.encode(message) for message in self._held.snapshot(None, _BODY_BYTES_MAX)]

@@ -179,7 +179,8 @@ class ControlPlane:
         self._broadcasting = Broadcasting(
             node, identity.incarnation[0], pump, self.send_core, self._on_broadcast, self._repair
         )
-        self._admitting = Admitting(self._claims, self._records, self.send_core, self._broadcast_on_tree)
+        send_whole = functools.partial(self.send_core, is_whole=True)  # after a batch, the seed waits for a processor
+        self._admitting = Admitting(self._claims, self._records, send_whole, self._broadcast_on_tree)
         self.overlays = Overlays(me=me, settings=self._settings, links=self.links, pump=pump, rng=self._rng, owner=self)
         self.advising = Advising(
             self.overlays, pump, self._settings.overlay, self._swim.least_rtt_s, self.fact, self._is_patient
@@ -537,7 +538,8 @@ class ControlPlane:
             case swim.Send(peer, message):
                 if message is not self._encoded[0]:
                     self._encoded = message, swim.encode(message)
-                self.send_core(peer, SWIM, self._encoded[1])
+                is_joiner = self._admitting is not None and self._admitting.is_recent(peer, self._loop.time())
+                self.send_core(peer, SWIM, self._encoded[1], is_whole=is_joiner)
             case swim.Admitted():
                 self._on_admitted(effect)
             case swim.MemberChanged():

@@ -34,13 +34,22 @@ class MemberSender:
         envelope = Envelope(_CORE, protocol, 0, 0, None, msgspec.Raw(body))
         return self._links.send(node, _COORDINATION, envelope, claim.endpoints.get(_COORDINATION, ""))
 
-    def send_core(self, peer: NodeId, protocol: str, body: bytes, endpoints: Mapping[str, str] | None = None) -> None:
+    def send_core(
+        self,
+        peer: NodeId,
+        protocol: str,
+        body: bytes,
+        endpoints: Mapping[str, str] | None = None,
+        *,
+        is_whole: bool = False,
+    ) -> None:
         """Send a message of a core: at once, or in pieces when it is so long that it would hold up others.
 
         Args:
             endpoints: Of one that membership does not know.
+            is_whole: Never send pieces, which need further turns of this loop.
         """
-        if len(body) > self._bulk.settings.whole_bytes_max and self._links.speaks(peer, BULK_FEATURE):
+        if not is_whole and len(body) > self._bulk.settings.whole_bytes_max and self._links.speaks(peer, BULK_FEATURE):
             self._bulk.send(peer, protocol, body)
             return
         claim = self._claims.get(peer)

@@ -116,6 +116,7 @@ _SETTLED_INTERVALS = 3.0  # after the last arrival of a crowd, when views are co
 _BUSY_INTERVALS = 10.0  # for which a seed's announcement of a crowd, or an overloaded machine, counts
 _ANNOUNCE_INTERVALS = 7.0
 _BUSY = Gossip((), is_busy=True)
+_STARVED_TURNS_SKIPPED = 3
 _STRAY_RARER = 6
 _RING_AFTER = 3  # suspects at once, from which some members may have died with all their neighbours
 _EVERYBODY = NodeId("")  # who said what came by a broadcast
@@ -311,6 +312,8 @@ class Swim:
         if lag_s <= self._settings.ack_timeout_s:
             return
         self._pause_count += 1
+        if self.is_starved(last_now):  # the pause came from that, and has kept the driver from looking again
+            self._admission.starved_at = now
         self._suspicions.postpone(lag_s)
         if lag_s <= self._settings.probe_interval_s:
             self._prober.postpone(lag_s)
@@ -345,7 +348,10 @@ class Swim:
                 self._suspicions.extend(now, interval_s, self._settings.crowd_intervals_max * interval_s)
             if self.is_joining and (self.is_starved(now) or now < self._busy_until):
                 self._prober.skip_turn(now)  # hundreds of joiners would probe one seed
+            probes = self._prober.probes_count
             self._carry_out(self._prober.tick(now), now)
+            if self._prober.probes_count > probes and self.is_starved(now):  # silence proves little there anyway
+                self._prober.skip_turn(now + _STARVED_TURNS_SKIPPED * self._settings.probe_interval_s)
             if now < self._ring_at:
                 self._probe_successor(now)
             if now >= self._stray_at:

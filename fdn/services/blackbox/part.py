@@ -111,7 +111,7 @@ class BlackBoxPart(Part):
         memory = [*self._memory, (now, resident)]
         if count % _MEMORY_STEP == 0:
             self._memory.append((now, resident))
-        if not holders:
+        if not holders or (count % _MEMORY_STEP and kernel.control.is_starved()):
             return
         stacks = [stack for stack in folded_stacks(kernel.loop, _TASKS_MAX) if not stack.idle][:_STACKS_MAX]
         for stack in stacks:

@@ -3,9 +3,9 @@ import random
 import msgspec
 import pytest
 
-from fdn.topologies.swim import Admitted, MemberClaim, Met, Received, Send, Status, Swim, SwimSettings, Tick
+from fdn.topologies.swim import Admitted, MemberClaim, Met, Received, Send, Starved, Status, Swim, SwimSettings, Tick
 from fdn.topologies.swim.crowd import Admission
-from fdn.topologies.swim.messages import Gossip, PushPull
+from fdn.topologies.swim.messages import Ack, Gossip, Ping, PushPull
 
 
 def claim(name):
@@ -58,3 +58,25 @@ def test_a_node_of_an_earlier_release_never_waits():
     seed = seed_with_waiting_joiner()
     sent = [it.message for it in seed.handle(Met(claim("old")), 0.0) if isinstance(it, Send)]
     assert [type(it) for it in sent] == [PushPull]
+
+
+@pytest.mark.parametrize(("is_starved", "probes"), [(False, 20), (True, 5)])
+def test_a_starved_member_probes_less_often(is_starved, probes):
+    swim = Swim(claim("me"), SwimSettings(), random.Random(0))
+    swim.handle(Met(claim("other")), 0.0)
+    for now in range(1, 21):
+        if is_starved:
+            swim.handle(Starved(), now)
+        for effect in swim.handle(Tick(), now):
+            if isinstance(effect, Send) and isinstance(effect.message, Ping):
+                swim.handle(Received("other", Ack(effect.message.seq)), now)
+    assert swim.stats().probes == probes
+
+
+def test_a_long_wait_for_a_processor_does_not_end_the_starvation():
+    swim = Swim(claim("me"), SwimSettings(), random.Random(0))
+    swim.handle(Met(claim("other")), 0.0)
+    swim.handle(Starved(), 0.0)
+    swim.handle(Tick(), 14.0)
+    assert swim.is_starved(14.0)
+    assert swim.me.incarnation == (1, 0)
