@@ -712,6 +712,9 @@ class Swim:
         if after.status not in _LIVE:
             self._death_count += after.status is Status.DEAD
             self._told_all.pop(peer, None)
+            if now < self._ring_at + _SETTLED_INTERVALS * self._settings.probe_interval_s:
+                # Many deaths have torn the overlay, so some of their news may be lost. Compare once they have ended.
+                self._push_pull_at = now + 2 * _SETTLED_INTERVALS * self._settings.probe_interval_s
             self._prober.unwatch(peer)
             if is_neighbour:
                 self._news.follow(self._prober.watched)

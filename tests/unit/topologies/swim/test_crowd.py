@@ -3,9 +3,22 @@ import random
 import msgspec
 import pytest
 
-from fdn.topologies.swim import Admitted, MemberClaim, Met, Received, Send, Starved, Status, Swim, SwimSettings, Tick
+from fdn.topologies.swim import (
+    Admitted,
+    MemberClaim,
+    Met,
+    Neighbours,
+    Received,
+    Send,
+    Starved,
+    Status,
+    Swim,
+    SwimSettings,
+    Tick,
+    Told,
+)
 from fdn.topologies.swim.crowd import Admission
-from fdn.topologies.swim.messages import Ack, Gossip, Ping, PushPull
+from fdn.topologies.swim.messages import Ack, Compare, Gossip, Ping, PushPull
 
 
 def claim(name):
@@ -80,3 +93,18 @@ def test_a_long_wait_for_a_processor_does_not_end_the_starvation():
     swim.handle(Tick(), 14.0)
     assert swim.is_starved(14.0)
     assert swim.me.incarnation == (1, 0)
+
+
+def test_views_are_compared_soon_after_many_deaths():
+    swim, names = Swim(claim("me"), SwimSettings(), random.Random(0)), [f"n{number}" for number in range(200)]
+    swim.handle(Neighbours(frozenset({"n0"})), 0.0)
+    swim.handle(Told(tuple(map(claim, names))), 0.0)
+    compared = []
+    for now in range(1, 80):
+        for status in (Status.SUSPECT, Status.DEAD) if now == 60 else ():
+            swim.handle(Told(tuple(msgspec.structs.replace(claim(name), status=status) for name in names[1:9])), now)
+        for effect in swim.handle(Tick(), now):
+            if isinstance(effect, Send) and isinstance(effect.message, Ping):
+                swim.handle(Received(effect.peer, Ack(effect.message.seq)), now)
+            compared += [now] * (isinstance(effect, Send) and isinstance(effect.message, Compare))
+    assert [at for at in compared if at > 50] == [66]
