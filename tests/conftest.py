@@ -89,6 +89,14 @@ def pytest_collection_finish() -> None:
     gc.freeze()  # or each full garbage collection walks all collected tests, and stalls the nodes under test
 
 
+@pytest.fixture(scope="module", autouse=True)
+def own_garbage():
+    """Report an unclosed resource in the file that left it. Keep later collections short, or they stall real nodes."""
+    yield
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.fixture(scope="session", autouse=True)
 def nested_temp_root(tmp_path_factory):
     """Give each pytest that a test starts a private root. In the shared root, it deletes earlier suites for minutes."""

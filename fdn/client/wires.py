@@ -34,6 +34,8 @@ _HEARTBEAT_MS: Final = 1000
 _SILENCE_MS: Final = 5000
 _KEEPALIVE_S: Final = 5
 _UNACKNOWLEDGED_S: Final = 20  # after which the kernel ends a `data` or `events` connection
+# Held here, so that the collector cannot finalise a dropped client's context before `Wires.__del__` has ended it.
+_contexts: "set[zmq.Context[zmq.Socket[bytes]] | None]" = set()
 
 
 class _Wire:
@@ -176,6 +178,7 @@ class Wires:
         for name in (*self._open, *self._lookups):
             self._hang(name, None, _LINGER_MS)
         context, self._context = self._context, None
+        _contexts.discard(context)
         return context
 
     def close(self) -> None:
@@ -285,6 +288,7 @@ class Wires:
     def _dial(self, channel: str, endpoint: str) -> None:
         if self._context is None:
             self._context = zmq.Context(io_threads=1)
+            _contexts.add(self._context)
         if host := host_name(endpoint):
             from fdn.client.lookup import NameLookup  # a client that dials addresses needs no resolver
 

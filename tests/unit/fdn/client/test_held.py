@@ -69,6 +69,7 @@ def test_an_error_of_the_work_is_not_hidden_by_that_of_giving_back(agreeing: fdn
     async def work(client: fdn.Client, result: int) -> None:
         async with client.lock(f"hidden {result}") as lock:
             lock._steps.leave = refused  # type: ignore[method-assign]
+            lock._steps.ends_with_client = True  # or its renewals reopen the closed client
             assert result
 
     async def main() -> None:

@@ -174,4 +174,6 @@ async def test_a_clients_claim_gets_a_postponed_item_without_waiting():
             tries += await claim.release(done=False) is not None
         assert (tries, await sizes(client.queue("jobs"))) == (5, (0, 1))
         await cluster.advance(11)
-        assert await client.claim("queue", "jobs", waits=False).acquire()
+        claim = client.claim("queue", "jobs", waits=False)
+        assert await claim.acquire()
+        await claim.release()

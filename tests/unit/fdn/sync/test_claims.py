@@ -62,6 +62,7 @@ def test_an_error_of_the_work_is_not_hidden_by_that_of_giving_back(agreeing: fdn
     def work(client: fdn.sync.Client, result: int) -> None:
         with client.lock(f"hidden from threads {result}") as lock:
             lock._steps.leave = refused  # type: ignore[method-assign]
+            lock._steps.ends_with_client = True  # or its renewals reopen the closed client
             assert result
 
     with fdn.sync.Client(agreeing.endpoint) as client:
