@@ -15,12 +15,23 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, TypeVarTuple
 if TYPE_CHECKING:
     import asyncio
 
-__all__ = ("EXECUTOR", "OnDemandExecutor", "offload")
+__all__ = ("EXECUTOR", "DiskExecutor", "DiskThread", "OnDemandExecutor", "offload")
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
 _Ts = TypeVarTuple("_Ts")
 _Task = tuple[concurrent.futures.Future[Any], Callable[[], Any]]
+
+
+class DiskExecutor(concurrent.futures.Executor):
+    """An executor whose jobs are short and need no event loop. A loop with virtual time waits for each job."""
+
+
+class DiskThread(concurrent.futures.ThreadPoolExecutor, DiskExecutor):
+    """One thread that runs a store's jobs in order."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(1, name)
 
 
 class OnDemandExecutor(concurrent.futures.Executor):

@@ -8,7 +8,6 @@ limit. It never touches the disk itself, so a disk that hangs cannot stop it.
 """
 
 import asyncio
-import concurrent.futures
 import queue
 import threading
 import time
@@ -16,6 +15,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, Generic, Protocol, TypeVar
 
 from fdn.consensus.storage import StorageError
+from fdn.transports.offload import DiskThread
 
 __all__ = ("Disk", "StorageThread")
 
@@ -63,8 +63,8 @@ class StorageThread(Generic[_Write, _Opened]):
         self._storage = storage
         self._loop = loop
         self._on_failure = on_failure
-        self._log = concurrent.futures.ThreadPoolExecutor(1, thread_name_prefix=name)
-        self._files = concurrent.futures.ThreadPoolExecutor(1, thread_name_prefix=f"{name}-files")
+        self._log = DiskThread(name)
+        self._files = DiskThread(f"{name}-files")
         # Writes with their callbacks, and chores. None ends the thread's lingering.
         self._queue: queue.SimpleQueue[tuple[_Write | None, Callable[[], None]] | None] = queue.SimpleQueue()
         self._unreported = 0  # writes and chores

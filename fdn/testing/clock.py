@@ -1,7 +1,7 @@
 """Time that jumps: an event loop whose clock skips whatever nobody does anything in.
 
 A minute of heartbeats takes milliseconds, and comes out the same each time. Only threads still take real time, and
-while one works for the loop the clock stands still.
+while one works for the loop the clock stands still. The library's own disk jobs run one after another.
 """
 
 import asyncio
@@ -17,6 +17,7 @@ from typing import Any, Final, ParamSpec, TypeVar, TypeVarTuple
 
 from fdn.context import clock_var
 from fdn.durations import Duration, to_seconds
+from fdn.transports.offload import EXECUTOR, DiskExecutor
 
 __all__ = ("STARTS_AT", "VirtualLoop", "until", "virtual")
 
@@ -24,6 +25,7 @@ __all__ = ("STARTS_AT", "VirtualLoop", "until", "virtual")
 # that takes depends on what else the machine does.
 _BUSY_S_MAX: Final = 20.0
 _THREAD_S_MAX: Final = 120.0  # for a thread that the loop waits for
+_JOB_S_MAX: Final = 1.0  # for which the loop blocks on a job of the library
 _SAMPLES: Final = 3
 _SAMPLE_S: Final = 60.0
 STARTS_AT: Final = 1000.0
@@ -81,6 +83,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
     def __init__(self, busy_s_max: float = _BUSY_S_MAX) -> None:
         self._jumping = _JumpingSelector(busy_s_max)
+        self._slow_jobs: set[concurrent.futures.Future[Any]] = set()
         super().__init__(self._jumping)
 
     def time(self) -> float:
@@ -132,8 +135,19 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def run_in_executor(
         self, executor: concurrent.futures.Executor | None, func: Callable[[*_Ts], _T], *args: *_Ts
     ) -> "asyncio.Future[_T]":
-        """As always; until its result is here, time does not pass."""
-        future = super().run_in_executor(executor, func, *args)
+        """Run a job on a thread. Time does not pass until its result has arrived.
+
+        The loop blocks for the library's own jobs, so that the speed of a thread cannot change the order of events.
+        """
+        if executor is not None and (executor is EXECUTOR or isinstance(executor, DiskExecutor)):
+            self._check_closed()  # type: ignore[attr-defined]
+            job = executor.submit(func, *args)
+            self._slow_jobs = {each for each in self._slow_jobs if not each.done()}
+            if not self._slow_jobs:  # a test may hold a disk up, and this job may wait behind that one
+                self._slow_jobs = concurrent.futures.wait([job], _JOB_S_MAX).not_done
+            future = asyncio.wrap_future(job, loop=self)
+        else:
+            future = super().run_in_executor(executor, func, *args)
         self._jumping.threads += 1
         # Nobody's context: the callback must not keep alive what the caller's held.
         future.add_done_callback(self._on_thread_done, context=contextvars.Context())

@@ -24,6 +24,7 @@ from fdn.services.streams.records import Incident
 from fdn.services.streams.replication import LogWrite
 from fdn.services.streams.settings import StreamingSettings
 from fdn.services.streams.store import StoreWrite, StreamStore
+from fdn.transports.offload import DiskExecutor
 from fdn.units import format_size
 
 __all__ = ("StoreFault", "StreamDisk")
@@ -47,7 +48,7 @@ class StoreFault(enum.IntEnum):
     INCIDENT = 5
 
 
-class _StoreThread(concurrent.futures.Executor):
+class _StoreThread(DiskExecutor):
     """One thread that runs jobs in order. `post` omits the two futures, which cost a lone write as much as SQLite."""
 
     def __init__(self) -> None:

@@ -10,6 +10,7 @@ import pytest
 import fdn
 from fdn.testing.clock import VirtualLoop, until, virtual
 from fdn.testing.cluster import Cluster
+from fdn.transports.offload import DiskThread
 
 
 @virtual
@@ -96,3 +97,14 @@ async def test_until_gives_up():
 
 def test_what_it_makes_is_no_coroutine_function():
     assert not inspect.iscoroutinefunction(test_an_hour_passes)
+
+
+@virtual
+async def test_the_speed_of_a_disk_does_not_change_the_order_of_events():
+    loop, order = asyncio.get_running_loop(), []
+    with DiskThread("slow") as slow, DiskThread("quick") as quick:
+        jobs = [loop.run_in_executor(slow, sum, range(1_000_000)), loop.run_in_executor(quick, int)]
+        for job in jobs:
+            job.add_done_callback(order.append)
+        await asyncio.wait(jobs)
+    assert order == jobs

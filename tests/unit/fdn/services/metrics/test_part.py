@@ -27,6 +27,7 @@ async def test_a_period_has_its_own_rate_and_points():
         metrics = cluster[0].metrics
         sizes = metrics.histogram("size")
         await metrics.query("size")
+        await cluster.advance(0.5)  # intervals end on whole seconds
         for second in range(80):
             sizes.observe(1 if second < 40 else 100)
             await cluster.advance(1)
