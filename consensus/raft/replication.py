@@ -41,6 +41,7 @@ __all__ = ("Replication",)
 _NO_DATA: Final = blake3.blake3().digest()
 _REPLICATE: Final = ProgressState.REPLICATE
 _DEFERRED_ENTRIES_MAX: Final = 32  # a batch of this size is worth a message
+_PAUSE_DEFERS: Final = 10  # times `defer_s` without a commit, which ends a streak
 
 
 class Replication:
@@ -56,7 +57,7 @@ class Replication:
         self.followers: dict[NodeId, Progress] = {}
         self.due_at = math.inf
         self._committed_at = -math.inf
-        self._streak = 0  # consecutive commits, each within `defer_s` of the previous one
+        self._streak = 0  # recent commits within `defer_s` of the previous one, less the slower ones
         self._round = 0  # the last that was broadcast
         self.configure()
         for node in unreachable & self.followers.keys():
@@ -103,7 +104,11 @@ class Replication:
     def on_committed(self, index: LogIndex) -> None:
         """Note which followers made the majority."""
         now, settings = self._state.now, self._state.settings
-        self._streak = self._streak + 1 if now - self._committed_at < settings.defer_s else 0
+        gap_s = now - self._committed_at
+        if gap_s < settings.defer_s:
+            self._streak = min(self._streak + 1, 2 * settings.defer_after_commits)
+        else:  # a busy machine delays some commits, and needs the saving most
+            self._streak = max(0, self._streak - 1) if gap_s < _PAUSE_DEFERS * settings.defer_s else 0
         self._committed_at = now
         for progress in self.followers.values():
             progress.is_needed = progress.match_index >= index or self._streak < settings.defer_after_commits

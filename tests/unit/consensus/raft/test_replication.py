@@ -263,6 +263,18 @@ def test_a_follower_outside_the_majority_gets_sequential_writes_in_one_append():
     assert {cluster[name].status().applied_index for name in "abc"} == {cluster["a"].log.last_index}
 
 
+@pytest.mark.parametrize(("pause_s", "is_deferred"), [(0.01, True), (0.06, False)])
+def test_a_streak_outlasts_a_slow_commit_but_not_a_pause(pause_s, is_deferred):
+    cluster = deferring()
+    for seconds in (0.0, 0.0, pause_s, 0.0):
+        cluster.elapse(seconds)
+        cluster.propose("a")
+        cluster.sync("a")
+        cluster.settle()
+    cluster.propose("a")
+    assert (not appends(cluster, "c")) == is_deferred
+
+
 def test_a_silent_follower_delays_one_write_by_defer_s():
     cluster = deferring()
     for seconds in (0.0051, 0.0):
