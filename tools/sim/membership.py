@@ -163,7 +163,7 @@ class Member:
     ) -> None:
         swim, now = self.swim, self._process.now
         swim._membership.table = others
-        swim._push_pull_at = now + swim._push_pull_pause_s()
+        swim._exchange.schedule(now)
         prober = swim._prober
         prober._watched, prober._round, prober._position = watched, order, place
         prober._next_at = now + self._process.rng.uniform(0.0, self._settings.swim.probe_interval_s)

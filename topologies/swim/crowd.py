@@ -1,7 +1,7 @@
 """Keeps a crowd from feeding itself: many members that start, restart or return from a partition at the same time.
 
 A crowd makes every member slow. A failure detector that accuses the slow members creates more news for all of them.
-`Unrest` tells the detector when to wait, and `Admission` turns the news of many joiners into one snapshot.
+`Crowd` tells the detector when to wait, and `Admission` turns the news of many joiners into one snapshot.
 """
 
 import math
@@ -11,8 +11,11 @@ from fdn.topologies.identity import NodeId
 from fdn.topologies.swim.messages import MemberClaim
 from fdn.topologies.swim.settings import SwimSettings
 
-__all__ = ("Admission", "Unrest")
+__all__ = ("BATCHES_FROM", "Admission", "Crowd")
 
+BATCHES_FROM: Final = 12  # other members, from which joiners may have to wait
+_BUSY_INTERVALS: Final = 10.0  # for which a seed's announcement of a crowd, or an overloaded machine, counts
+_ANNOUNCE_INTERVALS: Final = 7.0
 _ARRIVAL_INTERVALS: Final = 0.25  # the unrest that one arrival adds
 _CALM_INTERVALS: Final = 2.0  # unrest up to this level, eight arrivals, is normal
 _UNBATCHED_MAX: Final = 3  # joiners in a row that get their answer immediately
@@ -24,21 +27,44 @@ _STARVED_QUIET_S: Final = 8.0  # without a new joiner, after which the load is n
 _STARVED_HOLD_S: Final = 40.0
 
 
-class Unrest:
-    """A leaky bucket of arrivals: members that joined, restarted or refuted an accusation."""
+class Crowd:
+    """The signs of a crowd: waiting joiners, a seed's announcement, many arrivals, and a machine without processors.
+
+    Attributes:
+        announce_at: When this node announces a crowd next, if joiners wait.
+        announced_until: Until when a seed's announcement counts.
+    """
 
     def __init__(self, settings: SwimSettings) -> None:
         self._interval_s = settings.probe_interval_s
-        self._level_s_max = settings.crowd_intervals_max * settings.probe_interval_s
-        self._empty_at = -math.inf
+        self._members_min = settings.crowd_members_min
+        self._unrest_s_max = settings.crowd_intervals_max * settings.probe_interval_s
+        self._calm_at = -math.inf  # when the leaky bucket of arrivals is empty
+        self.admission = Admission(settings)
+        self.announce_at = self.announced_until = -math.inf
 
     def on_arrival(self, now: float) -> None:
-        """Count one arrival."""
-        self._empty_at = min(max(self._empty_at, now) + _ARRIVAL_INTERVALS * self._interval_s, now + self._level_s_max)
+        """Count a member that has joined, restarted or refuted an accusation."""
+        self._calm_at = min(max(self._calm_at, now) + _ARRIVAL_INTERVALS * self._interval_s, now + self._unrest_s_max)
 
-    def is_high(self, now: float) -> bool:
-        """Whether more members have arrived recently than a calm cluster sees."""
-        return self._empty_at - now > _CALM_INTERVALS * self._interval_s
+    def on_announcing(self, now: float) -> None:
+        """This node has announced a crowd."""
+        self.announce_at = now + _ANNOUNCE_INTERVALS * self._interval_s
+
+    def on_announced(self, now: float) -> None:
+        """A seed has announced a crowd."""
+        self.announced_until = now + _BUSY_INTERVALS * self._interval_s
+
+    def is_present(self, members: int, now: float) -> bool:
+        """Whether a node that knows `members` living others must expect all of them to be slow."""
+        if now < self.announced_until or self.admission.claims:
+            return True
+        has_unrest = self._calm_at - now > _CALM_INTERVALS * self._interval_s
+        return members >= self._members_min and (has_unrest or self.is_starved(now))
+
+    def is_starved(self, now: float) -> bool:
+        """Whether this machine has lacked processors recently."""
+        return now < self.admission.starved_at + _BUSY_INTERVALS * self._interval_s
 
 
 class Admission:

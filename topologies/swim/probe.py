@@ -5,6 +5,10 @@ helpers are sent a PingReq; if none of them brings an Ack by the end of the inte
 gone through round robin and shuffled anew after each round, and who joins is inserted at a random place: each member
 is probed at least once in 2n - 1 intervals, and the mean first detection by anyone takes e / (e - 1) intervals.
 
+Two neighbours in a large overlay *share* their probes: a Ping shows its receiver as much as the Ack shows its sender.
+Each side probes when the other has been silent for one round, and the side that was probed last goes first. Each side
+thus checks the other once a round, with half the messages.
+
 All times are stretched by our own health (`awareness`). A probe that is given more time for that reason asks again
 every interval: one that began while the network was parted would else accuse a living member long after that. A helper
 whose Ping is not answered in time says so (`Nack`), so that the requester can tell silence of the target from its own
@@ -35,6 +39,7 @@ _DIAL_ROUND_TRIPS = 16  # a non-neighbour needs a new connection each way: about
 _RECENT_ANSWERS = 5
 _CONGESTION_FACTOR = 16  # on a saturated machine, the slowest answers take many times the median
 _CONGESTION_INTERVALS = 30.0  # at most
+_SHARING_MAX = 16  # watched peers; each input looks at the turns of all
 _RTT_GAIN = 1 / 8  # RFC 6298
 
 
@@ -87,7 +92,7 @@ class _Probe(msgspec.Struct):
     ask_at: float
     fail_at: float
     asked: bool = False
-    is_extended: bool = False
+    is_extended: bool = False  # then it gets a second Ping before it can fail
     helpers: tuple[NodeId, ...] = ()
     nacked: set[NodeId] = msgspec.field(default_factory=set)
 
@@ -122,7 +127,8 @@ class Prober:
         self._failed: dict[int, tuple[NodeId, float]] = {}  # probes given up: whose, and when they began
         self._patience_s: dict[NodeId, float] = {}  # with those who answer late
         self._relays: dict[int, ForwardAck] = {}
-        self._next_at = 0.0
+        self._next_at = 0.0  # no turn begins earlier
+        self._shared_at: dict[NodeId, float] | None = None  # each peer's next turn, while probes are shared
         self._answers_s: collections.deque[float] = collections.deque(maxlen=_RECENT_ANSWERS)
         self.is_large = self.is_plain = False
         self.probes_count = self.failed_count = self.indirect_count = self.unexpected_count = 0
@@ -136,6 +142,20 @@ class Prober:
         self._watched[peer] = None
         # Only among those still to come: an insertion before the position would have to move it.
         self._round.insert(self._rng.randint(self._position, len(self._round)), peer)
+        if self._shared_at is not None:
+            self._shared_at[peer] = now + self._rng.uniform(0.0, self._round_s(peer))
+
+    def share(self, is_wanted: bool, now: float) -> None:
+        """Say whether the watched peers are neighbours that also watch this node. Only a few can share their probes."""
+        if not is_wanted or len(self._watched) > _SHARING_MAX:
+            self._shared_at = None
+        elif self._shared_at is None:
+            self._shared_at = {peer: now + self._rng.uniform(0.0, self._round_s(peer)) for peer in self._watched}
+
+    def on_ping(self, sender: NodeId, now: float) -> None:
+        """Count a neighbour's probe as this node's turn, once its round trip and its helpers are known."""
+        if self._shared_at is not None and sender in self._linked:
+            self._shared_at[sender] = now + self._round_s(sender) - self._settings.ack_timeout_s / 2  # goes first
 
     def unwatch(self, peer: NodeId) -> None:
         """Probe it no more, and forget a probe under way. Idempotent."""
@@ -152,6 +172,8 @@ class Prober:
         del self._round[place]
         self._linked.pop(peer, None)
         self._least_s.pop(peer, None)
+        if self._shared_at is not None:
+            del self._shared_at[peer]
         if place < self._position:
             self._position -= 1
 
@@ -243,10 +265,11 @@ class Prober:
         events: list[ProbeEvent] = []
         for seq, probe in list(self._probes.items()):
             late_s = now - probe.ask_at
-            if late_s >= 0.0 and probe.is_extended:  # its Ping may have been lost with a link that was opening
+            if late_s >= 0.0 and probe.is_extended:  # its Ping may have been lost, and its link closed since
                 probe.is_extended = False
+                probe.ask_at, probe.fail_at = self._deadlines(probe.peer, now)
                 events.append(PingPeer(probe.peer, seq))
-            if late_s >= 0.0 and not probe.asked and (asked := self._ask(seq, probe, now)):
+            elif late_s >= 0.0 and not probe.asked and (asked := self._ask(seq, probe, now)):
                 events += asked
                 probe.fail_at += late_s  # that we look late is not the helpers' fault
             elif now >= probe.fail_at:
@@ -266,18 +289,12 @@ class Prober:
             if now >= relay.nack_at:
                 self._relays[seq] = msgspec.structs.replace(relay, nack_at=math.inf)
                 events.append(TellRequester(relay.requester, relay.seq))
-        if self._watched and now >= self._next_at:
-            interval_s = self._settings.probe_interval_s * self._awareness.stretch
-            self._next_at += interval_s
-            if self._next_at <= now:  # beats that were missed are not made up for
-                self._next_at = now + interval_s
-            peer = self._next_peer()
-            if peer not in self._probed:
-                events.append(self._start(peer, now))
+        if now >= self._turn_at() and (peer := self._take_turn(now)) not in self._probed:
+            events.append(self._start(peer, now))
         return events
 
     def next_deadline(self) -> float | None:
-        due = self._next_at if self._watched else math.inf
+        due = self._turn_at()
         for probe in self._probes.values():
             due = min(due, probe.ask_at, probe.fail_at)
         if self._relays:  # all have the same time, so that the first is due first
@@ -316,6 +333,27 @@ class Prober:
                 probe.fail_at += overdue_s + self._settings.probe_interval_s
                 probe.is_extended = True
 
+    def _turn_at(self) -> float:
+        if self._shared_at:
+            return max(self._next_at, min(self._shared_at.values()))
+        return self._next_at if self._watched else math.inf
+
+    def _take_turn(self, now: float) -> NodeId:
+        if shared_at := self._shared_at:
+            peer = min(shared_at, key=shared_at.__getitem__)
+            shared_at[peer] = now + self._round_s(peer)
+            return peer
+        interval_s = self._settings.probe_interval_s * self._awareness.stretch
+        self._next_at += interval_s
+        if self._next_at <= now:  # beats that were missed are not made up for
+            self._next_at = now + interval_s
+        return self._next_peer()
+
+    def _round_s(self, peer: NodeId) -> float:
+        """Return the shorter round of this node and the peer, so that both expect the same time."""
+        turns = min(len(self._watched), len(self._linked.get(peer) or self._watched))
+        return turns * self._settings.probe_interval_s * self._awareness.stretch
+
     def _next_peer(self) -> NodeId:
         if self._position >= len(self._round):
             last = self._round[-1]
@@ -329,20 +367,19 @@ class Prober:
     def _start(self, peer: NodeId, now: float) -> PingPeer:
         self.probes_count += 1
         self._seq += 1
+        self._probes[self._seq] = _Probe(peer, now, *self._deadlines(peer, now), is_extended=self.congestion_s() > 0.0)
+        self._probed[peer] = self._seq
+        return PingPeer(peer, self._seq)
+
+    def _deadlines(self, peer: NodeId, now: float) -> tuple[float, float]:
+        """Return when a Ping of this moment needs helpers, and when it has failed."""
         settings, stretch = self._settings, self._awareness.stretch
         patience_s = self._patience_s.get(peer, 0.0)
         if peer not in self._watched and not self.is_plain:
             dial_s = _DIAL_ROUND_TRIPS * max(filter(None, self._watched.values()), default=0.0)
             patience_s = max(patience_s, min(dial_s, _PATIENCE_INTERVALS * settings.probe_interval_s))
-        patience_s += self.congestion_s()
-        self._probes[self._seq] = _Probe(
-            peer,
-            now,
-            now + settings.ack_timeout_s * stretch + patience_s,
-            now + settings.probe_interval_s * stretch + patience_s,
-        )
-        self._probed[peer] = self._seq
-        return PingPeer(peer, self._seq)
+        from_at = now + patience_s + self.congestion_s()
+        return from_at + settings.ack_timeout_s * stretch, from_at + settings.probe_interval_s * stretch
 
     def _ask(self, seq: int, probe: _Probe, now: float) -> list[ProbeEvent]:
         """Ask helpers; the same ones each time."""

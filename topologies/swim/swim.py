@@ -23,7 +23,7 @@ Where we depart, and why:
   name in their Acks; suspicions and verdicts spread by gossip along the links. Every member still hears of everybody.
   Each neighbour is told each claim once (`flood`), not some log n random members: the links lead to everybody.
   But a link that was lost has its peer probed though it is a neighbour no more, and now and then everybody probes a
-  member that is none: else nobody would miss one that died together with all its neighbours.
+  member that is none (`strangers`). In a large cluster, two neighbours take turns to probe each other (`probe`).
 - Time when this node itself did not run (a stopped process, a long pause of the host) counts against nobody: all timers
   that would accuse a peer move by as much. After more than a probe interval its probes begin again: the others have
   closed the links over which it had asked, and it would accuse them for not answering.
@@ -59,8 +59,9 @@ import msgspec
 
 from fdn.topologies.identity import NodeId
 from fdn.topologies.swim.awareness import Awareness
-from fdn.topologies.swim.crowd import Admission, Unrest
+from fdn.topologies.swim.crowd import BATCHES_FROM, Crowd
 from fdn.topologies.swim.dissemination import Dissemination, transmissions_max
+from fdn.topologies.swim.exchange import STRETCH_ABOVE, Exchange
 from fdn.topologies.swim.flood import Flood
 from fdn.topologies.swim.interface import (
     Admitted,
@@ -102,23 +103,18 @@ from fdn.topologies.swim.messages import (
 from fdn.topologies.swim.probe import AskHelpers, PingPeer, ProbeEvent, ProbeFailed, Prober, TellRequester
 from fdn.topologies.swim.settings import SwimSettings
 from fdn.topologies.swim.statements import Statement, Statements
+from fdn.topologies.swim.strangers import Strangers
 from fdn.topologies.swim.suspicion import Suspicion, Suspicions
 
 __all__ = ("Swim",)
 
 _LIVE = (Status.ALIVE, Status.SUSPECT)
 _REASON_CHARS_MAX = 512
-_STRETCH_ABOVE = 32  # members; memberlist's pushPullScale
 _PAUSE_INTERVALS = 3.0  # that we did not run, after which somebody has probed us in vain
 _PAUSES_APART = 30.0  # intervals between two such pauses that are told
-_BATCHES_FROM = 12  # other members, from which joiners may have to wait
 _SETTLED_INTERVALS = 3.0  # after the last arrival of a crowd, when views are compared
-_BUSY_INTERVALS = 10.0  # for which a seed's announcement of a crowd, or an overloaded machine, counts
-_ANNOUNCE_INTERVALS = 7.0
 _BUSY = Gossip((), is_busy=True)
 _STARVED_TURNS_SKIPPED = 3
-_STRAY_RARER = 6
-_RING_AFTER = 3  # suspects at once, from which some members may have died with all their neighbours
 _EVERYBODY = NodeId("")  # who said what came by a broadcast
 
 
@@ -143,20 +139,15 @@ class Swim:
         self._statements = Statements(settings.statements_max)
         self._news: Dissemination | Flood = Dissemination(subjects_max=settings.members_max)
         self._suspicions = Suspicions()
-        self._unrest = Unrest(settings)
-        self._admission = Admission(settings)
+        self._crowd = Crowd(settings)
+        self._admission = self._crowd.admission
+        self._strangers = Strangers(self._membership, settings, rng)
+        self._exchange = Exchange(self._membership, settings, rng)
         self.is_joining = False
-        self._busy_until = -math.inf  # a seed has announced a crowd
-        self._announce_at = -math.inf  # when this node does so next, if joiners wait
-        self._ring_at = -math.inf  # until when the successor in the order of ids is watched
-        self._successor: NodeId | None = None  # that was probed for this reason
         self._neighbours: frozenset[NodeId] | None = None  # None: all members
-        self._stray_at = math.inf  # when a member that is no neighbour is probed
-        self._told_all: dict[NodeId, float] = {}  # when a live member was last sent everything
         self._remind_at = 0.0
         self._gossip_at = 0.0
         self._all_told_at = -math.inf  # when silent suspects were last among those whom news was told
-        self._push_pull_at = 0.0
         self._rise_at = 0.0
         self._back_again_at = 0.0
         self._last_now: float | None = None
@@ -190,13 +181,11 @@ class Swim:
 
     def is_crowded(self, now: float) -> bool:
         """Whether many members of a large cluster have arrived recently, wait at a seed, or lack processor time."""
-        if now < self._busy_until or self._admission.claims:
-            return True
-        return self._is_large and (self._unrest.is_high(now) or self.is_starved(now))
+        return self._crowd.is_present(self._membership.live_count, now)
 
     def is_starved(self, now: float) -> bool:
         """Whether this machine has lacked processors recently."""
-        return now < self._admission.starved_at + _BUSY_INTERVALS * self._settings.probe_interval_s
+        return self._crowd.is_starved(now)
 
     def is_patient(self, now: float) -> bool:
         """Whether silence proves little just now, whatever the size of the cluster."""
@@ -283,23 +272,19 @@ class Swim:
             due = min(due, self._gossip_at)
         if not self._left:
             if not is_alone:
-                due = min(due, self._push_pull_at)
+                due = min(due, self._exchange.due_at)
             verdict_at = self._suspicions.next_deadline()
             if verdict_at != math.inf:
                 due = min(due, verdict_at, self._remind_at)
             probe_at = self._prober.next_deadline()
-            due = min(due, self._stray_at, due if probe_at is None else probe_at)
+            due = min(due, self._strangers.due_at, due if probe_at is None else probe_at)
             if self.waiting:
-                due = min(due, self._admission.due_at, self._announce_at)
+                due = min(due, self._admission.due_at, self._crowd.announce_at)
         return None if due == math.inf else due
 
     @property
     def _left(self) -> bool:
         return self._membership.me.status is Status.LEFT
-
-    @property
-    def _is_large(self) -> bool:
-        return self._membership.live_count >= self._settings.crowd_members_min
 
     # -- inputs
 
@@ -332,7 +317,7 @@ class Swim:
             reason = f"it did not run for {lag_s:.1f} s"
             heard = msgspec.structs.replace(former, status=Status.SUSPECT, by=former.subject, reason=reason)
             self._refuted(heard, former.subject, now)
-            self._push_pull_at = min(self._push_pull_at, now)
+            self._exchange.due_at = min(self._exchange.due_at, now)
 
     def _on_tick(self, now: float) -> None:
         for change in self._membership.forget_due(now):
@@ -340,32 +325,32 @@ class Swim:
         if not self._left:
             if now >= self._admission.due_at:
                 self._admit(now)
-            if self.waiting and now >= self._announce_at:
+            if self.waiting and now >= self._crowd.announce_at:
                 self._announce_crowd(now)
             if self.is_patient(now):
                 interval_s = self._settings.probe_interval_s
                 self._prober.extend(now, self._settings.crowd_intervals_max * interval_s)
                 self._suspicions.extend(now, interval_s, self._settings.crowd_intervals_max * interval_s)
-            if self.is_joining and (self.is_starved(now) or now < self._busy_until):
+            if self.is_joining and (self.is_starved(now) or now < self._crowd.announced_until):
                 self._prober.skip_turn(now)  # hundreds of joiners would probe one seed
+            self._prober.share(self._neighbours is not None and self._prober.is_large, now)
             probes = self._prober.probes_count
             self._carry_out(self._prober.tick(now), now)
             if self._prober.probes_count > probes and self.is_starved(now):  # silence proves little there anyway
                 self._prober.skip_turn(now + _STARVED_TURNS_SKIPPED * self._settings.probe_interval_s)
-            if now < self._ring_at:
-                self._probe_successor(now)
-            if now >= self._stray_at:
-                self._probe_a_stranger(now)
+            successor = self._strangers.take_successor(now)
+            for peer in filter(None, (successor, self._strangers.take_random(now, is_crowded=self.is_crowded(now)))):
+                self._carry_out(self._prober.probe_now(peer, now), now)
             if self._suspicions and now >= self._remind_at:
                 self._remind(now)
             if self._suspicions.next_deadline() <= now:
                 for peer in self._suspicions.overdue(now):
                     self._declare_dead(peer, now)
-            if self._membership.live_count and now >= self._push_pull_at:
+            if self._membership.live_count and now >= self._exchange.due_at:
                 linked = self._linked()
                 if linked:
-                    self._compare(self._rng.choice(linked))
-                self._push_pull_at = now + self._push_pull_pause_s()
+                    self._out.append(self._exchange.compare(self._rng.choice(linked)))
+                self._exchange.schedule(now)
         if self._news and now >= self._gossip_at:
             self._gossip(now)
 
@@ -385,6 +370,7 @@ class Swim:
         self._is_broadcast = False
         match message:
             case Ping(seq):
+                self._prober.on_ping(sender, now)
                 self._send(sender, self._ack(seq, sender))
             case PingReq(seq, target):
                 self._on_ping_req(sender, seq, target, now)
@@ -398,7 +384,7 @@ class Swim:
                 self._prober.on_nack(sender, seq)
             case Gossip():
                 if message.is_busy and self._is_live(sender):
-                    self._busy_until = now + _BUSY_INTERVALS * self._settings.probe_interval_s
+                    self._crowd.on_announced(now)
             case PushPull():
                 if message.reply:
                     self._answer_push_pull(sender, now, reply=False)
@@ -425,7 +411,7 @@ class Swim:
 
     def _is_known_to_all(self, message: Message) -> bool:
         if isinstance(message, PushPull):
-            return self.is_joining and self._settings.crowd_intervals_max > 0 and len(message.claims) > _BATCHES_FROM
+            return self.is_joining and self._settings.crowd_intervals_max > 0 and len(message.claims) > BATCHES_FROM
         return isinstance(message, Gossip) and message.is_told
 
     def _refuted_since(self, claims: tuple[MemberClaim, ...], sender: NodeId) -> tuple[MemberClaim, ...]:
@@ -466,9 +452,9 @@ class Swim:
         held = self._membership.get(claim.subject)
         if self._left or flaw(claim, held) or (held is not None and held.incarnation[0] >= claim.incarnation[0]):
             return False
-        if not self._admission.holds(claim, now, is_large=self._membership.live_count >= _BATCHES_FROM):
+        if not self._admission.holds(claim, now, is_large=self._membership.live_count >= BATCHES_FROM):
             return False
-        if now < self._announce_at:  # otherwise the next tick tells all
+        if now < self._crowd.announce_at:  # otherwise the next tick tells all
             self._send(claim.subject, _BUSY)
         return True
 
@@ -507,9 +493,8 @@ class Swim:
     def _on_neighbours(self, peers: frozenset[NodeId] | None, now: float) -> None:
         self._neighbours = peers
         if peers is None:
-            self._stray_at = math.inf
-        elif self._stray_at == math.inf:
-            self._stray_at = now + self._stray_pause_s()
+            self._prober.share(False, now)
+        self._strangers.on_neighbours(peers, now)
         if (peers is None) is isinstance(self._news, Flood):
             former, self._news = self._news, Flood() if peers is not None else Dissemination(self._settings.members_max)
             for claim in former.claims():
@@ -550,29 +535,11 @@ class Swim:
             return
         neighbour = self._rng.choice(linked)
         if len(strangers) > self._settings.claims_per_message_max:
-            self._compare(neighbour)
-            self._push_pull_at = max(self._push_pull_at, self._remind_at)
+            self._out.append(self._exchange.compare(neighbour))
+            self._exchange.due_at = max(self._exchange.due_at, self._remind_at)
         else:
             held = (self._membership.get(peer) for peer in strangers)
             self._send(neighbour, Gossip(tuple(claim for claim in held if claim is not None)))
-
-    def _probe_a_stranger(self, now: float) -> None:
-        self._stray_at = now + self._stray_pause_s()
-        if self.is_crowded(now):
-            return
-        linked = self._neighbours or frozenset()
-        others = [peer for peer in self._membership.live() if peer not in linked]
-        if others:
-            self._carry_out(self._prober.probe_now(self._rng.choice(others), now), now)
-
-    def _probe_successor(self, now: float) -> None:
-        """Probe the next living member in the order of ids, so that one probe reaches each member after many deaths."""
-        me, table = self.me.subject, self._membership.table
-        alive = [peer for peer, claim in table.items() if claim.status is Status.ALIVE]
-        successor = min(alive, key=lambda peer: (peer < me, peer), default=None)
-        if successor is not None and successor != self._successor:
-            self._successor = successor
-            self._carry_out(self._prober.probe_now(successor, now), now)
 
     def _admit(self, now: float) -> None:
         batch, earlier, self._out = self._admission.take(now), self._out, []
@@ -583,15 +550,7 @@ class Swim:
         changes, self._out = tuple(it for it in self._out if isinstance(it, MemberChanged)), earlier
         if joiners := tuple(claim.subject for claim in batch if self._is_live(claim.subject)):
             self._out.append(Admitted(joiners, changes))
-            snapshot = self._snapshot(now, reply=False)
-            for peer in joiners:
-                self._told_all[peer] = now
-                self._out += [Send(peer, message) for message in snapshot]
-
-    def _stray_pause_s(self) -> float:
-        settings = self._settings
-        rarer = _STRAY_RARER if self._is_large else 1
-        return rarer * settings.stranger_intervals * settings.probe_interval_s * self._rng.uniform(0.5, 1.5)
+            self._out += self._exchange.push(*joiners, now=now, reply=False)
 
     def _on_leave(self, reason: str) -> None:
         if self._left:
@@ -694,7 +653,7 @@ class Swim:
     def _on_changed(self, change: MemberChanged, now: float, sender: NodeId) -> None:
         before, after, peer = change.before, change.after, change.subject
         self._out.append(change)
-        self._prober.is_large = self._membership.live_count > _STRETCH_ABOVE
+        self._prober.is_large = self._membership.live_count > STRETCH_ABOVE
         self._suspicions.drop(peer)
         if after is None:
             self._news.forget(peer)
@@ -711,18 +670,18 @@ class Swim:
         is_neighbour = self._neighbours is not None and peer in self._neighbours
         if after.status not in _LIVE:
             self._death_count += after.status is Status.DEAD
-            self._told_all.pop(peer, None)
-            if now < self._ring_at + _SETTLED_INTERVALS * self._settings.probe_interval_s:
+            self._exchange.forget(peer)
+            if now < self._strangers.ring_until + _SETTLED_INTERVALS * self._settings.probe_interval_s:
                 # Many deaths have torn the overlay, so some of their news may be lost. Compare once they have ended.
-                self._push_pull_at = now + 2 * _SETTLED_INTERVALS * self._settings.probe_interval_s
+                self._exchange.due_at = now + 2 * _SETTLED_INTERVALS * self._settings.probe_interval_s
             self._prober.unwatch(peer)
             if is_neighbour:
                 self._news.follow(self._prober.watched)
             return
         if self._membership.live_count == 1 and (before is None or before.status not in _LIVE):
-            self._push_pull_at = now + self._push_pull_pause_s()
+            self._exchange.schedule(now)
         if before is not None and after.incarnation[0] > before.incarnation[0]:
-            self._told_all.pop(peer, None)  # started again, it knows nothing of what its former life was told
+            self._exchange.forget(peer)
         if is_neighbour or self._neighbours is None:
             self._prober.watch(peer, now)
         if is_neighbour:
@@ -734,27 +693,21 @@ class Swim:
             if not self._suspicions:
                 self._remind_at = self._next_reminder_at(now)
             self._suspicions.put(peer, Suspicion(after.by, self._membership.live_count + 1, self._settings, now))
-            self._watch_ring(now)
-        elif is_met and not (self.is_joining and now < self._busy_until):  # then the seed has promised a list
+            self._strangers.on_suspect(len(self._suspicions), now)
+        elif is_met and not (self.is_joining and now < self._crowd.announced_until):  # the seed has promised a list
             # Two parts of the cluster may be meeting here for the first time, or again.
-            self._push_pull(peer, now, reply=True)
+            self._out += self._exchange.push(peer, now=now, reply=True)
 
     def _announce_crowd(self, now: float) -> None:
         """Ask the joiners for patience, and the members that probe us: they hear of the joiners only with a batch."""
-        self._announce_at = now + _ANNOUNCE_INTERVALS * self._settings.probe_interval_s
+        self._crowd.on_announcing(now)
         self._out += [Send(peer, _BUSY) for peer in dict.fromkeys((*self._linked(), *self.waiting))]
 
     def _on_arrival(self, now: float) -> None:
-        self._unrest.on_arrival(now)
+        self._crowd.on_arrival(now)
         if self.is_crowded(now):  # a member without neighbours may have missed a batch
-            self._push_pull_at = min(self._push_pull_at, now + _SETTLED_INTERVALS * self._settings.probe_interval_s)
-
-    def _watch_ring(self, now: float) -> None:
-        if self._neighbours is None or not self._is_large or len(self._suspicions) < _RING_AFTER:
-            return
-        if now >= self._ring_at:
-            self._successor = None
-        self._ring_at = now + _SETTLED_INTERVALS * self._settings.probe_interval_s
+            settled_at = now + _SETTLED_INTERVALS * self._settings.probe_interval_s
+            self._exchange.due_at = min(self._exchange.due_at, settled_at)
 
     def _next_reminder_at(self, now: float) -> float:
         return now + self._settings.probe_interval_s * self._rng.uniform(2.0, 3.0)
@@ -845,33 +798,14 @@ class Swim:
         picked = self._news.pick(peer, self._settings.claims_per_message_max - len(against), sent_max)
         return (*against, *picked)
 
-    def _compare(self, peer: NodeId) -> None:
-        """All of it goes over only where views differ: it grows with the cluster, and they seldom do."""
-        self._send(peer, Compare(self._membership.summary(), (self.me,)))
-
-    def _push_pull(self, peer: NodeId, now: float, *, reply: bool) -> None:
-        self._told_all[peer] = now
-        self._out += [Send(peer, message) for message in self._snapshot(now, reply=reply)]
-
-    def _snapshot(self, now: float, *, reply: bool) -> list[PushPull]:
-        claims, size = self._membership.claims(now), self._settings.push_pull_claims_max
-        return [PushPull(tuple(claims[at : at + size]), reply and at == 0) for at in range(0, len(claims), size)]
-
     def _answer_push_pull(self, peer: NodeId, now: float, *, reply: bool) -> None:
         held = self._membership.get(peer)
         if self._left or held is None or held.status not in _LIVE:
             return
         if peer in self.waiting:
             self._admission.on_ready(peer)
-            return
-        # Both sides of a first meeting ask; and nobody can make us repeat everything at will.
-        told_at = self._told_all.get(peer)
-        if told_at is None or now - told_at >= self._settings.probe_interval_s:
-            self._push_pull(peer, now, reply=reply)
-
-    def _push_pull_pause_s(self) -> float:
-        doublings = (max(0, self._membership.live_count - 1) // _STRETCH_ABOVE).bit_length()
-        return self._settings.push_pull_interval_s * (1 + doublings) * self._rng.uniform(0.75, 1.25)
+        else:
+            self._out += self._exchange.answer(peer, now, reply=reply)
 
     def _send(self, peer: NodeId, message: Message) -> None:
         self._out.append(Send(peer, message))

@@ -373,3 +373,43 @@ def test_a_large_cluster_waits_longer_while_most_answers_are_slow(is_large, answ
         prober.on_ack("other", ping.seq, took_s)
     prober.probe_now("silent", 10.0)
     assert prober.next_deadline() == pytest.approx(10.1 + extra_s)
+
+
+def probe_a_ring(seed, is_shared):
+    """Twelve members with four neighbours each. Return pings per member and interval, and intervals to find a death."""
+    names, rng = "abcdefghijkl", random.Random(seed)
+    links = {name: tuple(names[(at + step) % 12] for step in (-2, -1, 1, 2)) for at, name in enumerate(names)}
+    probers = {name: make(*links[name], seed=rng.random()) for name in names}
+    for prober in probers.values():
+        prober.share(is_shared, 0.0)
+    dies_at, pings = rng.uniform(10.0, 11.0), 0
+    while True:
+        name = min(probers, key=lambda name: probers[name].next_deadline())
+        now, events = next_events(probers[name])
+        for ping in events:
+            if now >= dies_at and ping.peer == "a":
+                assert all(probers[name].rtt_s(peer) is not None for name in names for peer in links[name])
+                return pings / 12 / 20, (now - dies_at) / 0.25
+            if now < dies_at or name != "a":
+                probers[ping.peer].on_ping(name, now)
+            probers[name].on_neighbours(ping.peer, links[ping.peer])
+            probers[name].on_ack(ping.peer, ping.seq, now)
+            pings += 5.0 <= now < 10.0
+
+
+def test_shared_probes_find_a_death_about_as_soon_with_half_the_pings():
+    (alone, alone_delay), (shared, shared_delay) = (
+        map(statistics.mean, zip(*(probe_a_ring(seed, is_shared) for seed in range(100)), strict=True))
+        for is_shared in (False, True)
+    )
+    assert (alone, shared) == (pytest.approx(1.0), pytest.approx(0.52, abs=0.02))
+    assert shared_delay == pytest.approx(alone_delay, abs=0.1)
+
+
+def test_an_extended_probe_ends_with_a_second_ping_that_has_its_whole_time():
+    prober = make("a", "b")
+    (ping,) = prober.probe_now(NodeId("c"), 0.0)
+    prober.skip_turn(99.0)
+    prober.extend(0.1, 5.0)
+    now, events = next_events(prober)
+    assert (events, prober.next_deadline()) == ([ping], pytest.approx(now + 0.1))

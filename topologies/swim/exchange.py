@@ -1,0 +1,56 @@
+"""Push-pull: two members compare their member lists, and exchange them whole if they differ. It repairs lost gossip."""
+
+import random
+from typing import Final
+
+from fdn.topologies.identity import NodeId
+from fdn.topologies.swim.interface import Send
+from fdn.topologies.swim.membership import Membership
+from fdn.topologies.swim.messages import Compare, PushPull
+from fdn.topologies.swim.settings import SwimSettings
+
+__all__ = ("STRETCH_ABOVE", "Exchange")
+
+STRETCH_ABOVE: Final = 32  # members; memberlist's pushPullScale
+
+
+class Exchange:
+    """One node's side of push-pull.
+
+    Attributes:
+        due_at: When this node compares its list with a random member's next.
+    """
+
+    def __init__(self, membership: Membership, settings: SwimSettings, rng: random.Random) -> None:
+        self._membership = membership
+        self._settings = settings
+        self._rng = rng
+        self._sent_at: dict[NodeId, float] = {}  # when each live member last got the whole list
+        self.due_at = 0.0
+
+    def schedule(self, now: float) -> None:
+        """Set `due_at` to the next regular comparison."""
+        doublings = (max(0, self._membership.live_count - 1) // STRETCH_ABOVE).bit_length()
+        self.due_at = now + self._settings.push_pull_interval_s * (1 + doublings) * self._rng.uniform(0.75, 1.25)
+
+    def compare(self, peer: NodeId) -> Send:
+        """Send a summary. The list grows with the cluster, and two lists seldom differ."""
+        return Send(peer, Compare(self._membership.summary(), (self._membership.me,)))
+
+    def push(self, *peers: NodeId, now: float, reply: bool) -> list[Send]:
+        """Send each peer the whole list. `reply` asks for the peer's list."""
+        claims, size = self._membership.claims(now), self._settings.push_pull_claims_max
+        parts = [PushPull(tuple(claims[at : at + size]), reply and at == 0) for at in range(0, len(claims), size)]
+        self._sent_at |= dict.fromkeys(peers, now)
+        return [Send(peer, part) for peer in peers for part in parts]
+
+    def answer(self, peer: NodeId, now: float, *, reply: bool) -> list[Send]:
+        """Send the list at most once a probe interval: both sides of a meeting ask, and a hostile peer asks often."""
+        sent_at = self._sent_at.get(peer)
+        if sent_at is not None and now - sent_at < self._settings.probe_interval_s:
+            return []
+        return self.push(peer, now=now, reply=reply)
+
+    def forget(self, peer: NodeId) -> None:
+        """The peer has died, left or restarted, and has lost what it was sent."""
+        self._sent_at.pop(peer, None)
