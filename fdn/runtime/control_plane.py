@@ -103,14 +103,16 @@ class ControlPlane:
         self._loop = loop
         self._rng = rng
         self._data_side = data_side
-        self.fact = self.tell = data_side.fact  # publishes a fact on the user's loop
+        self._pump = CorePump(loop, self._settle)
+        self._views = ViewPacer(self._pump, self._publish_view, data_side.fact, self.is_starved)
+        self.fact = self.tell = self._views.tell  # publishes a fact on the user's loop
         self.links = ControlLinks(
             transport=transport,
             greeter=greeter,
             settings=settings.links,
             loop=loop,
             rng=rng,
-            publish=data_side.fact,
+            publish=self.fact,
             owner=self,
             is_patient=self._is_patient,
         )
@@ -118,7 +120,6 @@ class ControlPlane:
         self.duplicates = DuplicateWatch(greeter, loop, make_link)
         self.requests = ControlRequests(identity.node, loop, rng.getrandbits(63), self._send_request)
         self.bulk = ControlBulk(self.links, loop, rng.getrandbits(63), self._on_bulk, endpoint_of=self._gossip_endpoint)
-        self._pump = CorePump(loop, self._settle)
         self.overlays: Overlays | None = None
         self.advising: Advising | None = None
         self._broadcasting: Broadcasting | None = None
@@ -139,7 +140,6 @@ class ControlPlane:
             identity.node, settings, self._claims, self._pump, self.links.dial, self.record_version, self._is_seed_slow
         )
         self.routes = RouteDriver(self._claims, self._pump, self.send_core, self._on_route_changed)
-        self._views = ViewPacer(self._pump, self._publish_view, self.is_starved)
         self.join, self.found, self.wait_settled = self._joiner.join, self._joiner.found, self._joiner.wait_settled
         self.seeds = self._joiner.seeds
         self.next_view = self._views.next_view
@@ -251,6 +251,7 @@ class ControlPlane:
         """Stop everything and release the sockets. Idempotent."""
         self._closed = True
         self._own.close()
+        self._views.release_facts()
         self._pump.close()
         self._joiner.close()
         await self.requests.close()
@@ -609,7 +610,7 @@ class ControlPlane:
                 self._feed(RECORDS, alive)
                 if self.links.is_open(change.subject, Channel.GOSSIP):
                     self._on_within_earshot(change.subject)
-        if is_ours_to_tell(change, NodeId(self._identity.node)) and not self._is_left_to_gossip(change):
+        if is_ours_to_tell(change, NodeId(self._identity.node)) and not self._is_left_to_gossip():
             self._broadcast_claim(change.after)
         if not is_live(change.after):
             for layer in self.layers:
@@ -619,11 +620,10 @@ class ControlPlane:
             self._feed(RECORDS, records.PeerGone(change.subject))
             self.routes.feed(relay.PeerGone(change.subject))
 
-    def _is_left_to_gossip(self, change: swim.MemberChanged) -> bool:
+    def _is_left_to_gossip(self) -> bool:
         """Whether an accusation needs no broadcast. In a large cluster, gossip carries many in one message."""
         assert self._swim is not None
-        stats = self._swim.stats()
-        return stats.members >= LARGE_MEMBERS and (is_live(change.after) or stats.suspects > 0)
+        return self._swim.stats().members >= LARGE_MEMBERS
 
     def _send_request(self, node: str, envelope: Envelope, channel: Channel) -> bool:
         claim = self._claims.get(NodeId(node))

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable
 
+from fdn.runtime.facts import Fact
 from fdn.runtime.pump import CorePump
 
 __all__ = ("ViewPacer",)
@@ -10,18 +11,23 @@ __all__ = ("ViewPacer",)
 _MANY = 16  # members, from which on not each change is worth a view of its own
 _VIEW_PAUSE_S = 0.0001  # for each member: a view costs about a tenth of that
 _STARVED_FACTOR = 100  # on a machine that lacks processors: one view a second among 100 members
+_STARVED_S_MAX = 1.5
 _VIEW_LAG_FACTOR = 3.0  # by how much longer than the loop is late
 _VIEW_LAG_S_MAX = 0.5
 
 
 class ViewPacer:
-    """Decides when `publish` is called.
+    """Decides when `publish` is called. Facts wait for the end of a large cluster's pause too, and share one wake-up.
 
     Attributes:
         is_stale: Set it inside a step of the pump to request a view. Call `request` elsewhere.
     """
 
-    def __init__(self, pump: CorePump, publish: Callable[[], None], is_starved: Callable[[], bool] = bool) -> None:
+    def __init__(
+        self, pump: CorePump, publish: Callable[[], None], tell: Callable[[Fact], None], is_starved: Callable[[], bool]
+    ) -> None:
+        self._tell = tell
+        self._held: list[Fact] | None = None
         self._is_starved = is_starved
         self._pump = pump
         self._loop = pump.loop
@@ -38,6 +44,19 @@ class ViewPacer:
         waiter.add_done_callback(self._waiters.discard)
         return waiter
 
+    def tell(self, fact: Fact) -> None:
+        """Hand a fact to the user's loop, at the latest when the pause ends."""
+        if self._held is None:
+            self._tell(fact)
+        else:
+            self._held.append(fact)
+
+    def release_facts(self) -> None:
+        """Hand over the facts that wait."""
+        held, self._held = self._held or (), None
+        for fact in held:
+            self._tell(fact)
+
     def request(self) -> None:
         """Request a view from outside the pump."""
         self.is_stale = True
@@ -51,7 +70,9 @@ class ViewPacer:
             if members < _MANY:
                 self._loop.call_soon(self._on_next_pass)
             else:
-                pause_s = _VIEW_PAUSE_S * members * (_STARVED_FACTOR if self._is_starved() else 1) + self._lag_s
+                starved_s = min(_STARVED_FACTOR * _VIEW_PAUSE_S * members, _STARVED_S_MAX) * self._is_starved()
+                pause_s = max(_VIEW_PAUSE_S * members, starved_s) + self._lag_s
+                self._held = []
                 self._loop.call_later(pause_s, self._on_view_pause, self._loop.time() + pause_s)
             self._publish()
             for waiter in list(self._waiters):
@@ -60,6 +81,7 @@ class ViewPacer:
 
     def _on_view_pause(self, due: float) -> None:
         self._lag_s = min(_VIEW_LAG_S_MAX, _VIEW_LAG_FACTOR * (self._loop.time() - due))
+        self.release_facts()
         self._on_next_pass()
 
     def _on_next_pass(self) -> None:

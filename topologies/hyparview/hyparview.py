@@ -668,8 +668,11 @@ class HyParView:
         self._lost_count += 1
         self._remove(node)
         self._release(node, why)
-        self._shuffle_at = self._now  # others may have gone with it, which only shows when their links are used
         self._search.restart()
+        if self._roster.live_count < self._settings.large_members:
+            self._shuffle_at = self._now  # others may have gone with it, which only shows when their links are used
+        elif not self._has_few():  # many nodes may have died; the news goes first, and spares dials to the dead
+            self._search.retry_at = self._now + self._settings.refill_s * self._rng.uniform(0.5, 1.0)
 
     def _demote_one(self, instead: Peer | None, *, is_farthest: bool) -> Peer:
         """Make room (dropRandomElementFromActiveView). The link drains before it is closed."""

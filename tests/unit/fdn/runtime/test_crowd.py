@@ -137,3 +137,18 @@ async def test_a_starved_joiner_outlasts_its_time_limit_once_its_seed_has_answer
     async with Cluster(1, preset="lan") as cluster:
         with contextlib.nullcontext() if is_starved else pytest.raises(Unreachable, match="sent no member list"):
             await cluster.start(join=[cluster[0].endpoint], join_timeout_s=2)
+
+
+@virtual
+async def test_a_large_cluster_replaces_a_neighbour_after_the_news_of_its_death():
+    async with Cluster(1, preset="lan", topology="hyparview") as cluster:
+        await start_at_once(cluster, [""] * 21)
+        await cluster.advance(40)
+        node = next(node for node in cluster.nodes if len(node.neighbours()) == 4)
+        victim, facts = node.neighbours()[0].name, node.facts()
+        cluster.kill(victim)
+        await cluster.advance(3)
+        assert len(node.neighbours()) == 3
+        assert [type(await anext(facts)).__name__ for _ in range(3)] == ["LinkDown", "MemberSuspect", "MemberDead"]
+        await cluster.advance(20)
+        assert len(node.neighbours()) >= 4
