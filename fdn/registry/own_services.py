@@ -78,8 +78,7 @@ class OwnServices:
     async def start(self, timeout_s: float) -> None:
         """The node is a member: look after its services. Returns when all checks have said something, or in time."""
         self._started = True
-        if self._settings.load_interval_s:
-            self._measure_later()
+        self._measure_later()
         await self.checking.start(timeout_s)
 
     def begin(self, description: Description, checks: Sequence[Check]) -> None:
@@ -87,6 +86,8 @@ class OwnServices:
         self._own.describe(description)
         standing = self.checking.watch_over(description.service, checks, description.endpoint)
         self._set_standing(description.service, standing)
+        if self._started and self._measuring is None:
+            self._measure_later()
 
     def redescribe(self, description: Description) -> None:
         """Change a running service's labels, and tell the cluster soon."""
@@ -202,13 +203,18 @@ class OwnServices:
             self._announcing = None
 
     def _measure_later(self) -> None:
-        self._cpu_s, self._measured_at = self._cpu(), self._loop.time()
-        self._measuring = self._loop.call_later(self._settings.load_interval_s, self._measure)
+        self._measuring = None
+        if self._settings.load_interval_s:
+            self._cpu_s, self._measured_at = self._cpu(), self._loop.time()
+            self._measuring = self._loop.call_later(self._settings.load_interval_s, self._measure)
 
     def _measure(self) -> None:
         computing = (self._cpu() - self._cpu_s) / max(self._loop.time() - self._measured_at, 1e-3)
-        changed = False
-        for service, busy in self._loads().items():
+        changed, loads = False, self._loads()
+        if not loads:  # a node without services need not wake; `begin` resumes the measurements
+            self._measuring = None
+            return
+        for service, busy in loads.items():
             condition = self._own.condition(service)
             if condition.load.take(max(busy, computing)):
                 changed = True

@@ -6,6 +6,7 @@ from typing import Final
 __all__ = ("RUNNABLE_PER_CORE", "is_overloaded")
 
 RUNNABLE_PER_CORE: Final = 16  # a busy machine stays below it; a crowd of processes does not
+_CORES: Final = os.cpu_count() or 1
 
 
 def is_overloaded() -> bool:
@@ -15,4 +16,4 @@ def is_overloaded() -> bool:
             runnable = int(file.read(128).split()[3].partition(b"/")[0])
     except (OSError, ValueError, IndexError):
         return False
-    return runnable > RUNNABLE_PER_CORE * (os.cpu_count() or 1)
+    return runnable > RUNNABLE_PER_CORE * _CORES

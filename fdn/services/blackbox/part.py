@@ -60,6 +60,8 @@ class BlackBoxPart(Part):
         self._held: dict[tuple[str, int], bytes] = {}  # by node id and generation, the newest last
         self._memory: collections.deque[tuple[float, int]] = collections.deque(maxlen=_MEMORY_POINTS)
         self._sent: object = None
+        self._view: object = None  # from which the holders were chosen
+        self._holders: list[str] = []
         self._timer: asyncio.TimerHandle | None = None
 
     def on_ready(self) -> None:
@@ -107,7 +109,9 @@ class BlackBoxPart(Part):
     def _tick(self, count: int) -> None:
         kernel = self.kernel
         self._timer = kernel.host.loop.call_later(max(0.05, self._settings.blackbox_interval_s), self._tick, count + 1)
-        holders, now, resident = self._holders(), kernel.wall(), _resident_bytes()
+        if (view := kernel.control.last_view) is not self._view:
+            self._view, self._holders = view, self._choose_holders()
+        holders, now, resident = self._holders, kernel.wall(), _resident_bytes()
         memory = [*self._memory, (now, resident)]
         if count % _MEMORY_STEP == 0:
             self._memory.append((now, resident))
@@ -131,7 +135,7 @@ class BlackBoxPart(Part):
         for node in holders:
             kernel.control.send_core(NodeId(node), _PROTOCOL, body)  # a neighbour may have no other link than gossip
 
-    def _holders(self) -> list[str]:
+    def _choose_holders(self) -> list[str]:
         """Choose the next two neighbours in the order of ids; those on other hosts come first."""
         members, me = self.kernel.control.last_view.members, self.kernel.identity.node
 

@@ -79,6 +79,21 @@ async def test_load_is_measured_and_told_in_steps():
 
 
 @virtual
+async def test_load_is_measured_only_while_there_is_a_service():
+    house = House(load_interval_s=1)
+    house.loads.clear()
+    await house.upkeep.start(1)
+    await asyncio.sleep(2)
+    house.loads["math"] = 3.0
+    await asyncio.sleep(20)
+    assert house.told == []
+    house.upkeep.begin(Description("math"), [])
+    await asyncio.sleep(20)
+    assert house.upkeep.compose([MATH]).services[0].load == 10
+    await house.upkeep.close()
+
+
+@virtual
 async def test_what_may_be_registered():
     house = House(external_max=1)
     await house.upkeep.start(1)
