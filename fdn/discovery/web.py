@@ -138,7 +138,11 @@ class Web:
                 timeout=limits,
                 allow_redirects=False,
             ) as response:
-                yield response
+                try:
+                    yield response
+                finally:  # an orderly end of TLS waits for the server, and could outlast the node's loop
+                    if response.connection is not None and response.connection.transport is not None:
+                        response.connection.transport.abort()
 
     def _trust(self) -> ssl.SSLContext | bool:
         if not self.base.startswith("https:"):
