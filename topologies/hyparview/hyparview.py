@@ -29,6 +29,7 @@ Where we depart from the paper, and why:
   whom it parts are not asked whether they are nearer to one another is simpler than there, and costs a few more trades.
 - While a crowd arrives, every node gets the whole member list and asks random members directly. Walks and trades for
   each joiner would replace each link many times.
+- In a large cluster, a node that keeps most of its neighbours replaces a lost one only after `refill_s`.
 - Membership (SWIM) has the last word on who is dead or has left: such a peer is dropped from everywhere, and a shuffle
   that mentions that life of it does not bring it back.
 
@@ -82,6 +83,7 @@ from fdn.topologies.swim.messages import MemberClaim, Status
 __all__ = ("HyParView",)
 
 _LIVE = (Status.ALIVE, Status.SUSPECT)
+_CONNECTED_MIN = 3  # neighbours of each node, with which a random graph is almost surely connected
 
 
 class _Why(enum.Enum):
@@ -671,7 +673,8 @@ class HyParView:
         self._search.restart()
         if self._roster.live_count < self._settings.large_members:
             self._shuffle_at = self._now  # others may have gone with it, which only shows when their links are used
-        elif not self._has_few():  # many nodes may have died; the news goes first, and spares dials to the dead
+        elif len(self._active) >= _CONNECTED_MIN and not self._has_few():
+            # Many nodes may have died. Their news goes first, and spares dials to the dead.
             self._search.retry_at = self._now + self._settings.refill_s * self._rng.uniform(0.5, 1.0)
 
     def _demote_one(self, instead: Peer | None, *, is_farthest: bool) -> Peer:

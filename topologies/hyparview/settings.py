@@ -49,8 +49,8 @@ class HyParViewSettings:
         unbiased_count: So many neighbours are exempt, the farthest: they hold the sites together.
         large_members: Members from which a node fills all slots but one, and asks two peers at a time. Joiners and
             nodes that have lost a neighbour then find a free slot with few dials.
-        refill_s: From `large_members` on, a node that keeps half of its neighbours replaces a lost one this much
-            later, or up to half as late.
+        refill_s: From `large_members` on, a node that keeps three neighbours, and half of `active_max`, waits between
+            half of this time and all of it before it replaces a lost neighbour.
         contacts_max: Members remembered to join through, a random sample of all; kept when dialling them fails.
         gone_max: Dead and left members remembered, so that shuffles do not bring them back. Past it the oldest is
             forgotten, and may be dialled in vain once more by each node.

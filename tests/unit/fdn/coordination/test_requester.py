@@ -3,6 +3,8 @@
 import asyncio
 from collections.abc import Sequence
 
+import pytest
+
 from fdn.consensus.identity import LogIndex
 from fdn.consensus.machine import (
     HANDLE_BITS,
@@ -27,7 +29,7 @@ DONE = TxnResult(True, ((),), 9)
 class Played:
     """Who leads, and what was asked of whom."""
 
-    def __init__(self) -> None:
+    def __init__(self, is_starved: bool = False) -> None:
         self.leads = "a"
         self.asked: list[tuple[str, Question]] = []
         self.begun = 0
@@ -39,6 +41,7 @@ class Played:
             session_ttl_s=15.0,
             unanswered_max=4,
             is_well=lambda: True,
+            is_starved=lambda: is_starved,
         )
 
     def leader(self) -> str:
@@ -158,6 +161,18 @@ async def test_anybody_who_holds_the_log_is_asked_for_what_he_holds() -> None:
     played = Played()
     played.requester.ask(QuestionKind.LOCAL_READ, b"", 5.0, played.outcomes.append)
     assert (await played.next())[0] == "spare"
+
+
+@pytest.mark.parametrize(("is_starved", "pause_s"), [(False, 1.0), (True, 8.0)])
+@virtual
+async def test_a_starved_machine_repeats_a_question_later(is_starved, pause_s):
+    played, loop = Played(is_starved), asyncio.get_running_loop()
+    played.requester.ask(QuestionKind.READ, b"", 30.0, played.outcomes.append)
+    await played.next()
+    asked_at = loop.time()
+    await played.next()
+    assert loop.time() - asked_at == pytest.approx(pause_s, rel=0.1)
+    await played.requester.close()
 
 
 def test_a_handle_is_long_and_new_each_time() -> None:
