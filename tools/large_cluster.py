@@ -48,23 +48,22 @@ class _Host:
 
     def __init__(self, folder: Path, numbers: range, seed: str, options: argparse.Namespace) -> None:
         self.numbers = numbers
-        self._report = folder / f"n{numbers[0]}.json"
+        self._report = folder / f"n{numbers[0]}.jsonl"
         self.log = self._report.with_suffix(".log")
         nodes = [_settings(folder, number, seed, options) for number in numbers]
-        plan = {"report": str(self._report), "features": options.features, "nodes": nodes}
+        plan = {"features": options.features, "nodes": nodes}
         environment = {name: value for name, value in os.environ.items() if not name.startswith("FDN_")}
         environment.pop("PYTHONDONTWRITEBYTECODE", None)  # otherwise every process compiles fdn
         environment |= {"HOME": str(folder), "XDG_STATE_HOME": str(folder)}
         command = [sys.executable, "-P", str(Path(__file__).with_name("large_cluster_nodes.py")), json.dumps(plan)]
-        with self.log.open("w") as log:
-            self.process = psutil.Popen(command, env=environment, cwd=folder, stdin=subprocess.DEVNULL, stderr=log)
+        with self.log.open("w") as log, self._report.open("w") as report:
+            streams = {"stdin": subprocess.DEVNULL, "stdout": report, "stderr": log}
+            self.process = psutil.Popen(command, env=environment, cwd=folder, **streams)
 
     def report(self) -> dict[str, Any]:
         """Return what the nodes see; nothing until they have started."""
-        try:
-            return dict(json.loads(self._report.read_text()))
-        except FileNotFoundError:
-            return {}
+        lines = self._report.read_text().split("\n")[:-1]
+        return dict(json.loads(lines[-1])) if lines else {}
 
     def sees(self, count: int) -> bool:
         """Whether each node sees exactly `count` members, all reachable.
@@ -195,8 +194,10 @@ def _wait(what: str, is_done: Callable[[], bool], limit_s: float) -> None:
 def _wait_agreed(what: str, hosts: Sequence[_Host], limit_s: float) -> None:
     count = sum(len(host.numbers) for host in hosts)
     try:
-        _wait(what, lambda: sum(host.sees(count) for host in hosts) == len(hosts), limit_s)
+        _wait(what, lambda: all(host.sees(count) for host in hosts), limit_s)
     except TimeoutError as error:
+        for host in hosts:
+            host.sees(count)  # names a process that has ended
         seen = sorted(each for host in hosts for each in host.report().get("seen", [0]))
         raise TimeoutError(f"{error}: the nodes see {seen[0]} to {seen[-1]} of {count} members") from None
 

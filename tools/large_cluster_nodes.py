@@ -1,14 +1,12 @@
-"""One process of `soak cluster`: runs some nodes, and keeps a file that says what they see."""
+"""One process of `soak cluster`: runs some nodes, and prints a line of JSON whenever they see something else."""
 
 import asyncio
 import collections
 import contextlib
 import json
 import logging
-import os
 import resource
 import sys
-from pathlib import Path
 from typing import Any, Final
 
 import fdn
@@ -56,18 +54,20 @@ class _Changes(logging.Handler):
 
 
 async def _serve(plan: dict[str, Any]) -> None:
-    path, changes = Path(plan["report"]), _Changes()
+    changes = _Changes()
     logging.getLogger("fdn").addHandler(changes)
     nodes = [fdn.Node(*[app] * plan["features"], **settings) for settings in plan["nodes"]]
     await asyncio.gather(*(node.start() for node in nodes))
-    written, quiet_s = "", 0.0
+    written: list[tuple[fdn.Member, ...]] = []
+    is_whole, quiet_s, former_text = False, 0.0, ""
     while True:
-        views = [[member for member in node.members() if member.status in ("alive", "suspect")] for node in nodes]
-        is_whole = all(member.reachable and member.pid for view in views for member in view)
-        report = {"endpoint": nodes[0].endpoint, "seen": [len(view) for view in views], "whole": is_whole}
-        if (text := json.dumps(report | changes.counts)) != written:
-            path.with_suffix(".new").write_text(written := text)
-            os.replace(path.with_suffix(".new"), path)
+        known = [node.members() for node in nodes]
+        if known != written or changes.happened.is_set():
+            written, views = known, [[it for it in members if it.status in ("alive", "suspect")] for members in known]
+            is_whole = all(member.reachable and member.pid for view in views for member in view)
+            report = {"endpoint": nodes[0].endpoint, "seen": [len(view) for view in views], "whole": is_whole}
+            if (text := json.dumps(report | changes.counts)) != former_text:
+                print(former_text := text, flush=True)
         if is_whole and quiet_s >= _QUIET_S:
             await changes.happened.wait()
         quiet_s = 0.0 if changes.happened.is_set() else quiet_s + _PAUSE_S

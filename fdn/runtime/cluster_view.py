@@ -54,6 +54,7 @@ def make_view(
     routes: Mapping[NodeId, tuple[NodeId, ...]],
     former: View = EMPTY_VIEW,
     direct_max: int = EMPTY_VIEW.direct_max,
+    changed: Iterable[swim.MemberClaim] | None = None,
 ) -> View:
     """The cluster as of now.
 
@@ -68,12 +69,15 @@ def make_view(
         routes: Relays to those that are not talked to directly.
         former: The view before: members and offers that are as they were stay the same objects, so that whoever gets
             both sees at a glance what has changed.
+        changed: The claims of all members that may differ from `former`. It counts while a neighbour is linked.
     """
     members: dict[str, Member] = {}
     offers: dict[str, bytes] = {}
     parts: dict[str, Mapping[str, bytes]] = {}
     # Where links are few, that there is none says nothing of a member; that we have none at all says it of all.
     in_touch = neighbours is not None and any(map(is_linked, neighbours))
+    if in_touch and changed is not None:
+        members, offers, parts, others = dict(former.members), dict(former.offers), dict(former.parts), changed
     for claim in (me, *others):
         node, is_me, is_live = claim.subject, claim is me, claim.status in _LIVE
         kept = records.get(node)
@@ -103,8 +107,12 @@ def make_view(
         members[node] = before if before is not None and before == member else member
         if is_live:
             offers[node] = offered
-            if said.parts:
-                parts[node] = said.parts
+        else:
+            offers.pop(node, None)
+        if is_live and said.parts:
+            parts[node] = said.parts
+        else:
+            parts.pop(node, None)
     return View(
         types.MappingProxyType(members),
         types.MappingProxyType(offers),

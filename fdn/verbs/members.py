@@ -2,6 +2,7 @@
 
 import dataclasses
 import functools
+import operator
 from collections.abc import AsyncIterator, Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -19,7 +20,7 @@ from fdn.registry.system.topology import Topology
 from fdn.runtime.data_plane import DataPlaneStats
 from fdn.runtime.facts import Fact
 from fdn.runtime.part_stats import OutsideStats, TimersStats
-from fdn.runtime.view import Member
+from fdn.runtime.view import EMPTY_VIEW, Member, View
 from fdn.tables import TableTuple
 from fdn.transports.channel import Channel
 from fdn.transports.shm.pool import PoolStats
@@ -58,6 +59,8 @@ class NodeStats:
 
 class MemberVerbs(Assembly):
     """A node as far as it knows the cluster."""
+
+    _sorted: tuple[View, tuple[Member, ...]] = EMPTY_VIEW, TableTuple()  # programs poll `members`
 
     __slots__ = ()
 
@@ -99,7 +102,11 @@ class MemberVerbs(Assembly):
 
     def members(self) -> tuple[Member, ...]:
         """Return all remembered members, including dead and departed members, sorted by name."""
-        return TableTuple(sorted(self._view.members.values(), key=lambda member: (member.name, member.node)))
+        view, (sorted_view, members) = self._view, self._sorted
+        if view is not sorted_view:
+            members = TableTuple(sorted(view.members.values(), key=operator.attrgetter("name", "node")))
+            self._sorted = view, members
+        return members
 
     def reachable(self) -> tuple[Member, ...]:
         """Return the members that are alive, not wedged, and connected, including this node."""

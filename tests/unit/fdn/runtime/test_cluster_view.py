@@ -41,6 +41,16 @@ def seen(
     return view.members[A]
 
 
+def test_a_view_made_from_the_changed_members_equals_one_made_from_all():
+    record = Record(A, (1, 1), msgspec.msgpack.encode(NodeRecord(parts={"tasks": b"1"})))
+    known = {"records": DecodedRecords({A: record}.get), "rtt_s": {}.get, "is_linked": bool, "routes": {}}
+    known |= {"neighbours": frozenset((B,)), "broadcast_peers": frozenset()}
+    view = make_view(claim(ME), [claim(B)], **known)
+    for status in (Status.ALIVE, Status.DEAD, Status.SUSPECT):
+        view = make_view(claim(ME), [], former=view, changed=[claim(A, status)], **known)
+        assert view == make_view(claim(ME), [claim(B), claim(A, status)], **known)
+
+
 def test_in_a_mesh_who_is_linked_is_reachable_and_all_are_neighbours():
     assert seen(linked=frozenset((A,))).reachable
     assert not seen(linked=frozenset((B,))).reachable
