@@ -199,14 +199,14 @@ class ControlLinks:
 
     def release(self, node: str, goodbye: str) -> None:
         """Drop the links to this node, which may still have links to us."""
-        self._wanted.pop(node, None)
+        was_wanted = self._wanted.pop(node, None) is not None
         self._features.pop(node, None)
         self._close_asides(node)
         self._gossip_only.discard(node)
         self._paced.discard(node)
         was_waiting = node in self._pacer
         self._pacer.done(node)
-        if was_waiting and not self.has(node):
+        if (was_waiting or not was_wanted) and not self.has(node):
             return
         for channel in CONTROL_CHANNELS:
             link = self._links.pop((node, channel), None)

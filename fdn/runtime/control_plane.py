@@ -144,6 +144,7 @@ class ControlPlane:
         self.seeds = self._joiner.seeds
         self.next_view = self._views.next_view
         self._view = EMPTY_VIEW
+        self._changed: dict[NodeId, None] | None = None  # the members that differ from that view; None: any
         self._cut_off = CutOffNotices(lambda: self.links.send_clients(Envelope(Kind.CORE, "fdn.cut_off")))
         self._malformed = self._unknown_kinds = 0
         self._load_due_at = loop.time()
@@ -426,6 +427,7 @@ class ControlPlane:
     def on_links_changed(self) -> None:
         was_in_touch, self._is_in_touch = self._is_in_touch, any(map(self.links.leads_to, self._neighbours or ()))
         if not (was_in_touch and self._is_in_touch):  # with a linked neighbour, no other link shows in a view
+            self._changed = None
             self._views.request()
         self.routes.on_links(self.links)
 
@@ -531,6 +533,8 @@ class ControlPlane:
                 self._feed(SWIM, swim.Starved())
 
     def _on_late(self, lag_s: float) -> float:
+        if lag_s > self._ack_timeout_s and self._is_overloaded():  # such a lag counts as the second look at the load
+            self._driven[SWIM].feed_now(swim.Starved())
         self._driven[SWIM].feed_now(swim.Late(lag_s))  # before what has come: it begins its probes again with that
         return min(lag_s, _READ_S_MAX)
 
@@ -583,15 +587,16 @@ class ControlPlane:
                     self._feed(RECORDS, records.PassOn(NodeId(self.node)))
                 else:
                     self._broadcasting.broadcast(RECORDS, records.encode(message))
-            case records.RecordChanged():
-                self._views.is_stale = True
+            case records.RecordChanged(owner):
+                self._note_changed(owner)
                 self._on_news()
             case _:
                 assert_never(effect)
 
     def _on_member_changed(self, change: swim.MemberChanged, *, is_batched: bool = False) -> None:
-        self._views.is_stale = True
+        self._note_changed(change.subject)
         if change.after is None:
+            self._changed = None
             self._claims.pop(change.subject, None)
             self._decoded.forget(change.subject)
         else:
@@ -639,6 +644,7 @@ class ControlPlane:
         assert self._broadcasting is not None
         former, self._neighbours = self._neighbours, self.overlays.neighbours
         if former != self._neighbours:
+            self._changed = None
             self._feed(SWIM, swim.Neighbours(self._neighbours))
             self._feed(RECORDS, records.Broadcasts(self._neighbours is not None))
             for node in self._claims:
@@ -704,8 +710,13 @@ class ControlPlane:
     # -- records, views and facts
 
     def _on_route_changed(self, fact: facts.RouteChanged) -> None:
-        self._views.is_stale = True
+        self._note_changed(NodeId(fact.node))
         self.fact(fact)
+
+    def _note_changed(self, node: NodeId) -> None:
+        self._views.is_stale = True
+        if self._changed is not None:
+            self._changed[node] = None
 
     def _publish_record(self, record: NodeRecord) -> None:
         if self._records is not None:
@@ -714,6 +725,7 @@ class ControlPlane:
 
     def _make_view(self) -> View:
         assert self._swim is not None
+        changed, self._changed = self._changed, dict.fromkeys(self._neighbours or ())  # their round trips vary
         self._view = make_view(
             self._swim.me,
             self._claims.values(),
@@ -725,6 +737,7 @@ class ControlPlane:
             routes={} if self.routes.core is None else self.routes.core.routes(),
             former=self._view,
             direct_max=(self.overlays or EMPTY_VIEW).direct_max,
+            changed=None if changed is None else filter(None, map(self._claims.get, changed)),
         )
         return self._view
 

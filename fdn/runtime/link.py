@@ -89,7 +89,7 @@ class Link:
         handshake_s: From the dial to the WELCOME of the open connection, seconds; 0 before.
         credit: (messages, bytes) that the peer lets us have under way; (0, 0) is no limit.
         retransmitted: Messages that had to be sent again; the governor takes the count away.
-        patience: Returns the factor by which the next handshake may exceed `links.handshake_timeout_s`.
+        patience: Returns the factor by which a handshake may exceed `links.handshake_timeout_s`.
         was_connected: Whether the newest attempt has reached a listener.
     """
 
@@ -411,6 +411,11 @@ class Link:
     def _on_handshake_timeout(self, epoch: int) -> None:
         if epoch == self._epoch and self.state in (LinkState.DIALING, LinkState.DRAINING):
             self._timer = None
+            more_s = self._settings.handshake_timeout_s * self.patience() - self._timeout_s
+            if more_s > 0 and self.was_connected:  # a crowd has come since the dial, and a second dial would add to it
+                self._timeout_s += more_s
+                self._timer = Patience(self._loop, more_s, lambda: self._on_handshake_timeout(epoch))
+                return
             self._lost(EventKind.UNREACHABLE, f"no WELCOME within {self._timeout_s:g} s")
 
     def _lost(self, kind: EventKind, detail: str) -> None:

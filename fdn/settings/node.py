@@ -103,7 +103,7 @@ class Settings:
     join: tuple[str, ...] = ()
 
     # Seconds that a start may take to reach one of `join`. Higher lets whole clusters start in any order. On an
-    # overloaded machine, a start waits up to 60 s for a seed that has answered.
+    # overloaded machine, a start waits up to 120 s for a seed that has answered.
     join_timeout_s: Seconds = duration(10.0, 0.1, 86400.0)
 
     # Number of nodes, each with this value, that must meet before consensus starts. More nodes may share the value.

@@ -24,7 +24,8 @@ _HOLD_INTERVALS: Final = 3.0
 _HOLD_S_MAX: Final = 3.0  # well below the default `join_timeout_s`
 _RECOVERY_S: Final = 1.5  # after an overloaded moment; the driver looks at the load once a probe interval
 _STARVED_QUIET_S: Final = 8.0  # without a new joiner, after which the load is not the crowd's
-_STARVED_HOLD_S: Final = 40.0
+_STRAGGLER_S: Final = 1.0  # without a new joiner, once the load has fallen
+_STARVED_HOLD_S: Final = 80.0
 
 
 class Crowd:
@@ -98,6 +99,8 @@ class Admission:
             due_at = min(due_at, self._last_at + self._quiet_s)
         # Each batch keeps all members busy, and the joiners that have yet to start need those processors.
         starved_until = min(self.starved_at + _RECOVERY_S, self._last_at + _STARVED_QUIET_S)
+        if self.starved_at > self._first_at:  # the last few starters are too few to show in the load
+            starved_until = max(starved_until, min(self._last_at + _STRAGGLER_S, self.starved_at + _STARVED_QUIET_S))
         return max(due_at, min(starved_until, self._first_at + _STARVED_HOLD_S))
 
     def holds(self, claim: MemberClaim, now: float, *, is_large: bool) -> bool:

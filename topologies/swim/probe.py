@@ -91,6 +91,7 @@ class _Probe(msgspec.Struct):
     started: float
     ask_at: float
     fail_at: float
+    again_at: float = math.inf  # when the Ping after a lost link is repeated
     asked: bool = False
     is_extended: bool = False  # then it gets a second Ping before it can fail
     helpers: tuple[NodeId, ...] = ()
@@ -177,6 +178,12 @@ class Prober:
         if place < self._position:
             self._position -= 1
 
+    def excuse(self, peer: NodeId) -> None:
+        """Forget a probe, unless it has asked helpers or follows a lost link."""
+        probe = self._probes.get(self._probed.get(peer, -1))
+        if probe is not None and not probe.asked and probe.again_at == math.inf:
+            self._drop(peer)
+
     @property
     def watched(self) -> list[NodeId]:
         """Who is probed."""
@@ -206,6 +213,27 @@ class Prober:
         """Probe out of turn, watched or not; a probe under way sends its Ping again, which may have been lost."""
         seq = self._probed.get(peer)
         return [self._start(peer, now) if seq is None else PingPeer(peer, seq)]
+
+    def on_link_lost(self, peer: NodeId, now: float) -> list[ProbeEvent]:
+        """Probe at once, and repeat the Ping at doubling pauses until helpers are asked.
+
+        A dying process may accept the first dial and then drop it. Only a further dial meets the refusal.
+        """
+        events = self.probe_now(peer, now)
+        if not (probe := self._probes[self._probed[peer]]).asked:
+            probe.again_at = now + self._settings.probe_interval_s
+        return events
+
+    def heard(self, peer: NodeId, now: float) -> None:
+        """End an extended probe of a peer that has spoken. A seed, for one, answers no Ping of a waiting joiner."""
+        probe = self._probes.get(self._probed.get(peer, -1))
+        if probe is not None and probe.is_extended and now - probe.started > self._settings.probe_interval_s:
+            self._give_up(self._probed[peer], now)
+
+    def on_refused(self, peer: NodeId) -> None:
+        """Nobody listens where the peer did, so its Ping needs no repetition."""
+        if probe := self._probes.get(self._probed.get(peer, -1)):
+            probe.again_at, probe.is_extended = math.inf, False
 
     def direct_failed(self, peer: NodeId, now: float) -> list[ProbeEvent]:
         """A Ping would not get through: ask the helpers at once."""
@@ -275,14 +303,15 @@ class Prober:
             elif now >= probe.fail_at:
                 self.failed_count += 1
                 self._awareness.unanswered(len(probe.helpers), len(probe.nacked))
-                self._drop(probe.peer)
-                self._forget_failed(now)
-                self._failed[seq] = (probe.peer, probe.started)
+                self._give_up(seq, now)
                 events.append(ProbeFailed(probe.peer, now - probe.started, probe.helpers))
             elif now >= probe.ask_at:
                 if probe.asked:
                     events.append(PingPeer(probe.peer, seq))
                 events.extend(self._ask(seq, probe, now))
+            elif now >= probe.again_at:
+                probe.again_at = now + max(now - probe.started, self._settings.probe_interval_s)
+                events.append(PingPeer(probe.peer, seq))
         for seq in [seq for seq, relay in self._relays.items() if now >= relay.expires]:
             del self._relays[seq]
         for seq, relay in self._relays.items():
@@ -296,7 +325,7 @@ class Prober:
     def next_deadline(self) -> float | None:
         due = self._turn_at()
         for probe in self._probes.values():
-            due = min(due, probe.ask_at, probe.fail_at)
+            due = min(due, probe.ask_at, probe.fail_at, probe.again_at)
         if self._relays:  # all have the same time, so that the first is due first
             nack_at = next((it.nack_at for it in self._relays.values() if it.nack_at != math.inf), math.inf)
             due = min(due, next(iter(self._relays.values())).expires, nack_at)
@@ -319,6 +348,7 @@ class Prober:
         for probe in self._probes.values():
             probe.ask_at += lag_s
             probe.fail_at += lag_s
+            probe.again_at += lag_s
         self._relays = {
             seq: msgspec.structs.replace(relay, nack_at=relay.nack_at + lag_s, expires=relay.expires + lag_s)
             for seq, relay in self._relays.items()
@@ -384,6 +414,7 @@ class Prober:
     def _ask(self, seq: int, probe: _Probe, now: float) -> list[ProbeEvent]:
         """Ask helpers; the same ones each time."""
         probe.ask_at = now + self._settings.probe_interval_s if not self.is_plain else math.inf
+        probe.again_at = math.inf
         if not probe.asked:
             probe.asked = True
             others = [peer for peer in self._linked.get(probe.peer, self._watched) if peer != probe.peer]
@@ -405,6 +436,12 @@ class Prober:
             self._patience_s.pop(peer, None)
         else:
             self._patience_s[peer] = min(patience_s, _PATIENCE_INTERVALS * self._settings.probe_interval_s)
+
+    def _give_up(self, seq: int, now: float) -> None:
+        probe = self._probes[seq]
+        self._drop(probe.peer)
+        self._forget_failed(now)
+        self._failed[seq] = (probe.peer, probe.started)
 
     def _forget_failed(self, now: float) -> None:
         while self._failed:

@@ -1,7 +1,7 @@
 """Chooses the probes of members that are no neighbours. They find a member that died together with all its neighbours.
 
-A node probes a random member now and then. After many deaths at once, it also probes its successor in the order of
-ids, so that one probe reaches each member.
+A node probes a random member now and then. After many deaths at once, it also probes its successor in a ring of
+all ids, so that one probe reaches each member.
 """
 
 import math
@@ -17,8 +17,6 @@ from fdn.topologies.swim.settings import SwimSettings
 __all__ = ("Strangers",)
 
 _LARGE_RARER: Final = 6  # times; a large cluster relies on the successors
-_RING_SUSPECTS: Final = 3  # at once, from which some members may have died with all their neighbours
-_RING_INTERVALS: Final = 3.0  # after the latest of these suspicions
 
 
 class Strangers:
@@ -26,7 +24,6 @@ class Strangers:
 
     Attributes:
         due_at: When a random member is probed next.
-        ring_until: Until when the successor is probed.
     """
 
     def __init__(self, membership: Membership, settings: SwimSettings, rng: random.Random) -> None:
@@ -36,7 +33,6 @@ class Strangers:
         self._neighbours: Collection[NodeId] | None = None
         self._successor: NodeId | None = None  # the latest that was probed
         self.due_at = math.inf
-        self.ring_until = -math.inf
 
     def on_neighbours(self, peers: Collection[NodeId] | None, now: float) -> None:
         """Set the neighbours; None stands for all members."""
@@ -46,22 +42,18 @@ class Strangers:
         elif self.due_at == math.inf:
             self.due_at = now + self._pause_s()
 
-    def on_suspect(self, suspects: int, now: float) -> None:
-        """A further member is suspect, which makes `suspects` in all."""
-        if self._neighbours is None or not self._is_large or suspects < _RING_SUSPECTS:
-            return
-        if now >= self.ring_until:
+    def take_successor(self, *, are_dying: bool) -> NodeId | None:
+        """While many members are dying, return the next living member in the ring, unless it had its probe."""
+        if not are_dying:
             self._successor = None
-        self.ring_until = now + _RING_INTERVALS * self._settings.probe_interval_s
-
-    def take_successor(self, now: float) -> NodeId | None:
-        """Return the next living member in the order of ids, if it needs a probe and has had none."""
-        if now >= self.ring_until:
             return None
-        me = self._membership.me.subject
-        alive = [peer for peer, claim in self._membership.table.items() if claim.status is Status.ALIVE]
-        former, self._successor = self._successor, min(alive, key=lambda peer: (peer < me, peer), default=None)
-        return None if self._successor == former else self._successor
+        table = self._membership.table
+        if self._successor in table and table[self._successor].status is Status.ALIVE:
+            return None
+        me = _place(self._membership.me.subject)
+        alive = [peer for peer, claim in table.items() if claim.status is Status.ALIVE]
+        self._successor = min(alive, key=lambda peer: (_place(peer) < me, _place(peer)), default=None)
+        return self._successor
 
     def take_random(self, now: float, *, is_crowded: bool) -> NodeId | None:
         """Return a random member that is no neighbour, if its probe is due. A crowd skips this probe."""
@@ -72,9 +64,15 @@ class Strangers:
         return self._rng.choice(others) if others else None
 
     @property
-    def _is_large(self) -> bool:
-        return self._membership.live_count >= self._settings.crowd_members_min
+    def is_large(self) -> bool:
+        """Whether this is a large overlay of few links."""
+        return self._neighbours is not None and self._membership.live_count >= self._settings.crowd_members_min
 
     def _pause_s(self) -> float:
-        intervals = self._settings.stranger_intervals * (_LARGE_RARER if self._is_large else 1)
+        intervals = self._settings.stranger_intervals * (_LARGE_RARER if self.is_large else 1)
         return intervals * self._settings.probe_interval_s * self._rng.uniform(0.5, 1.5)
+
+
+def _place(node: NodeId) -> str:
+    """Order ids by their random ends. Members with similar names often share a machine, and die together."""
+    return node[::-1]

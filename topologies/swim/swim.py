@@ -60,6 +60,7 @@ import msgspec
 from fdn.topologies.identity import NodeId
 from fdn.topologies.swim.awareness import Awareness
 from fdn.topologies.swim.crowd import BATCHES_FROM, Crowd
+from fdn.topologies.swim.deaths import REFUSED, Deaths
 from fdn.topologies.swim.dissemination import Dissemination, transmissions_max
 from fdn.topologies.swim.exchange import STRETCH_ABOVE, Exchange
 from fdn.topologies.swim.flood import Flood
@@ -142,6 +143,7 @@ class Swim:
         self._crowd = Crowd(settings)
         self._admission = self._crowd.admission
         self._strangers = Strangers(self._membership, settings, rng)
+        self._deaths = Deaths(settings)
         self._exchange = Exchange(self._membership, settings, rng)
         self.is_joining = False
         self._neighbours: frozenset[NodeId] | None = None  # None: all members
@@ -229,6 +231,7 @@ class Swim:
         """
         if isinstance(input, Late):  # before the probes that begin again after a pause
             self._awareness.late(input.lag_s / self._settings.ack_timeout_s)
+            self._deaths.late_at = now
         elif isinstance(input, Starved):
             self._admission.starved_at = now
         self._allow_for_pause(now)
@@ -338,7 +341,7 @@ class Swim:
             self._carry_out(self._prober.tick(now), now)
             if self._prober.probes_count > probes and self.is_starved(now):  # silence proves little there anyway
                 self._prober.skip_turn(now + _STARVED_TURNS_SKIPPED * self._settings.probe_interval_s)
-            successor = self._strangers.take_successor(now)
+            successor = self._strangers.take_successor(are_dying=now < self._deaths.many_until)
             for peer in filter(None, (successor, self._strangers.take_random(now, is_crowded=self.is_crowded(now)))):
                 self._carry_out(self._prober.probe_now(peer, now), now)
             if self._suspicions and now >= self._remind_at:
@@ -393,6 +396,7 @@ class Swim:
                     self._answer_push_pull(sender, now, reply=True)
             case _:
                 assert_never(message)
+        self._prober.heard(sender, now)
         held = self._membership.get(sender)
         # One that has really left says so itself, and does not listen. Of one that does not say so it was a lie.
         accused = (
@@ -479,13 +483,14 @@ class Swim:
         if self._left or held is None or held.status not in _LIVE:
             return
         match evidence.kind:
-            case EvidenceKind.CLOSED:
-                self._carry_out(self._prober.probe_now(peer, now), now)
-            case EvidenceKind.UNREACHABLE:
+            case EvidenceKind.UNREACHABLE if not self.is_patient(now):
                 self._carry_out(self._prober.direct_failed(peer, now), now)
+            case EvidenceKind.CLOSED | EvidenceKind.UNREACHABLE:
+                self._carry_out(self._prober.on_link_lost(peer, now), now)
             case EvidenceKind.REFUSED:
-                detail = "" if evidence.detail.lower() in ("", "connection refused") else f": {evidence.detail}"
-                self._suspect(peer, f"connection refused{detail}", now)
+                detail = "" if evidence.detail.lower() in ("", REFUSED) else f": {evidence.detail}"
+                self._prober.on_refused(peer)
+                self._suspect(peer, REFUSED + detail, now)
                 self._suspicions.hasten(peer, now + self._settings.probe_interval_s)
             case _:
                 assert_never(evidence.kind)
@@ -506,8 +511,12 @@ class Swim:
         for peer in live:
             if peers is None or peer in peers:
                 self._prober.watch(peer, now)
+                if peers is not None and (missed := self._deaths.recent(now)):
+                    self._send(peer, Gossip(missed[-self._settings.push_pull_claims_max :]))
             else:
                 self._prober.leave_out(peer)
+                if self.is_patient(now):  # its answer would need two new connections, and a seed has hundreds to give
+                    self._prober.excuse(peer)
         if peers is not None:
             self._news.follow(self._prober.watched)
 
@@ -622,7 +631,7 @@ class Swim:
         if confirms:
             self._suspicions.confirm(subject, claim.by)
             self._statements.add(claim, sender, now, confirms=True)
-            if not self._is_broadcast:
+            if not (self._is_broadcast or self._deaths.is_moot(claim, now)):
                 self._wake_gossip(now)
                 self._news.put_confirmation(claim)
             return
@@ -655,6 +664,8 @@ class Swim:
         self._out.append(change)
         self._prober.is_large = self._membership.live_count > STRETCH_ABOVE
         self._suspicions.drop(peer)
+        if self._strangers.is_large or after is None or after.status is Status.ALIVE:
+            self._deaths.on_changed(change)
         if after is None:
             self._news.forget(peer)
             self._statements.forget(peer)
@@ -665,13 +676,14 @@ class Swim:
         if is_arrival or after.status is Status.ALIVE:
             self._on_arrival(now)
         is_met = is_arrival and peer == sender and after.status is Status.ALIVE
-        self._spread(after, now)
+        if not (is_met and self.is_joining and self._membership.live_count == 1):  # only the seed would hear of itself
+            self._spread(after, now)
         self._news.waiting_for(sender).pop(peer, None)
         is_neighbour = self._neighbours is not None and peer in self._neighbours
         if after.status not in _LIVE:
             self._death_count += after.status is Status.DEAD
             self._exchange.forget(peer)
-            if now < self._strangers.ring_until + _SETTLED_INTERVALS * self._settings.probe_interval_s:
+            if now < self._deaths.many_until + _SETTLED_INTERVALS * self._settings.probe_interval_s:
                 # Many deaths have torn the overlay, so some of their news may be lost. Compare once they have ended.
                 self._exchange.due_at = now + 2 * _SETTLED_INTERVALS * self._settings.probe_interval_s
             self._prober.unwatch(peer)
@@ -693,7 +705,6 @@ class Swim:
             if not self._suspicions:
                 self._remind_at = self._next_reminder_at(now)
             self._suspicions.put(peer, Suspicion(after.by, self._membership.live_count + 1, self._settings, now))
-            self._strangers.on_suspect(len(self._suspicions), now)
         elif is_met and not (self.is_joining and now < self._crowd.announced_until):  # the seed has promised a list
             # Two parts of the cluster may be meeting here for the first time, or again.
             self._out += self._exchange.push(peer, now=now, reply=True)
@@ -751,7 +762,7 @@ class Swim:
             self._gossip_at = max(self._gossip_at, now)
 
     def _spread(self, claim: MemberClaim, now: float) -> None:
-        if self._is_broadcast and claim is not self.me:
+        if (self._is_broadcast and claim is not self.me) or self._deaths.is_moot(claim, now):
             self._news.forget(claim.subject)  # what was being said of it is out of date
             return
         self._wake_gossip(now)

@@ -272,6 +272,18 @@ async def test_no_answer_within_the_handshake_timeout():
 
 
 @virtual
+async def test_a_crowd_that_comes_after_the_dial_extends_the_handshake():
+    bench = Bench(handshake_timeout_s=0.5)
+    bench.listen()
+    bench.answer = None
+    bench.link.open()
+    bench.link.patience = lambda: 4
+    with pytest.raises(Unreachable, match=r"no WELCOME within 2 s"):
+        await bench.link.wait_open()
+    assert len(bench.transport.dialled_at) == 1
+
+
+@virtual
 async def test_an_answer_that_came_while_we_stood_still_is_read_before_we_give_up():
     bench = Bench()
     bench.listen()

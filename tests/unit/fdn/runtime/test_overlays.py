@@ -95,6 +95,9 @@ def test_a_new_service_is_known_everywhere_at_once(topology: str):
         async with World(seed=4) as world:
             nodes = await cluster(world, topology)
             loop = asyncio.get_running_loop()
+            await asyncio.sleep(3)
+            nodes[3].serve("early", lambda: 7)  # repairs the tree, which the joins' concurrent broadcasts may have torn
+            await asyncio.sleep(3)
             asked = loop.time()
             nodes[3].serve("late", lambda: 7)
             await until(lambda: all("late" in {o.name for o in node.offers()[nodes[3].id]} for node in nodes))

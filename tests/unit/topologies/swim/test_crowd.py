@@ -5,6 +5,9 @@ import pytest
 
 from fdn.topologies.swim import (
     Admitted,
+    Evidence,
+    EvidenceKind,
+    Late,
     MemberClaim,
     Met,
     Neighbours,
@@ -34,12 +37,22 @@ def test_a_starved_seed_waits_for_processors_but_not_for_ever(starved_at, due_at
     assert admission.due_at == due_at
 
 
+def test_a_seed_that_has_been_starved_waits_a_second_for_stragglers():
+    admission = Admission(SwimSettings())
+    admission.starved_at = 99.0
+    for name in "abcd":
+        admission.holds(claim(name), 100.0, is_large=True)
+    admission.starved_at = 104.0
+    admission.holds(claim("e"), 105.25, is_large=True)
+    assert admission.due_at == 106.25
+
+
 def test_joiners_that_keep_coming_to_a_starved_seed_get_their_answer_within_their_patience():
     admission = Admission(SwimSettings())
-    for second in range(100, 150):
+    for second in range(100, 200):
         admission.starved_at = second
         admission.holds(claim(str(second)), second, is_large=True)
-    assert admission.due_at == 103 + 40
+    assert admission.due_at == 103 + 80
 
 
 def seed_with_waiting_joiner():
@@ -108,3 +121,95 @@ def test_views_are_compared_soon_after_many_deaths():
                 swim.handle(Received(effect.peer, Ack(effect.message.seq)), now)
             compared += [now] * (isinstance(effect, Send) and isinstance(effect.message, Compare))
     assert [at for at in compared if at > 50] == [66]
+
+
+def large_overlay(*others):
+    """A member with the neighbours n0 and n1, whose crowd has ended by second 100."""
+    swim = Swim(claim("me"), SwimSettings(stranger_intervals=1e6), random.Random(0))
+    swim.handle(Told(tuple(map(claim, [*(f"n{number}" for number in range(40)), *others]))), 0.0)
+    swim.handle(Neighbours(frozenset({"n0", "n1"})), 0.0)
+    run(swim, 0, 100)
+    return swim
+
+
+def run(swim, since, until, silent=(), is_starved=False):
+    """Return what is sent, with the time. All but `silent` answer their Pings."""
+    sent = []
+    for now in (step / 4 for step in range(since * 4, until * 4)):
+        if is_starved:
+            swim.handle(Starved(), now)
+        for effect in swim.handle(Tick(), now):
+            if isinstance(effect, Send):
+                sent.append((now, effect))
+                if isinstance(effect.message, Ping) and effect.peer not in silent:
+                    swim.handle(Received(effect.peer, Ack(effect.message.seq)), now)
+    return sent
+
+
+def accused(status, *names, reason="connection refused"):
+    return Gossip(tuple(msgspec.structs.replace(claim(it), status=status, by="n0", reason=reason) for it in names))
+
+
+@pytest.mark.parametrize(
+    ("is_late", "reason", "passed_on"),
+    [(True, "connection refused", 2), (False, "connection refused", 6), (True, "no answer", 6)],
+)
+def test_a_swamped_member_passes_on_verdicts_but_few_suspicions_that_cannot_be_refuted_in_time(
+    is_late, reason, passed_on
+):
+    swim, names = large_overlay(), [f"n{number}" for number in range(10, 16)]
+    if is_late:
+        swim.handle(Late(0.1), 100.0)
+    for since, status, count in ((100, Status.SUSPECT, passed_on), (101, Status.DEAD, 6)):
+        swim.handle(Received("n0", accused(status, *names, reason=reason)), since)
+        told = [each for _, it in run(swim, since, since + 1) if it.peer == "n1" for each in it.message.claims]
+        assert [it.status for it in told] == [status] * count
+
+
+@pytest.mark.parametrize(("after_s", "is_refuted", "told"), [(5, False, 2), (31, False, 0), (5, True, 0)])
+def test_a_new_neighbour_hears_of_recent_deaths_that_a_refusal_has_proven(after_s, is_refuted, told):
+    swim = large_overlay()
+    swim.handle(Received("n0", accused(Status.DEAD, "n10", "n11")), 100.0)
+    swim.handle(Received("n0", accused(Status.DEAD, "n12", reason="no answer")), 100.0)
+    if is_refuted:
+        swim.handle(Met(msgspec.structs.replace(claim("n10"), incarnation=(1, 1))), 100.0)
+    run(swim, 100, 100 + after_s)
+    effects = swim.handle(Neighbours(frozenset({"n0", "n1", "n2"})), 100.0 + after_s)
+    assert [(it.peer, each.subject) for it in effects for each in it.message.claims] == [
+        ("n2", "n10"),
+        ("n2", "n11"),
+    ][:told]
+
+
+def test_a_starved_member_dials_a_lost_neighbour_again_until_it_is_refused():
+    swim = large_overlay()
+    swim.handle(Starved(), 100.0)
+    swim.handle(Neighbours(frozenset({"n0"})), 100.0)
+    swim.handle(Evidence("n1", EvidenceKind.CLOSED), 100.0)
+    sent = run(swim, 100, 109, silent={"n1"}, is_starved=True)
+    assert [at for at, it in sent if it.peer == "n1"] == [101, 102, 104, 108]
+    swim.handle(Evidence("n1", EvidenceKind.REFUSED), 109.0)
+    run(swim, 109, 111, silent={"n1"}, is_starved=True)
+    assert swim.held("n1").status is Status.DEAD
+
+
+@pytest.mark.parametrize(
+    ("news", "status"),
+    [
+        (Tick(), Status.SUSPECT),
+        (Received("n1", Gossip((), is_busy=True)), Status.ALIVE),
+        (Neighbours(frozenset({"n0"})), Status.ALIVE),
+    ],
+)
+def test_a_crowd_forgets_the_overdue_probe_of_a_member_that_speaks_or_is_no_neighbour(news, status):
+    swim = large_overlay()
+    run(swim, 100, 120, silent={"n1"}, is_starved=True)
+    swim.handle(news, 120.0)
+    run(swim, 120, 142, silent={"n1"}, is_starved=True)
+    assert swim.held("n1").status is status
+
+
+def test_the_ring_does_not_follow_the_names():
+    swim = large_overlay("mf-z", "zz-f")
+    swim.handle(Received("n0", accused(Status.DEAD, "n10", "n11", "n12")), 100.0)
+    assert {it.peer for _, it in run(swim, 100, 103) if isinstance(it.message, Ping)} - {"n0", "n1"} == {"zz-f"}
