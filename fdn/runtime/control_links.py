@@ -517,7 +517,8 @@ class ControlLinks:
             self._owner.on_link_down(link.peer, link.channel, event.detail or event.kind.value)
         else:
             self._let_go(link)
-        if link.kept or was_open or event.kind is EventKind.REFUSED:
+        leaves_to_neighbours = bool(self._wanted) and self._is_patient()  # a seed loses hundreds of links in a crowd
+        if link.kept or event.kind is EventKind.REFUSED or (was_open and not leaves_to_neighbours):
             self._owner.on_evidence(link.peer, event)  # else a probe waited in vain for a link of its own, and tells so
 
     def _end_turn(self, node: str) -> None:

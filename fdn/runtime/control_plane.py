@@ -60,6 +60,7 @@ _EVIDENCE = {
     EventKind.FAILED: swim.EvidenceKind.UNREACHABLE,
 }
 _RECORDS_SLACK_S = 1.0  # for which an anti-entropy round waits for the timer of a probe
+_CHORES_WAIT_S = 2.0  # after a death on a starved machine, until anti-entropy and dials to the dead go on
 _READ_S_MAX = 0.1  # for what has come while this loop stood still, before anybody is accused
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -104,7 +105,7 @@ class ControlPlane:
         self._rng = rng
         self._data_side = data_side
         self._pump = CorePump(loop, self._settle)
-        self._views = ViewPacer(self._pump, self._publish_view, data_side.fact, self.is_starved)
+        self._views = ViewPacer(self._pump, self._publish_view, data_side.fact, self._is_starved_now)
         self.fact = self.tell = self._views.tell  # publishes a fact on the user's loop
         self.links = ControlLinks(
             transport=transport,
@@ -217,6 +218,9 @@ class ControlPlane:
     def is_starved(self) -> bool:
         """Whether this machine has lacked processors recently."""
         return self._swim is not None and self._swim.is_starved(self._loop.time())
+
+    def _is_starved_now(self) -> bool:
+        return self._was_overloaded and self.is_starved()
 
     def _is_seed_slow(self) -> bool:
         return self.is_starved() or self.is_crowded()
@@ -624,6 +628,8 @@ class ControlPlane:
             self.requests.on_gone(change.subject)
             self._feed(RECORDS, records.PeerGone(change.subject))
             self.routes.feed(relay.PeerGone(change.subject))
+            if self._is_starved_now():  # the news of further deaths needs the processors more
+                self._driven[RECORDS].waits_until = self._joiner.driven.waits_until = change.at + _CHORES_WAIT_S
 
     def _is_left_to_gossip(self) -> bool:
         """Whether an accusation needs no broadcast. In a large cluster, gossip carries many in one message."""

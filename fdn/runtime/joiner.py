@@ -68,7 +68,8 @@ class Joiner:
     def start(self, rng: random.Random) -> None:
         """Start the healer."""
         healer = Healer(self._node, (), Channel.COORDINATION.value, HealerSettings(), rng)
-        self._feed = self._pump.drive(healer, lambda dial: self._dial(dial.endpoint)).feed
+        self.driven = self._pump.drive(healer, lambda dial: self._dial(dial.endpoint))
+        self._feed = self.driven.feed
 
     def close(self) -> None:
         """Fail the attempts that are under way."""

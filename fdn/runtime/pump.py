@@ -44,7 +44,7 @@ class Driven(Generic[_Input]):
         on_late: See `CorePump.drive`.
 
     Attributes:
-        waits_until: Its ticks, because the loop was late.
+        waits_until: Its ticks wait until this time, because the loop was late or has more urgent work.
         slack_s: See `CorePump.drive`.
     """
 

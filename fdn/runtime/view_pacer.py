@@ -34,6 +34,7 @@ class ViewPacer:
         self._publish = publish
         self.is_stale = False
         self._is_pausing = False  # made in this pass of the loop
+        self._long_pause: asyncio.TimerHandle | None = None  # ends early once the machine has processors again
         self._lag_s = 0.0  # a loop that is late makes fewer: it has more urgent things to do
         self._waiters: set[asyncio.Future[None]] = set()
 
@@ -64,6 +65,10 @@ class ViewPacer:
 
     def publish_if_due(self, members: int) -> None:
         """Publish a requested view, unless the pause after the previous one still lasts."""
+        if self.is_stale and self._long_pause is not None and not self._is_starved():
+            self._long_pause.cancel()
+            self._long_pause, self._is_pausing, self._lag_s = None, False, 0.0
+            self.release_facts()
         if self.is_stale and not self._is_pausing:
             self.is_stale = False
             self._is_pausing = True  # what else changes in this pass is in one view, after it
@@ -73,13 +78,15 @@ class ViewPacer:
                 starved_s = min(_STARVED_FACTOR * _VIEW_PAUSE_S * members, _STARVED_S_MAX) * self._is_starved()
                 pause_s = max(_VIEW_PAUSE_S * members, starved_s) + self._lag_s
                 self._held = []
-                self._loop.call_later(pause_s, self._on_view_pause, self._loop.time() + pause_s)
+                timer = self._loop.call_later(pause_s, self._on_view_pause, self._loop.time() + pause_s)
+                self._long_pause = timer if starved_s else None
             self._publish()
             for waiter in list(self._waiters):
                 if not waiter.done():
                     waiter.set_result(None)
 
     def _on_view_pause(self, due: float) -> None:
+        self._long_pause = None
         self._lag_s = min(_VIEW_LAG_S_MAX, _VIEW_LAG_FACTOR * (self._loop.time() - due))
         self.release_facts()
         self._on_next_pass()

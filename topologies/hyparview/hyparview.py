@@ -83,6 +83,7 @@ from fdn.topologies.swim.messages import MemberClaim, Status
 __all__ = ("HyParView",)
 
 _LIVE = (Status.ALIVE, Status.SUSPECT)
+_CROWD_PATIENCE = 6  # times `request_timeout_s`: a second request would cost a crowd two more connections
 _CONNECTED_MIN = 3  # neighbours of each node, with which a random graph is almost surely connected
 
 
@@ -588,7 +589,8 @@ class HyParView:
         self._asked_count += 1
         self._search.tried[node] = None
         self._draining.pop(node, None)  # its link is needed after all
-        request = _Request(peer, self._next_link(), why, self._now + self._settings.request_timeout_s)
+        timeout_s = self._settings.request_timeout_s * (_CROWD_PATIENCE if self._is_crowded() else 1)
+        request = _Request(peer, self._next_link(), why, self._now + timeout_s)
         self._requests[node] = request
         self._hold(node, self._pinned.get(node) or peer.endpoints)  # hearsay must not move the link of a pinned one
         if self._links.is_up(node):

@@ -2,6 +2,8 @@ import asyncio
 
 import msgspec
 
+from fdn.runtime.pump import CorePump
+from fdn.runtime.view_pacer import ViewPacer
 from fdn.transports.memory import MemoryNetwork
 from tests.unit.fdn.harness import virtual
 from tests.unit.fdn.runtime.harness import identity, spin
@@ -46,3 +48,18 @@ async def test_the_next_view_can_be_waited_for():
     assert plane.last.offers["me-id"] == msgspec.msgpack.encode("new")
     await spin()
     assert plane.control._views._waiters == set()
+
+
+@virtual
+async def test_the_long_pause_of_a_starved_machine_ends_with_its_load():
+    loop, published, is_starved = asyncio.get_running_loop(), [], True
+    pump = CorePump(loop, lambda: pacer.publish_if_due(200))
+    pacer = ViewPacer(pump, lambda: published.append("view"), published.append, lambda: is_starved)
+    for _ in range(3):
+        pacer.request()
+        await asyncio.sleep(0.25)
+    pacer.tell("fact")
+    assert published == ["view"]
+    is_starved = False
+    pacer.request()
+    assert published == ["view", "fact", "view"]

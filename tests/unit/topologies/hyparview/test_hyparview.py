@@ -263,6 +263,15 @@ def test_who_does_not_answer_is_given_up():
     assert driver.core.stats().failed == 1
 
 
+def test_a_crowd_waits_six_times_as_long_for_an_answer():
+    driver = Driver("a", "b", active_max=2)
+    driver.member("x")
+    driver.core._is_crowded = lambda: True
+    driver.feed(LinkDown(NodeId("a"), "closed"))
+    assert "x" not in dropped(driver.tick(29.0))
+    assert "x" in dropped(driver.tick(1.0))
+
+
 def test_two_that_ask_each_other_at_once_are_neighbours():
     driver = Driver()
     (join,) = said(driver.member("n1"), Join)
