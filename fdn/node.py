@@ -396,8 +396,12 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             await self._find_others()
         if self.settings.joins:
             await self._host.run(self._control.wait_settled(_SETTLE_S))
-        self._on_view(await self._host.call(self._control.view))
+        await self._refresh_view()
         self._events.gate.joined(self._view, was_member=bool(kept.cluster_id), is_dialled=self._may_be_dialled())
+
+    async def _refresh_view(self) -> None:
+        await self._host.call(self._control.view)
+        self._on_view(self._control.last_view)  # a newer view may have overtaken the answer
 
     def _may_be_dialled(self) -> bool:
         """Return whether this node is alone, while members of an earlier cluster may be dialling its address."""
@@ -429,7 +433,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             if self._apps:
                 self._announcer.publish()
                 await self._host.run(self._record_acks.wait_told(_SETTLE_S, is_start=True))
-                self._on_view(await self._host.call(self._control.view))
+                await self._refresh_view()
         except BaseException:
             await self._host.call(lambda: self._control.leave("did not start"))
             raise

@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import random
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from fdn.runtime.joining import VACANT, Joining, coordination_endpoint
@@ -168,8 +168,9 @@ class Joiner:
         self._feed(change)
         if not is_live(change.after):
             self._told.discard(change.subject)
+        self._look_for_seed(change.after)
 
-    def on_member_list(self, by: NodeId, members: Iterable[NodeId]) -> None:
+    def on_member_list(self, by: NodeId, members: Sequence[NodeId]) -> None:
         """A member has sent its member list. A list that names a seed is as good as that seed's own."""
         claim = self._claims.get(by)
         if claim is not None and is_live(claim):
@@ -178,6 +179,14 @@ class Joiner:
                 joining.learned(by, claim.endpoints.values())
                 for seed in joining.answered.intersection(members):  # its own list may have been lost
                     joining.learned(seed)
+            for member in members if self._joinings else ():
+                self._look_for_seed(self._claims.get(member))
+
+    def _look_for_seed(self, claim: swim.MemberClaim | None) -> None:
+        """The members may find a restarted node before it finds its seed. The healer dials no living member."""
+        for joining in self._joinings:
+            if claim is not None and claim.status is swim.Status.ALIVE and self._knows(claim):
+                joining.learned(claim.subject, claim.endpoints.values())
 
     def _knows(self, claim: swim.MemberClaim | None) -> bool:
         """Whether this member and we are in one cluster; one that has only shaken hands may know more than we do."""

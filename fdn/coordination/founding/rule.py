@@ -111,8 +111,8 @@ class FoundingRule:
         """
         if cluster_id:
             return FoundingDecision(
-                f"no member that holds the log of cluster {cluster_id} can be reached; start one, "
-                "or stop all nodes and start them with empty data directories"
+                f"no member that holds the log of cluster {cluster_id} can be reached; start one, or wait until it "
+                "answers; only if every log is lost, stop all nodes and start them with empty data directories"
             )
         if self._expect:
             return self._decide_together(members, backs, seeds, now)

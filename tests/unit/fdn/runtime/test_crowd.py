@@ -152,3 +152,36 @@ async def test_a_large_cluster_replaces_a_neighbour_after_the_news_of_its_death(
         assert [type(await anext(facts)).__name__ for _ in range(3)] == ["LinkDown", "MemberSuspect", "MemberDead"]
         await cluster.advance(20)
         assert len(node.neighbours()) >= 4
+
+
+@virtual
+async def test_a_restarted_node_starts_although_the_members_find_it_before_it_finds_its_seed():
+    async with Cluster(1, preset="lan", topology="hyparview") as cluster:
+        join = [cluster[0].endpoint]
+        await start_at_once(cluster, [""] * 21)
+        names = [node.name for node in (cluster[0], *cluster.nodes[14:])]
+        for name in names:
+            cluster.kill(name)
+        await cluster.advance(8)
+        starting = asyncio.gather(*(cluster.start(name, join=join) for name in names[1:]))
+        await asyncio.sleep(3)
+        await cluster.start(names[0], join=join)
+        assert len(await starting) == 8
+
+
+@virtual
+async def test_a_start_keeps_a_view_that_has_overtaken_its_own(monkeypatch):
+    async with Cluster(2) as cluster:
+        early, late = cluster.nodes
+        call = late._host.call
+
+        async def overtaken(function):
+            result = await call(function)
+            early.serve("new", lambda: 1)
+            await until(lambda: "new" in str(late.offers()))
+            return result
+
+        monkeypatch.setattr(late._host, "call", overtaken)
+        await late._refresh_view()
+        monkeypatch.undo()
+        assert "new" in str(late.offers())
