@@ -145,7 +145,7 @@ class Member:
             for start in range(0, len(told), CLAIMS_MAX):
                 self._feed(Received(told[0].subject, PushPull(told[start : start + CLAIMS_MAX])))
             for subject in others:
-                self.swim._news.forget(subject)
+                self.swim._teller.news.forget(subject)
         self.swim._due_is_known = False
 
     def _remember(self, others: dict[NodeId, MemberClaim]) -> None:

@@ -23,7 +23,8 @@ Where we depart, and why:
   name in their Acks; suspicions and verdicts spread by gossip along the links. Every member still hears of everybody.
   Each neighbour is told each claim once (`flood`), not some log n random members: the links lead to everybody.
   But a link that was lost has its peer probed though it is a neighbour no more, and now and then everybody probes a
-  member that is none (`strangers`). In a large cluster, two neighbours take turns to probe each other (`probe`).
+  member that is none (`strangers`). In a large cluster, two neighbours take turns to probe each other (`probe`),
+  and many deaths at once have rules of their own (`deaths`).
 - Time when this node itself did not run (a stopped process, a long pause of the host) counts against nobody: all timers
   that would accuse a peer move by as much. After more than a probe interval its probes begin again: the others have
   closed the links over which it had asked, and it would accuse them for not answering.
@@ -61,9 +62,7 @@ from fdn.topologies.identity import NodeId
 from fdn.topologies.swim.awareness import Awareness
 from fdn.topologies.swim.crowd import BATCHES_FROM, Crowd
 from fdn.topologies.swim.deaths import REFUSED, Deaths
-from fdn.topologies.swim.dissemination import Dissemination, transmissions_max
 from fdn.topologies.swim.exchange import STRETCH_ABOVE, Exchange
-from fdn.topologies.swim.flood import Flood
 from fdn.topologies.swim.interface import (
     Admitted,
     Effect,
@@ -106,6 +105,7 @@ from fdn.topologies.swim.settings import SwimSettings
 from fdn.topologies.swim.statements import Statement, Statements
 from fdn.topologies.swim.strangers import Strangers
 from fdn.topologies.swim.suspicion import Suspicion, Suspicions
+from fdn.topologies.swim.teller import Teller
 
 __all__ = ("Swim",)
 
@@ -138,8 +138,8 @@ class Swim:
         self._awareness = Awareness(settings.health_score_max)
         self._prober = Prober(settings, self._awareness, rng)
         self._statements = Statements(settings.statements_max)
-        self._news: Dissemination | Flood = Dissemination(subjects_max=settings.members_max)
         self._suspicions = Suspicions()
+        self._teller = Teller(self._membership, self._suspicions, settings, rng)
         self._crowd = Crowd(settings)
         self._admission = self._crowd.admission
         self._strangers = Strangers(self._membership, settings, rng)
@@ -148,8 +148,6 @@ class Swim:
         self.is_joining = False
         self._neighbours: frozenset[NodeId] | None = None  # None: all members
         self._remind_at = 0.0
-        self._gossip_at = 0.0
-        self._all_told_at = -math.inf  # when silent suspects were last among those whom news was told
         self._rise_at = 0.0
         self._back_again_at = 0.0
         self._last_now: float | None = None
@@ -271,8 +269,8 @@ class Swim:
         if due is None:
             due = math.inf
         is_alone = not self._membership.live_count
-        if self._news and not is_alone:
-            due = min(due, self._gossip_at)
+        if self._teller.news and not is_alone:
+            due = min(due, self._teller.due_at)
         if not self._left:
             if not is_alone:
                 due = min(due, self._exchange.due_at)
@@ -354,8 +352,8 @@ class Swim:
                 if linked:
                     self._out.append(self._exchange.compare(self._rng.choice(linked)))
                 self._exchange.schedule(now)
-        if self._news and now >= self._gossip_at:
-            self._gossip(now)
+        if self._teller.news and now >= self._teller.due_at:
+            self._out += self._teller.gossip(self._linked(), now)
 
     def _on_received(self, sender: NodeId, message: Message, now: float) -> None:
         if sender == self.me.subject:
@@ -409,7 +407,7 @@ class Swim:
         if lives_in_the_past:
             self._send(sender, Gossip((self.me,)))
         if is_behind and not isinstance(message, PushPull):
-            refuted = self._refuted_since(message.claims, sender)
+            refuted = self._teller.corrections(message.claims, sender)
             if refuted:
                 self._send(sender, Gossip(refuted))
 
@@ -417,16 +415,6 @@ class Swim:
         if isinstance(message, PushPull):
             return self.is_joining and self._settings.crowd_intervals_max > 0 and len(message.claims) > BATCHES_FROM
         return isinstance(message, Gossip) and message.is_told
-
-    def _refuted_since(self, claims: tuple[MemberClaim, ...], sender: NodeId) -> tuple[MemberClaim, ...]:
-        """What the sender has missed: those accused here have refuted it. It would go on to declare them dead."""
-        refuted = []
-        for claim in claims[: self._settings.claims_per_message_max]:
-            if claim.status in (Status.SUSPECT, Status.DEAD) and claim.subject != sender:
-                held = self._membership.get(claim.subject)
-                if held is not None and held.status is Status.ALIVE and held.incarnation > claim.incarnation:
-                    refuted.append(held)
-        return tuple(refuted)
 
     def _accuses_a_past_life(self, message: Message) -> bool:
         """Whether the sender holds against us what we have refuted, by now old news to everybody else.
@@ -500,10 +488,7 @@ class Swim:
         if peers is None:
             self._prober.share(False, now)
         self._strangers.on_neighbours(peers, now)
-        if (peers is None) is isinstance(self._news, Flood):
-            former, self._news = self._news, Flood() if peers is not None else Dissemination(self._settings.members_max)
-            for claim in former.claims():
-                self._news.put(claim)
+        self._teller.on_overlay(has_few_links=peers is not None)
         live = self._membership.live()
         if peers is not None:
             changed = peers.symmetric_difference(self._prober.watched)
@@ -518,7 +503,7 @@ class Swim:
                 if self.is_patient(now):  # its answer would need two new connections, and a seed has hundreds to give
                     self._prober.excuse(peer)
         if peers is not None:
-            self._news.follow(self._prober.watched)
+            self._teller.news.follow(self._prober.watched)
 
     def _on_told(self, claims: tuple[MemberClaim, ...], now: float) -> None:
         self._is_broadcast = True
@@ -565,7 +550,7 @@ class Swim:
         if self._left:
             return
         self._membership.leave(reason[:_REASON_CHARS_MAX])
-        self._news.put(self.me)
+        self._teller.news.put(self.me)
         for peer in self._linked():
             self._send(peer, Gossip((self.me,)))
 
@@ -588,7 +573,7 @@ class Swim:
         is_push_pull = isinstance(message, PushPull)
         is_behind = count != len(subjects)
         get, suspicions = self._membership.table.get, self._suspicions.by_peer
-        waiting = self._news.waiting_for(sender)
+        waiting = self._teller.news.waiting_for(sender)
         for subject, claim in subjects.items():
             held = get(subject)
             if held is claim:  # as in a simulator, where messages are not decoded
@@ -632,8 +617,7 @@ class Swim:
             self._suspicions.confirm(subject, claim.by)
             self._statements.add(claim, sender, now, confirms=True)
             if not (self._is_broadcast or self._deaths.is_moot(claim, now)):
-                self._wake_gossip(now)
-                self._news.put_confirmation(claim)
+                self._teller.spread(claim, now, confirms=True)
             return
         for change in self._membership.on_claim(claim, now):
             self._on_changed(change, now, sender)
@@ -667,7 +651,7 @@ class Swim:
         if self._strangers.is_large or after is None or after.status is Status.ALIVE:
             self._deaths.on_changed(change)
         if after is None:
-            self._news.forget(peer)
+            self._teller.news.forget(peer)
             self._statements.forget(peer)
             return
         if before is not None or after.status is not Status.ALIVE:  # that somebody has joined needs no witnesses
@@ -678,7 +662,7 @@ class Swim:
         is_met = is_arrival and peer == sender and after.status is Status.ALIVE
         if not (is_met and self.is_joining and self._membership.live_count == 1):  # only the seed would hear of itself
             self._spread(after, now)
-        self._news.waiting_for(sender).pop(peer, None)
+        self._teller.news.waiting_for(sender).pop(peer, None)
         is_neighbour = self._neighbours is not None and peer in self._neighbours
         if after.status not in _LIVE:
             self._death_count += after.status is Status.DEAD
@@ -688,7 +672,7 @@ class Swim:
                 self._exchange.due_at = now + 2 * _SETTLED_INTERVALS * self._settings.probe_interval_s
             self._prober.unwatch(peer)
             if is_neighbour:
-                self._news.follow(self._prober.watched)
+                self._teller.news.follow(self._prober.watched)
             return
         if self._membership.live_count == 1 and (before is None or before.status not in _LIVE):
             self._exchange.schedule(now)
@@ -697,7 +681,7 @@ class Swim:
         if is_neighbour or self._neighbours is None:
             self._prober.watch(peer, now)
         if is_neighbour:
-            self._news.follow(self._prober.watched)
+            self._teller.news.follow(self._prober.watched)
         if before is not None and before.status is not Status.ALIVE and before.incarnation[0] == after.incarnation[0]:
             self._prober.wronged(peer)
         if after.status is Status.SUSPECT:
@@ -756,35 +740,11 @@ class Swim:
                 case _:
                     assert_never(event)
 
-    def _wake_gossip(self, now: float) -> None:
-        """Before news is put: if there was none, the round starts now, not at the time of some round long ago."""
-        if not self._news:
-            self._gossip_at = max(self._gossip_at, now)
-
     def _spread(self, claim: MemberClaim, now: float) -> None:
         if (self._is_broadcast and claim is not self.me) or self._deaths.is_moot(claim, now):
-            self._news.forget(claim.subject)  # what was being said of it is out of date
-            return
-        self._wake_gossip(now)
-        self._news.put(claim)
-
-    def _gossip(self, now: float) -> None:
-        self._gossip_at = now + self._settings.gossip_interval_s
-        spared = self._spared(now)
-        linked = [peer for peer in self._news.behind(self._linked()) if peer not in spared]
-        for peer in self._rng.sample(linked, min(self._settings.gossip_fan, len(linked))):
-            claims = self._claims_for(peer)
-            if claims:
-                self._send(peer, Gossip(claims))
-
-    def _spared(self, now: float) -> set[NodeId]:
-        """Who hears no news this time: those who are gone need none, and one that was stopped would have to read it all
-        when it goes on.
-        """
-        if not self._suspicions or now >= self._all_told_at + self._settings.probe_interval_s:
-            self._all_told_at = now
-            return set()
-        return self._suspicions.silent()
+            self._teller.news.forget(claim.subject)  # what was being said of it is out of date
+        else:
+            self._teller.spread(claim, now)
 
     def _linked(self) -> list[NodeId]:
         """Whom to talk to unasked."""
@@ -800,14 +760,7 @@ class Swim:
         return Ack(seq, self._claims_for(peer), neighbours)
 
     def _claims_for(self, peer: NodeId) -> tuple[MemberClaim, ...]:
-        """What to tell `peer` along with a message: first what is held against it (Lifeguard's buddy system)."""
-        held = self._membership.get(peer)
-        against = []
-        if self._settings.tells_suspects and held is not None and held.status is not Status.ALIVE:
-            against = [self._membership.dated(held, self._last_now or 0.0)]
-        sent_max = transmissions_max(self._settings.retransmit_multiplier, self._membership.live_count + 1)
-        picked = self._news.pick(peer, self._settings.claims_per_message_max - len(against), sent_max)
-        return (*against, *picked)
+        return self._teller.claims_for(peer, self._last_now or 0.0)
 
     def _answer_push_pull(self, peer: NodeId, now: float, *, reply: bool) -> None:
         held = self._membership.get(peer)

@@ -55,7 +55,7 @@ class Driver:
 
     def quiet(self) -> None:
         """Let the news die down."""
-        while self.swim._news and self.swim._membership.live_count:
+        while self.swim._teller.news and self.swim._membership.live_count:
             self.now += 0.05
             self.acked_tick()
 
@@ -755,11 +755,11 @@ def test_what_came_by_a_broadcast_is_believed_and_not_gossiped_on(claim_about):
     driver = Driver(claim_about("n1"), claim_about("n2"))
     told = claim_about("n1", status=Status.SUSPECT, by="n2", reason="no answer")
     assert changes(driver.feed(Told((told,)))) == [(N1, "suspect")]
-    assert not driver.swim._news
+    assert not driver.swim._teller.news
     (statement,) = driver.swim.why(N1)
     assert (statement.by, statement.from_whom) == (N2, "")
     assert driver.feed(Told((claim_about("n1", status=Status.SUSPECT, by="n3"),))) == []  # it confirms that
-    assert not driver.swim._news
+    assert not driver.swim._teller.news
 
 
 def test_a_member_that_is_heard_of_by_a_broadcast_is_not_asked_for_everything(claim_about):
@@ -773,7 +773,7 @@ def test_an_accusation_by_a_broadcast_is_refuted_by_every_way(claim_about):
     driver = Driver(claim_about("n1"))
     (refuted,) = driver.feed(Told((MemberClaim(ME, (1, 0), Status.SUSPECT, "me", by=N1),)))
     assert isinstance(refuted, Refuted)
-    assert driver.swim._news
+    assert driver.swim._teller.news
 
 
 def test_an_overloaded_machine_bears_with_silence_but_not_with_a_refusal(claim_about):
