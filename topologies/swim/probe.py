@@ -6,8 +6,8 @@ gone through round robin and shuffled anew after each round, and who joins is in
 is probed at least once in 2n - 1 intervals, and the mean first detection by anyone takes e / (e - 1) intervals.
 
 Two neighbours in a large overlay *share* their probes: a Ping shows its receiver as much as the Ack shows its sender.
-Each side probes when the other has been silent for one round, and the side that was probed last goes first. Each side
-thus checks the other once a round, with half the messages.
+Each side probes when the other has been silent for one round, and the side that was probed last goes first. Such a
+round leaves out one interval, which finds a death as soon as unshared probes do, with a quarter fewer messages.
 
 All times are stretched by our own health (`awareness`). A probe that is given more time for that reason asks again
 every interval: one that began while the network was parted would else accuse a living member long after that. A helper
@@ -380,7 +380,7 @@ class Prober:
         return self._next_peer()
 
     def _round_s(self, peer: NodeId) -> float:
-        """Return the shorter round of this node and the peer, so that both expect the same time."""
+        """Return one interval for each of the peer's other neighbours, and at most this node's own round."""
         turns = min(len(self._watched), len(self._linked.get(peer) or self._watched))
         return turns * self._settings.probe_interval_s * self._awareness.stretch
 
