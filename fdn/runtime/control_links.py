@@ -517,7 +517,8 @@ class ControlLinks:
             self._owner.on_link_down(link.peer, link.channel, event.detail or event.kind.value)
         else:
             self._let_go(link)
-        leaves_to_neighbours = bool(self._wanted) and self._is_patient()  # a seed loses hundreds of links in a crowd
+        # A seed loses hundreds of links in a crowd. Its neighbours watch it, and so must a joiner that waits.
+        leaves_to_neighbours = self._is_patient() and not self._greeter.has_feature(NEWCOMER_FEATURE)
         if link.kept or event.kind is EventKind.REFUSED or (was_open and not leaves_to_neighbours):
             self._owner.on_evidence(link.peer, event)  # else a probe waited in vain for a link of its own, and tells so
 

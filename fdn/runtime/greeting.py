@@ -85,6 +85,10 @@ class Greeter:
         """Greet with a new incarnation, or with endpoints that are known only now, from here on."""
         self.identity = identity
 
+    def has_feature(self, feature: str) -> bool:
+        """Whether this node's greetings name the feature."""
+        return feature in self._features
+
     def set_feature(self, feature: str, is_on: bool) -> None:
         """Name a feature in later handshakes, or stop naming it."""
         self._features = (*(each for each in self._features if each != feature), *[feature] * is_on)

@@ -25,6 +25,7 @@ _HOLD_S_MAX: Final = 3.0  # well below the default `join_timeout_s`
 _RECOVERY_S: Final = 1.5  # after an overloaded moment; the driver looks at the load once a probe interval
 _STARVED_QUIET_S: Final = 8.0  # without a new joiner, after which the load is not the crowd's
 _STRAGGLER_S: Final = 1.0  # without a new joiner, once the load has fallen
+_UNREADY_S: Final = 5.0  # the same, while some joiner must dial again: a second batch would wait far longer
 _STARVED_HOLD_S: Final = 80.0
 
 
@@ -95,12 +96,13 @@ class Admission:
         if not self.claims:
             return math.inf
         due_at = self._first_at + self._hold_s
-        if len(self._ready) == len(self.claims):
+        if is_ready := len(self._ready) == len(self.claims):
             due_at = min(due_at, self._last_at + self._quiet_s)
         # Each batch keeps all members busy, and the joiners that have yet to start need those processors.
         starved_until = min(self.starved_at + _RECOVERY_S, self._last_at + _STARVED_QUIET_S)
         if self.starved_at > self._first_at:  # the last few starters are too few to show in the load
-            starved_until = max(starved_until, min(self._last_at + _STRAGGLER_S, self.starved_at + _STARVED_QUIET_S))
+            quiet_s = _STRAGGLER_S if is_ready else _UNREADY_S
+            starved_until = max(starved_until, min(self._last_at + quiet_s, self.starved_at + _STARVED_QUIET_S))
         return max(due_at, min(starved_until, self._first_at + _STARVED_HOLD_S))
 
     def holds(self, claim: MemberClaim, now: float, *, is_large: bool) -> bool:
@@ -124,8 +126,9 @@ class Admission:
         self._ready.discard(peer)
 
     def take(self, now: float) -> list[MemberClaim]:
-        """Remove and return the joiners that are ready. Without any, return all: they have waited long enough."""
-        batch = [claim for peer, claim in self.claims.items() if peer in self._ready] or list(self.claims.values())
+        """Remove and return the joiners that are ready. Return all if none is, or if the machine has been starved."""
+        ready = [claim for peer, claim in self.claims.items() if peer in self._ready]
+        batch = ready if ready and self.starved_at <= self._first_at else list(self.claims.values())
         for claim in batch:
             self.forget(claim.subject)
         self._first_at = now

@@ -161,7 +161,7 @@ class Prober:
     def unwatch(self, peer: NodeId) -> None:
         """Probe it no more, and forget a probe under way. Idempotent."""
         self.leave_out(peer)
-        self._drop(peer)
+        self.forget(peer)
         self._patience_s.pop(peer, None)
 
     def leave_out(self, peer: NodeId) -> None:
@@ -182,7 +182,7 @@ class Prober:
         """Forget a probe, unless it has asked helpers or follows a lost link."""
         probe = self._probes.get(self._probed.get(peer, -1))
         if probe is not None and not probe.asked and probe.again_at == math.inf:
-            self._drop(peer)
+            self.forget(peer)
 
     @property
     def watched(self) -> list[NodeId]:
@@ -273,7 +273,7 @@ class Prober:
             self._measure(sender, now - probe.started)
             self._bear_with(sender, now - probe.started)
         self._awareness.answered()
-        self._drop(probe.peer)
+        self.forget(probe.peer)
         return None
 
     def on_nack(self, sender: NodeId, seq: int) -> None:
@@ -439,7 +439,7 @@ class Prober:
 
     def _give_up(self, seq: int, now: float) -> None:
         probe = self._probes[seq]
-        self._drop(probe.peer)
+        self.forget(probe.peer)
         self._forget_failed(now)
         self._failed[seq] = (probe.peer, probe.started)
 
@@ -450,7 +450,8 @@ class Prober:
                 return
             del self._failed[seq]
 
-    def _drop(self, peer: NodeId) -> None:
+    def forget(self, peer: NodeId) -> None:
+        """Forget the probe under way, if there is one."""
         seq = self._probed.pop(peer, None)
         if seq is not None:
             del self._probes[seq]

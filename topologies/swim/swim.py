@@ -387,6 +387,8 @@ class Swim:
                 if message.is_busy and self._is_live(sender):
                     self._crowd.on_announced(now)
             case PushPull():
+                if self.is_joining:  # the seed lives, and has more urgent work than this node's probe
+                    self._prober.forget(sender)
                 if message.reply:
                     self._answer_push_pull(sender, now, reply=False)
             case Compare(summary):

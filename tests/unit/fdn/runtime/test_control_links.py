@@ -267,19 +267,18 @@ async def test_a_seed_that_nobody_wants_is_let_go_when_it_is_lost():
     assert len(rig.transport.dials) == 1
 
 
-@pytest.mark.parametrize("has_neighbour", [True, False])
+@pytest.mark.parametrize("is_member", [True, False])
 @virtual
-async def test_in_a_crowd_only_a_node_without_neighbours_probes_a_lost_seed(has_neighbour):
+async def test_in_a_crowd_only_a_waiting_joiner_probes_a_lost_seed(is_member):
     network = MemoryNetwork()
     rig, seed = Rig(network), Both(network, "seed")
     rig.links._is_patient = lambda: True
-    if has_neighbour:
-        await connected(rig, Both(network))
+    rig.links._greeter.set_feature("newcomer", not is_member)
     rig.links.dial(seed.coordination.endpoint)
     await until(lambda: rig.links.is_open(seed.node))
     seed.crash()
     await until(lambda: rig.lost)
-    assert rig.evidence == ([] if has_neighbour else [(seed.node, EventKind.CLOSED)])
+    assert rig.evidence == ([] if is_member else [(seed.node, EventKind.CLOSED)])
 
 
 @virtual

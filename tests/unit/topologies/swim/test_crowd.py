@@ -1,3 +1,4 @@
+import copy
 import random
 
 import msgspec
@@ -37,13 +38,17 @@ def test_a_starved_seed_waits_for_processors_but_not_for_ever(starved_at, due_at
     assert admission.due_at == due_at
 
 
-def test_a_seed_that_has_been_starved_waits_a_second_for_stragglers():
+def test_a_seed_that_has_been_starved_waits_for_stragglers_and_leaves_none_behind():
     admission = Admission(SwimSettings())
     admission.starved_at = 99.0
     for name in "abcd":
         admission.holds(claim(name), 100.0, is_large=True)
     admission.starved_at = 104.0
     admission.holds(claim("e"), 105.25, is_large=True)
+    admission.on_ready("d")
+    assert admission.due_at == 110.25
+    assert len(copy.deepcopy(admission).take(110.25)) == 2
+    admission.on_ready("e")
     assert admission.due_at == 106.25
 
 
