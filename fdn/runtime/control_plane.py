@@ -169,7 +169,7 @@ class ControlPlane:
         node, pump = NodeId(identity.node), self._pump
         self._own.start(pump.on_other_timer, self._may_rest, self.is_starved)
         pump.on_wake = self._on_wake
-        self._swim = swim.Swim(me, swim_settings, self._rng)
+        self._swim = swim.Swim(me, swim_settings, self._rng, self._is_overloaded)
         sync = records.RecordsSettings.local() if self._settings.pace == "local" else records.RecordsSettings()
         self._records = records.Records(node, identity.incarnation[0], sync, self._rng, self.is_starved)
         self._driven = {
@@ -537,8 +537,6 @@ class ControlPlane:
                 self._feed(SWIM, swim.Starved())
 
     def _on_late(self, lag_s: float) -> float:
-        if lag_s > self._ack_timeout_s and self._is_overloaded():  # such a lag counts as the second look at the load
-            self._driven[SWIM].feed_now(swim.Starved())
         self._driven[SWIM].feed_now(swim.Late(lag_s))  # before what has come: it begins its probes again with that
         return min(lag_s, _READ_S_MAX)
 

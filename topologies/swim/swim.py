@@ -53,7 +53,7 @@ The driver's duties, in order:
 
 import math
 import random
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import assert_never
 
 import msgspec
@@ -126,12 +126,16 @@ class Swim:
         me: Our claim about ourselves: ALIVE, with all that others need to reach us.
         settings: See there.
         rng: Seeded by the driver; the only source of chance.
+        is_overloaded: Returns whether the machine lacks processors just now. Asked after a pause, which it explains.
 
     Attributes:
         is_joining: Set by the driver while this node waits for its first member list; the seed may be busy.
     """
 
-    def __init__(self, me: MemberClaim, settings: SwimSettings, rng: random.Random) -> None:
+    def __init__(
+        self, me: MemberClaim, settings: SwimSettings, rng: random.Random, is_overloaded: Callable[[], bool] = bool
+    ) -> None:
+        self._is_overloaded = is_overloaded
         self._settings = settings
         self._rng = rng
         self._membership = Membership(me, settings)
@@ -298,7 +302,7 @@ class Swim:
         if lag_s <= self._settings.ack_timeout_s:
             return
         self._pause_count += 1
-        if self.is_starved(last_now):  # the pause came from that, and has kept the driver from looking again
+        if self.is_starved(last_now) or self._is_overloaded():  # the pause has kept the driver from looking twice
             self._admission.starved_at = now
         self._suspicions.postpone(lag_s)
         if lag_s <= self._settings.probe_interval_s:

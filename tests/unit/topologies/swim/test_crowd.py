@@ -113,6 +113,14 @@ def test_a_long_wait_for_a_processor_does_not_end_the_starvation():
     assert swim.me.incarnation == (1, 0)
 
 
+@pytest.mark.parametrize("is_overloaded", [True, False])
+def test_a_pause_on_an_overloaded_machine_is_no_news(is_overloaded):
+    swim = Swim(claim("me"), SwimSettings(), random.Random(0), lambda: is_overloaded)
+    swim.handle(Met(claim("other")), 0.0)
+    swim.handle(Tick(), 8.0)
+    assert (swim.is_starved(8.0), swim.me.incarnation) == (is_overloaded, (1, 0 if is_overloaded else 1))
+
+
 def test_views_are_compared_soon_after_many_deaths():
     swim, names = Swim(claim("me"), SwimSettings(), random.Random(0)), [f"n{number}" for number in range(200)]
     swim.handle(Neighbours(frozenset({"n0"})), 0.0)
