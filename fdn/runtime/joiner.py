@@ -184,8 +184,10 @@ class Joiner:
 
     def _look_for_seed(self, claim: swim.MemberClaim | None) -> None:
         """The members may find a restarted node before it finds its seed. The healer dials no living member."""
+        if claim is None or claim.status is not swim.Status.ALIVE or not self._knows(claim):
+            return
         for joining in self._joinings:
-            if claim is not None and claim.status is swim.Status.ALIVE and self._knows(claim):
+            if claim.subject not in joining.answered:  # otherwise its list follows, and may name another cluster
                 joining.learned(claim.subject, claim.endpoints.values())
 
     def _knows(self, claim: swim.MemberClaim | None) -> bool:

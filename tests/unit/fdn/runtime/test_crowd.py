@@ -185,3 +185,18 @@ async def test_a_start_keeps_a_view_that_has_overtaken_its_own(monkeypatch):
         await late._refresh_view()
         monkeypatch.undo()
         assert "new" in str(late.offers())
+
+
+@virtual
+async def test_a_member_that_joins_another_cluster_waits_for_its_member_list(monkeypatch):
+    take_in, loop = ControlPlane._take_in, asyncio.get_running_loop()
+
+    def take_in_late(plane, sender, protocol, body):
+        loop.call_later(0.05, take_in, plane, sender, protocol, bytearray(body))
+
+    async with Cluster(2) as cluster:
+        seed = await cluster.start("seed", join=[])
+        await cluster.start("other", join=[seed.endpoint])
+        monkeypatch.setattr(ControlPlane, "_take_in", take_in_late)
+        await cluster[0].join(seed.endpoint)
+        assert len(cluster[0]._control.view().members) == 4
