@@ -13,6 +13,7 @@ import pytest
 import fdn.sync
 from fdn.errors import Error
 from fdn.runtime.fork import ForkGuard, detach_loop
+from tests.integration.ports import free_base
 
 
 def in_child(check: Callable[[], bool]) -> int:
@@ -99,14 +100,14 @@ async def fork(node):
         sys.stdin.read()
         os._exit(0)
 
-node = fdn.Node(name="n", data_dir=sys.argv[1])
+node = fdn.Node(name="n", data_dir=sys.argv[1], bind=sys.argv[2])
 run_node(node, on_ready=lambda node: globals().update(task=asyncio.ensure_future(fork(node))))
 """
 
 
 @pytest.mark.timeout(120)
 def test_a_killed_node_starts_again_while_its_forked_child_lives_and_sigterm_ends_the_child(tmp_path: Path):
-    command = [sys.executable, "-W", "ignore", "-c", FORKS, str(tmp_path)]
+    command = [sys.executable, "-W", "ignore", "-c", FORKS, str(tmp_path), f"tcp://127.0.0.1:{free_base()}"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as parent:
         assert parent.stdout is not None
         child, endpoint = parent.stdout.readline().split()
