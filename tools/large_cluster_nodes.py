@@ -58,12 +58,13 @@ async def _serve(plan: dict[str, Any]) -> None:
     logging.getLogger("fdn").addHandler(changes)
     nodes = [fdn.Node(*[app] * plan["features"], **settings) for settings in plan["nodes"]]
     await asyncio.gather(*(node.start() for node in nodes))
-    written: list[tuple[fdn.Member, ...]] = []
+    former_known: list[tuple[fdn.Member, ...]] = []
     is_whole, quiet_s, former_text = False, 0.0, ""
     while True:
         known = [node.members() for node in nodes]
-        if known != written or changes.happened.is_set():
-            written, views = known, [[it for it in members if it.status in ("alive", "suspect")] for members in known]
+        if known != former_known or changes.happened.is_set():
+            former_known = known
+            views = [[member for member in members if member.status in ("alive", "suspect")] for members in known]
             is_whole = all(member.reachable and member.pid for view in views for member in view)
             report = {"endpoint": nodes[0].endpoint, "seen": [len(view) for view in views], "whole": is_whole}
             if (text := json.dumps(report | changes.counts)) != former_text:

@@ -31,6 +31,9 @@ class Joiner:
         dial: Dials an endpoint once.
         record_version: Returns None for a member whose record has not arrived.
         is_seed_slow: Returns whether this machine has lacked processors recently, or a seed has asked for patience.
+
+    Attributes:
+        driven: The healer with its driver, from `start` on.
     """
 
     def __init__(
@@ -183,7 +186,7 @@ class Joiner:
                 self._look_for_seed(self._claims.get(member))
 
     def _look_for_seed(self, claim: swim.MemberClaim | None) -> None:
-        """The members may find a restarted node before it finds its seed. The healer dials no living member."""
+        """End a join whose seed is a living member already, because the healer dials no living member."""
         if claim is None or claim.status is not swim.Status.ALIVE or not self._knows(claim):
             return
         for joining in self._joinings:
