@@ -13,6 +13,7 @@ from fdn._moved import AliasFinder
 if TYPE_CHECKING:
     from fdn import sync as sync
     from fdn import testing as testing
+    from fdn import types as types
     from fdn.app import App
     from fdn.calls.retry import Retry
     from fdn.calls.streams import Stream
@@ -24,19 +25,18 @@ if TYPE_CHECKING:
     from fdn.client.streams import ClientService, ClientStream, ClientSubscription
     from fdn.consensus.machine.commands import Add, Compare, Delete, Get, KeyValue, Operator, Property, Put, TxnResult
     from fdn.consensus.machine.history import KeyChange
-    from fdn.context import Context, deadline, headers
-    from fdn.coordination.barrier import Barrier
-    from fdn.coordination.claims import Hold
-    from fdn.coordination.counter import Counter, Sequence
-    from fdn.coordination.election import Election, Leader
     from fdn.coordination.eventual import Eventual, EventualCounter, EventualMap, EventualSet
-    from fdn.coordination.kv import Compacted, Kv
-    from fdn.coordination.latch import Gate, Latch
-    from fdn.coordination.lease import LeaseState
-    from fdn.coordination.lock import Lock, RwLock
-    from fdn.coordination.queue import Queue
+    from fdn.coordination.job_queue.queue import Queue
+    from fdn.coordination.key_value.counter import Counter, Sequence
+    from fdn.coordination.key_value.kv import Compacted, Kv
+    from fdn.coordination.locks.barrier import Barrier
+    from fdn.coordination.locks.claims import Hold
+    from fdn.coordination.locks.election import Election, Leader
+    from fdn.coordination.locks.latch import Gate, Latch
+    from fdn.coordination.locks.lease import LeaseState
+    from fdn.coordination.locks.lock import Lock, RwLock
+    from fdn.coordination.locks.semaphore import Semaphore
     from fdn.coordination.quorum import QuorumRegisters, QuorumRow
-    from fdn.coordination.semaphore import Semaphore
     from fdn.errors import (
         BadRequest,
         Cancelled,
@@ -75,14 +75,21 @@ if TYPE_CHECKING:
     from fdn.registry.instance import Health, Instance
     from fdn.registry.service import Registry
     from fdn.registry.system.topology import Topology
-    from fdn.runtime.ask_all import ClusterAnswers, MissingAnswer
-    from fdn.runtime.facts import Fact
-    from fdn.runtime.hand_over import PendingMove, RetireReport
-    from fdn.runtime.view import Member
+    from fdn.runtime.control.ask_all import ClusterAnswers, MissingAnswer
+    from fdn.runtime.diagnostics.facts import Fact
+    from fdn.runtime.membership.view import Member
+    from fdn.runtime.parts.hand_over import PendingMove, RetireReport
+    from fdn.scopes.context import Context, deadline, headers
+    from fdn.scopes.tracing import Span, carry, current_span, trace
+    from fdn.services.actors.api import Actors
     from fdn.services.actors.context import ActorContext
     from fdn.services.actors.requests import ActorInfo
+    from fdn.services.alerts.api import ProblemReader
+    from fdn.services.code.api import CodeIndex
     from fdn.services.config.api import ClusterConfig, ConfigRelease, LiveConfig
     from fdn.services.config.declaring import Config, Secret, in_share, option
+    from fdn.services.healing.api import Healing
+    from fdn.services.models.api import Models
     from fdn.services.streams.api import StreamAdmin, StreamInfo
     from fdn.services.streams.consumers.event import DurableEvent
     from fdn.services.streams.consumers.subscription import DurableSubscription
@@ -91,17 +98,18 @@ if TYPE_CHECKING:
     from fdn.services.supervision.requests import ChildDeath, ChildInfo
     from fdn.services.tasks.api import TaskRun, Tasks
     from fdn.services.tasks.context import TaskContext
-    from fdn.services.tasks.flow import Flow
     from fdn.services.tasks.requests import StepInfo, TaskCounts, TaskInfo, TaskProgress
+    from fdn.services.tuning.api import SelfTuning
+    from fdn.services.workflows.flow import Flow
     from fdn.settings.node import Settings
     from fdn.settings.policy import Policy
     from fdn.settings.streams import StreamSettings
-    from fdn.tracing import Span, carry, current_span, trace
     from fdn.verbs.members import NodeStats
 
 __all__ = (
     "ActorContext",
     "ActorInfo",
+    "Actors",
     "Add",
     "App",
     "BadRequest",
@@ -128,6 +136,7 @@ __all__ = (
     "ClientTxnResult",
     "ClusterAnswers",
     "ClusterConfig",
+    "CodeIndex",
     "Compacted",
     "Compare",
     "Config",
@@ -155,6 +164,7 @@ __all__ = (
     "Gap",
     "Gate",
     "Get",
+    "Healing",
     "Health",
     "Hold",
     "Incoming",
@@ -171,6 +181,7 @@ __all__ = (
     "Member",
     "Metrics",
     "MissingAnswer",
+    "Models",
     "NoQuorum",
     "Node",
     "NodeStats",
@@ -187,6 +198,7 @@ __all__ = (
     "Policy",
     "Problem",
     "ProblemList",
+    "ProblemReader",
     "Property",
     "Published",
     "Put",
@@ -199,6 +211,7 @@ __all__ = (
     "Retry",
     "RwLock",
     "Secret",
+    "SelfTuning",
     "Semaphore",
     "Sequence",
     "Settings",
@@ -234,14 +247,14 @@ __all__ = (
 )
 
 # Read by the build too (setup.cfg), so it stays a plain string.
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 
 _HOMES: Final = {
     "Add": "fdn.consensus.machine.commands",
     "ActorContext": "fdn.services.actors.context",
     "ActorInfo": "fdn.services.actors.requests",
     "App": "fdn.app",
-    "Barrier": "fdn.coordination.barrier",
+    "Barrier": "fdn.coordination.locks.barrier",
     "Blob": "fdn.messages.blob",
     "Check": "fdn.registry.check",
     "Child": "fdn.services.supervision.api",
@@ -261,39 +274,39 @@ _HOMES: Final = {
     "ClientService": "fdn.client.streams",
     "ClientStream": "fdn.client.streams",
     "ClientSubscription": "fdn.client.streams",
-    "ClusterAnswers": "fdn.runtime.ask_all",
-    "Compacted": "fdn.coordination.kv",
+    "ClusterAnswers": "fdn.runtime.control.ask_all",
+    "Compacted": "fdn.coordination.key_value.kv",
     "Compare": "fdn.consensus.machine.commands",
-    "Context": "fdn.context",
-    "Counter": "fdn.coordination.counter",
+    "Context": "fdn.scopes.context",
+    "Counter": "fdn.coordination.key_value.counter",
     "Delete": "fdn.consensus.machine.commands",
     "DrainReport": "fdn.handlers.draining",
     "DurableEvent": "fdn.services.streams.consumers.event",
     "DurableSubscription": "fdn.services.streams.consumers.subscription",
-    "Election": "fdn.coordination.election",
+    "Election": "fdn.coordination.locks.election",
     "Event": "fdn.events.subscriptions",
     "Eventual": "fdn.coordination.eventual",
     "EventualCounter": "fdn.coordination.eventual",
     "EventualMap": "fdn.coordination.eventual",
     "EventualSet": "fdn.coordination.eventual",
-    "Fact": "fdn.runtime.facts",
-    "PendingMove": "fdn.runtime.hand_over",
-    "RetireReport": "fdn.runtime.hand_over",
+    "Fact": "fdn.runtime.diagnostics.facts",
+    "PendingMove": "fdn.runtime.parts.hand_over",
+    "RetireReport": "fdn.runtime.parts.hand_over",
     "Gap": "fdn.events.queue",
     "Published": "fdn.messages.published",
-    "Gate": "fdn.coordination.latch",
+    "Gate": "fdn.coordination.locks.latch",
     "Get": "fdn.consensus.machine.commands",
     "Health": "fdn.registry.instance",
-    "Hold": "fdn.coordination.claims",
+    "Hold": "fdn.coordination.locks.claims",
     "Incoming": "fdn.messages.interceptors",
     "Instance": "fdn.registry.instance",
     "Interceptor": "fdn.messages.interceptors",
     "KeyChange": "fdn.consensus.machine.history",
     "KeyValue": "fdn.consensus.machine.commands",
-    "Kv": "fdn.coordination.kv",
-    "Latch": "fdn.coordination.latch",
-    "Leader": "fdn.coordination.election",
-    "LeaseState": "fdn.coordination.lease",
+    "Kv": "fdn.coordination.key_value.kv",
+    "Latch": "fdn.coordination.locks.latch",
+    "Leader": "fdn.coordination.locks.election",
+    "LeaseState": "fdn.coordination.locks.lease",
     "ClusterConfig": "fdn.services.config.api",
     "ConfigRelease": "fdn.services.config.api",
     "LiveConfig": "fdn.services.config.api",
@@ -301,10 +314,10 @@ _HOMES: Final = {
     "Secret": "fdn.services.config.declaring",
     "in_share": "fdn.services.config.declaring",
     "option": "fdn.services.config.declaring",
-    "Lock": "fdn.coordination.lock",
-    "Member": "fdn.runtime.view",
+    "Lock": "fdn.coordination.locks.lock",
+    "Member": "fdn.runtime.membership.view",
     "Metrics": "fdn.metrics.api",
-    "MissingAnswer": "fdn.runtime.ask_all",
+    "MissingAnswer": "fdn.runtime.control.ask_all",
     "Problem": "fdn.problems",
     "ProblemList": "fdn.problems",
     "Node": "fdn.node",
@@ -318,42 +331,48 @@ _HOMES: Final = {
     "Policy": "fdn.settings.policy",
     "Property": "fdn.consensus.machine.commands",
     "Put": "fdn.consensus.machine.commands",
-    "Queue": "fdn.coordination.queue",
+    "Queue": "fdn.coordination.job_queue.queue",
     "QuorumRegisters": "fdn.coordination.quorum",
     "QuorumRow": "fdn.coordination.quorum",
     "Registry": "fdn.registry.service",
     "Retry": "fdn.calls.retry",
-    "RwLock": "fdn.coordination.lock",
-    "Semaphore": "fdn.coordination.semaphore",
-    "Sequence": "fdn.coordination.counter",
+    "RwLock": "fdn.coordination.locks.lock",
+    "Semaphore": "fdn.coordination.locks.semaphore",
+    "Sequence": "fdn.coordination.key_value.counter",
     "Settings": "fdn.settings.node",
-    "Span": "fdn.tracing",
+    "Span": "fdn.scopes.tracing",
     "Stream": "fdn.calls.streams",
     "StreamAdmin": "fdn.services.streams.api",
     "StreamInfo": "fdn.services.streams.api",
     "StreamSettings": "fdn.settings.streams",
     "Subscription": "fdn.events.subscriptions",
     "Supervisor": "fdn.services.supervision.api",
-    "Flow": "fdn.services.tasks.flow",
+    "Flow": "fdn.services.workflows.flow",
     "StepInfo": "fdn.services.tasks.requests",
     "TaskContext": "fdn.services.tasks.context",
     "TaskCounts": "fdn.services.tasks.requests",
     "TaskInfo": "fdn.services.tasks.requests",
     "TaskProgress": "fdn.services.tasks.requests",
     "TaskRun": "fdn.services.tasks.api",
+    "Actors": "fdn.services.actors.api",
+    "ProblemReader": "fdn.services.alerts.api",
+    "CodeIndex": "fdn.services.code.api",
+    "Healing": "fdn.services.healing.api",
+    "Models": "fdn.services.models.api",
+    "SelfTuning": "fdn.services.tuning.api",
     "Tasks": "fdn.services.tasks.api",
     "Topology": "fdn.registry.system.topology",
     "TxnResult": "fdn.consensus.machine.commands",
-    "carry": "fdn.tracing",
-    "current_span": "fdn.tracing",
+    "carry": "fdn.scopes.tracing",
+    "current_span": "fdn.scopes.tracing",
     "keep_trace": "fdn.messages.spans",
-    "deadline": "fdn.context",
-    "headers": "fdn.context",
+    "deadline": "fdn.scopes.context",
+    "headers": "fdn.scopes.context",
     "idempotent": "fdn.handlers.services",
-    "trace": "fdn.tracing",
+    "trace": "fdn.scopes.tracing",
 }
 
-_SUBPACKAGES: Final = ("sync", "testing")
+_SUBPACKAGES: Final = ("sync", "testing", "types")
 
 sys.meta_path.append(AliasFinder())
 

@@ -8,32 +8,98 @@ import importlib
 import os
 import sys
 from importlib.machinery import ModuleSpec
-from types import ModuleType
+from types import CodeType, ModuleType
 from typing import Final
+
+# Old and current package, and the modules that kept their own names.
+_REGROUPED: Final = {
+    ("fdn", "fdn.hosting"): ("installation loading own_process processes restarts running stop_signals"),
+    ("fdn", "fdn.runtime.diagnostics"): ("call_site log_limit log_ring"),
+    ("fdn", "fdn.scopes"): ("carried_deadlines context otel scope_blocks tracing"),
+    ("fdn", "fdn.values"): (
+        "addresses arrays durations moments raw_values sources tables text text_files toml_file units"
+    ),
+    ("fdn.cli", "fdn.services.dashboard.commands"): ("dashboard top top_screen"),
+    ("fdn.cli", "fdn.services.doctor.commands"): (
+        "bundle doctor node_checks security_checks service_checks source_checks"
+    ),
+    ("fdn.cli", "fdn.services.upgrade.commands"): ("rolling upgrade"),
+    ("fdn.coordination", "fdn.coordination.job_queue"): ("failed_items item_retries queue queue_takers"),
+    ("fdn.coordination", "fdn.coordination.key_value"): (
+        "copying counter desired expiry keys_copy kv kv_requests paging rows updates watchers"
+    ),
+    ("fdn.coordination", "fdn.coordination.locks"): (
+        "barrier claim_ages claim_problems claim_requests claim_waits claimable claims decider election latch "
+        "leak_watch lease lease_keeper lock run_once semaphore singleton_timer"
+    ),
+    ("fdn.coordination", "fdn.coordination.raft_group"): (
+        "autopilot_driver departure detours group lazy_consensus log_opening log_problems member raft_requests "
+        "recovery rollback storage_driver vote_hand_over"
+    ),
+    ("fdn.coordination", "fdn.coordination.requests"): (
+        "bridge direct errors messages permissions requester responder session splitting time_limit voter_probes"
+    ),
+    ("fdn.runtime", "fdn.runtime.clocks"): ("cron hybrid_clock schedule"),
+    ("fdn.runtime", "fdn.runtime.control"): (
+        "ask_all broadcasting control_bulk control_interface control_links control_plane control_requests "
+        "data_side gathering member_sender request_fields responding"
+    ),
+    ("fdn.runtime", "fdn.runtime.data"): (
+        "bulk_intake data_links data_plane data_routes governor lanes outlets relay_hop relayed relaying "
+        "route_driver send_options sharing"
+    ),
+    ("fdn.runtime", "fdn.runtime.diagnostics"): (
+        "facts folded_stacks inspection journal loaded_code redaction stall_watch"
+    ),
+    ("fdn.runtime", "fdn.runtime.links"): ("address_watch answering binding greeting link plane_limits sessions"),
+    ("fdn.runtime", "fdn.runtime.loops"): ("fork loop_call pausing plane_thread pump storage_thread"),
+    ("fdn.runtime", "fdn.runtime.membership"): (
+        "admitting advising cluster_view duplicates identity joiner joining machine_load member_claims "
+        "member_facts mesh_pacer overlays own_record sides view view_pacer"
+    ),
+    ("fdn.runtime", "fdn.runtime.parts"): ("backup_hooks hand_over part part_host part_stats trends"),
+    ("fdn.services", "fdn.services.http"): ("catalog dns"),
+    ("fdn.services.streams", "fdn.services.log"): (
+        "batch_table catalog catch_up checksums disk hand_over holder incidents leader_requests logs messages "
+        "pieces placement problems progress records replication settings store"
+    ),
+    ("fdn.services.tasks", "fdn.services.workflows"): ("flow replay steps"),
+}
 
 # Old module name to current name. A package's entry covers its modules.
 MODULES: Final = {
+    **{f"{old}.{name}": f"{new}.{name}" for (old, new), names in _REGROUPED.items() for name in names.split()},
     "consensus": "fdn.consensus",
     "consensus.lines": "fdn.consensus.claims",
     "consensus.lines.line": "fdn.consensus.claims.queue",
     "consensus.lines.lines": "fdn.consensus.claims.table",
+    "fdn.cli.checks": "fdn.services.doctor.commands.machine_checks",
+    "fdn.cli.federation": "fdn.services.federation.commands",
     "fdn.cli.holding": "fdn.cli.claim_commands",
+    "fdn.cli.journal": "fdn.services.journal.commands",
+    "fdn.cli.logs": "fdn.services.debug.commands",
+    "fdn.cli.member_checks": "fdn.cli.cluster_problems",
+    "fdn.cli.metrics": "fdn.services.metrics.commands",
+    "fdn.cli.rolling.health": "fdn.services.upgrade.commands.rolling.restart_order",
     "fdn.cli.tending": "fdn.cli.service_health",
-    "fdn.coordination.answerer": "fdn.coordination.responder",
-    "fdn.coordination.asker": "fdn.coordination.requester",
-    "fdn.coordination.duty": "fdn.coordination.singleton_timer",
-    "fdn.coordination.fitting": "fdn.coordination.splitting",
-    "fdn.coordination.judging": "fdn.coordination.permissions",
-    "fdn.coordination.leaderless.clock": "fdn.runtime.hybrid_clock",
-    "fdn.coordination.line_requests": "fdn.coordination.claim_requests",
-    "fdn.coordination.line_waits": "fdn.coordination.claim_waits",
-    "fdn.coordination.once": "fdn.coordination.run_once",
-    "fdn.coordination.place": "fdn.coordination.lazy_consensus",
-    "fdn.coordination.questions": "fdn.coordination.messages",
-    "fdn.coordination.refusals": "fdn.coordination.errors",
-    "fdn.coordination.seat": "fdn.coordination.member",
-    "fdn.coordination.steering": "fdn.coordination.autopilot_driver",
-    "fdn.local": "fdn.processes",
+    "fdn.coordination.answerer": "fdn.coordination.requests.responder",
+    "fdn.coordination.asker": "fdn.coordination.requests.requester",
+    "fdn.coordination.duty": "fdn.coordination.locks.singleton_timer",
+    "fdn.coordination.fitting": "fdn.coordination.requests.splitting",
+    "fdn.coordination.judging": "fdn.coordination.requests.permissions",
+    "fdn.coordination.leaderless.clock": "fdn.runtime.clocks.hybrid_clock",
+    "fdn.coordination.line_requests": "fdn.coordination.locks.claim_requests",
+    "fdn.coordination.line_waits": "fdn.coordination.locks.claim_waits",
+    "fdn.coordination.once": "fdn.coordination.locks.run_once",
+    "fdn.coordination.place": "fdn.coordination.raft_group.lazy_consensus",
+    "fdn.coordination.questions": "fdn.coordination.requests.messages",
+    "fdn.coordination.refusals": "fdn.coordination.requests.errors",
+    "fdn.coordination.seat": "fdn.coordination.raft_group.member",
+    "fdn.coordination.steering": "fdn.coordination.raft_group.autopilot_driver",
+    "fdn.environments": "fdn.settings.environments",
+    "fdn.handlers.workers": "fdn.handlers.handler_tasks",
+    "fdn.local": "fdn.hosting.processes",
+    "fdn.local.workers": "fdn.hosting.processes.node_supervisor",
     "fdn.messaging": "fdn.messages",
     "fdn.messaging.awareness": "fdn.messages.record_acks",
     "fdn.messaging.blobs": "fdn.blobs",
@@ -93,20 +159,33 @@ MODULES: Final = {
     "fdn.messaging.subscriptions": "fdn.events.subscriptions",
     "fdn.messaging.topology": "fdn.registry.system.topology",
     "fdn.messaging.ways": "fdn.calls.connector",
-    "fdn.messaging.workers": "fdn.handlers.workers",
+    "fdn.messaging.workers": "fdn.handlers.handler_tasks",
+    "fdn.processes.workers": "fdn.hosting.processes.node_supervisor",
     "fdn.runtime.timers": "fdn.services.timers.service",
+    "fdn.runtime.upgrade": "fdn.runtime.parts.upgrade_confirmation",
+    "fdn.scaffold": "fdn.cli.scaffold",
     "fdn.services.balancing": "fdn.registry.balancing",
     "fdn.services.balancing.seat": "fdn.registry.balancing.backend",
     "fdn.services.consumers": "fdn.services.streams.consumers",
-    "fdn.services.outside": "fdn.services.http_dns",
+    "fdn.services.http_dns": "fdn.services.http.part",
+    "fdn.services.outside": "fdn.services.http.part",
+    "fdn.services.partitions.asking": "fdn.services.log.leader_requests",
     "fdn.services.registry": "fdn.registry",
     "fdn.services.registry.upkeep": "fdn.registry.own_services",
     "fdn.services.resilience": "fdn.registry.resilience",
+    "fdn.services.restart": "fdn.services.upgrade",
+    "fdn.services.restart.commands": "fdn.services.upgrade.commands.restart",
+    "fdn.services.streams.log_backup": "fdn.services.log.backup",
     "fdn.services.system": "fdn.registry.system",
+    "fdn.services.tasks.history": "fdn.services.tasks.workflow_rows",
     "fdn.settings.alerts": "fdn.services.alerts.settings",
-    "fdn.settings.streaming": "fdn.services.streams.settings",
+    "fdn.settings.dashboard": "fdn.services.dashboard.settings",
+    "fdn.settings.debug": "fdn.services.debug.settings",
+    "fdn.settings.streaming": "fdn.services.log.settings",
     "fdn.settings.traces": "fdn.services.traces.settings",
     "fdn.stream_admin": "fdn.services.streams.api",
+    "fdn.sync.workers": "fdn.sync.handler_threads",
+    "fdn.work_decorators": "fdn.app",
     "topologies": "fdn.topologies",
     "topologies.client_server.guests": "fdn.topologies.client_server.attached",
     "transports": "fdn.transports",
@@ -153,7 +232,9 @@ CLASSES: Final = {
     "fdn.messaging.workers": {"Job": "WorkItem"},
     "fdn.services.balancing.seat": {"Seat": "Backend", "Seats": "Backends"},
     "fdn.services.outside": {"Outside": "HttpDns"},
+    "fdn.services.partitions.asking": {"TenantAsker": "LeaderRequests"},
     "fdn.services.registry.upkeep": {"Upkeep": "OwnServices"},
+    "fdn.work_decorators": {"WorkDecorators": "App"},
     "topologies.advisor": {"Changed": "TopologyInstalled", "Look": "Survey", "News": "BroadcastHeard"},
     "topologies.anti_entropy": {"Entry": "VersionedEntry", "Put": "LearnEntry"},
     "topologies.anti_entropy.interface": {"Put": "LearnEntry"},
@@ -194,9 +275,14 @@ class AliasFinder:
             return None
         from importlib.util import find_spec
 
-        if find_spec(_current_name(name)) is None:
+        if (current := find_spec(_current_name(name))) is None:
             return None
-        return ModuleSpec(name, self, is_package=True)  # type: ignore[arg-type]  # importlib.abc is slow to import
+        is_package = current.submodule_search_locations is not None
+        return ModuleSpec(name, self, is_package=is_package)  # type: ignore[arg-type]  # importlib.abc is slow to import
+
+    def get_code(self, name: str) -> CodeType:
+        """Return the program that `python -m NAME` runs."""
+        return compile(f"__import__('runpy').run_module({_current_name(name)!r}, run_name='__main__')", name, "exec")
 
     def create_module(self, spec: ModuleSpec) -> None:
         return None

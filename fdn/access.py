@@ -9,8 +9,8 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
-from fdn.coordination.desired import DesiredRows
-from fdn.coordination.lazy_consensus import LazyConsensus
+from fdn.coordination.key_value.desired import DesiredRows
+from fdn.coordination.raft_group.lazy_consensus import LazyConsensus
 from fdn.errors import ConfigError, Denied
 from fdn.handlers.guard import AccessGuard
 from fdn.keys.acts import acts_of, is_audited, permission_of
@@ -20,9 +20,9 @@ from fdn.keys.permissions import Permissions
 from fdn.keys.repetitions import Repetitions
 from fdn.keys.spreading import Spreading, reserved
 from fdn.parts import MEMBERS
-from fdn.runtime.control_plane import ControlPlane
-from fdn.runtime.facts import Fact, HandshakeRefused
-from fdn.runtime.sessions import Session
+from fdn.runtime.control.control_plane import ControlPlane
+from fdn.runtime.diagnostics.facts import Fact, HandshakeRefused
+from fdn.runtime.links.sessions import Session
 from fdn.settings import Settings
 from fdn.transports.offload import offload
 from fdn.transports.wire.handshake import RefusedCode, Role

@@ -7,25 +7,28 @@ from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequen
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from fdn.declarations import Declared, DeclaredSubscription, DeclaredTimer, is_rerun, missing_name
+from fdn.declarations import AppContents, Declared, DeclaredSubscription, DeclaredTimer, is_rerun, missing_name
 from fdn.dry_run import check_service, check_subscription, check_timer
-from fdn.durations import Duration, to_seconds
 from fdn.errors import ConfigError
 from fdn.events.handlers import OrderedBy
 from fdn.events.subscriptions import policy_of
+from fdn.faces import add_decorators
 from fdn.handlers.pools import handler_pool, mark_service, service_pool
 from fdn.handlers.services import valid_name
 from fdn.messages.rerun_pauses import subscription_retries, valid_retries
 from fdn.messages.subjects import valid_pattern, valid_queue
 from fdn.registry.check import Looking, checks_of
 from fdn.registry.description import Description
-from fdn.runtime.schedule import Interval, Schedule
+from fdn.runtime.clocks.schedule import Interval, Schedule
 from fdn.settings.streams import checked_stream
-from fdn.work_decorators import WorkDecorators
+from fdn.values.durations import Duration, to_seconds
 
 if TYPE_CHECKING:
+    from fdn.face_types import AppDecorators
     from fdn.node import Node
     from fdn.services.streams.consumers.moments import Moment
+else:
+    AppDecorators = object
 
 __all__ = ("App", "Declared", "DeclaredSubscription", "DeclaredTimer", "Lifespan")
 
@@ -35,7 +38,7 @@ Lifespan = Callable[["Node"], AbstractAsyncContextManager[Any]]
 L = TypeVar("L", bound=Callable[["Node"], AbstractAsyncContextManager[Any] | AsyncIterator[Any]])
 
 
-class App(WorkDecorators):
+class App(AppContents, AppDecorators):
     """A group of services, subscriptions, timers and lifespans.
 
     Run it with `fdn.Node(app)`, `app.run()` or `fdn run MODULE:APP`.
@@ -257,7 +260,7 @@ class App(WorkDecorators):
             )
         schedule: Schedule
         if period is None:
-            from fdn.runtime.cron import Cron  # here, because few apps need what it imports
+            from fdn.runtime.clocks.cron import Cron  # here, because few apps need what it imports
 
             schedule = Cron(cron, timezone)
         else:
@@ -326,6 +329,9 @@ class App(WorkDecorators):
         Raises:
             SystemExit: The node could not start. The error is printed, and its code is the exit status.
         """
-        from fdn.running import run  # here, so that declaring an app does not import the node
+        from fdn.hosting.running import run  # here, so that declaring an app does not import the node
 
         run(self, **settings)
+
+
+add_decorators(App)

@@ -21,7 +21,6 @@ import msgspec
 from fdn import __version__
 from fdn.blobs.blobs import Blobs
 from fdn.blobs.holdings import blob_requests
-from fdn.call_site import call_site
 from fdn.calls.caller import Caller
 from fdn.calls.frame_router import FrameRouter, by_channel
 from fdn.calls.retry import Retry
@@ -29,7 +28,6 @@ from fdn.calls.stream_calls import StreamCaller
 from fdn.errors import Error
 from fdn.events.delivery.frames import HANDLED
 from fdn.handlers.dispatch import Dispatcher
-from fdn.log_ring import LOG_RING
 from fdn.messages.interceptors import Interceptor
 from fdn.messages.meters import Recorder
 from fdn.messages.observers import Observer, combined
@@ -43,21 +41,23 @@ from fdn.registry.index import Change
 from fdn.registry.service import Registry
 from fdn.registry.system.change_recorder import ChangeRecorder
 from fdn.registry.system.topology import topology_answers
-from fdn.runtime.data_plane import DATA_FEATURES, DataPlane
-from fdn.runtime.data_side import LoopSide
-from fdn.runtime.facts import FactStream
-from fdn.runtime.fork import ForkGuard
-from fdn.runtime.greeting import Greeter, fingerprint
-from fdn.runtime.identity import NodeIdentity
-from fdn.runtime.journal import Journal
-from fdn.runtime.machine_load import is_overloaded
-from fdn.runtime.part_host import PartHost
-from fdn.runtime.plane_limits import control_limits, data_limits
-from fdn.runtime.plane_thread import InlinePlane, PlaneHost, PlaneThread
-from fdn.runtime.send_options import MATCH, NO_OPTIONS
-from fdn.runtime.sessions import Session
-from fdn.runtime.sharing import SHM, Sharing
-from fdn.runtime.view import EMPTY_VIEW, View
+from fdn.runtime.control.data_side import LoopSide
+from fdn.runtime.data.data_plane import DATA_FEATURES, DataPlane
+from fdn.runtime.data.send_options import MATCH, NO_OPTIONS
+from fdn.runtime.data.sharing import SHM, Sharing
+from fdn.runtime.diagnostics.call_site import call_site
+from fdn.runtime.diagnostics.facts import FactStream
+from fdn.runtime.diagnostics.journal import Journal
+from fdn.runtime.diagnostics.log_ring import LOG_RING
+from fdn.runtime.links.greeting import Greeter, fingerprint
+from fdn.runtime.links.plane_limits import control_limits, data_limits
+from fdn.runtime.links.sessions import Session
+from fdn.runtime.loops.fork import ForkGuard
+from fdn.runtime.loops.plane_thread import InlinePlane, PlaneHost, PlaneThread
+from fdn.runtime.membership.identity import NodeIdentity
+from fdn.runtime.membership.machine_load import is_overloaded
+from fdn.runtime.membership.view import EMPTY_VIEW, View
+from fdn.runtime.parts.part_host import PartHost
 from fdn.settings import Settings
 from fdn.settings.journal import JournalSettings
 from fdn.transports.channel import Channel
@@ -162,7 +162,7 @@ class Assembly:
         from fdn.messages.record_acks import KNOWS, RecordAcks
         from fdn.registry.system.diagnostics import diagnostics
         from fdn.registry.system.introspection import answers
-        from fdn.runtime.control_plane import ControlPlane, features
+        from fdn.runtime.control.control_plane import ControlPlane, features
 
         settings = self.settings
         contextvars.Context().run(self._join_opentelemetry)  # the node's tasks must not adopt the current span
@@ -469,7 +469,7 @@ class Assembly:
         self._control.requests.answers |= registry_answers(self._control, registry, self._own_services, self._loop)
 
     def _host_parts(self, kept: NodeIdentity) -> None:
-        from fdn.coordination.lazy_consensus import LazyConsensus
+        from fdn.coordination.raft_group.lazy_consensus import LazyConsensus
         from fdn.kernel import Kernel
 
         parts = self._parts

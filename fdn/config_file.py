@@ -1,8 +1,8 @@
 """From flags, environment, context and files to one checked `Settings`, and where each value came from.
 
 Strongest first: flag, `FDN_*` variable, context, `./fdn.toml`, `/etc/fdn/fdn.toml`, what `environment` brings
-(`fdn.environments`), default. A value that a stronger source overrides is checked all the same: a mistake in a file is
-found when it is made, not when the flag goes away.
+(`fdn.settings.environments`), default. A value that a stronger source overrides is checked all the same: a mistake in a
+file is found when it is made, not when the flag goes away.
 
 Nested keys of variables take two underscores: `FDN_DATA__CREDIT_BYTES=8MiB` is `data.credit_bytes`, and
 `FDN_SERVICES__MATH__RETRIES=2` is `services.math.retries`. A list is JSON, or entries between commas. A whole
@@ -23,14 +23,14 @@ from pathlib import Path
 from typing import Any, Final
 
 from fdn._dataclass import dataclass
-from fdn.environments import ENVIRONMENTS
 from fdn.errors import ConfigError
 from fdn.parts import resolve
 from fdn.settings import TABLES, Settings, check_value, setting_fields
+from fdn.settings.environments import ENVIRONMENTS
 from fdn.settings.fields import is_path, read_field
 from fdn.settings.node import part_sections
-from fdn.text import split_list, unprintable, unquote
-from fdn.toml_file import read_toml
+from fdn.values.text import split_list, unprintable, unquote
+from fdn.values.toml_file import read_toml
 
 __all__ = (
     "CONTEXT_KEYS",

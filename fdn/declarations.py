@@ -15,7 +15,7 @@ from fdn.messages.interceptors import Interceptor
 from fdn.messages.observers import Observer
 from fdn.registry.check import Check
 from fdn.registry.description import Description
-from fdn.runtime.schedule import Schedule
+from fdn.runtime.clocks.schedule import Schedule
 from fdn.settings import Settings
 from fdn.settings.streams import StreamSettings
 

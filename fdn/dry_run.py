@@ -11,7 +11,6 @@ import typing
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from fdn.context import Context
 from fdn.declarations import Declared, DeclaredSubscription, DeclaredTimer
 from fdn.errors import ConfigError
 from fdn.events.handlers import key_function
@@ -19,6 +18,7 @@ from fdn.handlers.injection import given, wants
 from fdn.handlers.services import Service
 from fdn.messages.payloads import signature_of
 from fdn.parts import PARTS, resolve
+from fdn.scopes.context import Context
 
 __all__ = ("check_service", "check_subscription", "check_timer")
 

@@ -12,7 +12,7 @@ import types
 from collections.abc import Coroutine
 from typing import Any, Final, TypeVar
 
-from fdn.context import callees_var, scope_var
+from fdn.scopes.context import callees_var, scope_var
 
 __all__ = ("ends_task", "from_signal", "run_loop")
 

@@ -5,6 +5,7 @@
 """
 
 import builtins
+import os
 import random
 import uuid
 from collections.abc import (
@@ -33,16 +34,15 @@ from fdn.calls.stream_calls import Items
 from fdn.client.decoded import Decoded
 from fdn.client.inbox import ClientEvent
 from fdn.client.kv import ClientChange, ClientRow, ClientTxnResult
-from fdn.client.kv import T as T__
+from fdn.client.kv import T as T____
 from fdn.consensus.machine import Add, Compare, Delete, Get, Guard, KeyChange, KeyValue, Put, TxnResult
-from fdn.coordination.election import Leader
-from fdn.coordination.kv import Consistency, Guarding
-from fdn.coordination.kv import T as T_
-from fdn.coordination.lease import LeaseState
-from fdn.coordination.messages import LineShown
+from fdn.coordination.key_value.kv import Consistency, Guarding
+from fdn.coordination.key_value.kv import T as T___
+from fdn.coordination.key_value.rows import Storable
+from fdn.coordination.locks.election import Leader
+from fdn.coordination.locks.lease import LeaseState
 from fdn.coordination.quorum import QuorumRow
-from fdn.coordination.rows import Storable
-from fdn.durations import Duration
+from fdn.coordination.requests.messages import LineShown
 from fdn.events.delivery.classes import DeliveryClass
 from fdn.handlers.draining import DrainReport
 from fdn.messages.blob import Blob
@@ -53,17 +53,18 @@ from fdn.messages.published import Published
 from fdn.metrics.api import CounterMetric, GaugeMetric, MetricFamily
 from fdn.metrics.histogram import HistogramMetric
 from fdn.metrics.query import MetricsResult
-from fdn.moments import Moment as Moment_
+from fdn.node import Node
 from fdn.problems import ProblemList
 from fdn.registry.check import Looking
 from fdn.registry.index import Change
 from fdn.registry.instance import Instance
-from fdn.runtime.ask_all import ClusterAnswers, MemberSelection, Merge
-from fdn.runtime.facts import Fact
-from fdn.runtime.hand_over import PendingMove, RetireReport
-from fdn.runtime.send_options import Key
-from fdn.runtime.view import Member
+from fdn.runtime.control.ask_all import ClusterAnswers, MemberSelection, Merge
+from fdn.runtime.data.send_options import Key
+from fdn.runtime.diagnostics.facts import Fact
+from fdn.runtime.membership.view import Member
+from fdn.runtime.parts.hand_over import PendingMove, RetireReport
 from fdn.services.actors.api import Actors, ActorT, MethodP
+from fdn.services.actors.decorator import T
 from fdn.services.actors.requests import ActorInfo
 from fdn.services.alerts.api import ProblemReader
 from fdn.services.capacity.requests import CapacityReport
@@ -78,23 +79,30 @@ from fdn.services.config.requests import ConfigRelease
 from fdn.services.healing.api import Healing
 from fdn.services.healing.requests import HealingHistory, HealingPlan, HealingPolicy
 from fdn.services.models.api import Models
+from fdn.services.models.decorator import T as T_
 from fdn.services.models.requests import ModelInfo
 from fdn.services.streams.api import StreamAdmin, _Changes
 from fdn.services.streams.consumers.event import DurableEvent
 from fdn.services.streams.consumers.moments import Moment
 from fdn.services.streams.requests import StreamInfo
 from fdn.services.supervision.api import Child, Children, ChildTree, Supervisor
+from fdn.services.supervision.decorator import H
 from fdn.services.supervision.requests import ChildDeath, ChildInfo, RestartPolicy
 from fdn.services.tasks.api import _P, _R, TaskRun, Tasks, _AlsoGiven, _Given, _SubmitOptions, _TaskFilters, _Ts
+from fdn.services.tasks.decorator import H as H_
 from fdn.services.tasks.requests import StepInfo, TaskCounts, TaskInfo, TaskState
 from fdn.services.tasks.submission import StartTime
 from fdn.services.tuning.api import SelfTuning
 from fdn.services.tuning.requests import TuningStatus
+from fdn.services.workflows.decorator import H as H__
 from fdn.settings import Settings
 from fdn.settings.policy import Policy
 from fdn.sync import BlockingDurableSubscription, ClientStream, ClientSubscription
+from fdn.values.durations import Duration
+from fdn.values.moments import Moment as Moment_
 from fdn.verbs.members import NodeStats
-from fdn.verbs.options import T, WhenFull
+from fdn.verbs.options import T as T__
+from fdn.verbs.options import WhenFull
 
 class SettingOverrides(TypedDict, total=False):
     name: Any
@@ -146,6 +154,93 @@ class NodeOptions(SettingOverrides, total=False):
     transport: TransportFactory | None
     rng: random.Random | None
     wall: Callable[[], float]
+
+class AppDecorators:
+    def actor(
+        self,
+        name: str,
+        *,
+        idle: Duration | None = ...,
+        version: int = ...,
+        migrations: Mapping[int, Callable[[Any], Any]] | None = ...,
+        match: str = ...,
+        together: Callable[[str], object] | None = ...,
+        mailbox_max: int | None = ...,
+        isolated: bool = ...,
+    ) -> Callable[[type[T]], type[T]]:
+        """Declare an actor class. Each key has one object in the cluster, which runs one call at a time."""
+    @overload
+    def child(self, function: H, /) -> H:
+        """Register a long-running function, which `spawn` and supervisors can start on this app's nodes."""
+    @overload
+    def child(self, name: str = ..., /, *, isolated: bool = ...) -> Callable[[H], H]:
+        """Register a long-running function, which `spawn` and supervisors can start on this app's nodes."""
+    def model(
+        self,
+        name: str,
+        *,
+        weights: str | os.PathLike[str] | None = ...,
+        files: str | Sequence[str] = ...,
+        batch_tokens: int = ...,
+        batch_max: int | None = ...,
+        padding: float | str = ...,
+        replicas: int | tuple[int, int | None] = ...,
+        idle: Duration | None = ...,
+        version: str = ...,
+        share: float | str | Callable[[Node], float | str] | None = ...,
+        fallback: str = ...,
+    ) -> Callable[[T_], T_]:
+        """Declare a model: a class with `load(weights)` and `run(inputs)`. Callers pass one input to `name`."""
+    @overload
+    def task(self, function: H_, /) -> H_:
+        """Declare a task: a function whose calls `submit` stores until some node with this app has run them."""
+    @overload
+    def task(
+        self,
+        /,
+        *,
+        name: str = ...,
+        retries: int = ...,
+        backoff: Duration = ...,
+        backoff_max: Duration = ...,
+        no_retry: type[BaseException] | Sequence[type[BaseException]] = ...,
+        timeout: Duration | None = ...,
+        priority: int = ...,
+        concurrency: int | None = ...,
+        per: str = ...,
+        rate: str | float | None = ...,
+        keep: Duration = ...,
+        slots: int | None = ...,
+        threads: int = ...,
+        processes: int | str = ...,
+        memory: int | str | None = ...,
+        recycle_after: int | None = ...,
+        cron: str = ...,
+        timezone: str = ...,
+        every: Duration | None = ...,
+    ) -> Callable[[H_], H_]:
+        """Declare a task: a function whose calls `submit` stores until some node with this app has run them."""
+    def vote(
+        self, name: str, models: Sequence[str], *, quorum: int | None = ..., by: Callable[[Any], Any] | None = ...
+    ) -> None:
+        """Declare a service that puts each question to several models or services at once."""
+    @overload
+    def workflow(self, function: H__, /) -> H__: ...
+    @overload
+    def workflow(
+        self,
+        /,
+        *,
+        name: str = ...,
+        priority: int = ...,
+        concurrency: int | None = ...,
+        per: str = ...,
+        keep: Duration = ...,
+        slots: int | None = ...,
+        cron: str = ...,
+        timezone: str = ...,
+        every: Duration | None = ...,
+    ) -> Callable[[H__], H__]: ...
 
 class NodeHandles:
     @overload
@@ -434,7 +529,7 @@ class BlockingNodeVerbs:
         target: str,
         payload: Any = ...,
         *,
-        returns: TypeForm[T] = ...,
+        returns: TypeForm[T__] = ...,
         timeout: Duration | None = ...,
         retry: Retry | int | None = ...,
         items: Items | None = ...,
@@ -444,7 +539,7 @@ class BlockingNodeVerbs:
         match: str | None = ...,
         policy: Policy | None = ...,
         headers: Mapping[str, str] | None = ...,
-    ) -> T:
+    ) -> T__:
         """Call a service on one of its instances, and return the result. Calls are load-balanced."""
     def capacity(self, /, service: str = ..., *, utilization: float | None = ...) -> CapacityReport:
         """Return the knee of each service, and the instances that the next 7 days need."""
@@ -1068,11 +1163,11 @@ class BlockingKv:
         self,
         key: str,
         *,
-        returns: TypeForm[T_],
+        returns: TypeForm[T___],
         consistency: Consistency = ...,
         max_age: Duration | None = ...,
         timeout: Duration | None = ...,
-    ) -> T_ | None:
+    ) -> T___ | None:
         """Return the row of `key`, or None."""
     def age(self, *, timeout: Duration | None = ...) -> float:
         """Return the maximum staleness of `local` reads on this node, in seconds; infinity if unknown."""
@@ -1096,11 +1191,11 @@ class BlockingKv:
         *,
         start: str = ...,
         limit: int = ...,
-        returns: TypeForm[T_],
+        returns: TypeForm[T___],
         consistency: Consistency = ...,
         max_age: Duration | None = ...,
         timeout: Duration | None = ...,
-    ) -> dict[str, T_]:
+    ) -> dict[str, T___]:
         """Return the rows whose keys begin with `prefix`, in code point order."""
     def put(
         self,
@@ -1117,27 +1212,27 @@ class BlockingKv:
     def update(
         self,
         key: str,
-        kind: TypeForm[T_],
-        function: Callable[[T_ | None], T_ | Awaitable[T_]],
+        kind: TypeForm[T___],
+        function: Callable[[T___ | None], T___ | Awaitable[T___]],
         *,
         default: None = ...,
         ttl: Duration | None = ...,
         guard: Guarding | None = ...,
         timeout: Duration | None = ...,
-    ) -> T_:
+    ) -> T___:
         """Replace the value of `key` atomically with `function(value)`, and return the new value."""
     @overload
     def update(
         self,
         key: str,
-        kind: TypeForm[T_],
-        function: Callable[[T_], T_ | Awaitable[T_]],
+        kind: TypeForm[T___],
+        function: Callable[[T___], T___ | Awaitable[T___]],
         *,
-        default: T_,
+        default: T___,
         ttl: Duration | None = ...,
         guard: Guarding | None = ...,
         timeout: Duration | None = ...,
-    ) -> T_:
+    ) -> T___:
         """Replace the value of `key` atomically with `function(value)`, and return the new value."""
     def delete(
         self, key: str, *, prefix: bool = ..., guard: Guarding | None = ..., timeout: Duration | None = ...
@@ -1516,11 +1611,11 @@ class BlockingClientKv:
         self,
         key: str,
         *,
-        returns: TypeForm[T__],
+        returns: TypeForm[T____],
         consistency: Consistency = ...,
         max_age: Duration | None = ...,
         timeout: Duration | None = ...,
-    ) -> T__ | None:
+    ) -> T____ | None:
         """Return the row of `key`, or None. See `fdn.Kv.get`."""
     def age(self, *, timeout: Duration | None = ...) -> float:
         """Return the maximum staleness of `local` reads at the connected node, in seconds; infinity if unknown."""
@@ -1544,11 +1639,11 @@ class BlockingClientKv:
         *,
         start: str = ...,
         limit: int = ...,
-        returns: TypeForm[T__],
+        returns: TypeForm[T____],
         consistency: Consistency = ...,
         max_age: Duration | None = ...,
         timeout: Duration | None = ...,
-    ) -> dict[str, T__]:
+    ) -> dict[str, T____]:
         """Return a list of the rows whose keys begin with `prefix`. See `fdn.Kv.list`."""
     def put(
         self,
@@ -1564,27 +1659,27 @@ class BlockingClientKv:
     def update(
         self,
         key: str,
-        kind: TypeForm[T__],
-        function: Callable[[T__ | None], T__ | Awaitable[T__]],
+        kind: TypeForm[T____],
+        function: Callable[[T____ | None], T____ | Awaitable[T____]],
         *,
         default: None = ...,
         ttl: Duration | None = ...,
         guard: Guarding | None = ...,
         timeout: Duration | None = ...,
-    ) -> T__:
+    ) -> T____:
         """Replace the value of `key` atomically with `function(value)`, and return it. See `fdn.Kv.update`."""
     @overload
     def update(
         self,
         key: str,
-        kind: TypeForm[T__],
-        function: Callable[[T__], T__ | Awaitable[T__]],
+        kind: TypeForm[T____],
+        function: Callable[[T____], T____ | Awaitable[T____]],
         *,
-        default: T__,
+        default: T____,
         ttl: Duration | None = ...,
         guard: Guarding | None = ...,
         timeout: Duration | None = ...,
-    ) -> T__:
+    ) -> T____:
         """Replace the value of `key` atomically with `function(value)`, and return it. See `fdn.Kv.update`."""
     def delete(
         self, key: str, *, prefix: bool = ..., guard: Guarding | None = ..., timeout: Duration | None = ...

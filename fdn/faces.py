@@ -1,4 +1,4 @@
-"""Gives the four faces (`Node`, `Client` and their blocking forms) the members that are written once elsewhere.
+"""Gives `App` and the four faces (`Node`, `Client` and their blocking forms) the members that are written elsewhere.
 
 A member is made at its first use, so it costs no import before. `fdn/face_types.pyi` holds the generated types.
 """
@@ -11,7 +11,7 @@ from typing import Any
 
 from fdn.parts import PARTS, resolve
 
-__all__ = ("add_handles", "add_lazily")
+__all__ = ("add_decorators", "add_handles", "add_lazily")
 
 
 def add_lazily(face: type, name: str, make: Callable[[], Any]) -> bool:
@@ -37,6 +37,13 @@ def add_handles(face: type, attribute: Callable[[Any], Any] = property) -> set[s
         for name, reference in part.handle.items()
         if add_lazily(face, name, functools.partial(_handle_member, reference, attribute))
     }
+
+
+def add_decorators(app: type) -> None:
+    """Add the methods that the parts declare in `PartOf.decorators` to the class `fdn.App`."""
+    for part in PARTS:
+        for name, reference in part.decorators.items():
+            add_lazily(app, name, functools.partial(resolve, reference))
 
 
 class _Unmade:

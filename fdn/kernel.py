@@ -10,29 +10,29 @@ import msgspec
 from fdn.blobs.blobs import Blobs
 from fdn.calls.caller import Caller
 from fdn.calls.stream_calls import StreamCaller
-from fdn.coordination.lazy_consensus import LazyConsensus
+from fdn.coordination.raft_group.lazy_consensus import LazyConsensus
 from fdn.events.service import Events
 from fdn.handlers.dispatch import Dispatcher
 from fdn.messages.meters import Recorder
 from fdn.metrics.histogram import HistogramMetric
 from fdn.registry.directory import RegistryDirectory
 from fdn.registry.own_services import OwnServices
-from fdn.runtime.control_plane import ControlPlane
-from fdn.runtime.data_plane import DataPlane
-from fdn.runtime.facts import Fact
-from fdn.runtime.identity import NodeIdentity
-from fdn.runtime.journal import Journal
-from fdn.runtime.part import Part
-from fdn.runtime.part_host import PartHost
-from fdn.runtime.plane_thread import PlaneHost
-from fdn.runtime.view import View
+from fdn.runtime.control.control_plane import ControlPlane
+from fdn.runtime.data.data_plane import DataPlane
+from fdn.runtime.diagnostics.facts import Fact
+from fdn.runtime.diagnostics.journal import Journal
+from fdn.runtime.loops.plane_thread import PlaneHost
+from fdn.runtime.membership.identity import NodeIdentity
+from fdn.runtime.membership.view import View
+from fdn.runtime.parts.part import Part
+from fdn.runtime.parts.part_host import PartHost
 from fdn.settings import Settings
 
 if TYPE_CHECKING:
     from fdn.access import Access
-    from fdn.coordination.election import Election
-    from fdn.coordination.kv import Kv
-    from fdn.declarations import AppContents
+    from fdn.coordination.key_value.kv import Kv
+    from fdn.coordination.locks.election import Election
+    from fdn.declarations import AppContents, DeclaredSubscription
     from fdn.events.queue import Gap
     from fdn.events.subscriptions import Event, Subscription
     from fdn.handlers.draining import DrainReport
@@ -82,6 +82,12 @@ class KernelNode(Protocol):
     async def drain(self) -> "DrainReport": ...
 
     async def subscribe(self, pattern: str, *, policy: str, queue_max: int) -> "Subscription[Event[Any] | Gap]": ...
+
+    def _subscription_options(self, wish: "DeclaredSubscription") -> dict[str, Any]:
+        """Return the options of a declared subscription, with the handler that runs on the loop."""
+
+    def _serve_map(self) -> None:
+        """Let `node.map` of other nodes run this node's tasks."""
 
     def _config_holder(self) -> Any:
         """Return the configuration's state, which the node reads before any part starts."""

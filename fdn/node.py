@@ -12,17 +12,14 @@ import logging
 import random
 import time
 import weakref
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final, Unpack
 
 from fdn.assembly import TransportFactory
-from fdn.call_site import raise_site
-from fdn.context import scope_var
 from fdn.coordination.founding.joiners import joiners_of, shows_joiners
-from fdn.declarations import AppContents, with_streams
-from fdn.durations import Duration, to_seconds
+from fdn.declarations import AppContents, DeclaredSubscription, with_streams
 from fdn.errors import ConfigError, Error, Overloaded
 from fdn.faces import add_handles
 from fdn.handlers.draining import DrainReport, DrainStage, Stage, drain
@@ -36,15 +33,17 @@ from fdn.messages.payloads import PLAIN
 from fdn.messages.reporting import flush_failure_logs
 from fdn.registry.check import Check, Looking, checks_of
 from fdn.registry.description import Description
-from fdn.runtime.address_watch import AddressWatch
-from fdn.runtime.binding import advertised, bind_all
-from fdn.runtime.facts import DrainStageEnded
-from fdn.runtime.fork import detach_loop, drop_inherited
-from fdn.runtime.hand_over import PendingMove, RetireReport
-from fdn.runtime.identity import establish
+from fdn.runtime.diagnostics.call_site import raise_site
+from fdn.runtime.diagnostics.facts import DrainStageEnded
+from fdn.runtime.links.address_watch import AddressWatch
+from fdn.runtime.links.binding import advertised, bind_all
+from fdn.runtime.loops.fork import detach_loop, drop_inherited
+from fdn.runtime.membership.identity import establish
+from fdn.scopes.context import scope_var
+from fdn.scopes.tracing import carry_through_executors
 from fdn.settings import Settings
-from fdn.tracing import carry_through_executors
 from fdn.transports.wire.handshake import Identity
+from fdn.values.durations import Duration
 from fdn.verbs.agreement import AgreementVerbs
 from fdn.verbs.config import ConfigVerbs, has_sections
 from fdn.verbs.events import EventVerbs
@@ -55,7 +54,7 @@ from fdn.verbs.requests import RequestVerbs
 
 if TYPE_CHECKING:
     from fdn.app import App
-    from fdn.coordination.queue_takers import QueueTakers
+    from fdn.coordination.job_queue.queue_takers import QueueTakers
     from fdn.face_types import NodeHandles, SettingOverrides
     from fdn.workers.limits import PoolLimits
 else:
@@ -236,27 +235,6 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         await self._courier.hand_over(stopping=self._stopping is not None)
         return report
 
-    async def retire(
-        self, *, timeout: Duration | None = None, progress: Callable[[Sequence[PendingMove]], object] | None = None
-    ) -> RetireReport:
-        """Move this node's votes, copies and leaderships to other members, and drain.
-
-        Afterwards, stop the node and discard its `data_dir`. After an error or a cancellation, the node keeps serving
-        and takes copies again, unless it has drained already.
-
-        Args:
-            timeout: The longest wait. None waits as long as data moves.
-            progress: Called with the pending moves whenever they change.
-
-        Raises:
-            Conflict: A move has been impossible for 10 s, for example because no other member has a `data_dir`.
-            DeadlineExceeded: The timeout has passed.
-        """
-        self._check_running()
-        timeout_s = to_seconds("timeout", timeout)
-        report: RetireReport = await (await self._parts.load("retirement")).retire(timeout_s, progress)
-        return report
-
     async def stop(self) -> None:
         """Drain, leave the cluster, and release all resources, within `drain_timeout_s + stop_timeout_s`.
 
@@ -421,10 +399,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             if self._lifespans:
                 await self._lifespans.enter()
             await self._add_declared()
-            if models := [model for app in self._apps for model in app.models]:
-                (await self._parts.load("models")).add(models)
-            if consumers := self._parts.get("consumers"):
-                await consumers.check_declared()
+            await self._parts.on_declared()
             if "_pools" in vars(self):
                 await self._pools.warm()
             self._closers += [app._in_use(self.name, self._loop) for app in self._apps]
@@ -447,32 +422,29 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         Args:
             classes: False postpones the class services, whose constructors may read the cluster's release.
         """
-        for place, app in enumerate(self._apps):
-
-            def is_new(declared: object, place: int = place) -> bool:
-                known = len(self._added)
-                self._added[place, id(declared)] = declared
-                return len(self._added) > known
-
-            for service in app.services:
-                if (classes or not isinstance(service.target, type)) and is_new(service):
+        for service in self._take_new(
+            lambda app: [it for it in app.services if classes or not isinstance(it.target, type)]
+        ):
+            self._add_service(**_fields(service))
+        for wish in self._take_new(lambda app: [it for it in app.subscriptions if not it.durability]):
+            self._events.add(**self._subscription_options(wish), decoder=PLAIN)
+        for name, part in self._parts.declared.items():
+            if (classes or not part.declares_classes) and (declarations := self._take_new(part.declared)):
+                for service in await (await self._parts.load(name)).declare(declarations):
                     self._add_service(**_fields(service))
-            for child in filter(is_new, app.children):
-                self._add_service(**(await self._parts.load("supervision")).serve(child))
-            for wish in filter(is_new, app.subscriptions):
-                wanted = _fields(wish)
-                wanted["handler"] = given(self._in_pool(wish.pattern, wish.handler, wanted.pop("pool")), self._injected)
-                if durability := wanted.pop("durability"):
-                    (await self._parts.load("consumers")).declare(**wanted, **durability)
-                else:
-                    self._events.add(**wanted, decoder=PLAIN)
-            for actor in filter(is_new, app.actors if classes else ()):
-                self._add_service(**(await self._parts.load("actors")).serve(actor))
-            for timer in filter(is_new, app.timers):
-                (await self._parts.load("timers")).add(**_fields(timer))
-            for task in filter(is_new, app.tasks.values()):
-                (await self._parts.load("tasks")).add(task)
-                self._serve_map()
+
+    def _take_new(self, select: Callable[[AppContents], Iterable[Any]]) -> list[Any]:
+        """Return the selected declarations of all apps, without those that an earlier call has returned."""
+        selected = {(place, id(it)): it for place, app in enumerate(self._apps) for it in select(app)}
+        new = [it for key, it in selected.items() if key not in self._added]
+        self._added |= selected
+        return new
+
+    def _subscription_options(self, wish: DeclaredSubscription) -> dict[str, Any]:
+        options = _fields(wish)
+        options["handler"] = given(self._in_pool(wish.pattern, wish.handler, options.pop("pool")), self._injected)
+        durability = options.pop("durability") or {}
+        return options | durability
 
     def _add_service(
         self,

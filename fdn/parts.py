@@ -5,7 +5,7 @@
 
 import functools
 import importlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 if TYPE_CHECKING:
@@ -66,11 +66,15 @@ class PartOf(NamedTuple):
 
     Attributes:
         name: The part's key in stats, drain reports and the gossiped record.
-        module: The part's subclass of `fdn.runtime.part.Part`, as `module:Class`.
+        module: The part's subclass of `fdn.runtime.parts.part.Part`, as `module:Class`.
         plane: The loop that the part runs on: `data` is the user's loop, `control` is the control plane's.
         needed: Gets the `fdn.kernel.Kernel`, and returns whether the part starts with the node.
         settings: Keys of `Settings` that configure the part. A `module:Class` entry adds the section `name`.
         commands: Subcommands of `fdn`: name to module and one line of help.
+        subcommands: Modules that add subcommands to another part's command, by that command's name.
+        decorators: Methods of `fdn.App`, each a `module:function` that takes the app first.
+        declared: Gets an app, and returns the declarations that the node passes to `Part.declare`.
+        declares_classes: Whether `Part.declare` must wait until the node has read the cluster's configuration.
         validate: A `module:function` that `fdn config validate` calls with `Settings`, if the section `name` is set.
         durable_options: A `module:function` that checks the arguments of a durable `@app.subscribe` at the decorator.
         page: The module with the dashboard's `FEEDS` and `ACTIONS`. The browser's modules lie in `static/` beside it.
@@ -90,7 +94,7 @@ class PartOf(NamedTuple):
         stores: Patterns of the part's files in the data directory. Such a part implements `hand_over`,
             `is_safe_to_stop` and `problems`.
         history: Patterns of the part's files that describe only this node's past, and end with the node.
-        backup: The subclass of `fdn.runtime.backup_hooks.PartBackup`, as `module:Class`.
+        backup: The subclass of `fdn.runtime.parts.backup_hooks.PartBackup`, as `module:Class`.
         no_backup: Why a part that has `stores`, `rows` or a table in the partitions needs no `backup`.
     """
 
@@ -100,6 +104,10 @@ class PartOf(NamedTuple):
     needed: Callable[[Any], object] = lambda kernel: False
     settings: tuple[str, ...] = ()
     commands: Mapping[str, tuple[str, str]] = {}
+    subcommands: Mapping[str, str] = {}
+    decorators: Mapping[str, str] = {}
+    declared: Callable[[Any], Iterable[Any]] = lambda app: ()
+    declares_classes: bool = False
     validate: str = ""
     durable_options: str = ""
     page: str = ""
@@ -145,10 +153,6 @@ MEMBERS: Final = Permission("", "<member>")  # every member, whatever the rules 
 ADMIN: Final = Permission("admin")
 # Prefixes of system services that no node forwards for a client, because they lie behind a permission check.
 MEMBERS_ONLY: Final = ("fdn.replica.",)
-_LOG_MODULES: Final = (
-    "consumers.requests batch_table checksums holder log_backup logs messages placement problems records replication "
-    "store"
-)
 
 # Parts close in reverse order. List a part after the parts that it uses.
 PARTS: Final = [
@@ -158,7 +162,9 @@ PARTS: Final = [
         plane="control",
         needed=lambda kernel: kernel.settings.data_dir and kernel.host.loop is not kernel.loop,
         settings=("fdn.settings.journal:JournalSettings",),
-        commands={"journal": ("fdn.cli.journal", "List what changed in the cluster, with cause and actor.")},
+        commands={
+            "journal": ("fdn.services.journal.commands", "List what changed in the cluster, with cause and actor.")
+        },
         requests={"fdn.journal.read": ADMIN},
         history=("journal.*",),
         exports=("fdn.services.journal.merging",),
@@ -193,13 +199,13 @@ PARTS: Final = [
         backup="fdn.coordination.backup:ConsensusBackup",
         exports=(
             "fdn.coordination.backup",
-            "fdn.coordination.counter",
-            "fdn.coordination.claim_ages",
-            "fdn.coordination.decider",
-            "fdn.coordination.desired",
-            "fdn.coordination.paging",
-            "fdn.coordination.kv",
-            "fdn.coordination.singleton_timer",
+            "fdn.coordination.key_value.counter",
+            "fdn.coordination.locks.claim_ages",
+            "fdn.coordination.locks.decider",
+            "fdn.coordination.key_value.desired",
+            "fdn.coordination.key_value.paging",
+            "fdn.coordination.key_value.kv",
+            "fdn.coordination.locks.singleton_timer",
         ),
     ),
     PartOf(
@@ -224,7 +230,10 @@ PARTS: Final = [
         needed=lambda kernel: kernel.settings.federation,
         settings=("federation",),
         commands={
-            "federation": ("fdn.cli.federation", "Link this cluster to other clusters, and show the links' state."),
+            "federation": (
+                "fdn.services.federation.commands",
+                "Link this cluster to other clusters, and show the links' state.",
+            ),
         },
         requests={"fdn.federation.exports": FREE, **_each("fdn.federation", "ls set unlink", ADMIN)},
     ),
@@ -234,7 +243,7 @@ PARTS: Final = [
         needed=lambda kernel: (
             kernel.settings.streams or (kernel.identity.folder and (kernel.identity.folder / "streams.db").exists())
         ),
-        settings=("streams", "fdn.services.streams.settings:StreamingSettings"),
+        settings=("streams", "fdn.services.log.settings:StreamingSettings"),
         requests=Requests("fdn.stream.", "fdn.services.streams.requests"),
         record_bytes_max=32,
         handle={"streams": "fdn.services.streams.api:StreamAdmin"},
@@ -247,6 +256,7 @@ PARTS: Final = [
         "fdn.services.streams.consumers.part:ConsumersPart",
         settings=("fdn.services.streams.consumers.settings:ConsumerSettings",),
         durable_options="fdn.services.streams.consumers.options:durable_options",
+        declared=lambda app: [it for it in app.subscriptions if it.durability],
         commands={
             "stream": (
                 "fdn.services.streams.commands.stream",
@@ -259,7 +269,7 @@ PARTS: Final = [
         page="fdn.services.streams.page",
         readings="fdn.services.streams.readings:consumer_readings",
         owns=("fdn.services.streams",),
-        exports=tuple(f"fdn.services.streams.{name}" for name in _LOG_MODULES.split()),
+        exports=("fdn.services.streams.consumers.requests",),
         drains_before="calls",
     ),
     PartOf(
@@ -285,6 +295,8 @@ PARTS: Final = [
         "supervision",
         "fdn.services.supervision.part:SupervisionPart",
         settings=("fdn.services.supervision.settings:SupervisionSettings",),
+        decorators={"child": "fdn.services.supervision.decorator:child"},
+        declared=lambda app: app.children,
         page="fdn.services.supervision.page",
         backup="fdn.services.supervision.backup:SupervisionBackup",
         requests=Requests("fdn.child.", "fdn.services.supervision.requests"),
@@ -296,6 +308,8 @@ PARTS: Final = [
         "tasks",
         "fdn.services.tasks.part:TasksPart",
         settings=("fdn.services.tasks.settings:TaskSettings",),
+        decorators={"task": "fdn.services.tasks.decorator:task"},
+        declared=lambda app: [it for it in app.tasks.values() if not it.is_workflow],
         commands={"task": ("fdn.services.tasks.commands", "List, inspect, submit and steer tasks and workflows.")},
         page="fdn.services.tasks.page",
         backup="fdn.services.tasks.backup:TasksBackup",
@@ -303,10 +317,15 @@ PARTS: Final = [
         handle={"submit": "fdn.services.tasks.api:submit", "tasks": "fdn.services.tasks.api:Tasks"},
         readings="fdn.services.tasks.readings:task_readings",
         drains_before="calls",
-        exports=(
-            "fdn.services.tasks.outbox",
-            "fdn.services.tasks.requests",
-        ),
+        exports=("fdn.services.tasks",),  # workflows extend every step of a task's life
+    ),
+    PartOf(
+        "workflows",
+        "fdn.services.workflows.part:WorkflowsPart",
+        subcommands={"task": "fdn.services.workflows.commands"},
+        decorators={"workflow": "fdn.services.workflows.decorator:workflow"},
+        declared=lambda app: [it for it in app.tasks.values() if it.is_workflow],
+        exports=("fdn.services.workflows.flow",),  # for the types of `submit`
     ),
     PartOf(
         "config",
@@ -350,11 +369,14 @@ PARTS: Final = [
         handle={"code": "fdn.services.code.api:CodeIndex"},
         exports=("fdn.services.code.requests",),
     ),
-    PartOf("timers", "fdn.services.timers.part:TimersPart", drains_before="calls"),
+    PartOf("timers", "fdn.services.timers.part:TimersPart", declared=lambda app: app.timers, drains_before="calls"),
     PartOf(
         "models",
         "fdn.services.models.part:ModelsPart",
         settings=("fdn.services.models.settings:ModelSettings",),
+        decorators={"model": "fdn.services.models.decorator:model", "vote": "fdn.services.models.decorator:vote"},
+        declared=lambda app: app.models,
+        declares_classes=True,
         commands={
             "model": (
                 "fdn.services.models.commands",
@@ -370,6 +392,9 @@ PARTS: Final = [
         "actors",
         "fdn.services.actors.part:ActorsPart",
         settings=("fdn.services.actors.settings:ActorSettings",),
+        decorators={"actor": "fdn.services.actors.decorator:actor"},
+        declared=lambda app: app.actors,
+        declares_classes=True,
         commands={"actor": ("fdn.services.actors.commands", "List, show, move and stop actors.")},
         page="fdn.services.actors.page",
         backup="fdn.services.actors.backup:ActorsBackup",
@@ -387,7 +412,9 @@ PARTS: Final = [
         plane="control",
         needed=lambda kernel: kernel.settings.data_dir and kernel.host.loop is not kernel.loop,
         settings=("fdn.metrics.settings:MetricsSettings",),
-        commands={"metrics": ("fdn.cli.metrics", "Query counters, gauges and histograms of the whole cluster.")},
+        commands={
+            "metrics": ("fdn.services.metrics.commands", "Query counters, gauges and histograms of the whole cluster.")
+        },
         requests={**_each("fdn.metrics", "query read", ADMIN), "fdn.metrics.adopt": MEMBERS},
         routes={"/metrics": "public"},
         history=("metrics",),
@@ -439,8 +466,10 @@ PARTS: Final = [
         "debug",
         "fdn.services.debug.part:DebugPart",
         plane="control",
-        settings=("fdn.settings.debug:DebugSettings",),
-        commands={"logs": ("fdn.cli.logs", "Print the last log lines of the cluster, a node or a service.")},
+        settings=("fdn.services.debug.settings:DebugSettings",),
+        commands={
+            "logs": ("fdn.services.debug.commands", "Print the last log lines of the cluster, a node or a service.")
+        },
         requests={
             **_each("fdn.debug", "stacks profile logs", ADMIN),
             **_each("fdn.debug", "tap tapped", Permission("admin", "debug.tap")),
@@ -485,6 +514,12 @@ PARTS: Final = [
         "doctor",
         "fdn.services.doctor.part:DoctorPart",
         plane="control",
+        commands={
+            "doctor": (
+                "fdn.services.doctor.commands.doctor",
+                "Check this machine, its settings and keys for what fdn needs.",
+            )
+        },
         requests=Requests("fdn.doctor.", "fdn.services.doctor.requests"),
     ),
     PartOf(
@@ -527,13 +562,19 @@ PARTS: Final = [
     ),
     PartOf(
         "restart",
-        "fdn.services.restart.part:RestartPart",
+        "fdn.services.upgrade.part:RestartPart",
         plane="control",
-        commands={"restart": ("fdn.services.restart.commands", "Drain a node, and start it again.")},
-        requests=Requests("fdn.restart.", "fdn.services.restart.requests"),
+        commands={
+            "restart": ("fdn.services.upgrade.commands.restart", "Drain a node, and start it again."),
+            "upgrade": (
+                "fdn.services.upgrade.commands.upgrade",
+                "Restart the nodes one at a time, and confirm an upgrade.",
+            ),
+        },
+        requests=Requests("fdn.restart.", "fdn.services.upgrade.requests"),
         rows="upgrade",
         no_backup="its row describes a rolling restart of this cluster's nodes",
-        exports=("fdn.services.restart.commands", "fdn.services.restart.requests"),
+        exports=("fdn.services.upgrade.commands.restart", "fdn.services.upgrade.requests"),
     ),
     PartOf(
         "healing",
@@ -558,11 +599,10 @@ PARTS: Final = [
     ),
     PartOf(
         "http_dns",
-        "fdn.services.http_dns:HttpDns",
+        "fdn.services.http.part:HttpDns",
         needed=lambda kernel: kernel.settings.http or kernel.settings.dns,
         settings=("http", "dns", "open_catalog"),
         routes={"/livez": "public", "/readyz": "public", "/sd": "public", "/v1/": "public"},
-        owns=("fdn.services.http_dns", "fdn.services.http", "fdn.services.dns", "fdn.services.catalog"),
         exports=("fdn.services.http.listener", "fdn.services.http.ports"),
     ),
     PartOf(
@@ -570,10 +610,13 @@ PARTS: Final = [
         "fdn.services.dashboard.part:DashboardPart",
         plane="control",
         needed=lambda kernel: "dashboard" in kernel.settings.parts and kernel.settings.section("dashboard").listen,
-        settings=("fdn.settings.dashboard:DashboardSettings",),
+        settings=("fdn.services.dashboard.settings:DashboardSettings",),
         commands={
-            "dashboard": ("fdn.cli.dashboard", "Serve the cluster's web page, until Ctrl-C."),
-            "top": ("fdn.cli.top", "Show the cluster's state, changes, services and nodes, live."),
+            "dashboard": ("fdn.services.dashboard.commands.dashboard", "Serve the cluster's web page, until Ctrl-C."),
+            "top": (
+                "fdn.services.dashboard.commands.top",
+                "Show the cluster's state, changes, services and nodes, live.",
+            ),
         },
         requests=_each("fdn.dashboard", "overview sample audit", ADMIN),
         audited=("fdn.dashboard.audit",),

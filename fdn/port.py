@@ -20,9 +20,9 @@ from typing import TYPE_CHECKING, Any, ClassVar, Generic, Self
 
 import msgspec
 
-from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest, Error
 from fdn.parts import Permission
+from fdn.values.durations import Duration, to_seconds
 
 __all__ = ("A", "Port", "Request", "plain", "request")
 

@@ -6,21 +6,21 @@ import functools
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Any
 
-from fdn.coordination.failed_items import TRIES
-from fdn.durations import Duration
+from fdn.coordination.job_queue.failed_items import TRIES
+from fdn.values.durations import Duration
 
 if TYPE_CHECKING:
-    from fdn.coordination.barrier import Barrier
-    from fdn.coordination.claims import ClaimService
-    from fdn.coordination.counter import Counter, Sequence
-    from fdn.coordination.election import Election
     from fdn.coordination.eventual import Eventual
-    from fdn.coordination.kv import Kv
-    from fdn.coordination.latch import Gate, Latch
-    from fdn.coordination.lock import RwLock
-    from fdn.coordination.queue import Queue
+    from fdn.coordination.job_queue.queue import Queue
+    from fdn.coordination.key_value.counter import Counter, Sequence
+    from fdn.coordination.key_value.kv import Kv
+    from fdn.coordination.locks.barrier import Barrier
+    from fdn.coordination.locks.claims import ClaimService
+    from fdn.coordination.locks.election import Election
+    from fdn.coordination.locks.latch import Gate, Latch
+    from fdn.coordination.locks.lock import RwLock
+    from fdn.coordination.locks.semaphore import Semaphore
     from fdn.coordination.quorum import QuorumRegisters
-    from fdn.coordination.semaphore import Semaphore
 
 __all__ = ("SharedVerbs",)
 
@@ -57,7 +57,7 @@ class SharedVerbs:
             timeout: The longest wait. None uses `calls.timeout_s`.
             prefer_writers: Let a writer overtake waiting readers.
         """
-        from fdn.coordination.lock import RwLock
+        from fdn.coordination.locks.lock import RwLock
 
         return RwLock(self._claim_service, name, ttl=ttl, delay=delay, timeout=timeout, prefer_writers=prefer_writers)
 
@@ -74,7 +74,7 @@ class SharedVerbs:
                 `consensus.session_ttl_s`, or 15 s on a client.
             timeout: The longest wait. None uses `calls.timeout_s`.
         """
-        from fdn.coordination.semaphore import Semaphore
+        from fdn.coordination.locks.semaphore import Semaphore
 
         return Semaphore(self._claim_service, name, permits, take=take, ttl=ttl, timeout=timeout)
 
@@ -90,7 +90,7 @@ class SharedVerbs:
                 `consensus.session_ttl_s`, or 15 s on a client.
             timeout: The longest wait for the leadership. None waits without limit.
         """
-        from fdn.coordination.election import Election
+        from fdn.coordination.locks.election import Election
 
         return Election(self._claim_service, name, value=value, ttl=ttl, timeout=timeout)
 
@@ -108,7 +108,7 @@ class SharedVerbs:
                 `consensus.session_ttl_s`, or 15 s on a client.
             timeout: The longest wait. None uses `calls.timeout_s`.
         """
-        from fdn.coordination.barrier import Barrier
+        from fdn.coordination.locks.barrier import Barrier
 
         return Barrier(self._claim_service, name, parties, party=party, ttl=ttl, timeout=timeout)
 
@@ -125,13 +125,13 @@ class SharedVerbs:
             tries: The number of deliveries before an item moves to the dead-letter queue `NAME.failed`, where it
                 stays; 0 means no limit. By default, an item moves there after 5 tries, and returns after a pause.
         """
-        from fdn.coordination.queue import Queue
+        from fdn.coordination.job_queue.queue import Queue
 
         return Queue(self._claim_service, name, ttl=ttl, timeout=timeout, tries=tries)
 
     def counter(self, name: str) -> Counter:
         """Return a cluster-wide atomic counter."""
-        from fdn.coordination.counter import Counter
+        from fdn.coordination.key_value.counter import Counter
 
         return Counter(self._store, name)
 
@@ -143,19 +143,19 @@ class SharedVerbs:
             block: The count of numbers reserved at once. Pass 1 for cluster-wide order, at one consensus round for each
                 number.
         """
-        from fdn.coordination.counter import Sequence
+        from fdn.coordination.key_value.counter import Sequence
 
         return Sequence(self._store, name, block)
 
     def latch(self, name: str, count: int) -> Latch:
         """Return a latch that opens after `count` countdowns. All users must pass one `count`."""
-        from fdn.coordination.latch import Latch
+        from fdn.coordination.locks.latch import Latch
 
         return Latch(self._store, name, count)
 
     def gate(self, name: str) -> Gate:
         """Return a gate that blocks waiters while it is closed."""
-        from fdn.coordination.latch import Gate
+        from fdn.coordination.locks.latch import Gate
 
         return Gate(self._store, name)
 

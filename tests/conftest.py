@@ -12,7 +12,7 @@ from pathlib import Path
 import hypothesis
 import pytest
 
-from tools import components
+from tools.testing import components
 
 os.environ["PATH"] += (
     f":{components.own_path(Path(__file__).parents[1])}"  # etcd, say, if it was unpacked for the tests

@@ -12,8 +12,11 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final, NoReturn
 
-from tools import bench, checks, components, environment, release, words
+from tools import environment, release
+from tools.benches import bench
+from tools.docs import words
 from tools.progress import StepFailedError
+from tools.testing import checks, components
 
 __all__ = ("VERBS", "Verb", "main", "usage")
 
@@ -58,18 +61,22 @@ def docs(root: Path, arguments: Sequence[str]) -> int:
             print(words.report(root, *revision))
             return 0
         case ["--picture"]:
-            from tools import picture  # here, because it imports fdn, which is only in .venv
+            from tools.docs import picture  # here, because it imports fdn, which is only in .venv
 
             print(picture.write(root))
             return 0
         case ["--screenshots"]:
-            from tools import screenshots  # here, because it imports fdn, which is only in .venv
+            from tools.docs import screenshots  # here, because it imports fdn, which is only in .venv
 
             print(screenshots.write(root))
             return 0
     if [*arguments] != ["--write"]:
         return checks.become_pytest(root, ["tests/docs", *arguments])
-    from tools import overlays, performance, reference  # here, because it imports fdn, which is only in .venv
+    from tools.docs import (
+        overlays,  # here, because it imports fdn, which is only in .venv
+        performance,
+        reference,
+    )
 
     changed = [*reference.write(root), *performance.write(root), *overlays.write(root)]
     changed += performance.write(root, performance.README, performance.HEADLINE)
@@ -89,8 +96,8 @@ def soak(root: Path, arguments: Sequence[str]) -> int:
     """Many real nodes on this machine."""
     if arguments[:1] == ["tests"]:
         return checks.long_tests(root, arguments[1:])
-    from tools import (  # here, because it imports fdn, which is only in .venv
-        actors,
+    from tools.soaks import (
+        actors,  # here, because it imports fdn, which is only in .venv
         code_index,
         consumer_growth,
         cuts,
@@ -116,8 +123,8 @@ def soak(root: Path, arguments: Sequence[str]) -> int:
         upgrade,
         witness,
     )
-    from tools import soak as soaker
-    from tools.everything import command as everything
+    from tools.soaks import soak as soaker
+    from tools.soaks.everything import command as everything
 
     kinds = {
         "actors": actors.run,
@@ -155,7 +162,7 @@ def soak(root: Path, arguments: Sequence[str]) -> int:
 def evaluate(root: Path, arguments: Sequence[str]) -> int:
     """Replay recorded series through a node's detectors, forecasts or early warnings."""
     del root
-    from tools import evaluation  # here, because it imports fdn, which is only in .venv
+    from tools.benches import evaluation  # here, because it imports fdn, which is only in .venv
 
     return evaluation.run(arguments)
 
@@ -163,7 +170,7 @@ def evaluate(root: Path, arguments: Sequence[str]) -> int:
 def fuzz(root: Path, arguments: Sequence[str]) -> int:
     """A hostile peer against real nodes."""
     del root
-    from tools import fuzz as fuzzer  # here, because it imports fdn, which is only in .venv
+    from tools.fuzzing import fuzz as fuzzer  # here, because it imports fdn, which is only in .venv
 
     return fuzzer.run(arguments)
 

@@ -14,7 +14,7 @@ from fdn.bench.dashboard_nodes import SimulatedMembers
 from fdn.errors import Error
 from fdn.services.dashboard.admission import DashboardAdmission
 from fdn.services.dashboard.server import DashboardServer
-from fdn.settings.dashboard import DashboardSettings
+from fdn.services.dashboard.settings import DashboardSettings
 
 __all__ = ("SimulatedDashboard", "measure_dashboard", "simulated_dashboard")
 

@@ -17,14 +17,14 @@ from fdn import __version__
 from fdn.errors import NotFound
 from fdn.messages.offers import Offer, Offers, encode_offers
 from fdn.problems import Problem, ProblemList
-from fdn.runtime.ask_all import AskAll, ClusterAnswers
-from fdn.runtime.journal import Journal
-from fdn.runtime.plane_thread import InlinePlane
-from fdn.runtime.view import Member, View
+from fdn.runtime.control.ask_all import AskAll, ClusterAnswers
+from fdn.runtime.diagnostics.journal import Journal
+from fdn.runtime.loops.plane_thread import InlinePlane
+from fdn.runtime.membership.view import Member, View
 from fdn.services.dashboard.collector import OverviewCollector
 from fdn.services.dashboard.samples import BUCKETS_JOINED, NodeSample, NodeUsage, SampleQuery, ServiceTraffic
+from fdn.services.dashboard.settings import DashboardSettings
 from fdn.settings import CallSettings
-from fdn.settings.dashboard import DashboardSettings
 
 __all__ = ("SimulatedMembers",)
 

@@ -12,8 +12,8 @@ from fdn.bench.nodes import CLUSTER, run_loop
 from fdn.bench.worker import orders_on_loop
 from fdn.client.client import Client
 from fdn.node import Node
-from fdn.services.streams.messages import Submission
-from fdn.services.streams.records import NewEvent
+from fdn.services.log.messages import Submission
+from fdn.services.log.records import NewEvent
 from fdn.settings import CallSettings
 
 __all__ = ("StreamLoad", "publisher")

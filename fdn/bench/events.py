@@ -1,7 +1,7 @@
 """Events from one publisher to few and to many subscribers, read by iterators and by handlers, in turns within one run.
 
 An `EventContestant` is a process that publishes and some that subscribe, over which the subscribers of a
-round are spread evenly. `tools/peers` puts other libraries in fdn's place.
+round are spread evenly. `tools/benches/peers` puts other libraries in fdn's place.
 """
 
 import contextlib

@@ -12,7 +12,7 @@ from fdn.bench.nodes import run_loop
 from fdn.bench.worker import orders_on_loop
 from fdn.errors import Error
 from fdn.node import Node
-from fdn.runtime.facts import LeaderChanged
+from fdn.runtime.diagnostics.facts import LeaderChanged
 from fdn.transports.channel import Channel
 from fdn.transports.limits import Limits
 from fdn.transports.transport import Batch, Connection, OnEvent, Receive

@@ -22,7 +22,7 @@ __all__ = ("MISSING", "find", "servers", "timed_publishing")
 
 MISSING: Final = "put nats-server 2.10 or newer on PATH, and install nats-py"
 _START_S: Final = 60.0
-_INSTALL: Final = "import pathlib, tools.peers.environment as it; it.ensure(pathlib.Path.cwd(), 'nats')"
+_INSTALL: Final = "import pathlib, tools.benches.peers.environment as it; it.ensure(pathlib.Path.cwd(), 'nats')"
 
 
 def find() -> tuple[str, str] | None:

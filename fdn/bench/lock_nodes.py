@@ -9,7 +9,7 @@ from typing import Any, Final
 from fdn.bench.figures import latency
 from fdn.bench.nodes import CLUSTER, run_loop
 from fdn.bench.worker import exchange, orders_on_loop
-from fdn.coordination.lock import Lock
+from fdn.coordination.locks.lock import Lock
 from fdn.node import Node
 from fdn.settings import ConsensusSettings, Settings
 from fdn.sync import Client

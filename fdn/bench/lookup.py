@@ -18,8 +18,8 @@ import msgspec
 from fdn.bench.figures import tail
 from fdn.messages.offers import Offer, Offers, encode_offers
 from fdn.registry.directory import RegistryDirectory
-from fdn.runtime.cluster_view import DecodedRecords, make_view
-from fdn.runtime.view import EMPTY_VIEW, NodeRecord, View
+from fdn.runtime.membership.cluster_view import DecodedRecords, make_view
+from fdn.runtime.membership.view import EMPTY_VIEW, NodeRecord, View
 from fdn.topologies import swim
 from fdn.topologies.identity import NodeId
 from fdn.topologies.records import Record

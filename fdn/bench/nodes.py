@@ -16,8 +16,8 @@ import msgspec
 from fdn.app import App
 from fdn.bench.figures import latency
 from fdn.bench.worker import exchange, orders_on_loop, until
+from fdn.hosting.own_process import settle_process
 from fdn.node import Node
-from fdn.own_process import settle_process
 from fdn.settings import DataSettings, Settings
 
 __all__ = ("CLUSTER", "Sample", "receiver", "run_loop", "sender", "service_app")

@@ -12,8 +12,8 @@ from typing import Any, Final
 
 from fdn.bench.nodes import run_loop
 from fdn.bench.worker import orders_on_loop
+from fdn.hosting.processes.leash import die_with
 from fdn.node import Node
-from fdn.processes.leash import die_with
 
 __all__ = ("host",)
 

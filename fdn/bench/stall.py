@@ -18,10 +18,10 @@ from typing import Any
 
 from fdn.app import App
 from fdn.calls.retry import Retry
-from fdn.context import Context
 from fdn.errors import Error, Unreachable
+from fdn.hosting.processes.cluster import ClusterPlan, LocalCluster
 from fdn.node import Node
-from fdn.processes.cluster import ClusterPlan, LocalCluster
+from fdn.scopes.context import Context
 
 __all__ = ("SCENARIOS", "ScenarioResult", "app", "measure")
 

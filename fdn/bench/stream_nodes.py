@@ -19,8 +19,8 @@ import msgspec
 from fdn.app import App
 from fdn.bench.nodes import CLUSTER, run_loop
 from fdn.bench.worker import exchange, orders_on_loop, until
+from fdn.handlers.handler_tasks import loop_pass
 from fdn.handlers.stream_flow import StreamReceiver, Window
-from fdn.handlers.workers import loop_pass
 from fdn.node import Node
 from fdn.settings import Settings
 from fdn.transports.parcel import Body

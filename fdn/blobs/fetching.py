@@ -16,10 +16,10 @@ import msgspec
 
 from fdn._dataclass import dataclass
 from fdn.blobs.holdings import OUTLINE_PIECES_MAX, BlobRead, OutlineOf, Stat
-from fdn.context import scope_var
 from fdn.errors import BadRequest, Conflict, Corrupt, Denied, Error, NotFound
 from fdn.messages.blob_outline import DIGEST_BYTES, Buffer, Outline, digest
 from fdn.messages.blob_reference import Reference
+from fdn.scopes.context import scope_var
 from fdn.settings import BlobSettings
 
 __all__ = ("Ask", "BlobFetch", "FetchStats", "Fetcher")

@@ -10,8 +10,8 @@ from typing import Self
 
 from fdn.errors import Error, Unreachable
 from fdn.messages.directory import Route
-from fdn.runtime.send_options import SendOptions
-from fdn.runtime.view import View
+from fdn.runtime.data.send_options import SendOptions
+from fdn.runtime.membership.view import View
 
 __all__ = ("OpenAttempt", "OpenAttempts")
 

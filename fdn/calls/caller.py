@@ -19,21 +19,21 @@ from fdn.calls.connector import Connector, LaneSender, Way
 from fdn.calls.loopback import DirectOutlet
 from fdn.calls.pending_calls import PendingCalls
 from fdn.calls.retry import Retries, Retry
-from fdn.context import Scope, get_callees, get_scope, inherited_meta
 from fdn.errors import BadRequest, DeadlineExceeded, Error, may_have_run, retry_needs_s
 from fdn.handlers.callees import note_callee
 from fdn.handlers.dispatch import PING, Dispatcher
-from fdn.handlers.workers import loop_pass
+from fdn.handlers.handler_tasks import loop_pass
 from fdn.messages.deadlines import TICKS_PER_S
 from fdn.messages.directory import Directory, Route
 from fdn.messages.observers import begin, end, report_fault
 from fdn.messages.payloads import MISFITS, does_not_fit, encode, open_parcel
 from fdn.messages.settled import settled
-from fdn.runtime.data_links import DataLinks
-from fdn.runtime.outlets import LinkOutlet, does_not_fit_frame
-from fdn.runtime.pausing import pause
-from fdn.runtime.plane_limits import data_limits
-from fdn.runtime.send_options import SendOptions, node_of_key
+from fdn.runtime.data.data_links import DataLinks
+from fdn.runtime.data.outlets import LinkOutlet, does_not_fit_frame
+from fdn.runtime.data.send_options import SendOptions, node_of_key
+from fdn.runtime.links.plane_limits import data_limits
+from fdn.runtime.loops.pausing import pause
+from fdn.scopes.context import Scope, get_callees, get_scope, inherited_meta
 from fdn.settings import Settings
 from fdn.transports.channel import Channel
 from fdn.transports.errors import OversizedEnvelope

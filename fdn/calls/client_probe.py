@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 from fdn.messages.payloads import encode
-from fdn.runtime.sessions import Session
+from fdn.runtime.links.sessions import Session
 from fdn.transports.wire.envelope import Envelope, Kind
 
 __all__ = ("ClientProbe",)

@@ -17,15 +17,15 @@ from fdn._dataclass import dataclass
 from fdn.calls.client_probe import ClientProbe
 from fdn.calls.relay import relay
 from fdn.calls.stream_calls import OpenCall, StreamCaller
-from fdn.context import current_meta, current_scope
 from fdn.errors import BadRequest, Error, NotFound, Overloaded, Unreachable, to_wire
 from fdn.handlers.dispatch import Dispatcher
 from fdn.handlers.jobs import CallJob
 from fdn.handlers.request_items import RequestItems
 from fdn.handlers.services import Service
 from fdn.messages.payloads import encode
-from fdn.runtime.data_plane import Origin, Ticket
-from fdn.runtime.sessions import Session
+from fdn.runtime.data.data_plane import Origin, Ticket
+from fdn.runtime.links.sessions import Session
+from fdn.scopes.context import current_meta, current_scope
 from fdn.settings import Settings
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 

@@ -6,11 +6,11 @@ from typing import Any, Final
 
 from fdn.errors import DeadlineExceeded, Overloaded, Unreachable
 from fdn.messages.directory import Route
-from fdn.runtime.data_links import DataLinks
-from fdn.runtime.lanes import Lanes
-from fdn.runtime.link import Link
-from fdn.runtime.outlets import Outlet
-from fdn.runtime.send_options import SendOptions
+from fdn.runtime.data.data_links import DataLinks
+from fdn.runtime.data.lanes import Lanes
+from fdn.runtime.data.outlets import Outlet
+from fdn.runtime.data.send_options import SendOptions
+from fdn.runtime.links.link import Link
 from fdn.transports.channel import Channel
 from fdn.transports.transport import Connection
 from fdn.transports.wire.envelope import Envelope

@@ -4,8 +4,8 @@ from fdn.calls.caller import Caller
 from fdn.calls.stream_calls import StreamCaller
 from fdn.handlers.dispatch import Dispatcher
 from fdn.handlers.stream_flow import REQUEST_STREAM
-from fdn.runtime.data_plane import DataPlane, Handler, Origin, Ticket
-from fdn.runtime.sessions import Session
+from fdn.runtime.data.data_plane import DataPlane, Handler, Origin, Ticket
+from fdn.runtime.links.sessions import Session
 from fdn.transports.channel import Channel
 from fdn.transports.wire.envelope import Envelope, Kind
 

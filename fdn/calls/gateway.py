@@ -19,7 +19,6 @@ from fdn.calls.client_probe import ClientProbe
 from fdn.calls.relay import relay
 from fdn.calls.retry import Retries, Retry
 from fdn.calls.stream_calls import OpenCall, StreamCaller
-from fdn.context import forwarded_scope, scope_var
 from fdn.errors import BadRequest, Denied, Error, Overloaded, Unreachable, to_wire
 from fdn.handlers.jobs import STREAMED
 from fdn.handlers.request_items import RequestItems, announces_items, receive_items, take_item
@@ -27,9 +26,10 @@ from fdn.handlers.stream_flow import REPLY_STREAM, StreamReceiver, StreamSender,
 from fdn.messages.observers import observed
 from fdn.messages.payloads import encode
 from fdn.parts import MEMBERS_ONLY
-from fdn.runtime.data_plane import Origin, Ticket
-from fdn.runtime.send_options import NO_OPTIONS, SendOptions, options_from_wire
-from fdn.runtime.sessions import Session
+from fdn.runtime.data.data_plane import Origin, Ticket
+from fdn.runtime.data.send_options import NO_OPTIONS, SendOptions, options_from_wire
+from fdn.runtime.links.sessions import Session
+from fdn.scopes.context import forwarded_scope, scope_var
 from fdn.settings import Settings
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 

@@ -11,8 +11,8 @@ from typing import Final, Protocol
 from fdn.calls.open_calls import OpenCalls
 from fdn.handlers.dispatch import Dispatcher
 from fdn.messages.payloads import arrive
-from fdn.runtime.data_plane import NoTicket, Origin, Ticket
-from fdn.runtime.outlets import Outlet
+from fdn.runtime.data.data_plane import NoTicket, Origin, Ticket
+from fdn.runtime.data.outlets import Outlet
 from fdn.transports.wire.envelope import Envelope, Kind
 
 __all__ = ("DirectOutlet", "Loopback", "ReplySink")

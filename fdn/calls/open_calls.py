@@ -3,7 +3,7 @@
 from typing import Protocol
 
 from fdn.errors import Error
-from fdn.runtime.data_plane import Origin, Ticket
+from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.transports.wire.envelope import Envelope
 
 __all__ = ("OpenCalls",)

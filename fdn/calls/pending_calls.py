@@ -18,8 +18,8 @@ from fdn.errors import BadRequest, DeadlineExceeded, Error, Overloaded, Unreacha
 from fdn.handlers.dispatch import Dispatcher
 from fdn.messages.deadlines import Deadlines
 from fdn.messages.payloads import decode
-from fdn.runtime.data_plane import Origin, Ticket
-from fdn.runtime.outlets import does_not_fit_frame
+from fdn.runtime.data.data_plane import Origin, Ticket
+from fdn.runtime.data.outlets import does_not_fit_frame
 from fdn.settings import Settings
 from fdn.transports.errors import OversizedEnvelope
 from fdn.transports.parcel import Body

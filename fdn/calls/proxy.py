@@ -31,11 +31,11 @@ from typing import Any, Final
 from fdn._dataclass import own_annotations
 from fdn.calls.retry import Retry
 from fdn.calls.streams import Stream
-from fdn.context import Context
 from fdn.errors import ConfigError
 from fdn.handlers.services import valid_name
 from fdn.messages.decodability import HINT, undecodable_class
 from fdn.messages.payloads import decoder_of
+from fdn.scopes.context import Context
 from fdn.settings.policy import Policy
 
 __all__ = ("ProxyTarget", "make_proxy")

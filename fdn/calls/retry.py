@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 from fdn._dataclass import dataclass
 from fdn.calls.retry_budget import RETRY_SHARE_MAX, RetryBudget
-from fdn.durations import Duration, to_seconds
 from fdn.errors import ConfigError, Error, Overloaded
+from fdn.values.durations import Duration, to_seconds
 
 __all__ = ("Retries", "Retry", "was_not_begun")
 

@@ -17,7 +17,6 @@ from typing import Any, Final
 import msgspec
 
 from fdn.calls.caller import Caller
-from fdn.context import DEADLINE_S_MAX, current_meta, scope_var
 from fdn.errors import BadRequest, Cancelled, DeadlineExceeded, Error, Overloaded, Unreachable, from_wire, may_have_run
 from fdn.handlers.stream_flow import (
     REPLY_STREAM,
@@ -29,10 +28,11 @@ from fdn.handlers.stream_flow import (
 )
 from fdn.messages.observers import begin, end, instant, observed_items
 from fdn.messages.payloads import decode, encode
-from fdn.runtime.data_plane import Origin, Ticket
-from fdn.runtime.outlets import Outlet
-from fdn.runtime.send_options import SendOptions
-from fdn.runtime.sessions import Session
+from fdn.runtime.data.data_plane import Origin, Ticket
+from fdn.runtime.data.outlets import Outlet
+from fdn.runtime.data.send_options import SendOptions
+from fdn.runtime.links.sessions import Session
+from fdn.scopes.context import DEADLINE_S_MAX, current_meta, scope_var
 from fdn.settings import Settings
 from fdn.transports.parcel import Body
 from fdn.transports.wire.envelope import NIL, Envelope, Kind, MetaKey

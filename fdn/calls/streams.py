@@ -9,8 +9,8 @@ import msgspec
 
 from fdn.calls.stream_calls import OpenCall
 from fdn.errors import BadRequest, Error
+from fdn.handlers.handler_tasks import loop_pass
 from fdn.handlers.stream_flow import two_readers
-from fdn.handlers.workers import loop_pass
 from fdn.messages.payloads import MISFITS, does_not_fit, open_parcel
 from fdn.transports.parcel import Body, Parcel
 

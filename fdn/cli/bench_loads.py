@@ -10,7 +10,7 @@ from fdn.cli.benching import Keep, number, own_processes_only, progress, save_op
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, duration, output_options, target_options
 from fdn.cli.output import Column, note
-from fdn.units import format_size
+from fdn.values.units import format_size
 
 __all__ = ("COMMANDS",)
 

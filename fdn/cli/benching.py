@@ -11,7 +11,7 @@ import click
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.options import Invocation, UserPath
 from fdn.cli.output import note
-from fdn.units import parse_size
+from fdn.values.units import parse_size
 
 __all__ = ("Keep", "number", "own_processes_only", "progress", "save_option", "size")
 

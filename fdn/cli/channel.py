@@ -12,7 +12,7 @@ from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Column, note
 from fdn.cli.watching import watch_option, watch_rows
 from fdn.transports.channel import Channel
-from fdn.units import format_size
+from fdn.values.units import format_size
 
 __all__ = ("command",)
 

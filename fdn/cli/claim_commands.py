@@ -15,10 +15,10 @@ from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, duration, output_options, target_options
 from fdn.cli.output import Column, note, printable
-from fdn.coordination.lease import LeaseState
+from fdn.coordination.locks.lease import LeaseState
 from fdn.errors import Conflict, DeadlineExceeded, Error, NotFound
-from fdn.processes import leash
-from fdn.units import format_duration
+from fdn.hosting.processes import leash
+from fdn.values.units import format_duration
 
 if TYPE_CHECKING:
     from fdn.sync import Client
@@ -217,7 +217,7 @@ def _run(
         "FDN_LOCK_TOKEN": str(claim.token),
         **variables,
     }
-    child = subprocess.Popen(leash.command("fdn.processes.execute", *command), env=environment)
+    child = subprocess.Popen(leash.command("fdn.hosting.processes.execute", *command), env=environment)
     with signals.passed_on(child):
         while child.poll() is None:
             try:

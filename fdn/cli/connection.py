@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, overload
 from fdn.cli.options import Invocation, default_target
 from fdn.cli.versions import warn_of_old_members
 from fdn.errors import ConfigError, DeadlineExceeded, Denied, Error, NotFound, Unreachable, VersionMismatch
-from fdn.runtime.view import FIRST_VERSION
+from fdn.runtime.membership.view import FIRST_VERSION
 
 if TYPE_CHECKING:
     from fdn.port import A, Request

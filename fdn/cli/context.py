@@ -6,7 +6,6 @@ from typing import Any, Final
 
 import click
 
-from fdn.addresses import parse_join
 from fdn.cli.completing import complete_contexts
 from fdn.cli.confirmation import confirm
 from fdn.cli.contexts import ClusterContext, ContextStore
@@ -14,6 +13,7 @@ from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options
 from fdn.cli.output import Column, note
 from fdn.errors import Conflict, NotFound
+from fdn.values.addresses import parse_join
 
 __all__ = ("command",)
 

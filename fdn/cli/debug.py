@@ -47,7 +47,7 @@ def stacks(invocation: Invocation, /, node: str | None, everywhere: bool) -> Non
     The innermost frame comes last. The control plane answers even while user code is blocked. Only C code that holds
     the GIL delays it.
     """
-    from fdn.runtime.inspection import FRAMES_MAX, THREADS_MAX
+    from fdn.runtime.diagnostics.inspection import FRAMES_MAX, THREADS_MAX
 
     if everywhere:
         if node:

@@ -11,8 +11,8 @@ import click
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, UserPath, output_options
 from fdn.cli.output import note
-from fdn.toml_file import read_toml
-from fdn.units import parse_number, parse_size
+from fdn.values.toml_file import read_toml
+from fdn.values.units import parse_number, parse_size
 
 __all__ = ("command",)
 
@@ -144,8 +144,8 @@ def systemd(invocation: Invocation, /, app: str, name: str, program: str, direct
     """Print a systemd unit: one node of this machine."""
     from fdn.deployment import home_folders, name_of
     from fdn.deployment import systemd as made
-    from fdn.installation import app_folder, program_path
-    from fdn.text_files import user_path
+    from fdn.hosting.installation import app_folder, program_path
+    from fdn.values.text_files import user_path
 
     role = described.pop("role") or ""
     described["workers"] = described["workers"] or int(bool(role))

@@ -11,7 +11,7 @@ from fdn.cli.exit_codes import ExitCode
 from fdn.cli.options import Invocation, duration, output_options
 from fdn.cli.output import Column, note
 from fdn.errors import ConfigError, NotFound
-from fdn.sources import KINDS, Source, parse_source
+from fdn.values.sources import KINDS, Source, parse_source
 
 __all__ = ("command",)
 

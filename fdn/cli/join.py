@@ -2,11 +2,11 @@
 
 import click
 
-from fdn.addresses import parse_join
 from fdn.cli.connection import ask, connected, members_of
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import note
+from fdn.values.addresses import parse_join
 
 __all__ = ("command",)
 

@@ -15,7 +15,7 @@ from fdn.cli.output import Column, note
 from fdn.errors import ConfigError
 from fdn.keys.authorized import Authorized, AuthorizedKey, utc
 from fdn.keys.files import AUTHORIZED, KeyFolder, write_authorized
-from fdn.units import parse_long_duration
+from fdn.values.units import parse_long_duration
 
 __all__ = ("command", "folder_option", "key_folder", "refuse_bad_lines")
 

@@ -13,8 +13,8 @@ from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Column, Output, Printer, note, printable
-from fdn.coordination.paging import Pager, is_oversized
-from fdn.coordination.rows import ttl_seconds
+from fdn.coordination.key_value.paging import Pager, is_oversized
+from fdn.coordination.key_value.rows import ttl_seconds
 from fdn.errors import BadRequest, Conflict, Error, NotFound, Unreachable
 
 __all__ = ("command",)

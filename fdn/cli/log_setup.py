@@ -10,8 +10,8 @@ import sys
 from typing import Any, Final, TextIO
 
 from fdn.cli.output import printable
-from fdn.log_limit import ROOMS, LogLimit
-from fdn.runtime.redaction import redacted
+from fdn.runtime.diagnostics.log_limit import ROOMS, LogLimit
+from fdn.runtime.diagnostics.redaction import redacted
 from fdn.settings import LogSettings
 
 __all__ = ("configure",)

@@ -6,11 +6,11 @@ from typing import Any, Final
 
 import click
 
+from fdn.cli.cluster_problems import cluster_problems, problems_of
 from fdn.cli.completing import complete_members
 from fdn.cli.connection import connected, find_member, members_of, versioned_members
 from fdn.cli.examples import examples
 from fdn.cli.guesses import advice_for
-from fdn.cli.member_checks import cluster_problems, problems_of
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Column, Output, note
 from fdn.cli.watching import watch_option, watch_rows

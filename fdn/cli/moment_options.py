@@ -1,4 +1,4 @@
-"""The options `--since` and `--until`, which have the grammar of `fdn.moments` in every command."""
+"""The options `--since` and `--until`, which have the grammar of `fdn.values.moments` in every command."""
 
 import time
 from collections.abc import Callable
@@ -30,7 +30,7 @@ def wall_time(client: "Client", name: str, text: str | None) -> float | None:
     Raises:
         NotFound: No member has the journal entry.
     """
-    from fdn.moments import read_moment, search_journal
+    from fdn.values.moments import read_moment, search_journal
 
     moment = None if text is None else read_moment(name, text, time.time())
     if not isinstance(moment, str):
@@ -46,7 +46,7 @@ def wall_time(client: "Client", name: str, text: str | None) -> float | None:
 
 def _checked(ctx: click.Context, param: click.Parameter, text: str | None) -> str | None:
     if text is not None:
-        from fdn.moments import read_moment
+        from fdn.values.moments import read_moment
 
         now = time.time()
         moment = read_moment(param.opts[0], text, now)

@@ -28,7 +28,7 @@ def app(invocation: Invocation, name: str) -> None:
 
     Nothing is overwritten.
     """
-    from fdn.scaffold import new_app
+    from fdn.cli.scaffold import new_app
 
     files = new_app(name, Path())
     _tell(invocation, files)
@@ -48,7 +48,7 @@ def service(invocation: Invocation, name: str, package: str) -> None:
 
     Nothing is overwritten.
     """
-    from fdn.scaffold import new_service
+    from fdn.cli.scaffold import new_service
 
     _tell(invocation, new_service(name, Path(), package))
 

@@ -16,11 +16,11 @@ import click
 
 from fdn._dataclass import dataclass
 from fdn.cli.output import Column, Output, Printer, note
-from fdn.durations import NO_LIMIT_S
 from fdn.errors import ConfigError, Unreachable
-from fdn.text import unquote
-from fdn.text_files import user_path
-from fdn.units import parse_duration, parse_long_duration
+from fdn.values.durations import NO_LIMIT_S
+from fdn.values.text import unquote
+from fdn.values.text_files import user_path
+from fdn.values.units import parse_duration, parse_long_duration
 
 if TYPE_CHECKING:  # imported at first use, because `fdn --help` needs no settings
     from fdn.cli.contexts import ContextStore

@@ -12,7 +12,7 @@ from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Column
-from fdn.coordination.failed_items import TRIES, failed_queue
+from fdn.coordination.job_queue.failed_items import TRIES, failed_queue
 from fdn.errors import Denied
 
 if TYPE_CHECKING:

@@ -187,7 +187,7 @@ def recover(invocation: Invocation, /, folders: tuple[Path, ...], dry_run: bool,
     on another machine, run the command there with --into. Then run `fdn stream recover '*'`, and
     `fdn partition recover` for tasks and actors. Writes that only the lost voters stored are lost.
     """
-    from fdn.coordination.recovery import Remains, follow_recovery, recover_from
+    from fdn.coordination.raft_group.recovery import Remains, follow_recovery, recover_from
 
     if into is not None:
         invocation.emit([_follow(folder, into.strip().lower(), dry_run, yes) for folder in folders])
@@ -212,8 +212,8 @@ def recover(invocation: Invocation, /, folders: tuple[Path, ...], dry_run: bool,
 
 
 def _follow(folder: Path, cluster_id: str, dry_run: bool, yes: bool) -> dict[str, str]:
-    from fdn.coordination.recovery import follow_recovery
-    from fdn.runtime.identity import visit
+    from fdn.coordination.raft_group.recovery import follow_recovery
+    from fdn.runtime.membership.identity import visit
 
     identity = visit(str(folder))
     try:

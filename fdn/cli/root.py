@@ -25,7 +25,7 @@ from fdn.cli.output import escape_unencodable
 from fdn.errors import BadRequest, Error
 from fdn.parts import PARTS
 
-__all__ = ("COMMANDS", "main", "root", "run")
+__all__ = ("COMMANDS", "HEADINGS", "main", "root", "run")
 
 # Name -> (module, one line of help). A test holds the lines and the commands' own help together.
 COMMANDS: Final[Mapping[str, tuple[str, str]]] = {
@@ -40,7 +40,6 @@ COMMANDS: Final[Mapping[str, tuple[str, str]]] = {
     "discover": ("fdn.cli.discover", "Look for the nodes of a cluster, and say how each was found."),
     "migrate": ("fdn.cli.migrate", "Convert the settings of other systems to fdn settings."),
     "leave": ("fdn.cli.leave", "Drain a node, and make it leave the cluster and exit."),
-    "upgrade": ("fdn.cli.upgrade", "Restart the nodes one at a time, and confirm an upgrade."),
     "service": ("fdn.cli.service", "List, call and inspect the cluster's services."),
     "request": ("fdn.cli.request", "Call a service; short for `fdn service call`."),
     "pub": ("fdn.cli.pub", "Publish events."),
@@ -58,7 +57,6 @@ COMMANDS: Final[Mapping[str, tuple[str, str]]] = {
         "fdn.cli.bench",
         "Run benchmarks of casts, calls, events, streams and mixed load.",
     ),
-    "doctor": ("fdn.cli.doctor", "Check this machine, its settings and keys for what fdn needs."),
     "debug": ("fdn.cli.debug", "Inspect running nodes, and decode wire frames."),
     "context": ("fdn.cli.context", "Name clusters, and choose which one commands talk to."),
     "completion": ("fdn.cli.completion", "Print the shell completion script."),
@@ -71,6 +69,19 @@ COMMANDS: Final[Mapping[str, tuple[str, str]]] = {
     "version": ("fdn.cli.version", "Show the versions of fdn and of what it runs on."),
 }
 
+# The order of `fdn --help`. A command that no heading names comes last.
+HEADINGS: Final = {
+    "Everyday commands": "new run up members top problems logs task service doctor cheat",
+    "Calls and events": "request reply pub sub stream events",
+    "Actors, models and code": "actor model code partition",
+    "Shared state": "kv config lock semaphore election barrier queue",
+    "Monitoring": "dashboard alerts metrics trace errors journal forecast anomalies capacity advise heal tune",
+    "Nodes": "node agent info join leave restart retire discover topology raft federation",
+    "Deployment and recovery": "deploy upgrade backup restore migrate",
+    "Security": "keys acl audit",
+    "Diagnosis": "why reachability rtt channel debug bench",
+    "This command": "context completion version",
+}
 
 _TYPED: Final = "fdn.typed"  # key in `Context.meta`: the command's path and arguments
 _NO_ROOM: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
@@ -85,6 +96,9 @@ class _LazyGroup(click.Group):
             return None
         command = importlib.import_module(COMMANDS[cmd_name][0]).command
         assert isinstance(command, click.Command)
+        for part in PARTS:
+            if cmd_name in part.subcommands:
+                importlib.import_module(part.subcommands[cmd_name])
         return command
 
     def resolve_command(
@@ -114,8 +128,12 @@ class _LazyGroup(click.Group):
             raise click.UsageError(f"{error.format_message().rstrip('.')}; {advice}", error.ctx) from None
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, line) for name, (_, line) in COMMANDS.items()])
+        unlisted = dict(COMMANDS)
+        width = max(map(len, COMMANDS))
+        for heading, names in (*HEADINGS.items(), ("Other commands", " ".join(COMMANDS))):
+            if rows := [(name.ljust(width), unlisted.pop(name)[1]) for name in names.split() if name in unlisted]:
+                with formatter.section(heading):
+                    formatter.write_dl(rows)
 
 
 @examples("fdn up 3", "fdn members", "fdn service call math.add '[2, 3]'", "fdn cheat")
@@ -191,6 +209,6 @@ def main() -> None:
 
         sys.exit(complete(root, os.environ))
     status = run(sys.argv[1:])
-    if "fdn.loading" not in sys.modules:  # an app's objects may need their finalizers
+    if "fdn.hosting.loading" not in sys.modules:  # an app's objects may need their finalizers
         gc.freeze()  # the collections at exit would take about a sixth of a short command's time
     sys.exit(status)

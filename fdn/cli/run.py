@@ -11,7 +11,6 @@ from typing import Any, Final
 
 import click
 
-from fdn.addresses import Bind, parse_listen
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options
 from fdn.cli.output import note
@@ -19,6 +18,7 @@ from fdn.cli.serving import NodeOptions, node_options, serve
 from fdn.config_file import Loaded
 from fdn.errors import Error
 from fdn.transports.channel import Channel
+from fdn.values.addresses import Bind, parse_listen
 
 __all__ = ("command",)
 
@@ -64,8 +64,8 @@ def command(
     if workers > 1 and loaded.settings.key_file:
         raise click.UsageError("--workers: a key is for one node; start each with a key_file of its own")
     # Everything heavy is imported only now that the settings are known to be in order.
-    from fdn.loading import source_folders
-    from fdn.processes import workers as processes
+    from fdn.hosting.loading import source_folders
+    from fdn.hosting.processes import node_supervisor as processes
 
     folders = source_folders(apps)  # which also says what is wrong with a name, before anything is started
     order = processes.WorkerOptions(
@@ -83,9 +83,9 @@ def command(
 
 
 def _plans(options: NodeOptions, loaded: Loaded, apps: Sequence[str], count: int) -> "list[Any]":
+    from fdn.hosting.processes.node_supervisor import WorkerPlan
     from fdn.keys.files import read_key
-    from fdn.processes.workers import WorkerPlan
-    from fdn.runtime.identity import default_name, kept_name
+    from fdn.runtime.membership.identity import default_name, kept_name
 
     settings = loaded.settings
     base = settings.name
@@ -113,7 +113,7 @@ def _plans(options: NodeOptions, loaded: Loaded, apps: Sequence[str], count: int
 
 def _idle_workers(data_dir: str) -> list[str]:
     """Return the subfolders that belong to a stopped worker, the most recently changed first."""
-    from fdn.runtime.identity import visit
+    from fdn.runtime.membership.identity import visit
 
     found: dict[str, float] = {}
     for folder in Path(data_dir).glob("*-[0-9]*") if data_dir else ():

@@ -2,9 +2,9 @@
 
 from typing import TYPE_CHECKING, Any, Final
 
-from fdn.cli.metrics import emit_merged, figure_column, query_cluster
 from fdn.cli.options import Invocation
 from fdn.cli.output import Column
+from fdn.services.metrics.commands import emit_merged, figure_column, query_cluster
 
 if TYPE_CHECKING:
     from fdn.metrics.query import MetricsResult

@@ -15,8 +15,8 @@ from fdn._dataclass import dataclass
 from fdn.cli.options import DEFAULT_TARGET, Invocation, split_addresses
 from fdn.cli.output import note
 from fdn.config_file import Loaded
-from fdn.environments import ENVIRONMENTS
 from fdn.errors import Error
+from fdn.settings.environments import ENVIRONMENTS
 
 if TYPE_CHECKING:
     from fdn.node import Node
@@ -153,11 +153,11 @@ def serve(invocation: Invocation, options: NodeOptions, apps: Sequence[str], loa
     """
     # Everything heavy is imported only now that the settings are known to be in order.
     from fdn.cli import log_setup
-    from fdn.loading import load_app
+    from fdn.hosting.loading import load_app
+    from fdn.hosting.own_process import settle_process
+    from fdn.hosting.restarts import ProcessRestarter
+    from fdn.hosting.running import run_node
     from fdn.node import Node
-    from fdn.own_process import settle_process
-    from fdn.restarts import ProcessRestarter
-    from fdn.running import run_node
 
     restarter = ProcessRestarter(may_exec=True)
     log_setup.configure(loaded.settings.log)

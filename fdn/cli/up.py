@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from fdn.cli.contexts import ClusterContext, ContextStore, user_folder
-from fdn.cli.dashboard import DEFAULT_LISTEN
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options
 from fdn.cli.output import Column, Output, Printer, note
 from fdn.config_file import load
 from fdn.errors import ConfigError
+from fdn.services.dashboard.commands.dashboard import DEFAULT_LISTEN
 
 if TYPE_CHECKING:
-    from fdn.processes.cluster import ClusterPlan
+    from fdn.hosting.processes.cluster import ClusterPlan
 
 __all__ = ("command", "state_folder")
 
@@ -75,7 +75,7 @@ def command(
     loaded = load({}, invocation.env)
     # Everything heavy is imported only now that the settings are known to be in order.
     from fdn.demo.up import ClusterReporter, UpOptions, up
-    from fdn.processes.cluster import ClusterPlan
+    from fdn.hosting.processes.cluster import ClusterPlan
 
     folder = state_folder(invocation.env, name)
     plan = ClusterPlan(
@@ -112,10 +112,10 @@ def state_folder(env: Mapping[str, str], name: str) -> Path:
 
 def _keys(path: Path, count: int) -> Path:
     """A folder with a key for everybody who takes part; those of an earlier run are used again."""
+    from fdn.hosting.processes.cluster import DRIVER, VIEWER
     from fdn.keys.authorized import AuthorizedKey
     from fdn.keys.files import AUTHORIZED, KeyFolder
     from fdn.keys.rules import EVERYTHING, Rule
-    from fdn.processes.cluster import DRIVER, VIEWER
     from fdn.transports.zmq.keypair import new_keypair
 
     folder = KeyFolder(path)

@@ -8,10 +8,16 @@ import click
 
 from fdn.cli.output import note
 from fdn.errors import Error
-from fdn.runtime.upgrade import rank
-from fdn.runtime.view import FIRST_VERSION
+from fdn.runtime.membership.view import FIRST_VERSION, rank
 
-__all__ = ("confirmed_version", "names_by_version", "warn_of_old_members", "warned_of")
+__all__ = (
+    "confirmed_version",
+    "listed_versions",
+    "names_by_version",
+    "upgrade_status",
+    "warn_of_old_members",
+    "warned_of",
+)
 
 _LIVING: Final = ("alive", "suspect")
 _WARNED: Final = "fdn.old_members"
@@ -68,3 +74,15 @@ def warned_of() -> list[str]:
     """Return the names that `warn_of_old_members` has printed during the running command."""
     names: list[str] = click.get_current_context().meta.get(_WARNED, [])
     return names
+
+
+def upgrade_status(members: list[dict[str, Any]]) -> dict[str, Any]:
+    """Return the state of an upgrade, and the members by version."""
+    versions, confirmed = names_by_version(members), confirmed_version(members)
+    state = "mixed" if len(versions) > 1 else "confirmed" if confirmed in versions else "unconfirmed"
+    return {"state": state, "confirmed": confirmed, "versions": versions}
+
+
+def listed_versions(found: dict[str, Any]) -> str:
+    """Describe which members run which version."""
+    return "; ".join(f"fdn {version} on {', '.join(names)}" for version, names in found["versions"].items())

@@ -13,11 +13,11 @@ from fdn.client.decoded import Decoded
 from fdn.client.driver import Driver, converter
 from fdn.client.scopes import meta_of, remaining_s
 from fdn.client.verbs import node_timeout_s, resolved
-from fdn.durations import TTL_S_MAX, Duration, to_seconds
 from fdn.errors import Error
 from fdn.faces import add_handles
 from fdn.messages.rerun_pauses import subscription_retries
 from fdn.shared_verbs import SharedVerbs
+from fdn.values.durations import TTL_S_MAX, Duration, to_seconds
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from fdn.client.streams import ClientStream, ClientSubscription
     from fdn.client.verbs import Steps
     from fdn.face_types import ClientHandles
-    from fdn.runtime.view import Member
+    from fdn.runtime.membership.view import Member
     from fdn.services.streams.consumers.event import DurableEvent
     from fdn.services.streams.consumers.moments import Moment
     from fdn.services.streams.consumers.subscription import DurableSubscription
@@ -316,8 +316,8 @@ class ClientVerbs(AgreeingDriver["ClientClaim"], SharedVerbs, ClientHandles):
         timeout: Duration = 60.0,
     ) -> Coroutine[object, None, bytes]:
         """Run `work` once in the cluster, and return its stored result. See `fdn.Node.once`."""
-        from fdn.coordination.lock import RwLock
-        from fdn.coordination.run_once import once
+        from fdn.coordination.locks.lock import RwLock
+        from fdn.coordination.locks.run_once import once
 
         lock = RwLock(self._claim_service, f"fdn.once/{name}", ttl=ttl, timeout=timeout).exclusive()
         return once(self._store, lock, name, lambda: resolved(work()))

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any, Final
 from fdn.client.claims import ClaimSteps
 from fdn.client.verbs import Steps, resolved
 from fdn.consensus.claims import Claim, ClaimKind, Enter, LineOperation, Push, Resize
-from fdn.coordination.claims import IDLE_S, Hold, lost, outlasts
-from fdn.coordination.lease import LeaseState
-from fdn.coordination.messages import LineShown
+from fdn.coordination.locks.claims import IDLE_S, Hold, lost, outlasts
+from fdn.coordination.locks.lease import LeaseState
+from fdn.coordination.requests.messages import LineShown
 from fdn.errors import BadRequest, DeadlineExceeded, Error, Unreachable
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ _POLL_S: Final = 0.25  # between two looks of an observer
 
 
 class ClientClaimService:
-    """A client's implementation of `fdn.coordination.claims.ClaimService`. Each hold has its own session."""
+    """A client's implementation of `fdn.coordination.locks.claims.ClaimService`. Each hold has its own session."""
 
     def __init__(self, client: "AgreeingDriver[Any]") -> None:
         self._client = client

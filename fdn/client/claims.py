@@ -9,10 +9,10 @@ from typing import Any, Final
 
 from fdn.client.signals import Signal
 from fdn.client.verbs import FOREVER, Steps, Verbs, node_timeout_s
-from fdn.coordination.failed_items import CONFIRMS_ITEMS, TRIES, describe_set_aside, failed_queue, valid_tries
-from fdn.coordination.lease import Lease, LeaseState
-from fdn.durations import TTL_S_MAX, to_seconds
+from fdn.coordination.job_queue.failed_items import CONFIRMS_ITEMS, TRIES, describe_set_aside, failed_queue, valid_tries
+from fdn.coordination.locks.lease import Lease, LeaseState
 from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Denied, Error, NotFound, Unreachable
+from fdn.values.durations import TTL_S_MAX, to_seconds
 
 __all__ = ("ClaimSteps",)
 

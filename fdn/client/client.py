@@ -35,8 +35,8 @@ from fdn.client.serving import ClientJob
 from fdn.client.streams import ClientService, ClientStream, ClientSubscription, end_task
 from fdn.client.verbs import END, Steps
 from fdn.client.wires import Wires
-from fdn.durations import Duration
 from fdn.errors import ConfigError, Error, may_have_run, raised_by_handler
+from fdn.values.durations import Duration
 
 if TYPE_CHECKING:
     import asyncio

@@ -8,10 +8,10 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
-from fdn.arrays import is_array
 from fdn.client.parts import on_ext, put_back
 from fdn.client.unpacking import UNDECODABLE, elements, unpack
 from fdn.errors import BadRequest
+from fdn.values.arrays import is_array
 
 __all__ = (
     "Kind",

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from fdn.client.core import Core
 from fdn.client.environment import DEFAULT_CLUSTER, cluster_of, key_file_of, seeds_of
 from fdn.client.verbs import Verbs
-from fdn.durations import Duration, to_seconds
+from fdn.values.durations import Duration, to_seconds
 
 if TYPE_CHECKING:
     from fdn.client.keys import ClientKeys

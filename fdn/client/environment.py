@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from fdn.errors import BadRequest
-from fdn.text import full_address, unquote
+from fdn.values.text import full_address, unquote
 
 __all__ = ("DEFAULT_CLUSTER", "NO_KEY", "cluster_of", "key_file_of", "seeds_of")
 

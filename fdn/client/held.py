@@ -4,12 +4,12 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 from fdn.client.claims import ClaimSteps
-from fdn.coordination.lease import LeaseState
-from fdn.durations import Duration, to_seconds
+from fdn.coordination.locks.lease import LeaseState
+from fdn.values.durations import Duration, to_seconds
 
 if TYPE_CHECKING:
     from fdn.client.agreement import AgreeingDriver
-    from fdn.coordination.messages import LineShown
+    from fdn.coordination.requests.messages import LineShown
 
 __all__ = ("BaseClaim", "ClientClaim")
 

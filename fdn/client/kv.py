@@ -9,21 +9,28 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iter
 from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 
 from fdn.client.verbs import Steps, Verbs, node_timeout_s, resolved
-from fdn.coordination.paging import Pager, is_oversized
-from fdn.coordination.rows import Storable, cas_condition, condition_maps, guard_of, operation_maps, ttl_seconds
-from fdn.coordination.session import SessionRequests
-from fdn.durations import Duration, to_seconds
+from fdn.coordination.key_value.paging import Pager, is_oversized
+from fdn.coordination.key_value.rows import (
+    Storable,
+    cas_condition,
+    condition_maps,
+    guard_of,
+    operation_maps,
+    ttl_seconds,
+)
+from fdn.coordination.requests.session import SessionRequests
 from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Error, VersionMismatch
 from fdn.handle import Handle
-from fdn.raw_values import valid_text
-from fdn.tables import AttributeDict, TableList
+from fdn.values.durations import Duration, to_seconds
+from fdn.values.raw_values import valid_text
+from fdn.values.tables import AttributeDict, TableList
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
 
     from fdn.consensus.machine import Add, Compare, Delete, Get, Put
-    from fdn.coordination.kv import Consistency, Guarding
-    from fdn.coordination.updates import Updates
+    from fdn.coordination.key_value.kv import Consistency, Guarding
+    from fdn.coordination.key_value.updates import Updates
 
 __all__ = ("ClientChange", "ClientKv", "ClientRow", "ClientTxnResult")
 
@@ -222,7 +229,7 @@ class ClientKv(Handle):
     ) -> Any:
         """Replace the value of `key` atomically with `function(value)`, and return it. See `fdn.Kv.update`."""
         if self._updates is None:
-            from fdn.coordination.updates import Updates
+            from fdn.coordination.key_value.updates import Updates
 
             self._updates = Updates(self._clock, self._blocks)
         updating = self._updates.run(
@@ -293,7 +300,7 @@ class ClientKv(Handle):
         while True:
             found = await resolved(self._do(self._changes(key, prefix, since, _WAIT_S)))
             if found["compacted"]:
-                from fdn.coordination.kv import compacted
+                from fdn.coordination.key_value.kv import compacted
 
                 raise compacted(since, found["compacted"])
             for change in found["changes"]:

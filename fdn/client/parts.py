@@ -8,8 +8,8 @@ from typing import Any, Final
 
 import msgpack
 
-from fdn.arrays import rebuild
 from fdn.client.unpacking import unpack
+from fdn.values.arrays import rebuild
 
 __all__ = ("FEATURE", "on_ext", "put_back")
 

@@ -1,6 +1,6 @@
 """The trace and deadline of the running code, for both drivers of the thin client.
 
-A script that never imported `fdn.context` has neither, so a client that only sends does not import that module.
+A script that never imported `fdn.scopes.context` has neither, so a client that only sends does not import that module.
 """
 
 import contextlib
@@ -9,11 +9,11 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from fdn.client.codec import Meta, wishes_of
-from fdn.durations import Duration, to_seconds
 from fdn.errors import DeadlineExceeded
+from fdn.values.durations import Duration, to_seconds
 
 if TYPE_CHECKING:
-    from fdn.context import Scope
+    from fdn.scopes.context import Scope
 
 __all__ = ("handling", "meta_of", "remaining_s", "replied", "within_deadline")
 
@@ -46,7 +46,7 @@ def remaining_s(target: str) -> float | None:
     scope = _scope()
     if scope is None or not scope.deadline_at:
         return None
-    from fdn.context import loop_time
+    from fdn.scopes.context import loop_time
 
     left_s = scope.deadline_at - loop_time()
     if left_s <= 0:
@@ -70,14 +70,14 @@ def handling(meta: Mapping[int, Any], deadline_at: float = 0.0) -> contextlib.Ab
 def replied() -> None:
     """End the deadline of the running handler, which has sent its reply."""
     if (scope := _scope()) is not None:
-        from fdn.context import end_deadline
+        from fdn.scopes.context import end_deadline
 
         end_deadline(scope)
 
 
 @contextlib.contextmanager
 def _entered(meta: Mapping[int, Any], deadline_at: float) -> Iterator[None]:
-    from fdn.context import client_scope, scope_var
+    from fdn.scopes.context import client_scope, scope_var
 
     outer = scope_var.get()
     scope_var.set(client_scope(meta, deadline_at))
@@ -88,9 +88,9 @@ def _entered(meta: Mapping[int, Any], deadline_at: float) -> Iterator[None]:
 
 
 def _scope() -> "Scope | None":
-    if "opentelemetry.sdk.trace" in sys.modules and "fdn.otel" not in sys.modules:
-        from fdn.otel import join_contexts
+    if "opentelemetry.sdk.trace" in sys.modules and "fdn.scopes.otel" not in sys.modules:
+        from fdn.scopes.otel import join_contexts
 
         join_contexts()
-    variable = getattr(sys.modules.get("fdn.context"), "scope_var", None)
+    variable = getattr(sys.modules.get("fdn.scopes.context"), "scope_var", None)
     return None if variable is None else variable.get()

@@ -10,9 +10,9 @@ from fdn.client.pending import Pending, ReplyStream
 from fdn.client.scopes import handling
 from fdn.client.serving import ServedName
 from fdn.client.verbs import END, FOREVER, Steps
-from fdn.durations import Duration, to_seconds
 from fdn.errors import Error
 from fdn.messages.rerun_pauses import rerun_pauses
+from fdn.values.durations import Duration, to_seconds
 
 if TYPE_CHECKING:
     import asyncio

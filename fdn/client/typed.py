@@ -15,8 +15,8 @@ from fdn.errors import BadRequest
 from fdn.messages.decodability import undecodable_class
 from fdn.messages.payloads import decode, decoder_for, encode, wire
 from fdn.registry.matching import match_of
-from fdn.runtime.view import Member
-from fdn.tables import TableTuple
+from fdn.runtime.membership.view import Member
+from fdn.values.tables import TableTuple
 
 __all__ = ("converter_for", "converters_for", "make_proxy", "match_of", "members_of")
 

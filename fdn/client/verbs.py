@@ -17,7 +17,6 @@ from fdn.client.inbox import ClientEvent, Inbox
 from fdn.client.pending import Pending, ReplyStream
 from fdn.client.serving import ClientJob, ServedName
 from fdn.client.signals import Signal, Wait
-from fdn.durations import NO_LIMIT_S, Duration, to_seconds
 from fdn.errors import (
     BadRequest,
     DeadlineExceeded,
@@ -31,6 +30,7 @@ from fdn.errors import (
 )
 from fdn.messages.published import Published
 from fdn.messages.subjects import Patterns, valid_event_id, valid_pattern, valid_queue, valid_subject
+from fdn.values.durations import NO_LIMIT_S, Duration, to_seconds
 
 __all__ = ("END", "FOREVER", "Steps", "Verbs", "node_timeout_s", "resolved")
 

@@ -14,16 +14,16 @@ import msgspec
 from fdn.consensus.claims import ClaimKind, ClaimQueue, Item, Resize
 from fdn.consensus.machine import Delete, KeyValue, Machine, Operation, Put, Txn
 from fdn.consensus.machine.commands import RefillQueue, SkipRevisions
-from fdn.coordination.desired import DesiredRows
-from fdn.coordination.expiry import with_expiry
-from fdn.coordination.messages import Answer
-from fdn.coordination.paging import Pager
-from fdn.coordination.requester import settle
-from fdn.coordination.rows import EXPIRIES
+from fdn.coordination.key_value.desired import DesiredRows
+from fdn.coordination.key_value.expiry import with_expiry
+from fdn.coordination.key_value.paging import Pager
+from fdn.coordination.key_value.rows import EXPIRIES
+from fdn.coordination.requests.messages import Answer
+from fdn.coordination.requests.requester import settle
 from fdn.errors import Conflict, Error, NoQuorum
 from fdn.keys.acts import owners_of
 from fdn.keys.authorized import Authorized
-from fdn.runtime.backup_hooks import KEYS, BackupRecord, BackupRow, BackupRun, PartBackup, paged
+from fdn.runtime.parts.backup_hooks import KEYS, BackupRecord, BackupRow, BackupRun, PartBackup, paged
 
 __all__ = ("ConsensusBackup", "RowsBackup", "rows_of")
 

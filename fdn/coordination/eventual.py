@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from fdn.handle import Handle
-from fdn.raw_values import bytes_of, valid_text
+from fdn.values.raw_values import bytes_of, valid_text
 
 __all__ = ("Eventual", "EventualCounter", "EventualMap", "EventualSet")
 

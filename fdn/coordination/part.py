@@ -6,17 +6,17 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from fdn.coordination.member import ConsensusMember
-from fdn.coordination.vote_hand_over import hand_over_vote, safety_of_stop
+from fdn.coordination.raft_group.member import ConsensusMember
+from fdn.coordination.raft_group.vote_hand_over import hand_over_vote, safety_of_stop
 from fdn.keys.sealed import check_transaction, mask_rows
 from fdn.parts import PartOf
 from fdn.problems import Problem
-from fdn.runtime.hand_over import PendingMove, StopSafety
-from fdn.runtime.part import Part
-from fdn.runtime.view import View
+from fdn.runtime.membership.view import View
+from fdn.runtime.parts.hand_over import PendingMove, StopSafety
+from fdn.runtime.parts.part import Part
 
 if TYPE_CHECKING:
-    from fdn.coordination.claim_problems import ClaimWatch
+    from fdn.coordination.locks.claim_problems import ClaimWatch
     from fdn.kernel import Kernel
 
 __all__ = ("ConsensusPart",)
@@ -59,7 +59,7 @@ class ConsensusPart(Part):
         if group is None or group.status().leader != self._member.me or not len(group.machine.lines):
             self._claims = None
             return ()
-        from fdn.coordination.claim_problems import ClaimWatch  # here, because only a leader with claims needs it
+        from fdn.coordination.locks.claim_problems import ClaimWatch  # here, because only a leader with claims needs it
 
         self._claims = self._claims or ClaimWatch(kernel.settings.consensus.hold_warn_s, kernel.started_at)
         return self._claims.problems(group.machine, group.ages, kernel.host.loop.time())

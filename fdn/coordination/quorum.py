@@ -3,9 +3,9 @@
 from collections.abc import Awaitable, Callable, Collection
 from typing import Any, NamedTuple
 
-from fdn.durations import Duration, to_seconds
 from fdn.handle import Handle
-from fdn.raw_values import bytes_of, valid_text
+from fdn.values.durations import Duration, to_seconds
+from fdn.values.raw_values import bytes_of, valid_text
 
 __all__ = ("QuorumRegisters", "QuorumRow")
 

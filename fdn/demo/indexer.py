@@ -5,9 +5,9 @@ import os
 import msgspec
 
 from fdn.app import App
-from fdn.context import Context
 from fdn.demo.orders import SLOTS, ship
 from fdn.demo.source import IndexEntry, index_source
+from fdn.scopes.context import Context
 
 __all__ = ("FileSource", "IndexShard", "Indexed", "Sum", "add", "app")
 

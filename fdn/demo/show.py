@@ -36,11 +36,11 @@ from fdn.demo.reference import ReferenceResult
 from fdn.demo.report import DETECT_MS_MAX, Report
 from fdn.demo.source import choose_files, library_root
 from fdn.errors import DeadlineExceeded, Error, NotFound
+from fdn.hosting.processes import leash
+from fdn.hosting.processes.cluster import DRIVER, LocalCluster, LocalNode
+from fdn.hosting.processes.views import Rows, until_seen
 from fdn.node import Node
-from fdn.processes import leash
-from fdn.processes.cluster import DRIVER, LocalCluster, LocalNode
-from fdn.processes.views import Rows, until_seen
-from fdn.runtime.facts import Fact, MemberDead, MemberSuspect
+from fdn.runtime.diagnostics.facts import Fact, MemberDead, MemberSuspect
 from fdn.transports.channel import Channel
 from fdn.transports.offload import offload
 

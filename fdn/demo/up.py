@@ -11,10 +11,10 @@ from typing import Any, Final
 
 from fdn.demo.show import APP, Demonstration
 from fdn.errors import Error
+from fdn.hosting.processes.cluster import DRIVER, ClusterPlan, LocalCluster, LocalNode, describe_end
+from fdn.hosting.processes.interrupt import Interrupt
+from fdn.hosting.processes.views import Eye, Rows, changes, is_whole, until_seen
 from fdn.node import Node
-from fdn.processes.cluster import DRIVER, ClusterPlan, LocalCluster, LocalNode, describe_end
-from fdn.processes.interrupt import Interrupt
-from fdn.processes.views import Eye, Rows, changes, is_whole, until_seen
 from fdn.settings import Settings
 
 __all__ = ("ClusterReporter", "UpOptions", "up")

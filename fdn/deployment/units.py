@@ -8,7 +8,7 @@ from typing import Final
 from fdn.deployment.description import GRACE_S, HTTP_PORT, Deployment
 from fdn.deployment.templates import filled
 from fdn.errors import BadRequest
-from fdn.installation import code_folders
+from fdn.hosting.installation import code_folders
 
 __all__ = ("home_folders", "unit_of")
 

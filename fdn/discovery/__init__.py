@@ -1,3 +1,3 @@
-"""Finding other nodes: where to look is a setting (`fdn.sources`), how is a strategy, a file each."""
+"""Finding other nodes: where to look is a setting (`fdn.values.sources`), how is a strategy, a file each."""
 
 __all__ = ()

@@ -12,12 +12,12 @@ import re
 from pathlib import Path
 from typing import ClassVar, Final
 
-from fdn.addresses import parse_join
 from fdn.discovery.strategy import Found, LookFailed, Surroundings
 from fdn.errors import ConfigError
-from fdn.sources import DEFAULT_PORT, Source
-from fdn.text import check_encoding, trim, unquote
-from fdn.text_files import read_text
+from fdn.values.addresses import parse_join
+from fdn.values.sources import DEFAULT_PORT, Source
+from fdn.values.text import check_encoding, trim, unquote
+from fdn.values.text_files import read_text
 
 __all__ = ("AddressesFile", "read_address")
 

@@ -12,9 +12,9 @@ import msgspec
 from fdn.discovery.consul_agent import ConsulAgent, is_filtered
 from fdn.discovery.strategy import Found, LookFailed, Surroundings
 from fdn.discovery.web import HttpResponse
-from fdn.sources import Source
 from fdn.transports.endpoint import Endpoint
 from fdn.transports.errors import EndpointInvalid
+from fdn.values.sources import Source
 
 __all__ = ("Consul",)
 

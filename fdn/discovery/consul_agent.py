@@ -11,7 +11,7 @@ from typing import Final
 
 from fdn.discovery.strategy import Found, LookFailed
 from fdn.discovery.web import HttpResponse, Web, read_secret
-from fdn.sources import Source
+from fdn.values.sources import Source
 
 __all__ = ("ConsulAgent", "is_filtered")
 

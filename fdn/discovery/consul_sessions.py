@@ -12,12 +12,12 @@ from typing import Any, ClassVar, Final
 
 import msgspec
 
-from fdn.addresses import parse_join
 from fdn.discovery.consul_agent import ConsulAgent
 from fdn.discovery.self_registration import SelfRegistration
 from fdn.discovery.strategy import Found, LookFailed, Surroundings
 from fdn.discovery.web import HttpResponse
-from fdn.sources import Source
+from fdn.values.addresses import parse_join
+from fdn.values.sources import Source
 
 __all__ = ("ConsulSessions",)
 

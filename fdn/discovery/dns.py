@@ -17,8 +17,8 @@ import dns.resolver
 
 from fdn._dataclass import dataclass
 from fdn.discovery.strategy import Found, LookFailed, Surroundings
-from fdn.sources import DEFAULT_PORT, Source
 from fdn.transports.endpoint import Endpoint
+from fdn.values.sources import DEFAULT_PORT, Source
 
 __all__ = ("Addresses", "Services")
 

@@ -13,11 +13,11 @@ from typing import Any, ClassVar, Final
 
 import msgspec
 
-from fdn.addresses import parse_join
 from fdn.discovery.self_registration import SelfRegistration
 from fdn.discovery.strategy import Found, LookFailed, Surroundings
 from fdn.discovery.web import Web
-from fdn.sources import Source
+from fdn.values.addresses import parse_join
+from fdn.values.sources import Source
 
 __all__ = ("Etcd",)
 

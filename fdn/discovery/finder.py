@@ -15,7 +15,7 @@ from fdn.discovery.desired import Desired
 from fdn.discovery.strategies import make_strategy, sources_of
 from fdn.discovery.strategy import Found, LookFailed, Strategy, Surroundings
 from fdn.errors import Unreachable
-from fdn.runtime.facts import DiscoveryFailed, Fact, NodesFound
+from fdn.runtime.diagnostics.facts import DiscoveryFailed, Fact, NodesFound
 from fdn.settings import Settings
 from fdn.transports.channel import Channel
 

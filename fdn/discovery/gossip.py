@@ -12,10 +12,10 @@ import struct
 from pathlib import Path
 from typing import ClassVar, Final
 
-from fdn.addresses import parse_join
 from fdn.discovery.announcement import Announcement, opened, sealed, secret_key
 from fdn.discovery.strategy import Found, LookFailed, Surroundings
-from fdn.sources import Source
+from fdn.values.addresses import parse_join
+from fdn.values.sources import Source
 
 __all__ = ("MulticastDiscovery",)
 

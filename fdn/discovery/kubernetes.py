@@ -17,8 +17,8 @@ import msgspec
 
 from fdn.discovery.strategy import Found, LookFailed, Surroundings
 from fdn.discovery.web import HttpResponse, Web, read_secret
-from fdn.sources import DEFAULT_PORT, Source
 from fdn.transports.endpoint import Endpoint
+from fdn.values.sources import DEFAULT_PORT, Source
 
 __all__ = ("Kubernetes",)
 

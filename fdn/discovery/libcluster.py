@@ -15,9 +15,9 @@ from fdn._dataclass import dataclass
 from fdn.discovery.elixir import Atom, Code, Repeated, keep_repeated, read_values
 from fdn.discovery.libcluster_strategies import STRATEGIES, Options
 from fdn.errors import ConfigError
-from fdn.sources import Source, parse_source
-from fdn.text_files import read_text
-from fdn.toml_file import read_toml
+from fdn.values.sources import Source, parse_source
+from fdn.values.text_files import read_text
+from fdn.values.toml_file import read_toml
 
 __all__ = ("Migration", "OptionVerdict", "Step", "migrate", "read_topologies")
 

@@ -12,9 +12,9 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 from fdn.discovery.elixir import Code
-from fdn.sources import DEFAULT_PORT
-from fdn.text import trim
-from fdn.units import parse_duration
+from fdn.values.sources import DEFAULT_PORT
+from fdn.values.text import trim
+from fdn.values.units import parse_duration
 
 __all__ = ("STRATEGIES", "Options")
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from fdn._dataclass import dataclass
 from fdn.discovery.strategies import make_strategy
 from fdn.discovery.strategy import Found, LookFailed, Strategy, Surroundings
-from fdn.sources import Source
+from fdn.values.sources import Source
 
 __all__ = ("Look", "look_once")
 

@@ -4,7 +4,7 @@ import asyncio
 from typing import ClassVar
 
 from fdn.discovery.strategy import Found, Surroundings
-from fdn.sources import Source
+from fdn.values.sources import Source
 
 __all__ = ("Static",)
 

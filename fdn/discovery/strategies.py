@@ -9,7 +9,7 @@ from typing import Final
 from fdn.discovery.strategy import Strategy, Surroundings
 from fdn.errors import ConfigError
 from fdn.settings import DiscoverySettings
-from fdn.sources import Source, parse_source
+from fdn.values.sources import Source, parse_source
 
 __all__ = ("make_strategy", "sources_of")
 

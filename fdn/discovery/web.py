@@ -11,9 +11,9 @@ from aiohttp.abc import AbstractResolver, ResolveResult
 
 from fdn.discovery.strategy import LookFailed
 from fdn.errors import ConfigError
-from fdn.text import unquote
-from fdn.text_files import read_text
 from fdn.transports.resolver import addresses_of
+from fdn.values.text import unquote
+from fdn.values.text_files import read_text
 
 __all__ = ("HttpResponse", "Web", "read_secret")
 

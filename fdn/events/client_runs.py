@@ -9,15 +9,15 @@ import contextlib
 from collections.abc import Awaitable, Callable, Collection, Coroutine
 from typing import Any, Final
 
-from fdn.context import Scope, scope_var
 from fdn.errors import BadRequest, Error
 from fdn.events.service import Events
 from fdn.events.stream_gate import RunEvent
 from fdn.messages.payloads import encode
 from fdn.messages.subjects import valid_event_id
-from fdn.runtime.data_plane import Ticket
-from fdn.runtime.send_options import NO_OPTIONS, key_of, options_from_wire
-from fdn.runtime.sessions import Session
+from fdn.runtime.data.data_plane import Ticket
+from fdn.runtime.data.send_options import NO_OPTIONS, key_of, options_from_wire
+from fdn.runtime.links.sessions import Session
+from fdn.scopes.context import Scope, scope_var
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
 __all__ = ("ClientRuns",)

@@ -13,7 +13,6 @@ from typing import Any
 import msgspec
 
 from fdn.calls.client_probe import ClientProbe
-from fdn.context import forwarded_scope, scope_var
 from fdn.errors import BadRequest, Error, Overloaded, to_wire
 from fdn.events.client_receipts import ClientReceipts
 from fdn.events.client_runs import ClientRuns
@@ -28,9 +27,10 @@ from fdn.messages.payloads import encode
 from fdn.messages.published import Published
 from fdn.messages.reporting import FailureLog
 from fdn.messages.subjects import valid_event_id
-from fdn.runtime.data_plane import Origin, Ticket
-from fdn.runtime.send_options import NO_OPTIONS, SendOptions, options_from_wire
-from fdn.runtime.sessions import Session
+from fdn.runtime.data.data_plane import Origin, Ticket
+from fdn.runtime.data.send_options import NO_OPTIONS, SendOptions, options_from_wire
+from fdn.runtime.links.sessions import Session
+from fdn.scopes.context import forwarded_scope, scope_var
 from fdn.settings import Settings
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 

@@ -12,22 +12,22 @@ from typing import Any, ClassVar
 
 import msgspec
 
-from fdn.context import Context, Scope, scope_var
 from fdn.errors import ConfigError
 from fdn.events.key_order import KeyOrder
 from fdn.events.queue import Delivery, Gap, OverflowPolicy
 from fdn.events.subscriptions import Subscription, wake
 from fdn.exits import from_signal
+from fdn.handlers.handler_tasks import Workers
 from fdn.handlers.inline_runs import run_observed
 from fdn.handlers.jobs import scope_of
 from fdn.handlers.reruns import run_with_retries
-from fdn.handlers.workers import Workers
 from fdn.messages.interceptors import Dispatch, Incoming
 from fdn.messages.meters import Recorder
 from fdn.messages.observers import Activity, Observer, instant
 from fdn.messages.payloads import MISFITS, PLAIN, Signature, does_not_fit, is_async_handler, signature_of
 from fdn.messages.receipt import attempt_of
-from fdn.runtime.data_plane import Ticket
+from fdn.runtime.data.data_plane import Ticket
+from fdn.scopes.context import Context, Scope, scope_var
 from fdn.transports.wire.envelope import Envelope
 
 __all__ = ("HandledSubscription", "OrderedBy", "key_function")

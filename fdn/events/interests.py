@@ -12,7 +12,7 @@ from fdn.errors import Error
 from fdn.messages.directory import Balance
 from fdn.messages.offers import Interest, decode_interests, sections
 from fdn.messages.subjects import Patterns, is_pattern
-from fdn.runtime.view import Member, NodeState, View
+from fdn.runtime.membership.view import Member, NodeState, View
 
 __all__ = ("Interests", "QueueGroup", "SubjectRoute")
 

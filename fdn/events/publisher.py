@@ -6,7 +6,6 @@ import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any, Final
 
-from fdn.context import get_scope, inherited_meta
 from fdn.errors import BadRequest, DeadlineExceeded, Error, Unreachable, may_have_run
 from fdn.events.interests import Interests, QueueGroup, SubjectRoute
 from fdn.events.local_subscriptions import LocalSubscriptions
@@ -15,19 +14,20 @@ from fdn.events.savings import TrafficSavings
 from fdn.events.stream_gate import StreamGate
 from fdn.events.subscriptions import Subscription
 from fdn.events.trees import EventTrees
-from fdn.handlers.workers import loop_pass
+from fdn.handlers.handler_tasks import loop_pass
 from fdn.messages.meters import Recorder
 from fdn.messages.payloads import arrive, encode
 from fdn.messages.published import Published
 from fdn.messages.receipt import Receipt
 from fdn.messages.settled import Settled, settled
 from fdn.messages.subjects import valid_subject
-from fdn.runtime.data_links import DataLinks
-from fdn.runtime.data_plane import NoTicket
-from fdn.runtime.link import Link, LinkState
-from fdn.runtime.outlets import does_not_fit_frame
-from fdn.runtime.send_options import NO_OPTIONS, Key, SendOptions, node_of_key
-from fdn.runtime.view import View
+from fdn.runtime.data.data_links import DataLinks
+from fdn.runtime.data.data_plane import NoTicket
+from fdn.runtime.data.outlets import does_not_fit_frame
+from fdn.runtime.data.send_options import NO_OPTIONS, Key, SendOptions, node_of_key
+from fdn.runtime.links.link import Link, LinkState
+from fdn.runtime.membership.view import View
+from fdn.scopes.context import get_scope, inherited_meta
 from fdn.settings import Settings
 from fdn.transports.channel import Channel
 from fdn.transports.errors import OversizedEnvelope

@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 
 from fdn.messages.receipt import Receipt
-from fdn.runtime.data_plane import NoTicket, Ticket
+from fdn.runtime.data.data_plane import NoTicket, Ticket
 from fdn.transports.wire.envelope import Envelope
 
 __all__ = ("Delivery", "Dropped", "EventQueue", "Gap", "OverflowPolicy")

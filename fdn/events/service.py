@@ -17,7 +17,6 @@ from typing import Any, Final, Protocol
 import msgspec
 
 from fdn._dataclass import dataclass
-from fdn.context import DEADLINE_S_MAX, scope_var
 from fdn.errors import ConfigError, Error, Overloaded
 from fdn.events.handlers import HandledSubscription, OrderedBy
 from fdn.events.interests import Interests
@@ -27,7 +26,7 @@ from fdn.events.queue import Delivery
 from fdn.events.stream_gate import StreamGate
 from fdn.events.subscriptions import Subscription, policy_of
 from fdn.events.trees import EventTrees, EventTreesStats, Spread
-from fdn.handlers.workers import loop_pass
+from fdn.handlers.handler_tasks import loop_pass
 from fdn.messages.directory import Balance
 from fdn.messages.interceptors import Incoming, Interceptor, compose_dispatch
 from fdn.messages.meters import Recorder
@@ -36,8 +35,9 @@ from fdn.messages.offers import Interest
 from fdn.messages.outcome import Outcome
 from fdn.messages.receipt import Receipt
 from fdn.messages.rerun_pauses import valid_retries
-from fdn.runtime.data_plane import DataPlane, Handler, NoTicket, Origin, Ticket
-from fdn.runtime.view import View
+from fdn.runtime.data.data_plane import DataPlane, Handler, NoTicket, Origin, Ticket
+from fdn.runtime.membership.view import View
+from fdn.scopes.context import DEADLINE_S_MAX, scope_var
 from fdn.settings import Settings
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 

@@ -10,18 +10,18 @@ import logging
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from fdn.context import get_scope
 from fdn.errors import DeadlineExceeded, Error, NotFound, Unreachable
 from fdn.events.unplaced_events import UnplacedEvents
 from fdn.messages.subjects import Patterns
-from fdn.runtime.greeting import Greeter
-from fdn.runtime.plane_thread import PlaneHost
-from fdn.runtime.view import View
+from fdn.runtime.links.greeting import Greeter
+from fdn.runtime.loops.plane_thread import PlaneHost
+from fdn.runtime.membership.view import View
+from fdn.scopes.context import get_scope
 from fdn.settings import Settings
 from fdn.transports.wire.envelope import Envelope, Kind
 
 if TYPE_CHECKING:
-    from fdn.runtime.control_plane import ControlPlane
+    from fdn.runtime.control.control_plane import ControlPlane
 
 __all__ = ("PART", "EventSink", "RunEvent", "StreamGate")
 

@@ -12,22 +12,22 @@ from typing import Any, Final, Generic, TypeVar
 
 import msgspec
 
-from fdn.context import Scope, inherited_meta, unpack_headers, unpack_trace, unpack_tracestate
-from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest, ConfigError
 from fdn.events.queue import Delivery, Dropped, EventQueue, Gap, OverflowPolicy
-from fdn.handlers.workers import loop_pass
+from fdn.handlers.handler_tasks import loop_pass
 from fdn.messages.meters import Recorder
 from fdn.messages.observers import Observer, instant
 from fdn.messages.payloads import MISFITS, decode, open_parcel
 from fdn.messages.receipt import Receipt, attempt_of
 from fdn.messages.reporting import FailureLog
 from fdn.messages.subjects import valid_pattern, valid_queue
-from fdn.runtime.data_plane import Ticket
-from fdn.runtime.send_options import clusters_of
-from fdn.tracing import parse_trace, traceparent_of
+from fdn.runtime.data.data_plane import Ticket
+from fdn.runtime.data.send_options import clusters_of
+from fdn.scopes.context import Scope, inherited_meta, unpack_headers, unpack_trace, unpack_tracestate
+from fdn.scopes.tracing import parse_trace, traceparent_of
 from fdn.transports.parcel import Parcel
 from fdn.transports.wire.envelope import MetaKey
+from fdn.values.durations import Duration, to_seconds
 
 __all__ = ("Event", "Subscription", "meta_to_forward", "policy_of", "wake")
 

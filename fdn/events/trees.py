@@ -13,8 +13,8 @@ import msgspec
 from fdn._dataclass import dataclass
 from fdn.errors import Unreachable
 from fdn.events.sequence import EventSequence
-from fdn.runtime.data_plane import DataPlane, Origin, Ticket
-from fdn.runtime.pump import CorePump
+from fdn.runtime.data.data_plane import DataPlane, Origin, Ticket
+from fdn.runtime.loops.pump import CorePump
 from fdn.settings import EventSettings
 from fdn.topologies import plumtree
 from fdn.topologies.errors import RemoteProtocolError

@@ -12,8 +12,8 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.context import get_scope, nested, scope_var
 from fdn.errors import Error
+from fdn.scopes.context import get_scope, nested, scope_var
 from fdn.transports.errors import LocalProtocolError
 from fdn.transports.parcel import Parcel
 

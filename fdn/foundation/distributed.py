@@ -5,14 +5,14 @@ import logging
 from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeVar
 
-from fdn.context import headers
 from fdn.errors import NotFound
 from fdn.events.queue import Gap
 from fdn.foundation import config, service_registry
 from fdn.foundation.pids import Pid, current_pid
 from fdn.foundation.results import OK, Err, Ok, Result, catalogued
 from fdn.foundation.session import FoundationSession, current, served
-from fdn.tracing import current_span, trace
+from fdn.scopes.context import headers
+from fdn.scopes.tracing import current_span, trace
 
 __all__ = ("Distributed",)
 

@@ -29,7 +29,7 @@ from fdn.foundation.session import FoundationSession, available, current, runnin
 from fdn.foundation.telemetry import initialize
 from fdn.foundation.terms import plain
 from fdn.foundation.values import monotonic_timestamp, valid_positive_integer
-from fdn.tracing import current_span
+from fdn.scopes.tracing import current_span
 
 __all__ = (
     "available",

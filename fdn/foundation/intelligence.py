@@ -9,7 +9,7 @@ from fdn.foundation import config, events, telemetry
 from fdn.foundation.beam import BEAM
 from fdn.foundation.results import Err, Ok, Result, catalogued
 from fdn.foundation.session import current, served
-from fdn.tracing import carry
+from fdn.scopes.tracing import carry
 
 __all__ = ("coordinate_ai_inference", "coordinate_work", "create_adaptive_infrastructure")
 

@@ -6,7 +6,7 @@ pays for it. Tasks and threads that a handler starts have it, too.
 
 from typing import Final
 
-from fdn.context import callees_var
+from fdn.scopes.context import callees_var
 
 __all__ = ("CALLEES_MAX", "callees_var", "note_callee")
 

@@ -12,7 +12,6 @@ from typing import Any, Protocol
 from msgspec import Raw
 from msgspec.structs import force_setattr
 
-from fdn.context import Scope, end_deadline, lifted_with, new_span, new_trace, set_scope
 from fdn.errors import (
     BadRequest,
     ConfigError,
@@ -21,6 +20,7 @@ from fdn.errors import (
     Unreachable,
 )
 from fdn.exits import from_signal
+from fdn.handlers.handler_tasks import Run, Workers
 from fdn.handlers.inline_runs import run_inline, run_observed
 from fdn.handlers.jobs import Job, scope_of
 from fdn.handlers.queued_jobs import QueuedJobs
@@ -30,7 +30,6 @@ from fdn.handlers.runner import Runner
 from fdn.handlers.services import Method, Service
 from fdn.handlers.stats import DispatchStats
 from fdn.handlers.stream_flow import Window, read_window
-from fdn.handlers.workers import Run, Workers
 from fdn.messages.interceptors import Interceptor
 from fdn.messages.meters import Recorder, RunTimer
 from fdn.messages.name_hints import NameHints
@@ -39,7 +38,8 @@ from fdn.messages.offers import Offers
 from fdn.messages.outcome import Outcome
 from fdn.messages.payloads import MISFITS, does_not_fit
 from fdn.messages.receipt import Receipt
-from fdn.runtime.data_plane import Handler, NoTicket, Origin, Ticket
+from fdn.runtime.data.data_plane import Handler, NoTicket, Origin, Ticket
+from fdn.scopes.context import Scope, end_deadline, lifted_with, new_span, new_trace, set_scope
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.runs import split_run
 

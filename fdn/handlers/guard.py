@@ -10,7 +10,7 @@ from typing import Final
 from fdn.errors import Denied, to_wire
 from fdn.handlers.dispatch import PING
 from fdn.messages.payloads import encode
-from fdn.runtime.data_plane import Handler, Origin, Ticket
+from fdn.runtime.data.data_plane import Handler, Origin, Ticket
 from fdn.transports.wire.envelope import Envelope, Kind
 
 __all__ = ("AccessGuard",)

@@ -4,12 +4,12 @@ from typing import Any, ClassVar, Final
 
 import msgspec
 
-from fdn.context import Scope, new_span, new_trace, received_scope, scope_var
 from fdn.handlers.services import Method
 from fdn.handlers.stream_flow import StreamReceiver, StreamSender
 from fdn.messages.observers import Activity, Observer, instant
 from fdn.messages.receipt import Receipt
-from fdn.runtime.data_plane import Origin, Ticket
+from fdn.runtime.data.data_plane import Origin, Ticket
+from fdn.scopes.context import Scope, new_span, new_trace, received_scope, scope_var
 from fdn.transports.wire.envelope import Envelope, Kind
 
 __all__ = ("STREAMED", "CallJob", "Job", "scope_of")

@@ -3,9 +3,9 @@
 import inspect
 from typing import TYPE_CHECKING, Any
 
-from fdn.durations import Duration, to_seconds
 from fdn.errors import ConfigError
 from fdn.messages.payloads import is_async_handler
+from fdn.values.durations import Duration, to_seconds
 
 if TYPE_CHECKING:
     from fdn.workers.limits import PoolLimits

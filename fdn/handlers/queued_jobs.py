@@ -7,7 +7,6 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any
 
-from fdn.context import end_deadline, set_scope
 from fdn.errors import (
     BadRequest,
     Cancelled,
@@ -17,19 +16,20 @@ from fdn.errors import (
     Unreachable,
     may_have_run,
 )
+from fdn.handlers.handler_tasks import Workers
 from fdn.handlers.jobs import STREAMED, CallJob, Job, scope_of
 from fdn.handlers.request_items import announces_items, receive_items
 from fdn.handlers.results import Results
 from fdn.handlers.runner import Runner
 from fdn.handlers.services import Method
 from fdn.handlers.stream_flow import REPLY_STREAM, StreamSender, Window, read_window
-from fdn.handlers.workers import Workers
 from fdn.messages.meters import Recorder
 from fdn.messages.observers import Observer, observed_items
 from fdn.messages.payloads import MISFITS, does_not_fit
 from fdn.messages.receipt import Receipt
-from fdn.runtime.data_plane import Origin, Ticket
-from fdn.runtime.send_options import reply_ms_of
+from fdn.runtime.data.data_plane import Origin, Ticket
+from fdn.runtime.data.send_options import reply_ms_of
+from fdn.scopes.context import end_deadline, set_scope
 from fdn.transports.parcel import Parcel
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 

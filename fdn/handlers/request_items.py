@@ -6,10 +6,10 @@ from typing import Any, Final
 import msgspec
 
 from fdn.errors import BadRequest, from_wire
+from fdn.handlers.handler_tasks import loop_pass
 from fdn.handlers.stream_flow import REQUEST_STREAM, StreamReceiver, Window
-from fdn.handlers.workers import loop_pass
 from fdn.messages.payloads import decode, encode
-from fdn.runtime.data_plane import Origin
+from fdn.runtime.data.data_plane import Origin
 from fdn.transports.wire.envelope import NIL, Envelope, Kind, MetaKey
 
 __all__ = ("RequestItems", "announces_items", "receive_items", "take_item")

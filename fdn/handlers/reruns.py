@@ -11,7 +11,7 @@ from fdn.exits import ends_task
 from fdn.failures import release_frames
 from fdn.messages.receipt import attempt_of
 from fdn.messages.rerun_pauses import rerun_pauses
-from fdn.runtime.pausing import pause
+from fdn.runtime.loops.pausing import pause
 from fdn.transports.wire.envelope import Envelope, MetaKey
 
 __all__ = ("run_with_retries",)

@@ -8,7 +8,7 @@ from fdn.errors import BadRequest, Error, Overloaded, to_wire
 from fdn.handlers.services import Method
 from fdn.messages.payloads import encode
 from fdn.messages.reporting import FailureLog
-from fdn.runtime.redaction import redacted
+from fdn.runtime.diagnostics.redaction import redacted
 from fdn.transports.parcel import ATTACHED_BYTES_MIN
 
 __all__ = ("Results",)

@@ -6,7 +6,6 @@ import contextvars
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any
 
-from fdn.context import Context, Scope, set_scope
 from fdn.errors import may_have_run
 from fdn.exits import ends_task
 from fdn.handlers.jobs import STREAMED, CallJob, Job
@@ -19,7 +18,8 @@ from fdn.messages.interceptors import Dispatch, Incoming, Interceptor, compose_d
 from fdn.messages.observers import Activity, Observer, end, report_fault
 from fdn.messages.payloads import MISFITS, decode, does_not_fit, encode
 from fdn.messages.receipt import attempt_of
-from fdn.runtime.send_options import key_of
+from fdn.runtime.data.send_options import key_of
+from fdn.scopes.context import Context, Scope, set_scope
 from fdn.transports.parcel import Parcel
 from fdn.transports.wire.envelope import Envelope
 

@@ -9,14 +9,14 @@ from collections.abc import Callable, Collection, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 
-from fdn.context import scope_var
 from fdn.errors import ConfigError, raised_by_handler
 from fdn.handlers.callees import callees_var
+from fdn.handlers.handler_tasks import Workers
 from fdn.handlers.stats import ServiceCounts
-from fdn.handlers.workers import Workers
 from fdn.messages.offers import Offer
 from fdn.messages.payloads import Signature, decoder_of, is_async_handler, signature_of
 from fdn.messages.rerun_pauses import valid_retries
+from fdn.scopes.context import scope_var
 
 __all__ = ("Method", "Relay", "Service", "idempotent", "valid_name")
 

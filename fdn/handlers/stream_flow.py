@@ -12,9 +12,9 @@ from typing import Any, Final
 import msgspec
 
 from fdn.errors import BadRequest
-from fdn.handlers.workers import loop_pass
+from fdn.handlers.handler_tasks import loop_pass
 from fdn.messages.payloads import wire_size
-from fdn.runtime.outlets import Outlet
+from fdn.runtime.data.outlets import Outlet
 from fdn.transports.parcel import ATTACHED_BYTES_MIN, Body
 from fdn.transports.wire.envelope import Envelope, Kind
 

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from fdn.keys.patterns import corrections, fault
 from fdn.keys.rules import EVERYTHING, Rule, Rules, split_comment
-from fdn.text import check_encoding, unquote
+from fdn.values.text import check_encoding, unquote
 
 __all__ = ("ROLES", "Authorized", "AuthorizedKey", "utc")
 

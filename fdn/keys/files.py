@@ -20,8 +20,8 @@ from fdn.consensus.storage.files import sync
 from fdn.errors import ConfigError, Conflict, NotFound
 from fdn.keys.authorized import Authorized, AuthorizedKey
 from fdn.keys.rules import Rule, split_comment
-from fdn.text import decode
-from fdn.text_files import user_path
+from fdn.values.text import decode
+from fdn.values.text_files import user_path
 
 __all__ = ("AUTHORIZED", "KeyFile", "KeyFolder", "StorageKey", "read_authorized", "read_key", "write_authorized")
 

@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from fdn.text import trim, unquote
+from fdn.values.text import trim, unquote
 
 __all__ = ("ACTS", "DEFAULTS", "EVERYTHING", "Rule", "Rules", "beginning", "split_comment")
 

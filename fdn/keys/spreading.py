@@ -17,7 +17,7 @@ from fdn.keys.keyring import Keyring
 from fdn.transports.offload import offload
 
 if TYPE_CHECKING:
-    from fdn.coordination.desired import DesiredRows, StoredRow
+    from fdn.coordination.key_value.desired import DesiredRows, StoredRow
 
 __all__ = ("KEY", "Spreading", "reserved")
 

@@ -14,12 +14,12 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from fdn.arrays import is_array, rebuild
 from fdn.messages.blob import Blob
 from fdn.messages.blob_reference import EXT_BLOB, pack_reference, unpack_reference
 from fdn.messages.encoding import array_ext, to_encodable
 from fdn.messages.models import load_model
 from fdn.transports.parcel import ATTACHED_BYTES_MIN, EXT_ARRAY, EXT_BUFFER, Buffer, Parcel, claim, index_of
+from fdn.values.arrays import is_array, rebuild
 
 __all__ = ("TooLarge", "contiguous", "encode_rest", "on_ext", "pack", "unpack")
 

@@ -5,9 +5,9 @@ from typing import Any, Final
 
 import msgspec.inspect
 
-from fdn.arrays import is_array_type
 from fdn.messages.blob import Blob
 from fdn.messages.models import decodable, is_model
+from fdn.values.arrays import is_array_type
 
 __all__ = ("HINT", "undecodable_class")
 

@@ -9,7 +9,7 @@ import itertools
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Protocol
 
-from fdn.runtime.send_options import Key, node_of_key
+from fdn.runtime.data.send_options import Key, node_of_key
 
 __all__ = ("Balance", "Directory", "Route")
 

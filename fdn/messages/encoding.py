@@ -10,9 +10,9 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.arrays import describe, is_array, plain_scalar
 from fdn.messages.models import dump_model, is_model
 from fdn.transports.parcel import EXT_ARRAY
+from fdn.values.arrays import describe, is_array, plain_scalar
 
 __all__ = ("array_ext", "encode_inline", "to_encodable")
 

@@ -8,8 +8,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 from fdn._dataclass import dataclass
-from fdn.context import Context
-from fdn.runtime.send_options import SendOptions
+from fdn.runtime.data.send_options import SendOptions
+from fdn.scopes.context import Context
 
 __all__ = ("Dispatch", "Incoming", "Interceptor", "Outgoing", "Send", "compose_dispatch", "compose_send")
 

@@ -11,12 +11,12 @@ import time
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, Final, TypeVar, cast, get_args
 
-from fdn.context import Scope, scope_var
 from fdn.errors import Cancelled
 from fdn.messages.observers import Activity, Observer, combined
 from fdn.messages.spans import SpanRing
 from fdn.messages.subject_shapes import SubjectShapes, has_digit
 from fdn.metrics.histogram import HistogramMetric
+from fdn.scopes.context import Scope, scope_var
 from fdn.transports.wire.envelope import Envelope
 
 __all__ = ("OTHER", "FoldedSubject", "Meter", "MeterTable", "Recorder", "RunTimer")

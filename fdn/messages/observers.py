@@ -13,7 +13,7 @@ from typing import Any, Final, Literal, TypeVar, cast
 from fdn.errors import ConfigError
 from fdn.failures import log_failure
 from fdn.messages.settled import Settled
-from fdn.runtime.outlets import Outlet
+from fdn.runtime.data.outlets import Outlet
 from fdn.transports.wire.envelope import Envelope, Kind
 
 __all__ = (

@@ -12,11 +12,11 @@ from typing import Any
 
 import msgspec
 
-from fdn.context import Context
 from fdn.errors import BadRequest, ConfigError
 from fdn.messages.attachments import TooLarge, encode_rest, on_ext, pack, unpack
 from fdn.messages.decodability import HINT, undecodable_class
 from fdn.messages.models import decodable, load_model
+from fdn.scopes.context import Context
 from fdn.transports.parcel import ATTACHED_BYTES_MIN, Body, Parcel
 from fdn.transports.wire.envelope import NIL, Envelope
 

@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import BadRequest, DeadlineExceeded, Error, Overloaded, Unreachable
 from fdn.parts import PARTS
-from fdn.runtime.view import View
+from fdn.runtime.membership.view import View
 from fdn.topologies.records import RecordsSettings
 
 if TYPE_CHECKING:
-    from fdn.runtime.control_plane import ControlPlane
+    from fdn.runtime.control.control_plane import ControlPlane
 
 __all__ = ("KNOWS", "OFFERS_BYTES_MAX", "RecordAcks")
 

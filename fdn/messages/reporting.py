@@ -12,7 +12,7 @@ import weakref
 from typing import Final
 
 from fdn.failures import exc_info, message_of
-from fdn.runtime.redaction import redacted
+from fdn.runtime.diagnostics.redaction import redacted
 
 __all__ = ("FailureLog", "flush_failure_logs")
 

@@ -7,11 +7,11 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.arrays import plain_scalar
 from fdn.errors import BadRequest
 from fdn.messages.decodability import HINT, undecodable_class
 from fdn.messages.models import decodable, dump_model, is_model, load_model
-from fdn.raw_values import bytes_of
+from fdn.values.arrays import plain_scalar
+from fdn.values.raw_values import bytes_of
 
 __all__ = ("encode_row", "row_decoder")
 

@@ -14,10 +14,10 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
-from fdn.context import Scope, new_span, new_trace, scope_var
 from fdn.errors import Cancelled, DeadlineExceeded, Error, RemoteError
 from fdn.failures import message_of
-from fdn.log_ring import clipped
+from fdn.runtime.diagnostics.log_ring import clipped
+from fdn.scopes.context import Scope, new_span, new_trace, scope_var
 
 __all__ = ("ErrorGroup", "RingEntry", "SpanFailure", "SpanRing", "Symptom", "keep_trace", "trace_id_of")
 

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, overload
 
 import msgspec
 
-from fdn.durations import Duration, refuse_months, to_seconds
 from fdn.errors import BadRequest, ConfigError, Overloaded
 from fdn.handle import Handle
 from fdn.metrics.forked import orphan_class
@@ -20,9 +19,10 @@ from fdn.metrics.histogram import HistogramMetric
 from fdn.metrics.query import MetricsQuery, MetricsResult
 from fdn.metrics.readings import MetricKind, MetricValues, Readings
 from fdn.metrics.settings import MetricsSettings
+from fdn.values.durations import Duration, refuse_months, to_seconds
 
 if TYPE_CHECKING:
-    from fdn.moments import Moment
+    from fdn.values.moments import Moment
 
 __all__ = ("CounterMetric", "GaugeMetric", "MetricFamily", "Metrics", "own_readings")
 
@@ -263,7 +263,7 @@ class Metrics(Handle):
             BadRequest: An argument is invalid.
         """
         if not isinstance(until, int | float | None):
-            from fdn.moments import read_moment
+            from fdn.values.moments import read_moment
 
             until = read_moment("until", until, time.time())
         refuse_months("last", last)

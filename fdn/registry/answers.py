@@ -14,9 +14,9 @@ from fdn.registry.directory import RegistryDirectory
 from fdn.registry.instance import Instance
 from fdn.registry.own_services import OwnServices
 from fdn.registry.service import Registry
-from fdn.runtime.control_plane import ControlPlane
-from fdn.runtime.control_requests import Answer
-from fdn.runtime.loop_call import run_on
+from fdn.runtime.control.control_plane import ControlPlane
+from fdn.runtime.control.control_requests import Answer
+from fdn.runtime.loops.loop_call import run_on
 
 __all__ = ("describe", "instance_from", "registry_answers")
 

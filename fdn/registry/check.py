@@ -8,8 +8,8 @@ from typing import Any, Final, TypeAlias
 from urllib.parse import urlsplit
 
 from fdn._dataclass import dataclass
-from fdn.durations import to_seconds
 from fdn.errors import ConfigError
+from fdn.values.durations import to_seconds
 
 __all__ = ("Check", "Looking", "checks_of")
 

@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 
 from fdn._dataclass import dataclass
 from fdn.errors import ConfigError
-from fdn.text import unprintable
+from fdn.values.text import unprintable
 
 __all__ = ("Description",)
 

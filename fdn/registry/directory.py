@@ -16,7 +16,7 @@ from fdn.registry.instance import Instance, instance_of, targets_of, why_not
 from fdn.registry.matching import Match, match_of
 from fdn.registry.queries import Queries
 from fdn.registry.watching import Watches
-from fdn.runtime.view import EMPTY_VIEW, Member, View
+from fdn.runtime.membership.view import EMPTY_VIEW, Member, View
 
 __all__ = ("RegistryDirectory",)
 

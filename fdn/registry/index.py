@@ -12,7 +12,7 @@ import msgspec
 
 from fdn.messages.name_hints import NameHints
 from fdn.registry.instance import Instance, targets_of
-from fdn.tables import TableTuple
+from fdn.values.tables import TableTuple
 
 __all__ = ("Change", "Index")
 

@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 from fdn.messages.offers import Beyond, Offer
-from fdn.runtime.view import Member, NodeState
+from fdn.runtime.membership.view import Member, NodeState
 
 __all__ = ("HEALTH_RANK", "Health", "Instance", "instance_of", "targets_of", "why_not")
 

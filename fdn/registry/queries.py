@@ -7,7 +7,7 @@ from typing import Any, Final
 from fdn.registry.index import Change, Index
 from fdn.registry.instance import Instance
 from fdn.registry.matching import Match, match_of
-from fdn.tables import TableTuple
+from fdn.values.tables import TableTuple
 
 __all__ = ("Queries",)
 

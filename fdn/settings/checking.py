@@ -5,12 +5,12 @@ import re
 from collections.abc import Container
 from typing import Any, Final
 
-from fdn.addresses import parse_advertise, parse_bind, parse_join, parse_listen
 from fdn.errors import ConfigError
 from fdn.settings.federation import check_link_value
 from fdn.settings.fields import check_field, read_field
-from fdn.sources import parse_source
-from fdn.text import unprintable
+from fdn.values.addresses import parse_advertise, parse_bind, parse_join, parse_listen
+from fdn.values.sources import parse_source
+from fdn.values.text import unprintable
 
 __all__ = ("check_section", "check_value")
 

@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from typing import Any, ClassVar, Final
 
 from fdn._dataclass import dataclass
-from fdn.addresses import parse_join
 from fdn.errors import ConfigError
 from fdn.settings.fields import Seconds, check_field, duration, read_field
+from fdn.values.addresses import parse_join
 
 __all__ = ("FederationSettings", "check_link_value", "checked_links")
 

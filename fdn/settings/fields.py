@@ -5,10 +5,10 @@ import math
 import os
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
-from fdn.durations import NO_LIMIT_S, Duration, read_seconds
-from fdn.text import trim, unquote
-from fdn.text_files import user_path
-from fdn.units import format_size, parse_long_duration, parse_number, parse_size
+from fdn.values.durations import NO_LIMIT_S, Duration, read_seconds
+from fdn.values.text import trim, unquote
+from fdn.values.text_files import user_path
+from fdn.values.units import format_size, parse_long_duration, parse_number, parse_size
 
 __all__ = ("Seconds", "check_field", "duration", "is_path", "one_of", "read_field", "within")
 

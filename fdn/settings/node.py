@@ -6,7 +6,6 @@ from collections.abc import Iterator, Mapping
 from typing import Any, ClassVar, Final
 
 from fdn._dataclass import dataclass
-from fdn.addresses import Bind, parse_advertise, parse_bind, parse_join, parse_listen
 from fdn.errors import ConfigError
 from fdn.parts import PARTS, resolve
 from fdn.settings.checking import check_section
@@ -31,8 +30,9 @@ from fdn.settings.messages import (
 )
 from fdn.settings.policy import Policy
 from fdn.settings.streams import StreamSettings, checked_streams
-from fdn.sources import parse_source
 from fdn.transports.channel import Channel
+from fdn.values.addresses import Bind, parse_advertise, parse_bind, parse_join, parse_listen
+from fdn.values.sources import parse_source
 
 __all__ = ("TABLES", "FactSettings", "LogSettings", "Settings", "part_sections", "setting_fields", "value_of")
 

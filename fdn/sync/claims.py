@@ -5,10 +5,10 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Self, cast
 
 from fdn.client.held import BaseClaim
-from fdn.durations import Duration, to_seconds
+from fdn.values.durations import Duration, to_seconds
 
 if TYPE_CHECKING:
-    from fdn.coordination.messages import LineShown
+    from fdn.coordination.requests.messages import LineShown
 
 __all__ = ("ClientClaim",)
 

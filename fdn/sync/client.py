@@ -27,12 +27,12 @@ from fdn.client.serving import ClientJob
 from fdn.client.signals import Wait
 from fdn.client.verbs import END, FOREVER, Steps
 from fdn.client.wires import Wires
-from fdn.durations import Duration
 from fdn.errors import ConfigError, Error, may_have_run, raised_by_handler
 from fdn.sync.blocking import add_blocking_forms, at_once, blocking_proxy, run_at_once
 from fdn.sync.client_streams import ClientService, ClientStream, ClientSubscription
+from fdn.sync.handler_threads import WorkerThreads
 from fdn.sync.waiter import Waiter
-from fdn.sync.workers import WorkerThreads
+from fdn.values.durations import Duration
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm

@@ -12,9 +12,9 @@ from fdn.client.pending import Pending, ReplyStream
 from fdn.client.scopes import handling
 from fdn.client.serving import ServedName
 from fdn.client.verbs import END, FOREVER, Steps
-from fdn.durations import Duration, to_seconds
 from fdn.errors import Error
 from fdn.sync.reruns import call_with_retries
+from fdn.values.durations import Duration, to_seconds
 
 if TYPE_CHECKING:
     from fdn.sync.client import Client

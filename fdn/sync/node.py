@@ -16,10 +16,8 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict, TypeVar, Unpac
 
 from fdn import node as async_node
 from fdn.app import App
-from fdn.call_site import call_site
 from fdn.calls.retry import Retry
 from fdn.client.verbs import resolved
-from fdn.durations import Duration
 from fdn.errors import Error
 from fdn.events.queue import Gap
 from fdn.events.subscriptions import Event
@@ -27,11 +25,13 @@ from fdn.exits import run_loop
 from fdn.messages.blob import Blob, Progress
 from fdn.messages.rerun_pauses import subscription_retries
 from fdn.registry.check import Looking
-from fdn.runtime.send_options import Key
+from fdn.runtime.data.send_options import Key
+from fdn.runtime.diagnostics.call_site import call_site
 from fdn.settings import Settings
 from fdn.settings.policy import Policy
 from fdn.sync.blocking import Blocking, Run, add_blocking_forms, at_once, blocking_form, blocking_proxy, call_blocking
 from fdn.sync.node_streams import NodeStream, NodeSubscription, aside
+from fdn.values.durations import Duration
 from fdn.verbs.config import SectionHandles
 from fdn.verbs.options import T, WhenFull
 from fdn.verbs.work import MapProgress

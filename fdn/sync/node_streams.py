@@ -15,14 +15,14 @@ import msgspec
 
 from fdn.calls.streams import Stream
 from fdn.client.scopes import handling
-from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest, Error
 from fdn.events.queue import Gap
 from fdn.events.subscriptions import Event, Subscription, meta_to_forward
 from fdn.failures import log_failure
 from fdn.messages.receipt import Receipt
+from fdn.sync.handler_threads import WorkerThreads
 from fdn.sync.reruns import call_with_retries
-from fdn.sync.workers import WorkerThreads
+from fdn.values.durations import Duration, to_seconds
 
 if TYPE_CHECKING:
     from fdn.sync.node import Node

@@ -12,14 +12,28 @@ if TYPE_CHECKING:
     from fdn.testing.fault_proxy import FaultProxy
     from fdn.testing.node_process import NodeProcess, eventually, first_line
     from fdn.testing.processes import ProcessCluster
+    from fdn.testing.relay import Fault, Traffic
 
-__all__ = ("Cluster", "FaultProxy", "NodeProcess", "ProcessCluster", "eventually", "first_line", "until", "virtual")
+__all__ = (
+    "Cluster",
+    "Fault",
+    "FaultProxy",
+    "NodeProcess",
+    "ProcessCluster",
+    "Traffic",
+    "eventually",
+    "first_line",
+    "until",
+    "virtual",
+)
 
 _HOMES: Final = {
     "Cluster": "cluster",
+    "Fault": "relay",
     "FaultProxy": "fault_proxy",
     "NodeProcess": "node_process",
     "ProcessCluster": "processes",
+    "Traffic": "relay",
     "eventually": "node_process",
     "first_line": "node_process",
     "until": "clock",

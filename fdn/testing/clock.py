@@ -15,9 +15,9 @@ import time
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, Final, ParamSpec, TypeVar, TypeVarTuple
 
-from fdn.context import clock_var
-from fdn.durations import Duration, to_seconds
+from fdn.scopes.context import clock_var
 from fdn.transports.offload import EXECUTOR, DiskExecutor
+from fdn.values.durations import Duration, to_seconds
 
 __all__ = ("STARTS_AT", "VirtualLoop", "until", "virtual")
 

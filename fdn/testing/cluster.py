@@ -16,7 +16,6 @@ from typing import Any, Final, Self
 
 from fdn.app import App
 from fdn.client.client import Client
-from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest
 from fdn.messages.interceptors import Interceptor
 from fdn.node import Node
@@ -24,6 +23,7 @@ from fdn.testing.clock import STARTS_AT, VirtualLoop, until
 from fdn.transports.keys import Keys
 from fdn.transports.limits import Limits
 from fdn.transports.memory import MemoryNetwork, MemoryTransport
+from fdn.values.durations import Duration, to_seconds
 
 __all__ = ("Cluster", "Which")
 

@@ -16,10 +16,10 @@ import threading
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, Final, TypeVar
 
-from fdn.durations import to_seconds
 from fdn.testing.relay import Fault, Relay, Traffic
 from fdn.transports.channel import Channel
 from fdn.transports.endpoint import Endpoint
+from fdn.values.durations import to_seconds
 
 __all__ = ("FaultProxy",)
 

@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from fdn._dataclass import dataclass
-from fdn.durations import Duration, to_seconds
 from fdn.errors import Error
-from fdn.processes import leash
-from fdn.processes.cluster import describe_end
+from fdn.hosting.processes import leash
+from fdn.hosting.processes.cluster import describe_end
 from fdn.sync import Client
+from fdn.values.durations import Duration, to_seconds
 
 __all__ = ("LaunchPlan", "NodeProcess", "audible_interrupts", "eventually", "first_line", "tail_of")
 

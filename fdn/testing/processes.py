@@ -14,15 +14,15 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from fdn.durations import Duration, to_seconds
+from fdn.hosting.processes.views import is_whole
 from fdn.messages.record_acks import KNOWS
-from fdn.processes.views import is_whole
 from fdn.testing.fault_proxy import FaultProxy
 from fdn.testing.node_process import LaunchPlan, NodeProcess, audible_interrupts, eventually, tail_of
 from fdn.testing.relay import Traffic
 from fdn.transports.channel import Channel
 from fdn.transports.endpoint import Endpoint
-from fdn.units import parse_size
+from fdn.values.durations import Duration, to_seconds
+from fdn.values.units import parse_size
 
 __all__ = ("ProcessCluster", "Which")
 

@@ -5,14 +5,14 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
 from fdn.assembly import Assembly
-from fdn.durations import Duration
 from fdn.shared_verbs import SharedVerbs
+from fdn.values.durations import Duration
 
 if TYPE_CHECKING:
-    from fdn.coordination.bridge import Bridge
-    from fdn.coordination.claims import MemberClaimService
-    from fdn.coordination.kv import Kv
-    from fdn.coordination.lock import Lock
+    from fdn.coordination.key_value.kv import Kv
+    from fdn.coordination.locks.claims import MemberClaimService
+    from fdn.coordination.locks.lock import Lock
+    from fdn.coordination.requests.bridge import Bridge
 
 __all__ = ("AgreementVerbs",)
 
@@ -25,7 +25,7 @@ class AgreementVerbs(SharedVerbs, Assembly):
     @functools.cached_property
     def kv(self) -> "Kv":
         """The cluster's linearizable key-value store."""
-        from fdn.coordination.kv import Kv
+        from fdn.coordination.key_value.kv import Kv
 
         return Kv(self._bridge, self._check_running, self.settings.calls.timeout_s)
 
@@ -42,7 +42,7 @@ class AgreementVerbs(SharedVerbs, Assembly):
             timeout: The longest wait. None uses `calls.timeout_s`.
         """
         from fdn.consensus.claims import ClaimKind, Enter
-        from fdn.coordination.lock import Lock
+        from fdn.coordination.locks.lock import Lock
 
         return Lock(self._claim_service, Enter(ClaimKind.LOCK, name), ttl=ttl, delay=delay, timeout=timeout)
 
@@ -62,7 +62,7 @@ class AgreementVerbs(SharedVerbs, Assembly):
             DeadlineExceeded: Another caller's run did not finish within `timeout`.
             Conflict: The lock was lost, so another caller may be running `work`.
         """
-        from fdn.coordination.run_once import once
+        from fdn.coordination.locks.run_once import once
 
         return await once(self.kv, self.lock(f"fdn.once/{name}", ttl=ttl, timeout=timeout), name, work)
 
@@ -79,7 +79,7 @@ class AgreementVerbs(SharedVerbs, Assembly):
 
     @functools.cached_property
     def _bridge(self) -> "Bridge":
-        from fdn.coordination.bridge import Bridge
+        from fdn.coordination.requests.bridge import Bridge
 
         if self._state != "starting":  # a service's `__init__` may make locks and counters; each use checks again
             self._check_running()
@@ -87,7 +87,7 @@ class AgreementVerbs(SharedVerbs, Assembly):
 
     @functools.cached_property
     def _claim_service(self) -> "MemberClaimService":
-        from fdn.coordination.claims import MemberClaimService
+        from fdn.coordination.locks.claims import MemberClaimService
 
         timeout_s, own = self.settings.calls.timeout_s, self.settings.consensus
         return MemberClaimService(self._bridge, self._check_running, timeout_s, own.session_ttl_s, own.hold_warn_s)

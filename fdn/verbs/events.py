@@ -4,7 +4,6 @@ from collections.abc import Awaitable, Callable, Mapping
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, Literal, overload
 
-from fdn.durations import Duration, to_seconds
 from fdn.errors import ConfigError
 from fdn.events.delivery.classes import DeliveryClass, Promise, promise
 from fdn.events.handlers import OrderedBy
@@ -17,7 +16,8 @@ from fdn.messages.observers import observed, observed_eagerly
 from fdn.messages.payloads import PLAIN, decoder_for
 from fdn.messages.published import Published
 from fdn.messages.subjects import valid_event_id
-from fdn.runtime.send_options import NO_OPTIONS, Key, SendOptions
+from fdn.runtime.data.send_options import NO_OPTIONS, Key, SendOptions
+from fdn.values.durations import Duration, to_seconds
 from fdn.verbs.options import T, WhenFull, check_timeout, send_options, with_headers
 from fdn.verbs.work import WorkVerbs
 

@@ -3,7 +3,7 @@
 import dataclasses
 import functools
 import operator
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import fdn
@@ -11,28 +11,29 @@ from fdn._dataclass import dataclass
 from fdn.assembly import Assembly
 from fdn.blobs.blobs import BlobsStats
 from fdn.calls.caller import CallerStats
-from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest, NotFound
 from fdn.handlers.dispatch import DispatchStats
 from fdn.messages.offers import Offer
 from fdn.registry.service import Registry
 from fdn.registry.system.topology import Topology
-from fdn.runtime.data_plane import DataPlaneStats
-from fdn.runtime.facts import Fact
-from fdn.runtime.part_stats import OutsideStats, TimersStats
-from fdn.runtime.view import EMPTY_VIEW, Member, View
-from fdn.tables import TableTuple
+from fdn.runtime.data.data_plane import DataPlaneStats
+from fdn.runtime.diagnostics.facts import Fact
+from fdn.runtime.membership.view import EMPTY_VIEW, Member, View
+from fdn.runtime.parts.hand_over import PendingMove, RetireReport
+from fdn.runtime.parts.part_stats import OutsideStats, TimersStats
 from fdn.transports.channel import Channel
 from fdn.transports.shm.pool import PoolStats
+from fdn.values.durations import Duration, to_seconds
+from fdn.values.tables import TableTuple
 
 if TYPE_CHECKING:
     import fdn.events.delivery.courier
     import fdn.events.service
     import fdn.registry.resilience.service
-    import fdn.runtime.control_interface
+    import fdn.runtime.control.control_interface
     from fdn.metrics.api import Metrics
     from fdn.metrics.query import MetricsQuery, MetricsResult
-    from fdn.runtime.ask_all import ClusterAnswers, MemberSelection, Merge
+    from fdn.runtime.control.ask_all import ClusterAnswers, MemberSelection, Merge
     from fdn.verbs.port import NodePort
 
 __all__ = ("MemberVerbs", "NodeStats")
@@ -43,7 +44,7 @@ class NodeStats:
     """One frozen snapshot of every component's counters."""
 
     # The quoted types load when a node starts. Their full names let `get_type_hints` find them.
-    control: "fdn.runtime.control_interface.ControlPlaneStats"
+    control: "fdn.runtime.control.control_interface.ControlPlaneStats"
     data: DataPlaneStats
     calls: CallerStats
     dispatch: DispatchStats
@@ -231,7 +232,7 @@ class MemberVerbs(Assembly):
         Raises:
             BadRequest: An argument is invalid.
         """
-        from fdn.runtime.ask_all import AskAll
+        from fdn.runtime.control.ask_all import AskAll
 
         self._check_running()
         return await AskAll(
@@ -246,6 +247,27 @@ class MemberVerbs(Assembly):
             timeout_s=to_seconds("timeout", timeout),
             bytes_max=bytes_max,
         ).run()
+
+    async def retire(
+        self, *, timeout: Duration | None = None, progress: Callable[[Sequence[PendingMove]], object] | None = None
+    ) -> RetireReport:
+        """Move this node's votes, copies and leaderships to other members, and drain.
+
+        Afterwards, stop the node and discard its `data_dir`. After an error or a cancellation, the node keeps serving
+        and takes copies again, unless it has drained already.
+
+        Args:
+            timeout: The longest wait. None waits as long as data moves.
+            progress: Called with the pending moves whenever they change.
+
+        Raises:
+            Conflict: A move has been impossible for 10 s, for example because no other member has a `data_dir`.
+            DeadlineExceeded: The timeout has passed.
+        """
+        self._check_running()
+        timeout_s = to_seconds("timeout", timeout)
+        report: RetireReport = await (await self._parts.load("retirement")).retire(timeout_s, progress)
+        return report
 
     async def stats(self) -> NodeStats:
         """Counters of every component."""

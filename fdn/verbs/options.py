@@ -3,10 +3,10 @@
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any, Literal
 
-from fdn.context import headers
-from fdn.durations import NO_LIMIT_S, Duration, to_seconds
 from fdn.errors import BadRequest
-from fdn.runtime.send_options import Key, SendOptions
+from fdn.runtime.data.send_options import Key, SendOptions
+from fdn.scopes.context import headers
+from fdn.values.durations import NO_LIMIT_S, Duration, to_seconds
 
 # What `returns=` or `payload=` names, and `Any` where nothing is named: one signature says both, without overloads.
 if TYPE_CHECKING:

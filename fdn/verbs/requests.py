@@ -14,16 +14,16 @@ from fdn.calls.retry import Retry
 from fdn.calls.stream_calls import Items, OpenCall
 from fdn.calls.streams import Stream
 from fdn.client.decoded import UNTYPED
-from fdn.context import deadline
-from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest
 from fdn.events.delivery.classes import DeliveryClass, Promise, promise
 from fdn.messages.interceptors import Outgoing, compose_send
 from fdn.messages.observers import observed, observed_eagerly
 from fdn.messages.payloads import PLAIN, decode, decoder_for
 from fdn.registry.matching import match_of
-from fdn.runtime.send_options import NO_OPTIONS, Key, SendOptions
+from fdn.runtime.data.send_options import NO_OPTIONS, Key, SendOptions
+from fdn.scopes.context import deadline
 from fdn.settings.policy import Policy
+from fdn.values.durations import Duration, to_seconds
 from fdn.verbs.options import T, WhenFull, check_timeout, send_options, with_headers
 
 if TYPE_CHECKING:

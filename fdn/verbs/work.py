@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, TypeVar, cast,
 import msgspec
 
 from fdn.assembly import Assembly
-from fdn.context import Context
 from fdn.handlers.services import Service
+from fdn.scopes.context import Context
 
 if TYPE_CHECKING:
     from fdn.node import Node

@@ -18,9 +18,9 @@ import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from fdn.context import Scope, clock_var, scope_var
 from fdn.errors import BadRequest, ConfigError, Error, RemoteError
 from fdn.failures import drop_own_frames
+from fdn.scopes.context import Scope, clock_var, scope_var
 from fdn.transports.offload import offload
 from fdn.workers.pickling import dumps, loads
 from fdn.workers.pipe import WorkerPipe

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection
 from typing import Final
 
 from fdn.errors import Cancelled
-from fdn.runtime.fork import ForkGuard
+from fdn.runtime.loops.fork import ForkGuard
 from fdn.workers.pickling import dumps, loads
 from fdn.workers.pipe import WorkerPipe
 from fdn.workers.server import ForkOrder

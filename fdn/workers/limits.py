@@ -4,9 +4,9 @@ import os
 import re
 from typing import Any, NamedTuple
 
-from fdn.durations import Duration, to_seconds
 from fdn.errors import ConfigError
-from fdn.units import parse_size
+from fdn.values.durations import Duration, to_seconds
+from fdn.values.units import parse_size
 
 __all__ = ("PoolLimits", "cores", "pool_limits")
 

@@ -12,11 +12,11 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.context import Context
 from fdn.errors import BadRequest, Denied, NotFound
 from fdn.messages.models import decodable
 from fdn.messages.payloads import decode, decoder_of
-from fdn.runtime.redaction import redacted
+from fdn.runtime.diagnostics.redaction import redacted
+from fdn.scopes.context import Context
 from fdn.workers.handlers import PooledTarget
 from fdn.workers.limits import cores
 

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, I
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import BadRequest
-from fdn.units import format_duration
+from fdn.values.units import format_duration
 from fdn.workers.spreading import FunctionRoute, ItemFailure, registered
 
 if TYPE_CHECKING:

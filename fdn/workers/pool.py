@@ -17,10 +17,10 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.context import Scope, scope_var
-from fdn.durations import Duration
 from fdn.errors import BadRequest, Cancelled, ConfigError, Error, WorkerDied, WorkerTimeout
-from fdn.units import format_duration, format_size
+from fdn.scopes.context import Scope, scope_var
+from fdn.values.durations import Duration
+from fdn.values.units import format_duration, format_size
 from fdn.workers.child import WorkerCall
 from fdn.workers.forkserver import ForkServer
 from fdn.workers.limits import pool_limits

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 import fdn
-from fdn.runtime.control_plane import ControlPlane
+from fdn.runtime.control.control_plane import ControlPlane
 from fdn.testing import ProcessCluster
 from fdn.transports.channel import Channel
 from fdn.transports.wire.envelope import Envelope, Kind

@@ -9,7 +9,7 @@ import tomllib
 from pathlib import Path
 
 from fdn import foundation
-from tools import foundation_ledger
+from tools.testing import foundation_ledger
 
 ROOT = Path(__file__).parents[2]
 FUNCTIONS = [

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from tools import overlays, performance
+from tools.docs import overlays, performance
 
 ROOT = Path(__file__).parents[2]
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tools import performance
+from tools.docs import performance
 
 ROOT = Path(__file__).parents[2]
 

@@ -5,7 +5,7 @@ from xml.etree import ElementTree
 import pytest
 
 from tests.docs.snippets import ROOT
-from tools import picture
+from tools.docs import picture
 
 
 @pytest.mark.slow

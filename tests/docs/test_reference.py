@@ -5,7 +5,7 @@ from pathlib import Path
 import fdn
 from fdn.settings import setting_fields
 from tests.docs.snippets import ROOT
-from tools import reference
+from tools.docs import reference
 
 
 def test_pages_are_up_to_date():

@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from tools import words
+from tools.docs import words
 from tools.progress import StepFailedError
 
 

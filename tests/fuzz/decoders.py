@@ -18,13 +18,13 @@ from fdn.consensus import errors as consensus
 from fdn.consensus.machine.commands import decode_command
 from fdn.consensus.raft import messages as raft
 from fdn.consensus.raft.configuration import decode as decode_configuration
-from fdn.coordination import messages as questions
+from fdn.coordination.requests import messages as questions
 from fdn.errors import Error, from_wire
 from fdn.messages import payloads
 from fdn.messages.blob_reference import unpack_reference
 from fdn.messages.offers import decode_offer, decode_offers, split_offers
 from fdn.runtime.bulk import messages as bulk
-from fdn.runtime.send_options import options_from_wire
+from fdn.runtime.data.send_options import options_from_wire
 from fdn.topologies import errors as topologies
 from fdn.topologies import records
 from fdn.topologies.anti_entropy import messages as anti_entropy
@@ -39,7 +39,7 @@ from fdn.transports.packing import unpack
 from fdn.transports.transport import Batch
 from fdn.transports.wire.batch import decode_batch
 from fdn.transports.wire.handshake import Bye, Hello, Refused, Welcome
-from tools.hostile import golden
+from tools.fuzzing.hostile import golden
 
 __all__ = ("DECODERS", "run")
 

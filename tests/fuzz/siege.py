@@ -19,8 +19,8 @@ from fdn.transports.transport import Batch
 from fdn.transports.wire.envelope import Kind
 from tests.unit.fdn.harness import World, virtual
 from tests.unit.transports.harness import Dialled
-from tools.hostile import Inputs
-from tools.victim import app
+from tools.fuzzing.hostile import Inputs
+from tools.fuzzing.victim import app
 
 __all__ = ("ROLES", "Message", "Siege", "besiege", "kept")
 

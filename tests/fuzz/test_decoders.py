@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.fuzz.decoders import DECODERS, run
-from tools.hostile import Inputs
+from tools.fuzzing.hostile import Inputs
 
 
 @pytest.mark.parametrize("name", DECODERS)

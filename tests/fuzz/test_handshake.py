@@ -5,13 +5,13 @@ import random
 import msgspec
 import pytest
 
-from fdn.runtime.sessions import Session, Sessions
+from fdn.runtime.links.sessions import Session, Sessions
 from fdn.transports.channel import Channel
 from fdn.transports.errors import RemoteProtocolError
 from fdn.transports.wire.batch import decode_batch
 from fdn.transports.wire.envelope import Kind
 from tests.unit.fdn.runtime.harness import FakeListener, batch, greeter
-from tools.hostile import Inputs
+from tools.fuzzing.hostile import Inputs
 
 SESSIONS_MAX = 8
 

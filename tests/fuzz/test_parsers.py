@@ -24,17 +24,17 @@ from fdn.keys.authorized import Authorized
 from fdn.keys.sealed import seal
 from fdn.registry.instance import Instance
 from fdn.registry.matching import match_of
-from fdn.runtime.cron import Cron
-from fdn.runtime.journal import Journal, JournalEntry
+from fdn.runtime.clocks.cron import Cron
+from fdn.runtime.diagnostics.journal import Journal, JournalEntry
 from fdn.services.actors.messages import ActorRecord
 from fdn.services.alerts.rules import MetricRule
 from fdn.services.config.holder import ConfigHolder
 from fdn.services.config.model import Authorship, ConfigHead, ConfigOverride, ConfigState, next_release
 from fdn.services.config.tree import SavedTree
 from fdn.services.journal.file import JournalFile
+from fdn.services.log import checksums
+from fdn.services.log.records import EventBatch, NewEvent, StreamRow, events_of
 from fdn.services.partitions.store import RowReader
-from fdn.services.streams import checksums
-from fdn.services.streams.records import EventBatch, NewEvent, StreamRow, events_of
 from fdn.services.tasks.records import TaskRecord
 from fdn.settings import Settings
 from tests.unit.fdn.services.config.shop import Shop

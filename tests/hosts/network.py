@@ -10,7 +10,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tools import components
+from tools.testing import components
 
 ROOT = Path(__file__).parents[2]
 _SWITCH = "switch"

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from tests.hosts.network import ROOT, Network, missing
-from tools.components import program
+from tools.testing.components import program
 
 SENDER = """
 import socket, subprocess, sys, time

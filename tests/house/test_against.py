@@ -2,7 +2,7 @@ from pathlib import Path
 
 import pytest
 
-from tools import against
+from tools.benches import against
 from tools.progress import StepFailedError
 
 

@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 from fdn.bench import erlang
-from tools import bench
-from tools.peers import delay_proxy, environment, grid, machine
-from tools.peers.delay_proxy import DelayProxy
-from tools.peers.grid import GridPlan
+from tools.benches import bench
+from tools.benches.peers import delay_proxy, environment, grid, machine
+from tools.benches.peers.delay_proxy import DelayProxy
+from tools.benches.peers.grid import GridPlan
 from tools.progress import StepFailedError
 
 ROOT = Path(__file__).parents[2]

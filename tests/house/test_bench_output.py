@@ -5,8 +5,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from tools import bench
-from tools.peers import footprint
+from tools.benches import bench
+from tools.benches.peers import footprint
 
 IMPORTS = {"asyncio_ms": 10.0, "node_ms": 20.0, "help_ms": 11.0}
 

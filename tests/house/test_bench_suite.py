@@ -14,11 +14,11 @@ import pytest
 from fdn.bench import erlang
 from fdn.bench.large import SIZES
 from fdn.bench.worker import BenchProcess
-from tools import bench
-from tools.peers import budgets, contestants, environment, servers, suite
-from tools.peers.contestants import Contestant
-from tools.peers.lines import Count
-from tools.peers.suite import SuitePlan
+from tools.benches import bench
+from tools.benches.peers import budgets, contestants, environment, servers, suite
+from tools.benches.peers.contestants import Contestant
+from tools.benches.peers.lines import Count
+from tools.benches.peers.suite import SuitePlan
 from tools.progress import StepFailedError
 
 ROOT = Path(__file__).parents[2]
@@ -252,7 +252,7 @@ def test_a_worker_counts_and_does_not_wait_for_ever() -> None:
 
 def test_its_programs_need_nothing_of_fdn() -> None:
     program = (
-        "import sys, tools.peers.nats_pair, tools.peers.redis_pair, tools.peers.zenoh_pair;"
+        "import sys, tools.benches.peers.nats_pair, tools.benches.peers.redis_pair, tools.benches.peers.zenoh_pair;"
         "print([name for name in sys.modules if name.partition('.')[0] in ('fdn', 'zmq', 'msgspec')])"
     )
     command = [sys.executable, "-c", program]
@@ -312,7 +312,7 @@ def test_ours_count_what_arrives() -> None:
 def test_a_server_ends_with_its_block() -> None:
     with (
         servers.redis() as port,
-        BenchProcess("sender", (str(PEERS_PYTHON), "-m", "tools.peers.redis_pair"), port=port),
+        BenchProcess("sender", (str(PEERS_PYTHON), "-m", "tools.benches.peers.redis_pair"), port=port),
     ):
         pass
     with pytest.raises(StepFailedError, match="did not start"), servers._server(["true"], lambda folder: ""):

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tools import components
+from tools.testing import components
 
 DEBIAN = [name for name, one in components.PROGRAMS.items() if one.source == "Debian" and not one.is_service]
 SCRIPTS = [each.program for each in components.SCRIPTS.values()]

@@ -1,7 +1,7 @@
 import json
 from pathlib import Path
 
-from tools import growth
+from tools.benches import growth
 
 
 def test_a_cost_that_grows_at_any_step_fails(capsys):

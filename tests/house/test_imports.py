@@ -80,7 +80,7 @@ def test_public_names_bring_neither_numpy_nor_the_terminal():
 @pytest.mark.parametrize(
     ("code", "unwanted"),
     [
-        ("fdn.Node, fdn.App", "fdn.runtime.control_plane fdn.topologies.swim statistics zmq"),
+        ("fdn.Node, fdn.App", "fdn.runtime.control.control_plane fdn.topologies.swim statistics zmq"),
         ("import fdn.cli", "fdn.settings tempfile"),
         ("import fdn.cli.log_setup, fdn.services.metrics.process", "psutil rich"),
     ],

@@ -1,7 +1,7 @@
 import pytest
 
-from tools.incidents import verdict
-from tools.quiet_days import quiet_days
+from tools.soaks.incidents import verdict
+from tools.soaks.quiet_days import quiet_days
 
 GOOD = {"headline_s": 2, "notification_s": 11, "headline_cleared_s": 3, "wrong": [], "figure_error": None}
 

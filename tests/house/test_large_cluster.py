@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tools import large_cluster
+from tools.soaks import large_cluster
 
 
 def test_a_small_cluster_forms_and_agrees(capsys):

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from tools.lines_real import LineClients
 from tools.sim import from_json_lines
 from tools.sim.command import play
+from tools.sim.lines_real import LineClients
 
 
 @pytest.mark.timeout(240)  # a busy machine starts processes slowly

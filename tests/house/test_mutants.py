@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tools import mutants
+from tools.sim import mutants
 from tools.sim.command import play
 from tools.sim.scenarios import SCENARIOS
 

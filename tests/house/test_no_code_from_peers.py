@@ -16,7 +16,7 @@ import pytest
 from fdn.transports.channel import Channel
 from fdn.transports.wire.envelope import Envelope, Kind
 from tests.unit.fdn.harness import Mallory, World, until, virtual
-from tools.victim import app
+from tools.fuzzing.victim import app
 
 ROOT = Path(__file__).parents[2]
 PACKAGES = ("fdn", "transports", "topologies", "consensus")
@@ -33,10 +33,11 @@ BY_NAME = {
     "fdn/parts.py": "a part of ours, when it is first needed",
     "fdn/django.py": "a module of Django, or of the project, from its settings",
     "fdn/discovery/strategies.py": "a kind of source that we know, from the settings",
-    "fdn/loading.py": "the user's, on the command line",
-    "fdn/processes/leash.py": "the one that we were started with",
+    "fdn/hosting/loading.py": "the user's, on the command line",
+    "fdn/hosting/processes/leash.py": "the one that we were started with",
     "fdn/sync/__init__.py": "a name of ours",
     "fdn/testing/__init__.py": "a name of ours",
+    "fdn/types.py": "a name of ours",
     "fdn/workers/server.py": "the modules of the node's own functions, named over a private socket",
 }
 # A node pickles only for its own worker processes, over a socket pair.

@@ -2,7 +2,7 @@ import asyncio
 import collections
 
 import fdn
-from tools import part_costs
+from tools.benches import part_costs
 
 
 def test_the_observer_under_measurement_sees_both_sides_of_its_blocks_only(monkeypatch):

@@ -3,7 +3,7 @@ from pathlib import Path
 import pytest
 
 from fdn.parts import PARTS
-from tools.part_imports import violations
+from tools.testing.part_imports import violations
 
 
 def test_no_part_imports_the_inside_of_another():
@@ -16,11 +16,11 @@ def test_no_part_imports_the_inside_of_another():
         ("services/timers", "import fdn.services.federation.link", 1),
         ("services/timers", "from fdn.services import federation", 1),
         ("services/timers", "def later():\n    from ..http.service import HttpService", 1),
-        ("coordination/leaderless", "from fdn.coordination.member import ConsensusMember", 1),
+        ("coordination/leaderless", "from fdn.coordination.raft_group.member import ConsensusMember", 1),
         ("coordination", "from fdn.coordination.leaderless import clock", 1),
-        ("services/timers", "from fdn.coordination.singleton_timer import SingletonTimer", 0),
-        ("services/timers", "from fdn.runtime.view import View", 0),
-        ("services/dns", "from fdn.services.catalog import Catalog", 0),
+        ("services/timers", "from fdn.coordination.locks.singleton_timer import SingletonTimer", 0),
+        ("services/timers", "from fdn.runtime.membership.view import View", 0),
+        ("services/dns", "from fdn.services.http.catalog import Catalog", 0),
     ],
 )
 def test_a_planted_import_is_judged(folder, source, count, tmp_path):

@@ -13,8 +13,8 @@ import pytest
 
 from fdn.bench.events import EventPlan, Figure
 from fdn.bench.plan import ROUNDS
-from tools import bench
-from tools.peers import environment, events, nats_worker, servers
+from tools.benches import bench
+from tools.benches.peers import environment, events, nats_worker, servers
 from tools.progress import StepFailedError
 
 ROOT = Path(__file__).parents[2]

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tools.propagation import run
+from tools.soaks.propagation import run
 
 
 def test_simulated_nodes_hear_of_a_service_after_one_message(capsys: pytest.CaptureFixture[str]) -> None:

@@ -5,8 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tools import raft_real
-from tools.sim import Operation, Outcome, from_json_lines
+from tools.sim import Operation, Outcome, from_json_lines, raft_real
 from tools.sim.command import play
 
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 import fdn
-from tools import api_reference
-from tools.error_index import Message, messages_in
+from tools.docs import api_reference
+from tools.docs.error_index import Message, messages_in
 
 SOURCE = """
 def f(n, ok):

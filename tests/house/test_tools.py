@@ -11,8 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from tools import bench, checks, door, environment, progress
+from tools import door, environment, progress
+from tools.benches import bench
 from tools.environment import Plan, Stamp
+from tools.testing import checks
 
 ROOT = Path(__file__).parents[2]
 

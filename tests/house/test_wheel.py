@@ -115,7 +115,10 @@ def test_wheel_holds_every_module_and_nothing_else(wheel: Path):
         str(path.relative_to(ROOT)) for package in packages for path in (*package.rglob("*.py"), package / "py.typed")
     }
     files |= {str(path.relative_to(ROOT)) for path in ROOT.glob("fdn/**/static/*")}
-    assert held == files | {f"{alias}/__init__.py" for alias in PACKAGES[1:]} | PROGRAMS | {"fdn/face_types.pyi"}
+    assert held == files | {f"{alias}/__init__.py" for alias in PACKAGES[1:]} | PROGRAMS | {
+        "fdn/face_types.pyi",
+        "fdn/types.pyi",
+    }
 
 
 def test_wheel_carries_its_licence(wheel: Path):

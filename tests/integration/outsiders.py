@@ -15,7 +15,7 @@ import aiohttp
 import pytest
 
 from tests.integration.ports import free_base
-from tools import components
+from tools.testing import components
 
 __all__ = ("kmock", "process", "prometheus", "traefik", "until", "vmagent")
 

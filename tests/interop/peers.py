@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import msgpack
 
-from tools import components
+from tools.testing import components
 
 __all__ = ("LANGUAGES", "PATIENCE_S", "PATIENT", "ROOT", "Failure", "Language", "Peer", "why_not")
 

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from fdn.messages.offers import decode_offers
-from fdn.runtime.view import NodeRecord
+from fdn.runtime.membership.view import NodeRecord
 from fdn.topologies import records
 from fdn.topologies.anti_entropy.tree import MerkleTree, digest_of
 from fdn.topologies.identity import NodeId

@@ -14,6 +14,7 @@ pytestmark = pytest.mark.slow
 
 HERE = Path(__file__).parent
 SECOND = HERE / "2b81f31b"
+THIRD = HERE / "453d22a0"
 
 
 def assert_passes(*script):
@@ -39,7 +40,13 @@ def test_stored_streams_configuration_and_alerts_open_whole():
     assert_passes(SECOND / "open_stored.py", "--only", "killed")
 
 
-@pytest.mark.parametrize("kit", [HERE, SECOND], ids=["30fc6cd", "2b81f31b"])
+@pytest.mark.long(keep_one_in=4)
+@pytest.mark.parametrize("part", ["killed", "stopped", "restored", "plain", "encrypted", "settings"])
+def test_stored_work_and_backups_open_whole_and_go_on(part):
+    assert_passes(THIRD / "open_stored.py", part)
+
+
+@pytest.mark.parametrize("kit", [HERE, SECOND, THIRD], ids=["30fc6cd", "2b81f31b", "453d22a0"])
 def test_released_program_runs(kit):
     assert_passes(kit / "api_program.py")
 
@@ -48,3 +55,8 @@ def test_no_name_parameter_flag_or_setting_changed():
     files = [HERE / "api.txt", SECOND / "api.txt"]
     assert [len(file.read_text().splitlines()) for file in files] == [4327, 3182]
     assert_passes(SECOND / "make_api.py", "--compare", *files)
+
+
+def test_no_name_request_route_or_metric_of_453d22a0_changed():
+    assert len((THIRD / "api.txt").read_text().splitlines()) == 3883
+    assert_passes(THIRD / "make_api.py", "--compare", THIRD / "api.txt")

@@ -13,9 +13,9 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.context import Context
 from fdn.errors import DeadlineExceeded, Error, NotFound, Unreachable, from_wire, to_wire
 from fdn.port import Port, Request
+from fdn.scopes.context import Context
 from fdn.services.actors.balancer import ActorBalancer
 from fdn.services.actors.declaration import ActorClass
 from fdn.services.actors.host import ActorHost

@@ -16,8 +16,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from tools import lines_real, mutants, raft_real
-from tools.sim import Run, Scenario, run
+from tools.sim import Run, Scenario, lines_real, mutants, raft_real, run
 from tools.sim.scenarios import SCENARIOS, STUDIES
 from tools.sim.study import Study, StudyRequest
 

@@ -14,7 +14,7 @@ import random
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
-from fdn.runtime.machine_load import RUNNABLE_PER_CORE
+from fdn.runtime.membership.machine_load import RUNNABLE_PER_CORE
 from fdn.topologies import overlay, swim
 from fdn.topologies.hyparview import HyParView, HyParViewSettings, Peer
 from fdn.topologies.identity import NodeId

@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from fdn.coordination.founding.rule import FoundingRule, obstacle_to_founding
-from fdn.runtime.joining import VACANT
-from fdn.runtime.view import Member, Standing
+from fdn.runtime.membership.joining import VACANT
+from fdn.runtime.membership.view import Member, Standing
 from fdn.settings import ConsensusSettings, Settings
 from tools.sim.faults import Crash, Cut, Fault, Pause, unleash
 from tools.sim.process import Process

@@ -23,7 +23,7 @@ from fdn.consensus.machine import (
     TxnResult,
     encode_command,
 )
-from fdn.coordination.lease import Lease, LeaseState
+from fdn.coordination.locks.lease import Lease, LeaseState
 from tools.sim.history import History
 from tools.sim.history import Operation as Noted
 from tools.sim.process import Process

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from fdn.consensus.storage.mark import Trust
-from fdn.services.streams.records import node_of
+from fdn.services.log.records import node_of
 from tools.sim.faults import KINDS, Crash, Cut, Fault, Pause, plan
 from tools.sim.simulation import Simulation
 from tools.sim.stream_watch import FAULTS_S, PUBLISHERS, READER, REGISTER, UID, StreamRun, store_names

@@ -12,12 +12,12 @@ import msgspec
 
 from fdn.consensus.storage.database import IN_MEMORY
 from fdn.consensus.storage.mark import Trust
-from fdn.services.streams.messages import CopyMessage, Submission
-from fdn.services.streams.placement import CopyHealth
-from fdn.services.streams.records import NewEvent, StreamRow, node_of
-from fdn.services.streams.replication import LogWrite, StreamCopy
+from fdn.services.log.messages import CopyMessage, Submission
+from fdn.services.log.placement import CopyHealth
+from fdn.services.log.records import NewEvent, StreamRow, node_of
+from fdn.services.log.replication import LogWrite, StreamCopy
+from fdn.services.log.store import StreamStore
 from fdn.services.streams.sequencer import Sequencer
-from fdn.services.streams.store import StreamStore
 from tools.sim.disk import DiskConditions, DiskOutcome, Journal
 from tools.sim.faults import Fault, unleash
 from tools.sim.latency import LogNormal

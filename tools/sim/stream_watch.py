@@ -5,10 +5,9 @@ from typing import Any, Final
 import msgspec
 
 from fdn.consensus.storage.mark import Trust
-from fdn.services.streams.placement import is_majority
-from fdn.services.streams.records import FOLDED, EventBatch, StreamPolicy, StreamRow, events_of, node_of
-from fdn.services.streams.sequencer import apply_changes
-from fdn.services.streams.store import StreamStore
+from fdn.services.log.placement import is_majority
+from fdn.services.log.records import FOLDED, EventBatch, StreamPolicy, StreamRow, apply_changes, events_of, node_of
+from fdn.services.log.store import StreamStore
 from tools.sim.report import Violation
 from tools.sim.simulation import Simulation
 

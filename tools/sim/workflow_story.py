@@ -13,11 +13,12 @@ import msgspec
 
 from fdn.services.tasks import messages
 from fdn.services.tasks.context import TaskContext
-from fdn.services.tasks.definition import TaskDefinition, define_task, define_workflow
-from fdn.services.tasks.flow import Flow
+from fdn.services.tasks.definition import TaskDefinition, define_task
 from fdn.services.tasks.records import SEPARATOR, StepRow
 from fdn.services.tasks.requests import NewTask, TaskEnd
 from fdn.services.tasks.values import pack_arguments
+from fdn.services.workflows.decorator import define_workflow
+from fdn.services.workflows.flow import Flow
 from tools.sim import faults
 from tools.sim.actor_world import LEADER
 from tools.sim.report import Figures, Violation

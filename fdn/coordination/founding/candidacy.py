@@ -13,7 +13,7 @@ passes fewer addresses once it has waited long enough for the others.
 from collections.abc import Collection, Mapping
 from typing import Final
 
-from fdn.runtime.view import Member
+from fdn.runtime.membership.view import Member
 from fdn.transports.channel import Channel
 
 __all__ = ("FoundingField",)

@@ -16,8 +16,8 @@ from collections.abc import Mapping
 
 from fdn._dataclass import dataclass
 from fdn.coordination.founding.candidacy import FoundingField
-from fdn.runtime.joining import VACANT
-from fdn.runtime.view import Member
+from fdn.runtime.membership.joining import VACANT
+from fdn.runtime.membership.view import Member
 from fdn.settings import Settings
 
 __all__ = ("FoundingDecision", "FoundingRule", "obstacle_to_founding")

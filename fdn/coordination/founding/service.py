@@ -9,9 +9,9 @@ from fdn.coordination.founding.joiners import joiners_of, mark_joiner
 from fdn.coordination.founding.own_address import is_own_address
 from fdn.coordination.founding.rivals import describe_groups
 from fdn.coordination.founding.rule import FoundingDecision, FoundingRule, obstacle_to_founding
-from fdn.runtime.identity import NodeIdentity
-from fdn.runtime.joining import coordination_endpoint
-from fdn.runtime.view import Member
+from fdn.runtime.membership.identity import NodeIdentity
+from fdn.runtime.membership.joining import coordination_endpoint
+from fdn.runtime.membership.view import Member
 from fdn.settings import Settings
 from fdn.transports.channel import Channel
 from fdn.transports.endpoint import Endpoint

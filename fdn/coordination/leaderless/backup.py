@@ -13,7 +13,7 @@ import msgspec
 from fdn.consensus.registers import Register
 from fdn.coordination.leaderless.part import LeaderlessPart
 from fdn.errors import Conflict, Error
-from fdn.runtime.backup_hooks import BackupRecord, BackupRun, PartBackup, paged
+from fdn.runtime.parts.backup_hooks import BackupRecord, BackupRun, PartBackup, paged
 
 __all__ = ("LeaderlessBackup",)
 

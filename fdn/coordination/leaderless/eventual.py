@@ -17,9 +17,9 @@ from fdn.consensus.storage import Forget as Erase
 from fdn.coordination.leaderless.objects import CrdtKind, ObjectUpdate
 from fdn.coordination.leaderless.replica import ForgetRemoved, Forgotten, Make, Replica, ReplicaEffect, RestoreEntry
 from fdn.errors import Overloaded
-from fdn.runtime.control_plane import ControlPlane
-from fdn.runtime.hybrid_clock import wall_ms_of
-from fdn.runtime.pump import CorePump
+from fdn.runtime.clocks.hybrid_clock import wall_ms_of
+from fdn.runtime.control.control_plane import ControlPlane
+from fdn.runtime.loops.pump import CorePump
 from fdn.settings import ReplicaSettings
 from fdn.topologies.anti_entropy import (
     AntiEntropyReceived,

@@ -18,7 +18,7 @@ from typing import Final
 
 import msgspec
 
-from fdn.runtime.hybrid_clock import wall_ms_of
+from fdn.runtime.clocks.hybrid_clock import wall_ms_of
 
 __all__ = ("THERE", "CrdtKind", "ObjectUpdate", "Parts", "StoredPart", "changed", "gone_since_ms", "shown")
 

@@ -23,12 +23,12 @@ from fdn.coordination.leaderless.rollback import ReplicaRollback
 from fdn.errors import ConfigError, Conflict, Error, Unreachable
 from fdn.parts import PartOf
 from fdn.problems import Problem
-from fdn.runtime.hand_over import PendingMove, StopSafety, heirs, is_retiring, no_heir
-from fdn.runtime.identity import COPIES_FILE
-from fdn.runtime.part import Part
-from fdn.runtime.request_fields import TIMEOUT_S, bytes_of, read
-from fdn.runtime.storage_thread import StorageThread
-from fdn.runtime.view import Member, NodeState, View
+from fdn.runtime.control.request_fields import TIMEOUT_S, bytes_of, read
+from fdn.runtime.loops.storage_thread import StorageThread
+from fdn.runtime.membership.identity import COPIES_FILE
+from fdn.runtime.membership.view import Member, NodeState, View
+from fdn.runtime.parts.hand_over import PendingMove, StopSafety, heirs, is_retiring, no_heir
+from fdn.runtime.parts.part import Part
 
 if TYPE_CHECKING:
     from fdn.kernel import Kernel

@@ -14,7 +14,7 @@ from fdn.consensus.registers import Ask, Copies, CopiesFull, Load, Operation, Qu
 from fdn.consensus.storage import Copy, Forget
 from fdn.coordination.leaderless.eventual import Keep
 from fdn.errors import BadRequest, Conflict, Error, NoQuorum, Overloaded
-from fdn.runtime.request_fields import TIMEOUT_S, bounded, read
+from fdn.runtime.control.request_fields import TIMEOUT_S, bounded, read
 from fdn.settings import ReplicaSettings
 from fdn.topologies.anti_entropy.tree import digest_of
 

@@ -16,7 +16,7 @@ import msgspec
 
 from fdn._dataclass import dataclass
 from fdn.coordination.leaderless.objects import CrdtKind, ObjectUpdate, StoredPart, changed, gone_since_ms, shown
-from fdn.runtime.hybrid_clock import HybridClock
+from fdn.runtime.clocks.hybrid_clock import HybridClock
 from fdn.topologies.anti_entropy import (
     AntiEntropy,
     AntiEntropyEffect,

@@ -5,7 +5,7 @@ from typing import Final, Literal, TypeAlias, get_args
 import msgspec
 
 from fdn.errors import BadRequest
-from fdn.runtime.send_options import SendOptions
+from fdn.runtime.data.send_options import SendOptions
 
 __all__ = ("DeliveryClass", "Promise", "promise")
 

@@ -12,7 +12,6 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from fdn._dataclass import dataclass
-from fdn.context import inherited_meta, scope_var
 from fdn.errors import BadRequest, DeadlineExceeded, NotFound, Overloaded, Unreachable
 from fdn.events.delivery.backoff import Backoff
 from fdn.events.delivery.causal import CausalPast
@@ -42,17 +41,18 @@ from fdn.events.delivery.window import DedupWindow
 from fdn.events.interests import QueueGroup
 from fdn.events.service import Events
 from fdn.handlers.dispatch import Dispatcher
-from fdn.handlers.workers import loop_pass
+from fdn.handlers.handler_tasks import loop_pass
 from fdn.messages.directory import Directory
 from fdn.messages.payloads import encode
 from fdn.messages.published import Published
-from fdn.runtime.data_links import DataLinks
-from fdn.runtime.data_plane import Origin, Ticket
-from fdn.runtime.facts import Fact
-from fdn.runtime.pausing import pause
-from fdn.runtime.send_options import node_of_key
-from fdn.runtime.sessions import Session
-from fdn.runtime.view import View
+from fdn.runtime.data.data_links import DataLinks
+from fdn.runtime.data.data_plane import Origin, Ticket
+from fdn.runtime.data.send_options import node_of_key
+from fdn.runtime.diagnostics.facts import Fact
+from fdn.runtime.links.sessions import Session
+from fdn.runtime.loops.pausing import pause
+from fdn.runtime.membership.view import View
+from fdn.scopes.context import inherited_meta, scope_var
 from fdn.settings import Settings
 from fdn.transports.channel import Channel
 from fdn.transports.parcel import Parcel

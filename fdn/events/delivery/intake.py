@@ -16,8 +16,8 @@ from fdn.events.service import Events
 from fdn.handlers.dispatch import Dispatcher
 from fdn.messages.payloads import encode
 from fdn.messages.receipt import Receipt
-from fdn.runtime.data_plane import Origin, Ticket
-from fdn.runtime.sessions import Session
+from fdn.runtime.data.data_plane import Origin, Ticket
+from fdn.runtime.links.sessions import Session
 from fdn.settings import DeliverySettings
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from fdn.events.delivery.frames import pack_handled
 from fdn.events.delivery.window import NumberRanges
 from fdn.messages.receipt import Receipt
-from fdn.runtime.sessions import Session
+from fdn.runtime.links.sessions import Session
 from fdn.transports.wire.envelope import Envelope
 
 __all__ = ("HandlingLedger",)

@@ -12,7 +12,7 @@ from fdn.events.delivery.sender import (
 from fdn.events.service import Events
 from fdn.handlers.dispatch import Dispatcher
 from fdn.messages.payloads import arrive
-from fdn.runtime.data_plane import NoTicket, Origin
+from fdn.runtime.data.data_plane import NoTicket, Origin
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
 __all__ = ("LocalDelivery",)

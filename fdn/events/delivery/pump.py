@@ -11,9 +11,9 @@ from fdn.errors import Unreachable
 from fdn.events.delivery.backoff import Backoff
 from fdn.events.delivery.consignment import CHANNELS
 from fdn.events.delivery.sender import Sender, Transmission, Way
-from fdn.runtime.data_links import DataLinks
-from fdn.runtime.link import Link
-from fdn.runtime.pausing import pause
+from fdn.runtime.data.data_links import DataLinks
+from fdn.runtime.links.link import Link
+from fdn.runtime.loops.pausing import pause
 from fdn.transports.transport import Connection
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 

@@ -20,8 +20,8 @@ from fdn.events.delivery.sender import Effect, GaveUp, MessageSettled, Reroute, 
 from fdn.events.delivery.unhandled import UnhandledCopies
 from fdn.messages.outcome import Outcome
 from fdn.messages.receipt import Receipt, attempt_of
-from fdn.runtime.facts import DeliveryGivenUp, Fact
-from fdn.runtime.send_options import NO_OPTIONS, node_of_key, options_from_wire
+from fdn.runtime.data.send_options import NO_OPTIONS, node_of_key, options_from_wire
+from fdn.runtime.diagnostics.facts import DeliveryGivenUp, Fact
 from fdn.settings import DeliverySettings
 from fdn.transports.wire.envelope import MetaKey
 

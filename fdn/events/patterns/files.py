@@ -9,7 +9,7 @@ from typing import Final, Literal, TypeVar
 import msgspec
 
 from fdn.errors import ConfigError
-from fdn.toml_file import read_toml
+from fdn.values.toml_file import read_toml
 
 __all__ = ("NamedSentence", "named_sentence", "read_sentences")
 

@@ -11,10 +11,10 @@ import logging
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple, Self
 
-from fdn.context import Context
 from fdn.errors import Error
 from fdn.events.patterns.grammar import PatternForm
 from fdn.events.patterns.matcher import PatternMatch, PatternMatcher
+from fdn.scopes.context import Context
 
 __all__ = ("PatternWatch", "report_losses")
 

@@ -6,10 +6,10 @@ import re
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple, NoReturn
 
-from fdn.durations import NO_LIMIT_S
 from fdn.errors import ConfigError
-from fdn.text import trim
-from fdn.units import AmbiguousValue, parse_duration, parse_long_duration, parse_number, parse_size
+from fdn.values.durations import NO_LIMIT_S
+from fdn.values.text import trim
+from fdn.values.units import AmbiguousValue, parse_duration, parse_long_duration, parse_number, parse_size
 
 __all__ = ("AmbiguousSentence", "FieldTest", "SentenceReader")
 

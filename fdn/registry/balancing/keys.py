@@ -2,15 +2,15 @@
 
 Mirrokni, Thorup and Zadimoghaddam, Consistent Hashing with Bounded Loads, 2018: nobody gets more than c times the mean;
 what is above it goes to the next one in the key's own order. They walk along a ring; here the order is that of
-rendezvous hashing, as for every other message with a key (`fdn.runtime.send_options`), so that a key has the same first
-instance with and without the bound, and there is no table to be made anew with each change.
+rendezvous hashing, as for every other message with a key (`fdn.runtime.data.send_options`), so that a key has the same
+first instance with and without the bound, and there is no table to be made anew with each change.
 """
 
 import math
 from typing import Final
 
 from fdn.registry.balancing.backend import Backend, Backends
-from fdn.runtime.send_options import Key, rank_by
+from fdn.runtime.data.send_options import Key, rank_by
 
 __all__ = ("LOAD_MAX", "backend_of_key")
 

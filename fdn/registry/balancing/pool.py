@@ -14,7 +14,7 @@ from fdn.registry.balancing.backend import Backend, Backends
 from fdn.registry.balancing.keys import backend_of_key
 from fdn.registry.balancing.outliers import ejected_s
 from fdn.registry.balancing.strategies import STRATEGIES
-from fdn.runtime.send_options import Key
+from fdn.runtime.data.send_options import Key
 from fdn.settings.policy import Policy
 
 __all__ = ("SHOWN_MAX", "Choice", "InstanceStats", "Pool", "Traits")

@@ -17,8 +17,8 @@ from fdn.registry.balancing.pool import Choice, Pool, Traits
 from fdn.registry.directory import RegistryDirectory
 from fdn.registry.index import Change
 from fdn.registry.instance import Instance
-from fdn.runtime.facts import Fact, InstanceEjected, InstanceReturned
-from fdn.runtime.view import EMPTY_VIEW, View
+from fdn.runtime.diagnostics.facts import Fact, InstanceEjected, InstanceReturned
+from fdn.runtime.membership.view import EMPTY_VIEW, View
 from fdn.settings.policy import Policy
 
 __all__ = ("Balancing",)

@@ -15,7 +15,6 @@ import msgspec
 from fdn._dataclass import dataclass
 from fdn.calls.caller import Caller
 from fdn.calls.retry import Retry, was_not_begun
-from fdn.context import scope_var
 from fdn.errors import DeadlineExceeded, Error, Overloaded, may_have_run, retry_needs_s
 from fdn.messages.directory import Route
 from fdn.messages.observers import instant
@@ -25,9 +24,10 @@ from fdn.registry.directory import RegistryDirectory
 from fdn.registry.resilience.breaker import BreakerState
 from fdn.registry.resilience.safeguard import Safeguard, SafeguardStats
 from fdn.registry.resilience.verdict import is_failure, may_repeat
-from fdn.runtime.facts import BreakerChanged, Fact
-from fdn.runtime.send_options import SendOptions
-from fdn.runtime.view import EMPTY_VIEW, View
+from fdn.runtime.data.send_options import SendOptions
+from fdn.runtime.diagnostics.facts import BreakerChanged, Fact
+from fdn.runtime.membership.view import EMPTY_VIEW, View
+from fdn.scopes.context import scope_var
 from fdn.settings.policy import Policy
 
 __all__ = ("Resilience", "ServiceStats", "ServicesStats")

@@ -11,10 +11,10 @@ import msgspec
 
 from fdn import __version__
 from fdn.registry.index import Change
-from fdn.runtime import facts
-from fdn.runtime.journal import AFTER_CRASH, AFTER_SILENCE, Journal
-from fdn.runtime.loaded_code import LOADED
-from fdn.runtime.view import View
+from fdn.runtime.diagnostics import facts
+from fdn.runtime.diagnostics.journal import AFTER_CRASH, AFTER_SILENCE, Journal
+from fdn.runtime.diagnostics.loaded_code import LOADED
+from fdn.runtime.membership.view import View
 from fdn.settings import Settings
 
 if TYPE_CHECKING:

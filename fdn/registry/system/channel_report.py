@@ -3,10 +3,10 @@
 from collections.abc import Mapping
 from typing import Any, Final
 
-from fdn.runtime.control_interface import ControlPlaneStats
-from fdn.runtime.data_plane import DataPlaneStats
-from fdn.runtime.governor import FlowStats
-from fdn.runtime.view import Member
+from fdn.runtime.control.control_interface import ControlPlaneStats
+from fdn.runtime.data.data_plane import DataPlaneStats
+from fdn.runtime.data.governor import FlowStats
+from fdn.runtime.membership.view import Member
 from fdn.transports.channel import Channel
 from fdn.transports.transport import ConnectionStats, ListenerStats
 

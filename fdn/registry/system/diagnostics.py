@@ -10,11 +10,11 @@ from typing import Any, Final
 
 from fdn.registry.system.channel_report import CHANNELS, channel_report
 from fdn.registry.system.round_trips import RTT, RoundTrips
-from fdn.runtime.control_plane import ControlPlane
-from fdn.runtime.control_requests import Answer
-from fdn.runtime.data_plane import DataPlaneStats
-from fdn.runtime.inspection import loop_state, source_lines, thread_stacks
-from fdn.runtime.loop_call import run_on
+from fdn.runtime.control.control_plane import ControlPlane
+from fdn.runtime.control.control_requests import Answer
+from fdn.runtime.data.data_plane import DataPlaneStats
+from fdn.runtime.diagnostics.inspection import loop_state, source_lines, thread_stacks
+from fdn.runtime.loops.loop_call import run_on
 from fdn.transports.channel import Channel
 from fdn.transports.offload import offload
 

@@ -15,10 +15,10 @@ import msgspec
 
 from fdn.errors import BadRequest, ConfigError
 from fdn.messages.offers import decode_offers
-from fdn.runtime.control_plane import ControlPlane
-from fdn.runtime.control_requests import Answer
-from fdn.runtime.sides import describe_side
-from fdn.runtime.view import View
+from fdn.runtime.control.control_plane import ControlPlane
+from fdn.runtime.control.control_requests import Answer
+from fdn.runtime.membership.sides import describe_side
+from fdn.runtime.membership.view import View
 from fdn.settings import Settings
 
 __all__ = ("answers",)

@@ -11,8 +11,8 @@ from typing import Any, Final, Protocol
 import msgspec
 
 from fdn.errors import BadRequest, Error, NotFound
-from fdn.runtime.loop_call import run_on
-from fdn.runtime.view import Member, View
+from fdn.runtime.loops.loop_call import run_on
+from fdn.runtime.membership.view import Member, View
 from fdn.transports.channel import Channel
 
 __all__ = ("RTT", "ControlSide", "RoundTrips")

@@ -3,13 +3,13 @@
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final
 
-from fdn.durations import Duration
 from fdn.errors import BadRequest
 from fdn.handle import Handle
-from fdn.runtime.control_requests import Answer
+from fdn.runtime.control.control_requests import Answer
+from fdn.values.durations import Duration
 
 if TYPE_CHECKING:
-    from fdn.runtime.control_plane import ControlPlane
+    from fdn.runtime.control.control_plane import ControlPlane
 
 __all__ = ("Topology", "topology_answers")
 
@@ -71,7 +71,7 @@ class Topology(Handle):
 
 def topology_answers(control: "ControlPlane") -> dict[str, Answer]:
     """The system requests `fdn.topology.*` by name, on the control plane's loop."""
-    from fdn.runtime.overlays import shape_named  # `Topology` is imported without the control plane
+    from fdn.runtime.membership.overlays import shape_named  # `Topology` is imported without the control plane
 
     async def change(payload: Any) -> dict[str, Any]:
         if not isinstance(payload, str):

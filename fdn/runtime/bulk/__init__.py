@@ -1,4 +1,4 @@
-"""Large messages of the cores in small pieces: the protocol `fdn.bulk`. Pure; `fdn.runtime.control_bulk` drives it.
+"""Large messages of the cores in small pieces: the protocol `fdn.bulk`. Pure; `control_bulk` drives it.
 
 The problem: a snapshot or an anti-entropy answer of megabytes, sent as one message on a connection that also carries
 heartbeats, holds these up for as long as it takes to leave. So it goes in pieces of 64 KiB, one of which is under way

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
-from fdn.context import Context, Scope, new_span, new_trace, scope_var
 from fdn.errors import BadRequest, Cancelled, Conflict, Corrupt, DeadlineExceeded, Error, Overloaded, VersionMismatch
+from fdn.scopes.context import Context, Scope, new_span, new_trace, scope_var
 from fdn.services.actors.context import TurnEffects
 from fdn.services.actors.instance import TurnInput
 from fdn.services.actors.messages import (

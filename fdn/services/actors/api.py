@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, TypeVar, o
 
 import msgspec
 
-from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest, Error, NoQuorum, NotFound, Unreachable
 from fdn.handle import Handle
 from fdn.messages.payloads import MISFITS, decoder_for, does_not_fit
@@ -18,6 +17,7 @@ from fdn.port import Port
 from fdn.services.actors.context import chain_var
 from fdn.services.actors.messages import ActorCall, CallOutcome, is_lost, pack, valid_key
 from fdn.services.actors.requests import ActorInfo, FindActorClass, ListActors, MoveActor, ShowActor, StopActor
+from fdn.values.durations import Duration, to_seconds
 
 if TYPE_CHECKING:
     from fdn.services.actors.declaration import ActorClass

@@ -14,7 +14,7 @@ from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Column, jsonable, note, printable
 from fdn.services.actors.requests import ListActors, MoveActor, ShowActor, StopActor
 from fdn.services.supervision.commands import tree
-from fdn.units import format_size
+from fdn.values.units import format_size
 
 __all__ = ("command",)
 

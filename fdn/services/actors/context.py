@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest, ConfigError
 from fdn.services.actors.messages import ActorAlarm, pack
+from fdn.values.durations import Duration, to_seconds
 
 if TYPE_CHECKING:
     from fdn.services.actors.declaration import ActorClass

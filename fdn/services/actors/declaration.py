@@ -7,15 +7,15 @@ from typing import Any
 
 import msgspec
 
-from fdn.context import Context
-from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest, ConfigError, Corrupt, VersionMismatch
 from fdn.handlers.services import valid_name
 from fdn.messages.payloads import MISFITS, PLAIN, decoder_for
 from fdn.parts import resolve
 from fdn.registry.matching import match_of
+from fdn.scopes.context import Context
 from fdn.services.actors.context import ActorContext
 from fdn.services.actors.messages import pack
+from fdn.values.durations import Duration, to_seconds
 
 __all__ = ("ActorClass", "ActorMethod", "declare")
 

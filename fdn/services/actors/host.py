@@ -14,9 +14,9 @@ from typing import Final, Protocol
 
 import msgspec
 
-from fdn.context import Context
 from fdn.errors import BadRequest, DeadlineExceeded, Error, NotFound, Overloaded, VersionMismatch
 from fdn.port import A, Request
+from fdn.scopes.context import Context
 from fdn.services.actors.activation import Activation
 from fdn.services.actors.api import CallIds
 from fdn.services.actors.context import TurnEffects

@@ -8,8 +8,8 @@ from typing import Any
 
 import msgspec
 
-from fdn.context import Context
 from fdn.errors import ConfigError
+from fdn.scopes.context import Context
 from fdn.services.actors.context import ActorContext, TurnEffects, chain_var
 from fdn.services.actors.declaration import ActorClass
 from fdn.services.actors.messages import pack

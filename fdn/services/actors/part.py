@@ -5,22 +5,23 @@ import contextvars
 import functools
 import heapq
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
 
 from fdn._dataclass import dataclass
-from fdn.context import Context
+from fdn.declarations import Declared
 from fdn.errors import BadRequest, Denied, Error, NotFound, Unreachable
 from fdn.messages.payloads import decoder_of
 from fdn.parts import PartOf
 from fdn.port import A, Request
 from fdn.problems import Problem
 from fdn.registry.description import Description
-from fdn.runtime.part import Part
-from fdn.runtime.responding import answers
-from fdn.runtime.view import View
+from fdn.runtime.control.responding import answers
+from fdn.runtime.membership.view import View
+from fdn.runtime.parts.part import Part
+from fdn.scopes.context import Context
 from fdn.services.actors.activation import Activation
 from fdn.services.actors.balancer import ActorBalancer
 from fdn.services.actors.declaration import ActorClass
@@ -99,8 +100,11 @@ class ActorsPart(Part):
         self._waits: dict[asyncio.Timeout, str] = {}  # for other nodes, by their id
         self.busy: Mapping[str, float] = self._balancer.busy
 
-    def serve(self, declared: ActorClass) -> dict[str, Any]:
-        """Add an app's actor class. Returns the options of the service through which callers reach it."""
+    async def declare(self, declarations: Sequence[ActorClass]) -> Iterable[Declared]:
+        return map(self._serve, declarations)
+
+    def _serve(self, declared: ActorClass) -> Declared:
+        """Add an app's actor class. Returns the service through which callers reach it."""
         host = self.hosts[declared.name] = ActorHost(declared, self._settings, self)
 
         def entry(method: str) -> Callable[..., Any]:
@@ -111,18 +115,18 @@ class ActorsPart(Part):
             run.__doc__ = getattr(declared.target, method).__doc__
             return run
 
-        return {
-            "name": declared.name,
-            "target": type(declared.target.__name__, (), {method: entry(method) for method in declared.methods})(),
-            "version": str(declared.version),
-            "capabilities": (_CAPABILITY,),
-            "concurrency": self._settings.calls_max,
-            "mailbox_max": None,
-            "threads": 0,
-            "description": Description(declared.name, weight=self._settings.weight),
-            "checks": (),
-            "retries": 0,
-        }
+        return Declared(
+            name=declared.name,
+            target=type(declared.target.__name__, (), {method: entry(method) for method in declared.methods})(),
+            version=str(declared.version),
+            capabilities=(_CAPABILITY,),
+            concurrency=self._settings.calls_max,
+            mailbox_max=None,
+            threads=0,
+            description=Description(declared.name, weight=self._settings.weight),
+            checks=(),
+            retries=0,
+        )
 
     def lead(self, table: Table) -> ActorLedger:
         """Return the tenant of a partition that this node has begun to lead."""

@@ -3,7 +3,6 @@
 from collections.abc import AsyncIterator
 from typing import Final
 
-from fdn.durations import Duration, to_seconds
 from fdn.errors import DeadlineExceeded, Unreachable
 from fdn.handle import Handle
 from fdn.port import Port
@@ -11,6 +10,7 @@ from fdn.problems import ProblemList
 from fdn.services.alerts.requests import (
     ListProblems,
 )
+from fdn.values.durations import Duration, to_seconds
 
 __all__ = ("ProblemReader",)
 

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 from fdn.coordination.backup import RowsBackup
-from fdn.runtime.backup_hooks import BackupRecord
+from fdn.runtime.parts.backup_hooks import BackupRecord
 from fdn.transports.offload import offload
 
 __all__ = ("AlertsBackup",)

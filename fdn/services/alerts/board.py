@@ -16,9 +16,9 @@ from msgspec.structs import replace
 
 from fdn.errors import Error
 from fdn.problems import Problem, ProblemList
-from fdn.runtime.journal import AFTER_CRASH
-from fdn.runtime.part import Part
-from fdn.runtime.view import View
+from fdn.runtime.diagnostics.journal import AFTER_CRASH
+from fdn.runtime.membership.view import View
+from fdn.runtime.parts.part import Part
 from fdn.services.alerts import outages
 from fdn.services.alerts.listing import AlertStanding, listed, merged
 from fdn.services.alerts.requests import (

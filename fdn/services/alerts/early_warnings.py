@@ -5,9 +5,9 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from fdn.problems import Problem
-from fdn.runtime.trends import rough_duration
+from fdn.runtime.parts.trends import rough_duration
 from fdn.services.alerts.trends import ResourceTrend
-from fdn.units import format_duration
+from fdn.values.units import format_duration
 
 __all__ = ("EarlyWarnings",)
 

@@ -10,8 +10,8 @@ import msgspec
 from fdn.errors import Error
 from fdn.events.patterns.sentences import AmbiguousSentence
 from fdn.problems import Problem
-from fdn.runtime.loop_call import run_on
-from fdn.runtime.part import Part
+from fdn.runtime.loops.loop_call import run_on
+from fdn.runtime.parts.part import Part
 from fdn.services.alerts import outages
 from fdn.services.alerts.board import ProblemBoard
 from fdn.services.alerts.ledger import Alert, AlertFinding, AlertLedger, finding_of

@@ -14,8 +14,8 @@ import math
 from typing import TYPE_CHECKING, Final
 
 from fdn.errors import Conflict, Error
-from fdn.runtime.part import Part
-from fdn.runtime.view import View
+from fdn.runtime.membership.view import View
+from fdn.runtime.parts.part import Part
 from fdn.services.alerts.delivery import AlertDelivery
 from fdn.services.alerts.evaluation import AlertEvaluator
 from fdn.services.alerts.roles import NotifierRole, succession

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.runtime.responding import answers
+from fdn.runtime.control.responding import answers
 from fdn.services.alerts.ledger import Alert, AlertLedger, AlertSilence
 from fdn.services.alerts.notifier import Notifier
 from fdn.services.alerts.requests import (

@@ -8,8 +8,8 @@ from typing import Final
 from fdn.messages.offers import decode_offers
 from fdn.problems import Problem
 from fdn.registry.instance import Health, Instance, instance_of, why_not
-from fdn.runtime.trends import rough_duration
-from fdn.runtime.view import Member, NodeState, View
+from fdn.runtime.membership.view import Member, NodeState, View
+from fdn.runtime.parts.trends import rough_duration
 from fdn.services.alerts.symptoms import broken_callees
 from fdn.services.alerts.vitals import Vitals
 

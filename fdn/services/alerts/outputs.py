@@ -22,7 +22,7 @@ from urllib.parse import SplitResult, quote, unquote, urlsplit
 import msgspec
 
 from fdn.errors import ConfigError
-from fdn.runtime.redaction import redacted, redacted_tree
+from fdn.runtime.diagnostics.redaction import redacted, redacted_tree
 from fdn.services.alerts.ledger import Alert, AlertEvent, finding
 from fdn.services.alerts.settings import AlertSettings
 

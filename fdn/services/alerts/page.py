@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import Mapping
 from typing import Any, Final
 
-from fdn.durations import to_seconds
 from fdn.services.alerts.requests import (
     AckAlerts,
     AlertHistory,
@@ -12,6 +11,7 @@ from fdn.services.alerts.requests import (
     SilenceAlerts,
 )
 from fdn.services.dashboard.details.queries import Parameters, SystemAsk, ask_typed, given, selection
+from fdn.values.durations import to_seconds
 
 __all__ = ("ACTIONS", "FEEDS")
 

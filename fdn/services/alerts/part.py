@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from fdn.errors import DeadlineExceeded, Unreachable
 from fdn.problems import Problem, ProblemList
-from fdn.runtime.part import Part
-from fdn.runtime.responding import answers, dispatch
-from fdn.runtime.view import View
+from fdn.runtime.control.responding import answers, dispatch
+from fdn.runtime.membership.view import View
+from fdn.runtime.parts.part import Part
 from fdn.services.alerts.reporter import VitalsReporter
 from fdn.services.alerts.requests import (
     BY_MAX,

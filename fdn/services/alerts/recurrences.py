@@ -7,11 +7,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from fdn.problems import Problem
-from fdn.runtime.journal import AFTER_CRASH, AFTER_SILENCE, ORDERED_TO_RESTART, JournalEntry
-from fdn.runtime.stall_watch import LoopStall
-from fdn.runtime.trends import Samples, counted, is_recurring, rough_duration
+from fdn.runtime.diagnostics.journal import AFTER_CRASH, AFTER_SILENCE, ORDERED_TO_RESTART, JournalEntry
+from fdn.runtime.diagnostics.stall_watch import LoopStall
+from fdn.runtime.parts.trends import Samples, counted, is_recurring, rough_duration
 from fdn.services.alerts.trends import GAP_MAX_S
-from fdn.units import format_duration
+from fdn.values.units import format_duration
 
 __all__ = ("MEMORY_S", "DroppedEvents", "crash_loops", "leader_changes", "loop_stalls")
 

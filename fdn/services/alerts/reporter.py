@@ -11,8 +11,8 @@ import msgspec
 from fdn.errors import Error
 from fdn.metrics.query import MetricSeries, MetricsQuery
 from fdn.problems import Problem
-from fdn.runtime.loop_call import run_on
-from fdn.runtime.redaction import redacted
+from fdn.runtime.diagnostics.redaction import redacted
+from fdn.runtime.loops.loop_call import run_on
 from fdn.services.alerts.early_warnings import EarlyWarnings
 from fdn.services.alerts.recurrences import MEMORY_S, DroppedEvents, crash_loops, leader_changes, loop_stalls
 from fdn.services.alerts.settings import AlertSettings

@@ -4,10 +4,10 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from fdn.durations import NO_LIMIT_S
 from fdn.parts import ADMIN
 from fdn.port import Request, request
 from fdn.problems import ProblemList
+from fdn.values.durations import NO_LIMIT_S
 
 __all__ = (
     "BY_MAX",

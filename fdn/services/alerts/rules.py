@@ -17,7 +17,7 @@ from fdn.metrics.readings import Labels
 from fdn.services.alerts.ledger import AlertFinding, finding
 from fdn.services.alerts.settings import BUILTIN, AlertSettings
 from fdn.services.alerts.terms import FUNCTIONS, read_term
-from fdn.units import format_duration
+from fdn.values.units import format_duration
 
 __all__ = ("MetricRule", "load_rules")
 

@@ -10,8 +10,8 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.coordination.decider import Decider
-from fdn.coordination.desired import DesiredRows, StoredRow
+from fdn.coordination.key_value.desired import DesiredRows, StoredRow
+from fdn.coordination.locks.decider import Decider
 from fdn.errors import Conflict, Corrupt, Error
 from fdn.services.alerts.ledger import AlertLedger
 

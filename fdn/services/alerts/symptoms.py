@@ -12,11 +12,11 @@ from typing import Final, NamedTuple
 
 from fdn.metrics.error_share import error_share
 from fdn.problems import Problem
-from fdn.runtime.trends import counted, rough_duration
+from fdn.runtime.parts.trends import counted, rough_duration
 from fdn.services.alerts.settings import AlertSettings
 from fdn.services.alerts.trends import BURN_WINDOWS_S
 from fdn.services.alerts.vitals import CallBatch, ServiceErrors, Vitals
-from fdn.units import format_duration, format_size
+from fdn.values.units import format_duration, format_size
 
 __all__ = ("broken_callees", "symptoms")
 

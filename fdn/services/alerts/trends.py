@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from typing import Final
 
-from fdn.runtime.trends import Samples
+from fdn.runtime.parts.trends import Samples
 
 __all__ = ("BURN_WINDOWS_S", "FULL", "GAP_MAX_S", "ErrorWindows", "ResourceTrend", "UsualSpeed")
 

@@ -17,7 +17,7 @@ from fdn.metrics.distribution import Distribution
 from fdn.metrics.error_share import CALLERS_FAULT
 from fdn.metrics.query import MetricSeries
 from fdn.problems import Problem
-from fdn.runtime.trends import Samples
+from fdn.runtime.parts.trends import Samples
 from fdn.services.alerts.trends import BURN_WINDOWS_S, GAP_MAX_S, ErrorWindows, ResourceTrend, UsualSpeed
 from fdn.services.metrics.process import process_readings
 

@@ -8,7 +8,7 @@ from typing import Final
 from fdn import __version__
 from fdn.coordination.backup import ConsensusBackup
 from fdn.errors import Conflict, Denied, Error
-from fdn.runtime.backup_hooks import VOID, BackupRecord, BackupRun
+from fdn.runtime.parts.backup_hooks import VOID, BackupRecord, BackupRun
 from fdn.services.backup.file import BLOCK_BYTES, framed, manifest_record
 from fdn.services.backup.requests import BackupItem, BackupManifest
 

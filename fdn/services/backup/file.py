@@ -18,7 +18,7 @@ import msgspec
 
 from fdn.consensus.storage.files import private_opener, sync, sync_folder
 from fdn.errors import ConfigError, Corrupt, Denied, VersionMismatch
-from fdn.runtime.backup_hooks import BackupRecord
+from fdn.runtime.parts.backup_hooks import BackupRecord
 from fdn.services.backup.requests import BackupManifest
 
 __all__ = (

@@ -11,15 +11,15 @@ from msgspec.structs import replace
 
 from fdn.consensus.storage.files import replace_file
 from fdn.coordination.backup import rows_of
-from fdn.coordination.desired import DesiredRow
+from fdn.coordination.key_value.desired import DesiredRow
 from fdn.errors import BadRequest, Conflict, Denied, Error, NotFound, Overloaded, VersionMismatch
 from fdn.parts import PartOf
 from fdn.problems import Problem
-from fdn.runtime.backup_hooks import BackupRun
-from fdn.runtime.control_requests import asking
-from fdn.runtime.part import Part
-from fdn.runtime.responding import answers
-from fdn.runtime.view import View
+from fdn.runtime.control.control_requests import asking
+from fdn.runtime.control.responding import answers
+from fdn.runtime.membership.view import View
+from fdn.runtime.parts.backup_hooks import BackupRun
+from fdn.runtime.parts.part import Part
 from fdn.services.backup import requests
 from fdn.services.backup.export import BackupExport
 from fdn.services.backup.requests import BackupStatus, LastBackup, UnfinishedRestore
@@ -169,7 +169,7 @@ class BackupPart(Part):
             if why.reason not in ("dead", "left"):
                 raise Conflict(f"node {name} does not answer", hint="see `fdn members`, and run the restore again")
         await self._restore_row.read(_TIMEOUT_S)  # begins consensus, which confirms a new cluster's version
-        if self.kernel.identity.confirmed and not self.kernel.identity.is_confirmed:
+        if self.kernel.identity.confirmed and not self.kernel.identity.may_write("0.2.0"):
             raise VersionMismatch("the cluster's upgrade is not confirmed", hint="run `fdn upgrade confirm` first")
 
     def _watch_restore(self) -> None:

@@ -8,10 +8,10 @@ from typing import Final
 import msgspec
 
 from fdn.coordination.backup import rows_of
-from fdn.coordination.counter import RESTORED_MIN
-from fdn.coordination.desired import DesiredRow, StoredRow
+from fdn.coordination.key_value.counter import RESTORED_MIN
+from fdn.coordination.key_value.desired import DesiredRow, StoredRow
 from fdn.errors import BadRequest, Conflict, Corrupt, NotFound
-from fdn.runtime.backup_hooks import KEYS, SHARED, VOID, BackupRun, is_named
+from fdn.runtime.parts.backup_hooks import KEYS, SHARED, VOID, BackupRun, is_named
 from fdn.services.backup.file import RecordParser, manifest_of
 from fdn.services.backup.requests import BackupItem, BeginRestore, UnfinishedRestore
 

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from fdn.coordination.desired import DesiredRow
+from fdn.coordination.key_value.desired import DesiredRow
 from fdn.errors import Error
 from fdn.problems import Problem
-from fdn.runtime.cron import Cron
-from fdn.runtime.trends import rough_duration
+from fdn.runtime.clocks.cron import Cron
+from fdn.runtime.parts.trends import rough_duration
 from fdn.services.backup.export import BackupExport
 from fdn.services.backup.file import BackupWriter, NewFile, read_passphrase
 from fdn.services.backup.requests import LastBackup

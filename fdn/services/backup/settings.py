@@ -38,6 +38,6 @@ class BackupSettings:
         if (self.every_s or self.cron) and not self.dir:
             raise ConfigError("scheduled backups need backup.dir", hint="name a directory", key="backup.dir")
         if self.cron:
-            from fdn.runtime.cron import Cron
+            from fdn.runtime.clocks.cron import Cron
 
             Cron(str(self.cron), str(self.timezone))  # the types are checked later

@@ -13,10 +13,10 @@ from typing import Any, Final
 import msgspec
 
 from fdn.messages.spans import trace_id_of
-from fdn.runtime.folded_stacks import FoldedStack, folded_stacks
-from fdn.runtime.gathering import ClusterQuery, gather
-from fdn.runtime.part import Part
-from fdn.runtime.request_fields import read
+from fdn.runtime.control.gathering import ClusterQuery, gather
+from fdn.runtime.control.request_fields import read
+from fdn.runtime.diagnostics.folded_stacks import FoldedStack, folded_stacks
+from fdn.runtime.parts.part import Part
 from fdn.topologies.identity import NodeId
 
 __all__ = ("BlackBoxPart",)

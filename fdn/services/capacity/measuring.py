@@ -10,7 +10,7 @@ from fdn.errors import Error
 from fdn.metrics.distribution import Distribution, bound
 from fdn.metrics.forecast import DAY_S
 from fdn.metrics.query import MetricSeries, MetricsQuery
-from fdn.runtime.loop_call import run_on
+from fdn.runtime.loops.loop_call import run_on
 from fdn.services.capacity.knee import InstanceShape, LoadSample, find_knee
 from fdn.services.capacity.plan import ROUGH_BELOW, STEP_S
 from fdn.services.capacity.requests import InstanceKnee

@@ -14,9 +14,9 @@ from fdn.errors import Error, NotFound
 from fdn.metrics.forecast import DAY_S
 from fdn.metrics.query import MetricPoint, MetricsQuery
 from fdn.parts import PartOf
-from fdn.runtime.part import Part
-from fdn.runtime.pausing import pause
-from fdn.runtime.responding import answers
+from fdn.runtime.control.responding import answers
+from fdn.runtime.loops.pausing import pause
+from fdn.runtime.parts.part import Part
 from fdn.services.capacity.measuring import INCOMING, own_knees
 from fdn.services.capacity.plan import STEP_S, WeeklyDemand, plan_service, weekly_demand
 from fdn.services.capacity.requests import CapacityReport, GetCapacity, InstanceKnee, MeasureKnees

@@ -4,7 +4,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from fdn.durations import Duration
 from fdn.handle import Handle
 from fdn.port import A, Port
 from fdn.services.code.outline import CodeDefinition
@@ -21,6 +20,7 @@ from fdn.services.code.requests import (
     ModuleVersion,
     SourceText,
 )
+from fdn.values.durations import Duration
 
 __all__ = ("SEARCH_TIMEOUT_S", "CodeIndex")
 

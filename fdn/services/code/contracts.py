@@ -12,7 +12,7 @@ import msgspec
 from fdn.declarations import AppContents
 from fdn.handlers.injection import given
 from fdn.messages.payloads import signature_of
-from fdn.runtime.loaded_code import module_name
+from fdn.runtime.diagnostics.loaded_code import module_name
 from fdn.services.code.shapes import ANY, ShapeField, WireShape, shape_of_type
 
 __all__ = ("Contract", "contracts_of", "definition_of")

@@ -9,7 +9,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from fdn.runtime.redaction import redacted_source
+from fdn.runtime.diagnostics.redaction import redacted_source
 from fdn.services.code.shapes import ANY, NONE, ShapeField, WireShape, shape_of_value
 
 __all__ = ("VERBS", "CallSite", "CodeDefinition", "ModuleOutline", "outline_of", "parsed", "stub_of")

@@ -4,7 +4,7 @@ import sys
 from collections.abc import Collection, Iterator
 from typing import TYPE_CHECKING, Any
 
-from fdn.runtime.loaded_code import LOADED, module_name
+from fdn.runtime.diagnostics.loaded_code import LOADED, module_name
 from fdn.services.code.contracts import Contract, contracts_of, definition_of
 from fdn.services.code.requests import NodeApps, SeenCall
 

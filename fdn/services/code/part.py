@@ -8,8 +8,8 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from fdn.errors import BadRequest, NotFound
-from fdn.runtime.part import Part
-from fdn.runtime.responding import answers
+from fdn.runtime.control.responding import answers
+from fdn.runtime.parts.part import Part
 from fdn.services.code import requests as asked
 from fdn.services.code.contracts import Contract
 from fdn.services.code.lookup import CodeLookup, clean_name, reaches, seen_callers

@@ -15,8 +15,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from fdn.errors import NotFound
-from fdn.runtime.loaded_code import LOADED, ModuleSource, read_source
-from fdn.runtime.redaction import redacted_source
+from fdn.runtime.diagnostics.loaded_code import LOADED, ModuleSource, read_source
+from fdn.runtime.diagnostics.redaction import redacted_source
 from fdn.services.code.outline import VERBS, ModuleOutline, outline_of, stub_of
 from fdn.services.code.requests import IndexShare, NodeModules, ReadModules, ReadSource, SearchShare, SourceText
 from fdn.services.code.settings import CodeSettings

@@ -12,7 +12,7 @@ from typing import Any, Final, TypeVar
 
 from fdn.errors import Error
 from fdn.port import Request
-from fdn.runtime.part import Part
+from fdn.runtime.parts.part import Part
 from fdn.services.code.outline import ModuleOutline
 from fdn.services.code.requests import CodeAnswer, IndexShare, ReadModules, SearchShare
 

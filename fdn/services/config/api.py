@@ -6,7 +6,6 @@ import logging
 from collections.abc import AsyncIterator, Collection, Mapping
 from typing import Any, Generic, TypeVar, cast
 
-from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest, ConfigError, Error
 from fdn.handle import Handle
 from fdn.port import A, Port
@@ -28,6 +27,7 @@ from fdn.services.config.requests import (
     SetConfig,
 )
 from fdn.services.config.schema import ConfigSchema, plain
+from fdn.values.durations import Duration, to_seconds
 
 __all__ = ("ClusterConfig", "ConfigRelease", "LiveConfig")
 

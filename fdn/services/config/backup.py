@@ -5,7 +5,7 @@ from collections.abc import Collection
 import msgspec
 
 from fdn.coordination.backup import RowsBackup, rows_of
-from fdn.runtime.backup_hooks import BackupRecord
+from fdn.runtime.parts.backup_hooks import BackupRecord
 from fdn.services.config.model import ConfigHead
 
 __all__ = ("ConfigBackup",)

@@ -12,7 +12,7 @@ import msgspec
 
 from fdn.metrics.distribution import Distribution, bound
 from fdn.services.config.settings import ConfigSettings
-from fdn.units import format_duration
+from fdn.values.units import format_duration
 
 __all__ = ("CallSample", "GroupComparison", "Samples", "compare", "pooled", "since")
 

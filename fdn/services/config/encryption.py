@@ -11,7 +11,7 @@ import re
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Final
 
-from fdn.coordination.desired import DesiredRows, SendToStore
+from fdn.coordination.key_value.desired import DesiredRows, SendToStore
 from fdn.errors import Unreachable
 from fdn.keys.files import KeyFile, StorageKey
 from fdn.keys.sealed import ENCRYPTED, ROWS, rows_in

@@ -17,7 +17,7 @@ from fdn.config_file import DEFAULT_FILES, Loaded, live_sections
 from fdn.consensus.storage.files import replace_file, verified, with_checksum
 from fdn.errors import ConfigError, Error
 from fdn.keys.files import StorageKey, read_key
-from fdn.runtime.fork import ForkGuard
+from fdn.runtime.loops.fork import ForkGuard
 from fdn.services.config.api import LiveConfig
 from fdn.services.config.declaring import Config
 from fdn.services.config.encryption import SecretCipher

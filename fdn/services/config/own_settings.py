@@ -12,8 +12,8 @@ from typing import Any, Final
 from fdn.config_file import checked_value, field_of
 from fdn.errors import ConfigError
 from fdn.keys.sealed import MASK
-from fdn.log_limit import ROOMS
-from fdn.runtime.redaction import redacted
+from fdn.runtime.diagnostics.log_limit import ROOMS
+from fdn.runtime.diagnostics.redaction import redacted
 from fdn.services.config.layers import Layers, LayerValue, stacked, tops
 from fdn.settings import Settings, setting_fields, value_of
 from fdn.settings.node import part_sections

@@ -6,7 +6,6 @@ import json
 from collections.abc import Mapping
 from typing import Any, Final
 
-from fdn.durations import to_seconds
 from fdn.errors import BadRequest, Conflict
 from fdn.services.config.requests import (
     ConfigDrift,
@@ -23,7 +22,8 @@ from fdn.services.config.requests import (
     SetConfig,
 )
 from fdn.services.dashboard.details.queries import Parameters, SystemAsk, ask_typed, given
-from fdn.units import parse_share
+from fdn.values.durations import to_seconds
+from fdn.values.units import parse_share
 
 __all__ = ("ACTIONS", "FEEDS")
 

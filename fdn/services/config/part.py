@@ -17,12 +17,12 @@ from fdn.keys.sealed import ROWS, masked
 from fdn.parts import PartOf
 from fdn.port import Request, plain
 from fdn.problems import Problem
-from fdn.runtime.control_requests import asking
-from fdn.runtime.hand_over import PendingMove, StopSafety, heirs, no_heir
-from fdn.runtime.part import Part
-from fdn.runtime.pausing import pause
-from fdn.runtime.request_fields import TIMEOUT_MAX_S
-from fdn.runtime.view import Member, View
+from fdn.runtime.control.control_requests import asking
+from fdn.runtime.control.request_fields import TIMEOUT_MAX_S
+from fdn.runtime.loops.pausing import pause
+from fdn.runtime.membership.view import Member, View
+from fdn.runtime.parts.hand_over import PendingMove, StopSafety, heirs, no_heir
+from fdn.runtime.parts.part import Part
 from fdn.services.config import requests
 from fdn.services.config.comparison import CallSample, Samples
 from fdn.services.config.encryption import EncryptedStore
@@ -57,7 +57,7 @@ class ConfigPart(Part):
         self.rng = random.Random(kernel.rng.getrandbits(64))
         self._holder: ConfigHolder = kernel.node._config_holder()
         self._holder.tree.saved.node = kernel.identity.name
-        self._holder.cipher.may_encrypt = lambda: kernel.identity.is_confirmed
+        self._holder.cipher.may_encrypt = lambda: kernel.identity.may_write("0.2.0")
         self._store = EncryptedStore(kernel.consensus.ask_store, self._holder.cipher, self._ask_keys)
         self._replica = replica = ConfigReplica(self, self._holder.tree, kernel.settings.section("config"))
         releaser = Releaser(replica)

@@ -9,7 +9,7 @@ import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from fdn.coordination.desired import DesiredRow
+from fdn.coordination.key_value.desired import DesiredRow
 from fdn.errors import BadRequest, ConfigError, Conflict, DeadlineExceeded, NoQuorum, NotFound, Overloaded, Unreachable
 from fdn.keys.sealed import ROWS, is_sealed, unseal
 from fdn.services.config.layers import nearest

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.coordination.desired import DesiredRow, DesiredRows
+from fdn.coordination.key_value.desired import DesiredRow, DesiredRows
 from fdn.errors import ConfigError
 from fdn.keys.sealed import ROWS, masked
 from fdn.services.config.comparison import Samples, since

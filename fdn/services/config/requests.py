@@ -4,10 +4,10 @@ from typing import Annotated, Any, Final, Literal, TypeAlias
 
 import msgspec
 
-from fdn.durations import NO_LIMIT_S
 from fdn.parts import Permission
 from fdn.port import A, Request, request
 from fdn.services.config.model import ConfigState, MergeConflict, ValueChange
+from fdn.values.durations import NO_LIMIT_S
 
 __all__ = (
     "ConfigDrift",

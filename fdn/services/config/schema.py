@@ -21,8 +21,8 @@ import msgspec.inspect
 from fdn.errors import ConfigError, Denied
 from fdn.keys.sealed import MASK, is_sealed, seal, unseal
 from fdn.services.config.declaring import Config, Secret, declared_subclasses, frozen
-from fdn.text import split_list, unquote
-from fdn.units import parse_duration, parse_long_duration, parse_number, parse_share, parse_size
+from fdn.values.text import split_list, unquote
+from fdn.values.units import parse_duration, parse_long_duration, parse_number, parse_share, parse_size
 
 __all__ = ("ConfigField", "ConfigSchema", "imported_sections", "plain")
 

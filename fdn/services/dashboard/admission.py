@@ -12,11 +12,11 @@ import secrets
 from collections.abc import Mapping, Sequence
 from typing import Final, Literal, NamedTuple
 
-from fdn.addresses import parse_listen
 from fdn.errors import ConfigError
 from fdn.keys.rules import split_comment
-from fdn.settings.dashboard import DashboardSettings
-from fdn.text_files import read_text
+from fdn.services.dashboard.settings import DashboardSettings
+from fdn.values.addresses import parse_listen
+from fdn.values.text_files import read_text
 
 __all__ = ("DashboardAdmission", "DashboardUser", "foreign_origin", "is_cross_site")
 

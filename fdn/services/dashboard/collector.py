@@ -16,12 +16,13 @@ import msgspec
 from fdn.errors import BadRequest, Overloaded
 from fdn.problems import ProblemList
 from fdn.registry.directory import RegistryDirectory
-from fdn.runtime.ask_all import ClusterAnswers, MissingAnswer
-from fdn.runtime.journal import JournalEntry
-from fdn.runtime.view import Member, View
+from fdn.runtime.control.ask_all import ClusterAnswers, MissingAnswer
+from fdn.runtime.diagnostics.journal import JournalEntry
+from fdn.runtime.membership.view import Member, View
 from fdn.services.dashboard.periods import PeriodFigures, TimeAxis, add_traffic, joined, most_moved
 from fdn.services.dashboard.retention import RetainedSteps
 from fdn.services.dashboard.samples import NodeSample, NodeUsage, SampleQuery, ServiceTraffic
+from fdn.services.dashboard.settings import DashboardSettings
 from fdn.services.dashboard.verdicts import (
     LEVELS,
     ProblemMarks,
@@ -32,7 +33,6 @@ from fdn.services.dashboard.verdicts import (
     status_of,
 )
 from fdn.services.journal.merging import merge_journals
-from fdn.settings.dashboard import DashboardSettings
 
 __all__ = ("OverviewCollector", "SampledCluster")
 

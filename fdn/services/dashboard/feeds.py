@@ -12,10 +12,10 @@ from typing import Any, Final
 
 from fdn.client.inbox import ClientEvent
 from fdn.client.scopes import handling
-from fdn.context import scope_var
 from fdn.errors import BadRequest, ConfigError, Error, NotFound, Overloaded
-from fdn.runtime.pausing import pause
-from fdn.runtime.redaction import redacted, redacted_tree
+from fdn.runtime.diagnostics.redaction import redacted, redacted_tree
+from fdn.runtime.loops.pausing import pause
+from fdn.scopes.context import scope_var
 from fdn.services.dashboard.pages import FEEDS
 from fdn.services.dashboard.sources import DashboardSource
 

@@ -12,10 +12,10 @@ import msgspec
 from fdn import __version__
 from fdn.metrics.query import DEPARTED, MetricsQuery
 from fdn.problems import ProblemList
-from fdn.runtime.ask_all import ClusterAnswers
-from fdn.runtime.part import Part
-from fdn.runtime.request_fields import read
-from fdn.runtime.view import View
+from fdn.runtime.control.ask_all import ClusterAnswers
+from fdn.runtime.control.request_fields import read
+from fdn.runtime.membership.view import View
+from fdn.runtime.parts.part import Part
 from fdn.services.dashboard.collector import OverviewCollector
 from fdn.services.dashboard.samples import NodeSample, SampleQuery, usage_of
 from fdn.services.metrics.part import MetricsPart

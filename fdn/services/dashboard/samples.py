@@ -8,7 +8,7 @@ import msgspec
 from fdn.metrics.distribution import Distribution
 from fdn.metrics.error_share import CALLERS_FAULT, error_share
 from fdn.metrics.query import MetricSeries
-from fdn.runtime.journal import JournalEntry
+from fdn.runtime.diagnostics.journal import JournalEntry
 
 __all__ = ("BUCKETS_JOINED", "NodeSample", "NodeUsage", "SampleQuery", "ServiceTraffic", "rounded", "usage_of")
 

@@ -14,14 +14,14 @@ import msgspec
 from aiohttp import web
 
 from fdn.errors import BadRequest, Denied, Error, NotFound, Overloaded
-from fdn.runtime.redaction import redacted
+from fdn.runtime.diagnostics.redaction import redacted
 from fdn.services.dashboard.admission import DashboardAdmission, DashboardUser, foreign_origin, is_cross_site
 from fdn.services.dashboard.feeds import FeedHub, as_error, merge_patch
 from fdn.services.dashboard.pages import ACTIONS, browser_files
+from fdn.services.dashboard.settings import DashboardSettings
 from fdn.services.dashboard.sources import ClientSource, DashboardSource
 from fdn.services.http.listener import HttpListener, is_this_machine, status_of
 from fdn.services.http.ports import open_first_free
-from fdn.settings.dashboard import DashboardSettings
 
 __all__ = ("DashboardServer", "serve_as_client")
 

@@ -7,9 +7,9 @@ from typing import Any, Final
 
 from fdn.problems import Problem, ProblemList
 from fdn.registry.instance import Instance
-from fdn.runtime.ask_all import MissingAnswer
-from fdn.runtime.trends import counted
-from fdn.runtime.view import Member, NodeState
+from fdn.runtime.control.ask_all import MissingAnswer
+from fdn.runtime.membership.view import Member, NodeState
+from fdn.runtime.parts.trends import counted
 
 __all__ = ("LEVELS", "ProblemMarks", "lost_instances", "needs_of", "node_row", "service_row", "status_of")
 

@@ -12,12 +12,12 @@ import msgspec
 from msgspec import Meta
 
 from fdn.errors import Conflict, Denied, Overloaded
-from fdn.log_ring import LOG_RING, clipped
-from fdn.runtime.folded_stacks import FoldedStack, folded_stacks
-from fdn.runtime.gathering import ClusterQuery, gather
-from fdn.runtime.part import Part
-from fdn.runtime.redaction import redacted, redacted_source
-from fdn.runtime.request_fields import read
+from fdn.runtime.control.gathering import ClusterQuery, gather
+from fdn.runtime.control.request_fields import read
+from fdn.runtime.diagnostics.folded_stacks import FoldedStack, folded_stacks
+from fdn.runtime.diagnostics.log_ring import LOG_RING, clipped
+from fdn.runtime.diagnostics.redaction import redacted, redacted_source
+from fdn.runtime.parts.part import Part
 from fdn.services.debug.profile import sample
 from fdn.services.debug.tap import CallTap
 from fdn.services.debug.values import CallCondition

@@ -11,9 +11,9 @@ import zlib
 from collections.abc import Mapping
 from typing import Final
 
-from fdn.log_ring import clipped
 from fdn.metrics.frames import current_frames
-from fdn.runtime.folded_stacks import Places, is_idle, places_of
+from fdn.runtime.diagnostics.folded_stacks import Places, is_idle, places_of
+from fdn.runtime.diagnostics.log_ring import clipped
 
 __all__ = ("flame_graph", "sample")
 

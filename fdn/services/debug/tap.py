@@ -8,8 +8,8 @@ from typing import Any
 
 import msgspec
 
-from fdn.context import scope_var
 from fdn.handlers.services import Method
+from fdn.scopes.context import scope_var
 from fdn.services.debug.values import CallCondition, shown
 
 __all__ = ("CallTap",)

@@ -17,8 +17,8 @@ from typing import Any, Final
 import msgspec
 
 from fdn.errors import BadRequest
-from fdn.log_ring import clipped
-from fdn.runtime.redaction import REDACTED
+from fdn.runtime.diagnostics.log_ring import clipped
+from fdn.runtime.diagnostics.redaction import REDACTED
 
 __all__ = ("CallCondition", "shown")
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
-from fdn.runtime.part import Part
+from fdn.runtime.parts.part import Part
 
 __all__ = ("CALLED", "DependenciesPart", "called")
 

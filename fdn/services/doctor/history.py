@@ -9,9 +9,9 @@ from collections.abc import Collection
 from typing import Any, Final
 
 from fdn.keys.sealed import MASK
-from fdn.log_ring import LogLine
-from fdn.runtime.journal import JournalEntry
-from fdn.runtime.redaction import redacted
+from fdn.runtime.diagnostics.journal import JournalEntry
+from fdn.runtime.diagnostics.log_ring import LogLine
+from fdn.runtime.diagnostics.redaction import redacted
 
 __all__ = ("journal_row", "log_row")
 

@@ -14,10 +14,10 @@ import msgspec
 from fdn import __version__
 from fdn.errors import Error
 from fdn.keys.sealed import MASK
-from fdn.log_ring import LOG_RING
-from fdn.runtime.part import Part
-from fdn.runtime.responding import answers
-from fdn.runtime.view import Member
+from fdn.runtime.control.responding import answers
+from fdn.runtime.diagnostics.log_ring import LOG_RING
+from fdn.runtime.membership.view import Member
+from fdn.runtime.parts.part import Part
 from fdn.services.doctor.history import journal_row, log_row
 from fdn.services.doctor.requests import ClusterCheckup, ExamineCluster, ExamineNode, KeyCheckup, NodeCheckup
 from fdn.services.metrics.process import process_readings

@@ -15,10 +15,10 @@ from typing import Any, Final, Protocol
 from fdn.calls.caller import Caller
 from fdn.calls.retry import Retry
 from fdn.calls.stream_calls import OpenCall, StreamCaller
-from fdn.context import forwarded_scope, scope_var
 from fdn.errors import Denied, Error, NotFound, Unreachable, may_have_run
 from fdn.messages.payloads import PLAIN, decode
-from fdn.runtime.send_options import SendOptions, clusters_of
+from fdn.runtime.data.send_options import SendOptions, clusters_of
+from fdn.scopes.context import forwarded_scope, scope_var
 from fdn.services.federation.summary import EXPORTS, GATES, Filter, Summary
 from fdn.settings.federation import FederationSettings
 

@@ -14,7 +14,6 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
-from fdn.context import current_meta
 from fdn.errors import DeadlineExceeded, Error, Unreachable, to_wire
 from fdn.events.queue import Gap
 from fdn.events.subscriptions import Event, Subscription, meta_to_forward
@@ -22,8 +21,9 @@ from fdn.handlers.jobs import STREAMED, CallJob
 from fdn.handlers.request_items import RequestItems
 from fdn.messages.offers import Offer
 from fdn.messages.payloads import PLAIN, decode, encode
-from fdn.runtime.facts import ClusterLinkDown, ClusterLinkUp, Fact
-from fdn.runtime.send_options import clusters_of
+from fdn.runtime.data.send_options import clusters_of
+from fdn.runtime.diagnostics.facts import ClusterLinkDown, ClusterLinkUp, Fact
+from fdn.scopes.context import current_meta
 from fdn.services.federation.crossing import Crossing
 from fdn.services.federation.gate import Here, ReverseGateway, WayBack, gate_of
 from fdn.services.federation.summary import EXPORTS, Exported, Summary, imported, may_pass

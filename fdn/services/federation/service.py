@@ -17,9 +17,9 @@ from fdn.events.subscriptions import Subscription
 from fdn.messages.offers import Offer, decode_offers
 from fdn.messages.payloads import PLAIN
 from fdn.parts import PartOf
-from fdn.runtime.loop_call import run_on
-from fdn.runtime.part import Part
-from fdn.runtime.view import NodeState, View
+from fdn.runtime.loops.loop_call import run_on
+from fdn.runtime.membership.view import NodeState, View
+from fdn.runtime.parts.part import Part
 from fdn.services.federation.stand_in import StandIn
 from fdn.services.federation.summary import EXPORTS, Summary, SummaryRequest, by_cluster, exported, summary
 from fdn.settings import Settings

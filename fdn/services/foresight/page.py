@@ -5,7 +5,7 @@ from typing import Any, Final
 from fdn.port import plain
 from fdn.services.dashboard.details.queries import Parameters, SystemAsk, ask_typed
 from fdn.services.foresight.requests import Findings, ListAdvice, ListAnomalies, ListForecasts
-from fdn.units import parse_long_duration
+from fdn.values.units import parse_long_duration
 
 __all__ = ("ACTIONS", "FEEDS")
 

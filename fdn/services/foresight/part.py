@@ -14,9 +14,9 @@ import msgspec
 
 from fdn.errors import Error, Overloaded
 from fdn.metrics.query import MetricSeries, MetricsQuery
-from fdn.runtime.part import Part
-from fdn.runtime.redaction import redacted
-from fdn.runtime.responding import answers
+from fdn.runtime.control.responding import answers
+from fdn.runtime.diagnostics.redaction import redacted
+from fdn.runtime.parts.part import Part
 from fdn.services.foresight import analysis, rules, signals
 from fdn.services.foresight.detectors import MEMORY_S, WARM_UP
 from fdn.services.foresight.requests import (

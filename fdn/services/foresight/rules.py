@@ -9,12 +9,12 @@ from typing import Final
 import msgspec
 
 from fdn.metrics.query import MetricSeries
-from fdn.runtime.stall_watch import LoopStall
-from fdn.runtime.trends import counted, rough_duration
+from fdn.runtime.diagnostics.stall_watch import LoopStall
+from fdn.runtime.parts.trends import counted, rough_duration
 from fdn.services.foresight.detectors import odd_siblings
 from fdn.services.foresight.requests import Advice
 from fdn.services.foresight.signals import is_handled
-from fdn.units import format_duration
+from fdn.values.units import format_duration
 
 __all__ = (
     "CLUSTER_METRICS",

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from fdn.metrics.frames import current_frames, frame_attribute
 from fdn.metrics.query import MetricSeries
-from fdn.runtime.folded_stacks import is_users
-from fdn.runtime.loop_call import run_on
+from fdn.runtime.diagnostics.folded_stacks import is_users
+from fdn.runtime.loops.loop_call import run_on
 from fdn.services.foresight.rules import PERIOD_S, InlineHandler, KeyLoad, NodeMeasures, WorkerLoad
 from fdn.services.foresight.signals import is_handled
 

@@ -2,7 +2,6 @@
 
 from typing import Final
 
-from fdn.durations import Duration
 from fdn.handle import Handle
 from fdn.port import Port
 from fdn.services.healing.requests import (
@@ -14,6 +13,7 @@ from fdn.services.healing.requests import (
     ReadHealingHistory,
     ReadHealingPlan,
 )
+from fdn.values.durations import Duration
 
 __all__ = ("Healing",)
 

@@ -11,7 +11,7 @@ from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import printable
 from fdn.port import plain
-from fdn.runtime.trends import rough_duration
+from fdn.runtime.parts.trends import rough_duration
 from fdn.services.healing.requests import (
     DisableHealing,
     EnableHealing,
@@ -21,7 +21,7 @@ from fdn.services.healing.requests import (
     ReadHealingPlan,
 )
 from fdn.services.healing.settings import REMEDY_KINDS, remedy_kinds
-from fdn.services.restart.commands import operator_name
+from fdn.services.upgrade.commands.restart import operator_name
 
 __all__ = ("command",)
 

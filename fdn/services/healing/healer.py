@@ -12,8 +12,8 @@ from msgspec.structs import asdict, replace
 
 from fdn.errors import Error
 from fdn.problems import Problem
-from fdn.runtime.part import Part
-from fdn.runtime.trends import rough_duration
+from fdn.runtime.parts.part import Part
+from fdn.runtime.parts.trends import rough_duration
 from fdn.services.alerts.requests import ListProblems
 from fdn.services.healing.planning import Situation, halt_problem, plan_of, process_of
 from fdn.services.healing.remedy import AUTHOR, Remedy

@@ -6,14 +6,14 @@ from pathlib import Path
 from typing import Final
 
 from fdn.errors import Conflict, Error
+from fdn.hosting.restarts import RESTARTERS
 from fdn.problems import Problem
-from fdn.restarts import RESTARTERS
-from fdn.runtime.journal import ORDERED_TO_RESTART, Journal
-from fdn.runtime.view import NodeState
+from fdn.runtime.diagnostics.journal import ORDERED_TO_RESTART, Journal
+from fdn.runtime.membership.view import NodeState
 from fdn.services.healing.planning import Situation, process_of
 from fdn.services.healing.remedy import AUTHOR, Remedy
 from fdn.services.healing.requests import HealingAction, HealingStep
-from fdn.services.restart.requests import CheckRestart, RestartNode
+from fdn.services.upgrade.requests import CheckRestart, RestartNode
 
 __all__ = ("RepairRemedy", "ReplaceRemedy", "RestartRemedy", "note_restart")
 

@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
-from fdn.coordination.desired import DesiredRows
+from fdn.coordination.key_value.desired import DesiredRows
 from fdn.errors import Conflict, Corrupt, Error, NoQuorum
+from fdn.hosting.restarts import RESTARTERS
 from fdn.parts import PartOf
 from fdn.problems import Problem
-from fdn.restarts import RESTARTERS
-from fdn.runtime.part import Part
-from fdn.runtime.responding import answers
-from fdn.runtime.view import Member, View
+from fdn.runtime.control.responding import answers
+from fdn.runtime.membership.view import Member, View
+from fdn.runtime.parts.part import Part
 from fdn.services.healing import requests
 from fdn.services.healing.healer import HealingLoop
 from fdn.services.healing.node_remedies import RepairRemedy, ReplaceRemedy, RestartRemedy, note_restart

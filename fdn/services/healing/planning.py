@@ -8,8 +8,8 @@ import msgspec
 from msgspec.structs import replace
 
 from fdn.problems import Problem
-from fdn.runtime.trends import rough_duration
-from fdn.runtime.view import Member
+from fdn.runtime.membership.view import Member
+from fdn.runtime.parts.trends import rough_duration
 from fdn.services.healing.requests import HealingAction, HealingPlan, HealingPolicy, HealingStep
 from fdn.services.healing.settings import HealingSettings
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from fdn.port import A, Request
 from fdn.problems import Problem
-from fdn.runtime.trends import rough_duration
+from fdn.runtime.parts.trends import rough_duration
 from fdn.services.healing.planning import Situation
 from fdn.services.healing.requests import HealingAction, HealingStep
 from fdn.services.healing.settings import HealingSettings

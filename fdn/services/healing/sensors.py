@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import Error
 from fdn.problems import Problem
-from fdn.runtime.trends import rough_duration
+from fdn.runtime.parts.trends import rough_duration
 from fdn.services.config.requests import ConfigDrift
 from fdn.services.healing.planning import process_of
 from fdn.services.healing.requests import ReportFrozen

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from fdn.errors import Error
 from fdn.messages.offers import decode_offers
 from fdn.problems import Problem
-from fdn.runtime.trends import rough_duration
+from fdn.runtime.parts.trends import rough_duration
 from fdn.services.config.requests import ConfigHistory, ConfigRelease, FixConfig, RollbackConfig
 from fdn.services.healing.planning import FRESH_S, Situation
 from fdn.services.healing.remedy import AUTHOR, Remedy

@@ -5,8 +5,8 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from fdn.coordination.decider import Decider
-from fdn.coordination.desired import DesiredRows, StoredRow
+from fdn.coordination.key_value.desired import DesiredRows, StoredRow
+from fdn.coordination.locks.decider import Decider
 from fdn.errors import Conflict, Corrupt
 from fdn.services.healing.requests import HealingAction, HealingPolicy
 from fdn.services.healing.settings import HealingSettings

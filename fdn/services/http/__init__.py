@@ -1,3 +1,3 @@
-"""What a node answers by HTTP to whoever does not speak fdn."""
+"""HTTP and DNS for programs that do not speak fdn: health probes, service discovery, and Consul's API."""
 
 __all__ = ()

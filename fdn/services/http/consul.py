@@ -14,7 +14,7 @@ import msgspec
 
 from fdn._dataclass import dataclass
 from fdn.registry.instance import Health
-from fdn.services.catalog import Catalog, CatalogEntry
+from fdn.services.http.catalog import Catalog, CatalogEntry
 
 __all__ = ("ConsulApi", "ConsulQuery", "ConsulRefusal")
 

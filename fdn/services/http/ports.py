@@ -4,9 +4,9 @@ import dataclasses
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from fdn.addresses import parse_listen
 from fdn.errors import Conflict
 from fdn.transports.endpoint import Endpoint
+from fdn.values.addresses import parse_listen
 
 __all__ = ("open_first_free",)
 

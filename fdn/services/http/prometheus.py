@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterable
 from typing import Any, Final
 
-from fdn.services.catalog import CatalogEntry
+from fdn.services.http.catalog import CatalogEntry
 
 __all__ = ("target_groups",)
 

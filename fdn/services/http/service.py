@@ -24,7 +24,7 @@ from aiohttp import web
 from fdn.errors import BadRequest, Error
 from fdn.parts import PARTS
 from fdn.registry.service import Registry
-from fdn.services.catalog import Catalog, entry_of
+from fdn.services.http.catalog import Catalog, entry_of
 from fdn.services.http.consul import ConsulApi, ConsulQuery, ConsulRefusal
 from fdn.services.http.listener import HttpListener, is_this_machine, status_of
 from fdn.services.http.prometheus import target_groups

@@ -7,7 +7,7 @@ from pathlib import Path
 import msgspec
 
 from fdn.consensus.storage.files import replace_file
-from fdn.runtime.journal import Journal, JournalEntry
+from fdn.runtime.diagnostics.journal import Journal, JournalEntry
 
 __all__ = ("JournalFile",)
 

@@ -5,7 +5,7 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.runtime.journal import JournalEntry
+from fdn.runtime.diagnostics.journal import JournalEntry
 
 __all__ = ("merge_journals",)
 

@@ -8,11 +8,11 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from fdn.runtime.gathering import ClusterQuery, gather
-from fdn.runtime.journal import JournalEntry
-from fdn.runtime.part import Part
-from fdn.runtime.pausing import pause
-from fdn.runtime.request_fields import read
+from fdn.runtime.control.gathering import ClusterQuery, gather
+from fdn.runtime.control.request_fields import read
+from fdn.runtime.diagnostics.journal import JournalEntry
+from fdn.runtime.loops.pausing import pause
+from fdn.runtime.parts.part import Part
 from fdn.services.journal.file import JournalFile
 from fdn.services.journal.merging import merge_journals
 from fdn.transports.offload import offload

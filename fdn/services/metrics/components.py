@@ -14,7 +14,7 @@ from fdn.parts import PARTS, resolve
 
 if TYPE_CHECKING:
     from fdn.consensus.claims import ClaimQueue
-    from fdn.coordination.claim_ages import ClaimAges
+    from fdn.coordination.locks.claim_ages import ClaimAges
     from fdn.kernel import Kernel
 
 __all__ = ("ON_OCCASION", "ChannelTotals", "control_readings", "data_readings", "recorded_readings", "refolded")

@@ -20,12 +20,12 @@ from fdn.metrics.query import READ, MetricSeries, MetricsQuery, MetricsResult
 from fdn.metrics.readings import Labels, MetricValues, Readings, change
 from fdn.metrics.settings import MetricsSettings
 from fdn.parts import PARTS, PartOf
-from fdn.runtime.loop_call import run_on
-from fdn.runtime.part import Part
-from fdn.runtime.pausing import pause
-from fdn.runtime.redaction import redacted
-from fdn.runtime.request_fields import bounded, read
-from fdn.runtime.view import NodeState, View
+from fdn.runtime.control.request_fields import bounded, read
+from fdn.runtime.diagnostics.redaction import redacted
+from fdn.runtime.loops.loop_call import run_on
+from fdn.runtime.loops.pausing import pause
+from fdn.runtime.membership.view import NodeState, View
+from fdn.runtime.parts.part import Part
 from fdn.services.metrics.components import ChannelTotals, control_readings, data_readings, recorded_readings, refolded
 from fdn.services.metrics.departed import ADOPT, KEPT_S, DepartedHistories, DepartedHistory, newest_within
 from fdn.services.metrics.history import DETAIL_S, MetricsHistory

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from aiohttp import web
 
-from fdn.addresses import parse_listen
 from fdn.errors import BadRequest, Denied, Unreachable
 from fdn.metrics.query import MetricSeries, MetricsQuery, MetricsResult
 from fdn.services.metrics.exposition import PROTOBUF, TEXT, as_protobuf, as_text, with_coverage
 from fdn.services.metrics.otlp import as_otlp
 from fdn.transports.offload import offload
+from fdn.values.addresses import parse_listen
 
 if TYPE_CHECKING:
     from fdn.kernel import Kernel

@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from fdn._dataclass import dataclass
-from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest, ConfigError
 from fdn.handlers.services import valid_name
 from fdn.messages.payloads import decoder_for
+from fdn.values.durations import Duration, to_seconds
 
 __all__ = ("DeclaredModel", "DeclaredVote", "WeightSource", "declare_model", "declare_vote", "share_of")
 

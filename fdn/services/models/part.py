@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from fdn.context import Context
 from fdn.errors import ConfigError, Denied, NotFound, Unreachable
 from fdn.handlers.services import Service
 from fdn.parts import PartOf
 from fdn.problems import Problem
 from fdn.registry.description import Description
 from fdn.registry.versions import version_of
-from fdn.runtime.part import Part
-from fdn.runtime.responding import answers
+from fdn.runtime.control.responding import answers
+from fdn.runtime.parts.part import Part
+from fdn.scopes.context import Context
 from fdn.services.models import placement
 from fdn.services.models.declaration import DeclaredModel, DeclaredVote, share_of
 from fdn.services.models.placement import MODEL_LABEL, Placed
@@ -76,18 +76,23 @@ class ModelsPart(Part):
 
     def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
         super().__init__(kernel, declared)
+        self._declarations: list[DeclaredModel | DeclaredVote] = []
         self._settings = kernel.settings.section("models")
         self._routers: dict[str, Router] = {}
         self._hosted: dict[tuple[str, str], _Hosted] = {}
         self._timer: asyncio.TimerHandle | None = None
 
-    def add(self, declarations: Sequence[DeclaredModel | DeclaredVote]) -> None:
+    async def declare(self, declarations: Sequence[DeclaredModel | DeclaredVote]) -> tuple[()]:
+        self._declarations += declarations
+        return ()
+
+    async def on_declared(self) -> None:
         """Serve the models and votes of the node's apps, before the node is ready.
 
         Raises:
             ConfigError: A name is taken, or two versions of a model do not fit together.
         """
-        models = [it for it in declarations if isinstance(it, DeclaredModel)]
+        models = [it for it in self._declarations if isinstance(it, DeclaredModel)]
         if models and not self._hosted:
             self._serve("fdn.replica", _ReplicaService(self._find), system=True)
         for name in dict.fromkeys(it.name for it in models):
@@ -102,7 +107,7 @@ class ModelsPart(Part):
             for model in versions:
                 self._host(model, router)
             self._publish(name)
-        for vote in declarations:
+        for vote in self._declarations:
             if isinstance(vote, DeclaredVote):
                 self._serve(vote.name, self._voter(vote))
 

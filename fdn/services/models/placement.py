@@ -11,7 +11,7 @@ from typing import Final
 
 from fdn._dataclass import dataclass
 from fdn.registry.instance import Instance
-from fdn.runtime.send_options import rank_by
+from fdn.runtime.data.send_options import rank_by
 
 __all__ = (
     "MODEL_LABEL",

@@ -12,11 +12,11 @@ import math
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from fdn.context import Context, headers
 from fdn.errors import BadRequest, DeadlineExceeded, Error, NotFound, Unreachable
 from fdn.failures import message_of
 from fdn.messages.payloads import decoder_for
-from fdn.runtime.send_options import Key, node_of_key, rank_by
+from fdn.runtime.data.send_options import Key, node_of_key, rank_by
+from fdn.scopes.context import Context, headers
 from fdn.services.models.placement import STATES, Placed, cost_of, placements, traffic_shares, versions_in_order
 from fdn.services.models.replica import ModelReplica
 from fdn.services.models.requests import Inference, InferenceReply

@@ -12,15 +12,15 @@ from typing import Any, Final, cast
 import msgspec
 
 from fdn.errors import Conflict, NotFound, NotLeader
-from fdn.runtime.backup_hooks import SHARED, BackupRecord, BackupRow, BackupRun, PartBackup, paged
+from fdn.runtime.parts.backup_hooks import SHARED, BackupRecord, BackupRow, BackupRun, PartBackup, paged
+from fdn.services.log.backup import LogAsk, LogBackupServer, LogsBackup, each_of
+from fdn.services.log.holder import CopyHolder
+from fdn.services.log.records import StreamRow
 from fdn.services.partitions.led import LedPartition
 from fdn.services.partitions.outbox import OUTBOX
 from fdn.services.partitions.part import PartitionsPart
 from fdn.services.partitions.requests import NAMES, AwaitPartitions, CreatePartitions
 from fdn.services.partitions.store import PartitionStore
-from fdn.services.streams.holder import CopyHolder
-from fdn.services.streams.log_backup import LogAsk, LogBackupServer, LogsBackup, each_of
-from fdn.services.streams.records import StreamRow
 
 __all__ = ("PartitionBackupServer", "PartitionsBackup", "TenantBackup")
 

@@ -8,11 +8,11 @@ from typing import Final
 import msgspec
 
 from fdn.errors import BadRequest, Error, Overloaded, Unreachable
+from fdn.services.log.batch_table import ROW_BYTES
+from fdn.services.log.records import EventBatch
+from fdn.services.log.replication import StreamCopy
 from fdn.services.partitions.overlay import RowOverlay, StoredRows
 from fdn.services.partitions.store import is_volatile
-from fdn.services.streams.batch_table import ROW_BYTES
-from fdn.services.streams.records import EventBatch
-from fdn.services.streams.replication import StreamCopy
 
 __all__ = ("WRITE_BYTES_MAX", "LedPartition")
 

@@ -7,7 +7,7 @@ from typing import Any, Final, Generic, TypeVar
 
 import msgspec
 
-from fdn.services.streams.messages import StreamMessage
+from fdn.services.log.messages import StreamMessage
 
 __all__ = ("MessageBatcher", "PartitionMessage", "ReadRowPage", "TenantAnswers", "TenantAsk", "TenantAsks")
 

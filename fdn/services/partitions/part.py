@@ -2,23 +2,38 @@
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterator
+import functools
+from collections.abc import Callable, Coroutine, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from fdn._dataclass import dataclass
 from fdn.consensus.storage.database import IN_MEMORY
-from fdn.errors import Error, NotFound, NotLeader, Unreachable, to_wire
+from fdn.errors import BadRequest, Error, NotFound, NotLeader, Overloaded, Unreachable, to_wire
 from fdn.parts import PartOf
 from fdn.problems import Problem
-from fdn.runtime.hand_over import StopSafety
-from fdn.runtime.responding import answers
-from fdn.runtime.view import View
-from fdn.services.partitions.asking import TenantAsker
+from fdn.runtime.control.responding import answers
+from fdn.runtime.membership.view import View
+from fdn.runtime.parts.hand_over import StopSafety
+from fdn.services.log.holder import CopyHolder
+from fdn.services.log.leader_requests import LeaderRequests
+from fdn.services.log.logs import LogsPart
+from fdn.services.log.messages import CopyMessage, LeaderAnswer, LeaderRequest
+from fdn.services.log.placement import CopyHealth
+from fdn.services.log.problems import outage, shortfall, store_problems
+from fdn.services.log.records import StreamRow, node_of
+from fdn.services.log.replication import StreamCopy
 from fdn.services.partitions.hosting import TenantHost
-from fdn.services.partitions.led import LedPartition
-from fdn.services.partitions.messages import PartitionMessage, ReadRowPage, TenantAnswers, TenantAsks
+from fdn.services.partitions.led import WRITE_BYTES_MAX, LedPartition
+from fdn.services.partitions.messages import (
+    MessageBatcher,
+    PartitionMessage,
+    ReadRowPage,
+    TenantAnswers,
+    TenantAsk,
+    TenantAsks,
+)
 from fdn.services.partitions.placement import adjusted_health
 from fdn.services.partitions.problems import copy_problems, tenant_problems
 from fdn.services.partitions.requests import (
@@ -35,13 +50,6 @@ from fdn.services.partitions.snapshots import RowPageReceiver
 from fdn.services.partitions.steward import PartitionSteward
 from fdn.services.partitions.store import FILE, PartitionStore, is_volatile
 from fdn.services.partitions.tenant import Table, Tenant
-from fdn.services.streams.holder import CopyHolder
-from fdn.services.streams.logs import LogsPart
-from fdn.services.streams.messages import CopyMessage, LeaderAnswer, LeaderRequest
-from fdn.services.streams.placement import CopyHealth
-from fdn.services.streams.problems import outage, shortfall, store_problems
-from fdn.services.streams.records import StreamRow, node_of
-from fdn.services.streams.replication import StreamCopy
 from fdn.transports.wire.envelope import NIL
 
 if TYPE_CHECKING:
@@ -51,6 +59,7 @@ __all__ = ("PartitionStats", "PartitionsPart")
 
 _INFO_S: Final = 3.0
 _GONE: Final = ("dead", "left")
+_WINDOW_BYTES: Final = 8 * 1024 * 1024  # of unanswered requests for one partition; further requests wait
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,8 +94,12 @@ class PartitionsPart(LogsPart[LedPartition]):
         self.on_leader: list[Callable[[int], None]] = []
         self.is_created = False
         limit = self.settings.requests_max
-        self._asker = TenantAsker(self._loop, limit, self._send, self.watch.doubt, self.why_late)
-        self._host = TenantHost(self._loop, self._node, limit, self._tenant, self._send, self._asker.ask, self._spawn)
+        self._batcher: MessageBatcher[TenantAsk] = MessageBatcher(
+            self._loop, lambda node, asks: self._send(node, TenantAsks(asks))
+        )
+        late = functools.partial(self._late, hint="see `fdn partition ls` and `fdn problems`")
+        self._asks = LeaderRequests(self._loop, self.leader_of, self._send_ask, self.watch.doubt, late, _WINDOW_BYTES)
+        self._host = TenantHost(self._loop, self._node, limit, self._tenant, self._send, self._ask_tenant, self._spawn)
         self._steward = PartitionSteward(self)
         self._creating: asyncio.Task[None] | None = None
         folder = kernel.identity.folder
@@ -100,7 +113,7 @@ class PartitionsPart(LogsPart[LedPartition]):
         self._spawn(self._steward.run())
 
     async def close(self) -> None:
-        self._asker.close(self._stopped)
+        self._asks.close(self._stopped)
         await super().close()
 
     def is_safe_to_stop(self) -> StopSafety:
@@ -116,7 +129,7 @@ class PartitionsPart(LogsPart[LedPartition]):
         holder = self._holder
         held = (len(holder.copies), len(holder.led)) if holder else (0, 0)
         disk = (holder.disk.syncs, holder.disk.used_bytes) if holder else (0, 0)
-        return PartitionStats(*held, len(self._asker), self._messages_sent, *disk, self._snapshots.pages)
+        return PartitionStats(*held, len(self._asks), self._messages_sent, *disk, self._snapshots.pages)
 
     # -- for tenants
 
@@ -143,7 +156,24 @@ class PartitionsPart(LogsPart[LedPartition]):
         if not self.is_created and (self._creating is None or self._creating.done()):
             self._creating = self._spawn(self._create())
         timeout_s = self.kernel.settings.calls.timeout_s if timeout is None else timeout
-        return await self._asker.ask(partition, tenant, request, timeout_s)
+        return await self._ask_tenant(partition, tenant, request, timeout_s)
+
+    def _ask_tenant(
+        self, partition: int, tenant: str, request: bytes | list[bytes], timeout_s: float
+    ) -> Coroutine[Any, Any, bytes]:
+        size = sum(map(len, request)) if isinstance(request, list) else len(request)
+        if size > WRITE_BYTES_MAX:
+            text = f"a request of {size} bytes exceeds the limit of {WRITE_BYTES_MAX}"
+            raise BadRequest(text, hint="send less at once")
+        if len(self._asks) >= self.settings.requests_max:
+            text = f"this node waits for streaming.requests_max={self.settings.requests_max} answers of partitions"
+            raise Overloaded(text, hint="send less at once")
+        message = TenantAsk(self._asks.next_number(), partition, 0, tenant, request)
+        return self._asks.ask(NAMES[partition], message, size, timeout_s)
+
+    def _send_ask(self, node: str, message: TenantAsk, size: int) -> None:
+        message.epoch = self.catalog.row(NAMES[message.partition]).epoch
+        self._batcher.add(node, message, size)
 
     def leader_of(self, name: int | str) -> str:
         """Return the node id of a partition's leader, or an empty string."""
@@ -228,7 +258,7 @@ class PartitionsPart(LogsPart[LedPartition]):
     async def _create(self) -> None:
         await self._until_ready()
         self._has_logs.set()
-        await self._steward.create(lambda: len(self._asker) > 0)
+        await self._steward.create(lambda: len(self._asks) > 0)
 
     async def _tenant(self, name: str) -> Callable[[Table], Tenant]:
         part = await self.kernel.load(name) if name in self.kernel.parts.declared else None
@@ -252,7 +282,7 @@ class PartitionsPart(LogsPart[LedPartition]):
         super()._on_row(former, row)
         self.is_created = all(it.uid for it in self.rows())
         if (row.uid, row.epoch, row.leader) != (former.uid, former.epoch, former.leader):
-            self._asker.on_row(row)
+            self._asks.on_leader(row.name)
             if row.leader and node_of(row.leader) != self._node:
                 self._host.on_other_leader(int(row.name), row.epoch)
             for callback in self.on_leader if row.leader else ():
@@ -277,7 +307,8 @@ class PartitionsPart(LogsPart[LedPartition]):
             for ask in message.asks:
                 self._host.on_ask(sender, ask)
         elif isinstance(message, TenantAnswers):
-            self._asker.on_answers(sender, message)
+            for number, result in message.answers:
+                self._asks.on_answer(sender, number, result, result if isinstance(result, dict) else None)
         else:
             super()._on_message(sender, message)
 

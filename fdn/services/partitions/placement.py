@@ -5,9 +5,9 @@ from collections.abc import Collection, Sequence
 
 from msgspec.structs import replace
 
+from fdn.services.log.placement import COPIES_DEFAULT, CopyHealth, is_majority
+from fdn.services.log.records import StreamPolicy, StreamRow, node_of
 from fdn.services.partitions.store import is_volatile
-from fdn.services.streams.placement import COPIES_DEFAULT, CopyHealth, is_majority
-from fdn.services.streams.records import StreamPolicy, StreamRow, node_of
 
 __all__ = ("adjusted_health", "first_row", "is_wrecked", "next_hand_over")
 

@@ -4,8 +4,8 @@ from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Final
 
 from fdn.problems import Problem
+from fdn.services.log.problems import outage, shortfall
 from fdn.services.partitions.hosting import HostedPartition
-from fdn.services.streams.problems import outage, shortfall
 
 if TYPE_CHECKING:
     from fdn.services.partitions.part import PartitionsPart

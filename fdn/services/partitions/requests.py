@@ -6,8 +6,8 @@ import msgspec
 
 from fdn.parts import ADMIN, MEMBERS, Permission
 from fdn.port import Request, request
+from fdn.services.log.records import StreamRow
 from fdn.services.partitions.tenant import PARTITIONS
-from fdn.services.streams.records import StreamRow
 
 __all__ = (
     "NAMES",

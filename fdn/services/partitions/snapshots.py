@@ -12,12 +12,12 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final
 
 from fdn.errors import Error
+from fdn.services.log.holder import CopyHolder
+from fdn.services.log.messages import CopyMessage, Replicate
+from fdn.services.log.replication import StreamCopy
 from fdn.services.partitions.led import LedPartition
 from fdn.services.partitions.messages import ReadRowPage
 from fdn.services.partitions.store import CheckedRow, PartitionStore
-from fdn.services.streams.holder import CopyHolder
-from fdn.services.streams.messages import CopyMessage, Replicate
-from fdn.services.streams.replication import StreamCopy
 
 __all__ = ("RowPageReceiver",)
 

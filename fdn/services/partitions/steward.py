@@ -8,12 +8,12 @@ from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, Final
 
 from fdn.errors import Denied, Error, NoQuorum
+from fdn.services.log.placement import recovered
+from fdn.services.log.records import StreamRow
 from fdn.services.partitions.led import LedPartition
 from fdn.services.partitions.placement import first_row, is_wrecked, next_hand_over
 from fdn.services.partitions.requests import NAMES, AwaitPartitions, CreatePartitions
 from fdn.services.partitions.store import is_volatile
-from fdn.services.streams.placement import recovered
-from fdn.services.streams.records import StreamRow
 
 if TYPE_CHECKING:
     from fdn.services.partitions.part import PartitionsPart

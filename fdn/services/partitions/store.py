@@ -19,10 +19,10 @@ from msgspec.structs import replace
 
 from fdn.consensus.storage.database import IN_MEMORY, open_database, open_reader
 from fdn.errors import BadRequest, Corrupt, Unreachable
-from fdn.services.streams.checksums import LogRecord
-from fdn.services.streams.records import EventBatch, Incident, LogBase, StreamRow
-from fdn.services.streams.replication import LogWrite
-from fdn.services.streams.store import StreamStore
+from fdn.services.log.checksums import LogRecord
+from fdn.services.log.records import EventBatch, Incident, LogBase, StreamRow
+from fdn.services.log.replication import LogWrite
+from fdn.services.log.store import StreamStore
 
 __all__ = ("FILE", "CheckedRow", "PartitionStore", "RowReader", "is_volatile")
 

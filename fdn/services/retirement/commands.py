@@ -16,7 +16,7 @@ from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import note
 from fdn.errors import Conflict, DeadlineExceeded, Error, Unreachable, VersionMismatch, from_wire
-from fdn.runtime.view import FIRST_VERSION
+from fdn.runtime.membership.view import FIRST_VERSION
 
 if TYPE_CHECKING:
     from fdn.sync import Client

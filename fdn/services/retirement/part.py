@@ -13,9 +13,9 @@ import msgspec
 
 from fdn.errors import Conflict, DeadlineExceeded, Error, to_wire
 from fdn.parts import PartOf
-from fdn.runtime.hand_over import PendingMove, RetireReport
-from fdn.runtime.part import Part
-from fdn.runtime.request_fields import read
+from fdn.runtime.control.request_fields import read
+from fdn.runtime.parts.hand_over import PendingMove, RetireReport
+from fdn.runtime.parts.part import Part
 
 if TYPE_CHECKING:
     from fdn.kernel import Kernel

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from fdn.errors import Conflict, Denied, Error, NoQuorum, NotFound, Overloaded
-from fdn.runtime.responding import answers
-from fdn.services.streams.placement import COPIES_DEFAULT, ranked, recovered
-from fdn.services.streams.records import StreamPolicy, StreamRow
+from fdn.runtime.control.responding import answers
+from fdn.services.log.placement import COPIES_DEFAULT, ranked, recovered
+from fdn.services.log.records import StreamPolicy, StreamRow
 from fdn.services.streams.requests import (
     AwaitCatalog,
     CreateStream,

@@ -4,7 +4,6 @@ import builtins
 from collections.abc import Sequence
 from typing import Any, TypedDict, Unpack
 
-from fdn.durations import Duration, to_seconds
 from fdn.errors import ConfigError
 from fdn.handle import Handle
 from fdn.port import Port
@@ -21,6 +20,7 @@ from fdn.services.streams.requests import (
     StreamInfo,
     UpdateStream,
 )
+from fdn.values.durations import Duration, to_seconds
 
 __all__ = ("StreamAdmin", "StreamInfo")
 

@@ -13,16 +13,16 @@ import msgspec
 from msgspec.structs import replace
 
 from fdn.errors import Conflict, Error, NoQuorum, NotFound, NotLeader
-from fdn.runtime.backup_hooks import VOID, BackupRecord, BackupRow, BackupRun, paged
-from fdn.services.streams.disk import StreamDisk
-from fdn.services.streams.holder import CopyHolder
+from fdn.runtime.parts.backup_hooks import VOID, BackupRecord, BackupRow, BackupRun, paged
+from fdn.services.log.backup import LogAsk, LogBackupServer, LogsBackup, each_of
+from fdn.services.log.disk import StreamDisk
+from fdn.services.log.holder import CopyHolder
+from fdn.services.log.placement import COPIES_DEFAULT, ranked
+from fdn.services.log.records import EventBatch, StreamPolicy, StreamRow
+from fdn.services.log.replication import StreamCopy
+from fdn.services.log.settings import StreamingSettings
 from fdn.services.streams.led import LedStream
-from fdn.services.streams.log_backup import LogAsk, LogBackupServer, LogsBackup, each_of
-from fdn.services.streams.placement import COPIES_DEFAULT, ranked
-from fdn.services.streams.records import EventBatch, StreamPolicy, StreamRow
-from fdn.services.streams.replication import StreamCopy
 from fdn.services.streams.requests import AwaitCatalog
-from fdn.services.streams.settings import StreamingSettings
 
 __all__ = ("RestoringStream", "StreamBackupServer", "StreamsBackup")
 

@@ -9,12 +9,12 @@ from typing import Final
 import msgspec
 
 from fdn.errors import Corrupt, Error, NotLeader, Overloaded, Unreachable, may_have_run
-from fdn.services.streams.disk import StreamDisk
-from fdn.services.streams.messages import Submission
-from fdn.services.streams.records import EventBatch, EventPage, events_of, overlap
-from fdn.services.streams.replication import StreamCopy
+from fdn.services.log.disk import StreamDisk
+from fdn.services.log.messages import Submission
+from fdn.services.log.records import EventBatch, EventPage, events_of, overlap
+from fdn.services.log.replication import StreamCopy
+from fdn.services.log.settings import StreamingSettings
 from fdn.services.streams.sequencer import Sequencer
-from fdn.services.streams.settings import StreamingSettings
 
 __all__ = ("LedStream",)
 

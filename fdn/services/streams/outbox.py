@@ -13,14 +13,12 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.errors import BadRequest, DeadlineExceeded, Error, Overloaded
-from fdn.services.streams.leader_requests import LeaderRequests
-from fdn.services.streams.messages import Submission
-from fdn.services.streams.records import NewEvent
-from fdn.transports.errors import LocalProtocolError
-from fdn.transports.parcel import Parcel
+from fdn.errors import DeadlineExceeded, Error, Overloaded
+from fdn.services.log.leader_requests import LeaderRequests
+from fdn.services.log.messages import Submission
+from fdn.services.log.records import NewEvent
 
-__all__ = ("StreamOutbox", "stored_body")
+__all__ = ("StreamOutbox",)
 
 _SUBMISSION_BYTES: Final = 512 * 1024  # a submission ends with the event that passes this size
 _EVENT_BYTES: Final = 128  # counted for each event beside its payload
@@ -30,16 +28,6 @@ _HALVED_MIN: Final = 64  # events in flight
 _encode = msgspec.msgpack.Encoder().encode
 _decode_duplicates = msgspec.msgpack.Decoder(frozenset[int]).decode
 _Entry = tuple[NewEvent | list[NewEvent], asyncio.Future[Any], int, float]  # with the size and the deadline
-
-
-def stored_body(body: Any) -> msgspec.Raw:
-    """Return a body from `fdn.messages.payloads.encode` as one MessagePack value."""
-    if type(body) is msgspec.Raw:
-        return body
-    try:
-        return body.inline() if type(body) is Parcel else msgspec.Raw(_encode(body))
-    except LocalProtocolError as error:
-        raise BadRequest(f"the payload cannot be read: {error}") from error
 
 
 class StreamOutbox:
@@ -156,7 +144,9 @@ class StreamOutbox:
             self._sent_at = self._loop.time()
             submission = Submission(self._boot, next(self._numbers), events)
             try:
-                self._request = self._requests.begin(self._name, "submit", submission, self._on_answer)
+                message = self._requests.request(self._name, "submit", submission)
+                self._request = message.number
+                self._requests.begin(self._name, message, len(message.body), self._on_answer)
             except (ValueError, TypeError, OverflowError) as error:
                 self._on_answer(Error(f"events for stream {self._name} cannot be encoded: {error}"))
 

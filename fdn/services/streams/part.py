@@ -11,32 +11,33 @@ from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 import msgspec
 
 from fdn._dataclass import dataclass
-from fdn.context import get_scope, inherited_meta
 from fdn.errors import BadRequest, ConfigError, NotFound, Unreachable
 from fdn.events.stream_gate import RunEvent
 from fdn.parts import PARTS, PartOf
 from fdn.port import A, Request
 from fdn.problems import Problem
-from fdn.runtime.responding import answers, dispatch
-from fdn.services.streams.admin import StreamDeclarations, no_such_stream
-from fdn.services.streams.holder import CopyHolder
-from fdn.services.streams.led import LedStream
-from fdn.services.streams.logs import LogsPart
-from fdn.services.streams.messages import (
+from fdn.runtime.control.responding import answers, dispatch
+from fdn.scopes.context import get_scope, inherited_meta
+from fdn.services.log.holder import CopyHolder
+from fdn.services.log.logs import LogsPart
+from fdn.services.log.messages import (
     LeaderRequest,
     ReadRange,
     StreamMessage,
 )
-from fdn.services.streams.outbox import StreamOutbox, stored_body
-from fdn.services.streams.problems import outage, shortfall, store_problems, stream_problems
-from fdn.services.streams.records import EventPage, NewEvent, StreamRow
-from fdn.services.streams.replication import StreamCopy
+from fdn.services.log.pieces import stored_body
+from fdn.services.log.problems import outage, shortfall, store_problems, stream_problems
+from fdn.services.log.records import EventPage, NewEvent, StreamRow
+from fdn.services.log.replication import StreamCopy
+from fdn.services.log.store import FILE, StreamStore
+from fdn.services.streams.admin import StreamDeclarations, no_such_stream
+from fdn.services.streams.led import LedStream
+from fdn.services.streams.outbox import StreamOutbox
 from fdn.services.streams.requests import (
     AwaitCatalog,
     ReadCatalog,
 )
 from fdn.services.streams.responder import LeaderResponder
-from fdn.services.streams.store import FILE, StreamStore
 from fdn.transports.wire.envelope import MetaKey
 
 if TYPE_CHECKING:
@@ -243,7 +244,7 @@ class StreamsPart(LogsPart[LedStream]):
         if row.name not in self.catalog:
             if (outbox := self._outboxes.pop(row.name, None)) is not None:
                 outbox.close(no_such_stream(row.name))
-            self._requests.fail(no_such_stream(row.name), row.name)
+            self._requests.fail(row.name, lambda: no_such_stream(row.name))
         for callback in self.on_change:
             self._loop.call_soon(callback, row.name)
 

@@ -7,7 +7,7 @@ from fdn._dataclass import dataclass
 from fdn.errors import BadRequest
 from fdn.parts import ADMIN, FREE, Permission
 from fdn.port import A, Request, request
-from fdn.services.streams.records import StreamRow
+from fdn.services.log.records import StreamRow
 
 __all__ = (
     "AwaitCatalog",

@@ -10,9 +10,9 @@ import msgspec
 
 from fdn.errors import BadRequest, Error, NotLeader, Overloaded, to_wire
 from fdn.messages.subjects import valid_pattern
-from fdn.services.streams.catalog import PREFIX
+from fdn.services.log.catalog import PREFIX
+from fdn.services.log.messages import LeaderAnswer, LeaderRequest, ReadRange, Submission
 from fdn.services.streams.led import LedStream
-from fdn.services.streams.messages import LeaderAnswer, LeaderRequest, ReadRange, Submission
 from fdn.transports.wire.envelope import NIL
 
 __all__ = ("LeaderResponder",)

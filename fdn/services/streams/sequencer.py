@@ -10,10 +10,10 @@ from typing import Final
 
 import msgspec
 
-from fdn.services.streams.messages import Submission
-from fdn.services.streams.records import EventBatch, NewEvent
+from fdn.services.log.messages import Submission
+from fdn.services.log.records import EventBatch, NewEvent, apply_changes
 
-__all__ = ("Sequencer", "apply_changes")
+__all__ = ("Sequencer",)
 
 _PUBLISHER: Final = "fdn.p/"  # and a process: the index, the number and the duplicates of its last submission
 _IDS: Final = "fdn.i/"  # and an index: the time and the digests of the batch's ids
@@ -22,15 +22,6 @@ _DIGEST_BYTES: Final = 16
 _encode = msgspec.msgpack.Encoder().encode
 _decode_publisher = msgspec.msgpack.Decoder(tuple[int, int, list[int]]).decode
 _decode_ids = msgspec.msgpack.Decoder(tuple[float, list[bytes]]).decode
-
-
-def apply_changes(state: dict[str, bytes], changes: Mapping[str, bytes | None]) -> None:
-    """Change `state` in place. None deletes a key."""
-    for key, value in changes.items():
-        if value is None:
-            state.pop(key, None)
-        else:
-            state[key] = value
 
 
 class Sequencer:

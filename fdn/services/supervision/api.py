@@ -6,7 +6,6 @@ from typing import Any, Final, get_args
 
 import msgspec
 
-from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest, DeadlineExceeded, NoQuorum, Overloaded, Unreachable
 from fdn.handle import Handle
 from fdn.messages.attachments import TooLarge, encode_rest
@@ -22,6 +21,7 @@ from fdn.services.supervision.requests import (
     SpawnTree,
     StopTree,
 )
+from fdn.values.durations import Duration, to_seconds
 
 __all__ = ("Child", "ChildTree", "Children", "Supervisor", "spawn")
 

@@ -13,7 +13,7 @@ import msgspec
 from fdn.errors import Error
 from fdn.exits import ends_task
 from fdn.failures import log_failure
-from fdn.runtime.redaction import redacted
+from fdn.runtime.diagnostics.redaction import redacted
 from fdn.services.supervision.declaration import ChildContext, ChildFunction
 from fdn.services.supervision.messages import ChildRun, HostReport, RunEnd
 from fdn.services.supervision.settings import SupervisionSettings

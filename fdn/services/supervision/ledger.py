@@ -18,7 +18,7 @@ import msgspec
 from fdn.errors import BadRequest, Conflict, Denied, NotFound, Overloaded
 from fdn.problems import Problem
 from fdn.registry.instance import Instance
-from fdn.runtime.trends import counted, rough_duration
+from fdn.runtime.parts.trends import counted, rough_duration
 from fdn.services.partitions.tenant import Table
 from fdn.services.supervision.messages import ChildRun, HostReport, LedgerMessage, TreeRequest
 from fdn.services.supervision.requests import (

@@ -1,11 +1,12 @@
 """Supervision as a part of a node: runs the node's children, leads the trees, and passes requests to their leader."""
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
 
+from fdn.declarations import Declared
 from fdn.errors import BadRequest, NotFound
 from fdn.parts import PartOf
 from fdn.port import A, Request
@@ -13,8 +14,8 @@ from fdn.problems import Problem
 from fdn.registry.description import Description
 from fdn.registry.instance import Instance
 from fdn.registry.matching import match_of
-from fdn.runtime.part import Part
-from fdn.runtime.view import View
+from fdn.runtime.membership.view import View
+from fdn.runtime.parts.part import Part
 from fdn.services.partitions.part import PartitionsPart
 from fdn.services.partitions.tenant import Table
 from fdn.services.supervision.declaration import ChildFunction
@@ -49,21 +50,24 @@ class SupervisionPart(Part):
         self._settings: SupervisionSettings = kernel.settings.section("supervision")
         self._host = ChildHost(kernel.identity.generation, self._settings, kernel.injected, self._ask_leader)
 
-    def serve(self, declared: ChildFunction) -> dict[str, Any]:
-        """Add an app's child. Returns the options of the service that stands for it in the registry."""
+    async def declare(self, declarations: Sequence[ChildFunction]) -> Iterable[Declared]:
+        return map(self._serve, declarations)
+
+    def _serve(self, declared: ChildFunction) -> Declared:
+        """Add an app's child. Returns the service that stands for it in the registry."""
         self._host.functions[declared.name] = declared
-        return {
-            "name": declared.name,
-            "target": _ChildService(self, declared.name),
-            "version": "",
-            "capabilities": (CAPABILITY,),
-            "concurrency": None,
-            "mailbox_max": None,
-            "threads": 0,
-            "description": Description(declared.name),
-            "checks": (),
-            "retries": 0,
-        }
+        return Declared(
+            name=declared.name,
+            target=_ChildService(self, declared.name),
+            version="",
+            capabilities=(CAPABILITY,),
+            concurrency=None,
+            mailbox_max=None,
+            threads=0,
+            description=Description(declared.name),
+            checks=(),
+            retries=0,
+        )
 
     def lead(self, table: Table) -> TreeLedger:
         """Return the tenant of the partition that this node has begun to lead."""

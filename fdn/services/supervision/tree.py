@@ -10,7 +10,7 @@ from typing import Literal
 import msgspec
 
 from fdn.services.supervision.requests import ChildDeath, ChildInfo, ChildSpec, ChildState, DeathKind
-from fdn.units import format_duration
+from fdn.values.units import format_duration
 
 __all__ = ("ChildRecord", "SupervisionTree", "TreeEntry")
 

@@ -10,12 +10,10 @@ import uuid
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypedDict, TypeVar, TypeVarTuple, Unpack, overload
 
-from fdn.context import Context
-from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest, Cancelled, DeadlineExceeded, Denied, NotFound, from_wire
 from fdn.handle import Handle
-from fdn.moments import Moment, read_moment
 from fdn.port import Port
+from fdn.scopes.context import Context
 from fdn.services.tasks.context import TaskContext
 from fdn.services.tasks.definition import definition_of
 from fdn.services.tasks.requests import (
@@ -38,10 +36,12 @@ from fdn.services.tasks.requests import (
 from fdn.services.tasks.sending import TaskSender
 from fdn.services.tasks.submission import StartTime, new_task, new_task_id, valid_task_id
 from fdn.services.tasks.values import pack_value
+from fdn.values.durations import Duration, to_seconds
+from fdn.values.moments import Moment, read_moment
 
 if TYPE_CHECKING:
     from fdn.node import Node
-    from fdn.services.tasks.flow import Flow
+    from fdn.services.workflows.flow import Flow
 
 __all__ = ("TaskRun", "Tasks", "submit")
 

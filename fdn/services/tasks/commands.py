@@ -1,4 +1,4 @@
-"""`fdn task`: list, inspect, submit, retry and cancel tasks, and signal and resume workflows."""
+"""`fdn task`: list, inspect, submit, retry and cancel tasks."""
 
 import contextlib
 import difflib
@@ -22,18 +22,17 @@ from fdn.cli.output import Column, jsonable, note, printable
 from fdn.errors import Conflict, Denied, NotFound
 from fdn.port import plain
 from fdn.services.tasks.requests import STATES, StepInfo, TaskInfo
-from fdn.units import format_duration, format_size
+from fdn.values.units import format_duration, format_size
 
 if TYPE_CHECKING:
     from fdn.sync import Client
 
-__all__ = ("command",)
+__all__ = ("check_name", "command", "name_option", "value_of")
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 _ERROR_WIDTH: Final = 80
 _SAMPLE_MAX: Final = 500
 _BAR_WIDTH: Final = 24
-_PARKED: Final = "Error: parked: "
 _SYNONYMS: Final = {"canceled": "cancelled", "success": "succeeded", "failure": "failed", "pending": "waiting"}
 _CHANGEABLE: Final = {"retry": ("failed", "cancelled", "scheduled"), "cancel": ("scheduled", "waiting", "running")}
 
@@ -97,7 +96,8 @@ def _not_blank(ctx: click.Context, param: click.Parameter, text: str | None) -> 
     return text or ""
 
 
-def _name_option(function: _Command) -> _Command:
+def name_option(function: _Command) -> _Command:
+    """Add `--name`."""
     return click.option("--name", callback=_not_blank, help="The name of the task's function.")(function)
 
 
@@ -112,7 +112,7 @@ def _filter_options(function: _Command) -> _Command:
             "--error", callback=_not_blank, metavar="TEXT", help="Only tasks whose last error contains this text."
         ),
         click.option("--state", multiple=True, metavar="STATE,STATE", callback=_states, help=states),
-        _name_option,
+        name_option,
     ):
         function = option(function)
     return function
@@ -120,7 +120,7 @@ def _filter_options(function: _Command) -> _Command:
 
 def _filters(client: "Client", options: dict[str, Any]) -> dict[str, Any]:
     """Return the arguments of `tasks.list` for the options that were given."""
-    _check_name(client, options["name"])
+    check_name(client, options["name"])
     moments = {key: wall_time(client, f"--{key}", options[key]) for key in ("since", "until")}
     if (moments["since"] or 0) > (moments["until"] or math.inf):
         raise click.UsageError(f"--since {options['since']} is later than --until {options['until']}")
@@ -129,7 +129,7 @@ def _filters(client: "Client", options: dict[str, Any]) -> dict[str, Any]:
     return {key: value for key, value in (options | moments).items() if value}
 
 
-def _check_name(client: "Client", name: str) -> None:
+def check_name(client: "Client", name: str) -> None:
     """Raise `NotFound` for a name that no node has declared and no task has."""
     if name and not _is_known(client, name):
         names = [row.name for row in client.tasks.counts()]
@@ -185,7 +185,7 @@ def ls(invocation: Invocation, /, named: str, limit: int, **options: Any) -> Non
 def stats(invocation: Invocation, /, name: str) -> None:
     """Count the tasks of each name by state, with their nodes and schedule."""
     with connected(invocation) as client:
-        _check_name(client, name)
+        check_name(client, name)
         invocation.emit(plain(list(client.tasks.counts(name))), *_COUNTS)
 
 
@@ -193,7 +193,7 @@ def stats(invocation: Invocation, /, name: str) -> None:
 @command.command("show")
 @output_options
 @target_options
-@_name_option
+@name_option
 @click.argument("task_id", metavar="ID")
 @click.pass_obj
 def show(invocation: Invocation, /, task_id: str, name: str) -> None:
@@ -257,7 +257,7 @@ def _facts(task: TaskInfo) -> dict[str, str]:
 @command.command("result")
 @output_options
 @target_options
-@_name_option
+@name_option
 @click.option("--bytes", "as_bytes", is_flag=True, help="Print bytes as they are, and text without quotes.")
 @click.argument("task_id", metavar="ID")
 @click.pass_obj
@@ -305,7 +305,7 @@ def submit(
     Each VALUE is one positional argument, and each NAME=VALUE is one keyword argument. A value is JSON if it parses as
     JSON, and else text.
     """
-    args = [_value(word) for word in words if not is_field(word)]
+    args = [value_of(word) for word in words if not is_field(word)]
     kwargs = fields_of([word for word in words if is_field(word)])
     if file is not None:
         args.insert(0, file.read())
@@ -322,7 +322,7 @@ def submit(
             echo(task.id)
 
 
-def _value(word: str) -> Any:
+def value_of(word: str) -> Any:
     """Read a positional argument as JSON, or else as text."""
     try:
         value = json.loads(word, parse_constant=str)
@@ -372,69 +372,6 @@ def retry(invocation: Invocation, /, **options: Any) -> None:
     if options["step"] and not options["ids"]:
         raise click.UsageError("--step needs the ids of the workflows")
     _change(invocation, "retry", "retried", ["failed"], **options)
-
-
-@examples("fdn task resume order-7", "fdn task resume --all --name fulfil", "fdn task resume order-7 --force")
-@command.command("resume")
-@output_options
-@target_options
-@_name_option
-@click.option("--all", "every", is_flag=True, help="Resume every parked workflow, or those of --name.")
-@click.option("--force", is_flag=True, help="Run a call with changed arguments as a new step.")
-@click.argument("ids", nargs=-1, metavar="[ID]...")
-@click.pass_obj
-def resume(invocation: Invocation, /, ids: Sequence[str], name: str, every: bool, force: bool) -> None:
-    """Replay parked workflows with the present code."""
-    if every == bool(ids):
-        raise click.UsageError("give the ids of the workflows to resume, or --all")
-    with connected(invocation) as client:
-        if every:
-            _check_name(client, name)
-            tasks = client.tasks.list(name, state="scheduled", error=_PARKED, limit=None)
-        else:
-            tasks = [client.tasks.get(each, name) for each in dict.fromkeys(ids)]
-        parked = [it for it in tasks if it.state == "scheduled" and it.error.startswith(_PARKED)]
-        if ids and (other := next((it for it in tasks if it not in parked), None)):
-            hint = "`fdn task retry` runs a failed or cancelled task again"
-            raise Conflict(f"nothing was resumed: {other.id} is {other.state}, and not parked", hint=hint)
-        count = sum(client.tasks.run(it.name, it.id).resume(force=force) for it in parked)
-    if invocation.is_json:
-        invocation.emit({"resumed": count})
-    else:
-        echo(f"{count} workflow{'s' * (count != 1)} resumed")
-
-
-@examples("fdn task signal order-7 picked_up Bob", "fdn task signal order-7 paid amount=12 --id payment-7")
-@command.command("signal")
-@output_options
-@target_options
-@_name_option
-@click.option("--id", "signal_id", help="The signal's id. A repeated signal stores nothing new.")
-@click.argument("task_id", metavar="ID")
-@click.argument("signal")
-@click.argument("words", nargs=-1, metavar="[VALUE | NAME=VALUE...]")
-@click.pass_obj
-def send_signal(
-    invocation: Invocation, /, *, task_id: str, signal: str, words: Sequence[str], name: str, signal_id: str | None
-) -> None:
-    """Store a signal for a workflow's flow.signal.
-
-    The signal's value is one VALUE, or a map of NAME=VALUE. A value is JSON if it parses as JSON, and else text.
-    """
-    if len(words) > 1 and not all(map(is_field, words)):
-        raise click.UsageError("a signal has one value; quote text that has spaces, or give only NAME=VALUE")
-    value = None if not words else fields_of(words) if is_field(words[0]) else _value(words[0])
-    with connected(invocation) as client:
-        task = client.tasks.get(task_id, name)
-        run = client.tasks.run(task.name, task.id)
-        awaited = sorted({it.name for it in run.steps() if (it.kind, it.state) == ("signal", "waiting")})
-        run.signal(signal, value, id=signal_id)
-    if awaited and signal not in awaited:
-        note(printable(f"note: the workflow waits for {', '.join(awaited)}; it keeps {signal} for later"))
-    if invocation.is_json:
-        invocation.emit({"id": task.id, "name": task.name, "signal": signal})
-    else:
-        echo(f"{signal} is stored for {task.name} {task.id}")
 
 
 @examples("fdn task cancel photo-7", "fdn task cancel --all --name thumbnail --state waiting --yes")
@@ -510,7 +447,7 @@ def _change(
 def forget(invocation: Invocation, /, name: str, yes: bool) -> None:
     """Delete the schedule, counters and results of a name that no node runs."""
     with connected(invocation) as client:
-        _check_name(client, name)
+        check_name(client, name)
         confirm(f"Delete the schedule and the finished tasks of {name}?", yes)
         client.tasks.forget(name)
     if invocation.is_json:

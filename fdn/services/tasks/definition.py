@@ -10,24 +10,23 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from fdn.durations import Duration, read_seconds, refuse_months, to_seconds
 from fdn.errors import BadRequest, ConfigError, Error
 from fdn.services.tasks.records import QueuePolicy
 from fdn.services.tasks.schedules import first_due
 from fdn.services.tasks.values import pack_value
-from fdn.units import parse_number
+from fdn.values.durations import Duration, read_seconds, refuse_months, to_seconds
+from fdn.values.units import parse_number
 from fdn.workers.limits import PoolLimits, pool_limits
 
 if TYPE_CHECKING:
     from fdn.services.tasks.signature import TaskSignature
 
-__all__ = ("TaskDefinition", "define_task", "define_workflow", "definition_of", "valid_priority", "valid_task_name")
+__all__ = ("TaskDefinition", "define_task", "definition_of", "valid_priority", "valid_task_name")
 
 _ATTRIBUTE: Final = "__fdn_task__"
 _NAME: Final = re.compile(r"[\w-]+(\.[\w-]+)*")
 _NAME_CHARACTERS_MAX: Final = 200
 _PRIORITY_MAX: Final = 1000
-_WORKFLOW_OPTIONS: Final = ("name", "priority", "concurrency", "per", "keep", "slots", "cron", "timezone", "every")
 _PERIODS_S: Final = {"second": 1.0, "sec": 1.0, "minute": 60.0, "min": 60.0, "hour": 3600.0, "day": 86_400.0}
 
 
@@ -61,6 +60,11 @@ class TaskDefinition:
     def __getstate__(self) -> dict[str, Any]:
         # A closure travels to a worker process with its attributes, and a decoder cannot be pickled.
         return {key: value for key, value in vars(self).items() if key != "signature"}
+
+    def marked(self) -> "TaskDefinition":
+        """Attach this definition to its function, where `definition_of` finds it."""
+        setattr(self.function, _ATTRIBUTE, self)
+        return self
 
     def policy(self) -> QueuePolicy:
         """Return the options that the leader applies.
@@ -155,35 +159,17 @@ def define_task(
         every_s=0.0 if every is None else _seconds("every", every, 0.01),
     )
     first_due(limits, 1.8e9)
-    definition = TaskDefinition(
-        name,
-        function,
-        limits,
-        retries,
-        _seconds("backoff", backoff, 0.0),
-        _seconds("backoff_max", backoff_max, 0.0),
-        skipped,
-        slots,
-        pool,
-    )
-    setattr(function, _ATTRIBUTE, definition)
-    return definition
-
-
-def define_workflow(function: Callable[..., Any], **options: Any) -> TaskDefinition:
-    """Check the options of `App.workflow`, and mark the function as that workflow.
-
-    Raises:
-        ConfigError: The function cannot be a workflow, or an option is invalid.
-    """
-    if unknown := sorted(options.keys() - set(_WORKFLOW_OPTIONS)):
-        hint = f"it takes {', '.join(_WORKFLOW_OPTIONS)}; pass retries=, timeout= and processes= to flow.step"
-        raise ConfigError(f"@app.workflow has no option {unknown[0]}=", hint=hint)
-    definition = dataclasses.replace(define_task(function, **options), is_workflow=True)
-    if not inspect.iscoroutinefunction(function):
-        raise ConfigError(f"workflow {definition.name} is a plain def", hint="write async def; its steps may be plain")
-    setattr(function, _ATTRIBUTE, definition)
-    return definition
+    return TaskDefinition(
+        name=name,
+        function=function,
+        limits=limits,
+        retries=retries,
+        backoff_s=_seconds("backoff", backoff, 0.0),
+        backoff_max_s=_seconds("backoff_max", backoff_max, 0.0),
+        no_retry=skipped,
+        slots=slots,
+        pool=pool,
+    ).marked()
 
 
 def definition_of(task: Callable[..., Any] | str) -> tuple[str, TaskDefinition | None]:

@@ -12,7 +12,7 @@ from fdn.errors import DeadlineExceeded, WorkerTimeout
 from fdn.messages.payloads import is_async_handler
 from fdn.services.tasks.definition import TaskDefinition
 from fdn.services.tasks.settings import TaskSettings
-from fdn.units import format_duration
+from fdn.values.units import format_duration
 
 if TYPE_CHECKING:
     from fdn.workers.pool import WorkerPool

@@ -6,11 +6,11 @@ from typing import Final
 import msgspec
 
 from fdn.services.tasks.files import TaskFiles
-from fdn.services.tasks.history import FlowHistories
 from fdn.services.tasks.records import SEPARATOR, STAMP_DIGITS, QueueRow, TaskRecord, position_of, record_key, stamp_of
 from fdn.services.tasks.requests import ENDED, STATES, TaskState
 from fdn.services.tasks.rows import PendingRows
 from fdn.services.tasks.settings import TaskSettings
+from fdn.services.tasks.workflow_rows import FlowHistories
 
 __all__ = ("TaskLedger",)
 

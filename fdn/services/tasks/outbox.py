@@ -6,13 +6,13 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.durations import Duration
 from fdn.errors import BadRequest
 from fdn.services.partitions.tenant import OutboxEntry, partition_of
 from fdn.services.tasks.definition import definition_of
 from fdn.services.tasks.messages import TENANT, AddTasks
 from fdn.services.tasks.submission import StartTime, new_task
-from fdn.units import format_size
+from fdn.values.durations import Duration
+from fdn.values.units import format_size
 
 __all__ = ("task_entry",)
 

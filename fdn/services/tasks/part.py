@@ -5,7 +5,7 @@ import dataclasses
 import logging
 import math
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
@@ -13,9 +13,9 @@ import msgspec
 from fdn.errors import BadRequest, ConfigError, Conflict, NotFound
 from fdn.parts import PartOf
 from fdn.problems import Problem
-from fdn.runtime.part import Part
-from fdn.runtime.responding import answers
-from fdn.runtime.view import View
+from fdn.runtime.control.responding import answers
+from fdn.runtime.membership.view import View
+from fdn.runtime.parts.part import Part
 from fdn.services.partitions.part import PartitionsPart
 from fdn.services.partitions.tenant import PARTITIONS, Table, partition_of
 from fdn.services.tasks import messages, requests
@@ -79,7 +79,12 @@ class TasksPart(Part):
     async def start(self) -> None:
         self._partitions = await self.kernel.load(PartitionsPart)
 
-    def add(self, definition: TaskDefinition) -> None:
+    async def declare(self, declarations: Sequence[TaskDefinition]) -> tuple[()]:
+        for definition in declarations:
+            self.add(definition, TaskRunner)
+        return ()
+
+    def add(self, definition: TaskDefinition, runner: type[TaskRunner]) -> None:
         """Run a declared task on this node, once the node is ready.
 
         Raises:
@@ -88,7 +93,8 @@ class TasksPart(Part):
         if self._definitions.setdefault(definition.name, definition).function is not definition.function:
             raise ConfigError(f"two apps declare the task {definition.name!r}", hint="give one of them a name=")
         if self._settings.runs and definition.name not in self._runners:
-            self._runners[definition.name] = TaskRunner(definition, self._host)
+            self._runners[definition.name] = runner(definition, self._host)
+        self.kernel.node._serve_map()
 
     def lead(self, table: Table) -> TaskLeader:
         """Return the tenant of a partition that this node has begun to lead."""

@@ -5,7 +5,7 @@ from typing import Final
 
 from fdn.errors import Error
 from fdn.problems import Problem
-from fdn.runtime.trends import counted, rough_duration
+from fdn.runtime.parts.trends import counted, rough_duration
 from fdn.services.tasks.queue import TaskQueue
 from fdn.services.tasks.records import STAMP_DIGITS, position_of, stamp_of
 from fdn.services.tasks.settings import TaskSettings

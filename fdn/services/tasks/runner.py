@@ -14,7 +14,6 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.context import Context, Scope, new_span, new_trace, scope_var
 from fdn.errors import (
     TRACEBACK_BYTES_MAX,
     BadRequest,
@@ -29,20 +28,18 @@ from fdn.errors import (
 from fdn.failures import drop_own_frames, log_failure, release_frames, traceback_text
 from fdn.messages.meters import Meter
 from fdn.messages.spans import SpanRing
+from fdn.scopes.context import Context, Scope, new_span, new_trace, scope_var
 from fdn.services.tasks import messages
 from fdn.services.tasks.context import TaskContext
 from fdn.services.tasks.definition import TaskDefinition
 from fdn.services.tasks.execution import TaskExecutor
-from fdn.services.tasks.flow import Flow
 from fdn.services.tasks.messages import ISOLATED_FROM_CRASHES, PULL_WAIT_S, PullAnswer, RunReport, TaskGrant
-from fdn.services.tasks.replay import Replay, Unloaded
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, StoredFile, TaskProgress
 from fdn.services.tasks.settings import TaskSettings
-from fdn.services.tasks.steps import StepWorkers
 from fdn.services.tasks.values import chunks_of, file_of, joined, pack_value, too_large
 from fdn.transports.offload import offload
 
-__all__ = ("RunnerHost", "TaskRunner")
+__all__ = ("HeldRun", "RunInterrupted", "RunnerHost", "TaskRunner")
 
 _log = logging.getLogger(__name__)
 _ASK_S: Final = 10.0
@@ -79,7 +76,7 @@ class RunnerHost:
 
 
 @dataclasses.dataclass(slots=True, eq=False)
-class _HeldRun:
+class HeldRun:
     """A grant, from its arrival until the leader has acknowledged its last report."""
 
     grant: TaskGrant
@@ -100,6 +97,13 @@ class _HeldRun:
             self.task.cancel()
 
 
+class RunInterrupted(Exception):
+    """Ends a run that has neither a result nor an error, such as the run of a workflow that only waits."""
+
+    def __init__(self, report: RunReport) -> None:
+        self.report = report
+
+
 class TaskRunner:
     """The runs of one task name on this node.
 
@@ -116,12 +120,11 @@ class TaskRunner:
         self._definition, self._host, self._name = definition, host, definition.name
         self._policy, self._signature = definition.policy(), definition.signature
         self._executor = TaskExecutor(definition, host.settings)
-        self._steps = StepWorkers(definition, host.settings)
-        if Flow in self._signature.supplied.values() and not definition.is_workflow:
+        if self._signature.takes_flow and not definition.is_workflow:
             raise ConfigError(f"task {self._name} takes fdn.Flow", hint="declare it with @app.workflow")
         self._loop = asyncio.get_running_loop()
         self._slots, self._number = self._executor.slots, 0
-        self._held: dict[int, _HeldRun] = {}
+        self._held: dict[int, HeldRun] = {}
         self._is_empty = asyncio.Event()
         self._is_empty.set()
         self._reports: list[RunReport] = []
@@ -195,7 +198,6 @@ class TaskRunner:
             if tasks:
                 await asyncio.wait(tasks, timeout=0.5)
         await self._executor.close()
-        await self._steps.close()
 
     def _spawn(self, work: Coroutine[Any, Any, Any]) -> "asyncio.Task[Any]":
         task = self._loop.create_task(work, name=f"fdn-task-{self._name}", context=contextvars.Context())
@@ -278,12 +280,12 @@ class TaskRunner:
     # -- one run
 
     def _begin(self, grant: TaskGrant) -> None:
-        run = self._held[grant.token] = _HeldRun(grant)
+        run = self._held[grant.token] = HeldRun(grant)
         self._is_empty.clear()
         run.task = self._spawn(self._run_alone(run) if grant.crashes >= ISOLATED_FROM_CRASHES else self._run(run))
         run.task.add_done_callback(functools.partial(self._on_ended, run))
 
-    def _on_ended(self, run: _HeldRun, task: "asyncio.Task[RunReport]") -> None:
+    def _on_ended(self, run: HeldRun, task: "asyncio.Task[RunReport]") -> None:
         run.is_ending, run.task = True, None
         if run.progress_timer is not None:
             run.progress_timer.cancel()
@@ -293,12 +295,12 @@ class TaskRunner:
             self.outcomes[report.outcome] += 1
             self._report(report)
 
-    def _on_progress(self, run: _HeldRun, done: float, total: float | None, message: str) -> None:
+    def _on_progress(self, run: HeldRun, done: float, total: float | None, message: str) -> None:
         run.progress = TaskProgress(done, total, message)
         if run.progress_timer is None:
             self._send_progress(run, None)
 
-    def _send_progress(self, run: _HeldRun, sent: TaskProgress | None) -> None:
+    def _send_progress(self, run: HeldRun, sent: TaskProgress | None) -> None:
         run.progress_timer = None
         if run.progress is not sent and not run.is_ending and not self._is_closed:
             if len(self._reports) < 2 * len(self._held):  # progress does not pile up during an outage
@@ -306,7 +308,7 @@ class TaskRunner:
                 sent = run.progress
             run.progress_timer = self._loop.call_later(_PROGRESS_S, self._send_progress, run, sent)
 
-    async def _run_alone(self, run: _HeldRun) -> RunReport:
+    async def _run_alone(self, run: HeldRun) -> RunReport:
         async with self._host.quarantine:
             if await self._insist(messages.ReportRuns(self._name, [RunReport(run.grant.token, "begun")])):
                 return RunReport(run.grant.token, "stopped")
@@ -314,7 +316,7 @@ class TaskRunner:
             await self._insist(messages.ReportRuns(self._name, [report]))  # before the next suspect can crash the node
             return report
 
-    async def _run(self, run: _HeldRun) -> RunReport:
+    async def _run(self, run: HeldRun) -> RunReport:
         grant, began, is_called = run.grant, self._loop.time(), False
         scope = Scope(grant.trace[:16] or new_trace(), new_span(), parent_id=grant.trace[16:])
         try:
@@ -322,16 +324,10 @@ class TaskRunner:
             values = self._signature.read(packed)
             scope_var.set(scope)
             is_called = True
-            if self._definition.is_workflow:
-                replay = Replay(self._name, grant, self._host.settings, lambda it: self._insist(it, Denied))
-                result = await replay.run(
-                    lambda it: self._call(values if it is replay else self._signature.read(packed), run, scope, it)
-                )
-            else:
-                result = await self._call(values, run, scope, None)
+            result = await self._invoke(run, scope, values, packed)
             is_called = False
             report = await self._stored(grant.token, pack_value(f"the result of task {self._name}", result))
-        except Unloaded as end:
+        except RunInterrupted as end:
             return end.report
         except BaseException as error:
             if isinstance(error, GeneratorExit | KeyboardInterrupt):
@@ -345,21 +341,21 @@ class TaskRunner:
         self._meter.done(began, scope, "")
         return report
 
-    def _call(
-        self, values: dict[str, Any], run: _HeldRun, scope: Scope, replay: Replay | None
-    ) -> Coroutine[Any, Any, Any]:
+    def _invoke(self, run: HeldRun, scope: Scope, values: dict[str, Any], packed: bytes) -> Awaitable[Any]:
+        """Call the function. `values` are its stored arguments, read from `packed`."""
+        return self._call(run, values, functools.partial(self._supply, run, scope))
+
+    def _call(self, run: HeldRun, values: dict[str, Any], supply: Callable[[type], object]) -> Coroutine[Any, Any, Any]:
         for key, kind in self._signature.supplied.items():
-            values[key] = self._supply(kind, run, scope, replay)
+            values[key] = supply(kind)
         return self._executor.call(*self._signature.call_with(values), run.flag)
 
-    def _supply(self, kind: type, run: _HeldRun, scope: Scope, replay: Replay | None) -> object:
+    def _supply(self, run: HeldRun, scope: Scope, kind: type) -> object:
         host, grant = self._host, run.grant
         if kind is TaskContext:
             reporter = self._executor.reporter(functools.partial(self._on_progress, run))
             run.context = run.context or TaskContext(grant.id, self._name, grant.runs + 1, reporter)
             return run.context
-        if kind is Flow and replay is not None:
-            return Flow(replay, self._definition, self._steps, lambda it: self._supply(it, run, scope, replay))
         if kind is Context:
             timeout_s = self._definition.pool.timeout
             return Context(

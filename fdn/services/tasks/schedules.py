@@ -2,7 +2,7 @@
 
 import datetime
 
-from fdn.runtime.schedule import Interval, Schedule
+from fdn.runtime.clocks.schedule import Interval, Schedule
 from fdn.services.tasks.records import QueuePolicy
 
 __all__ = ("first_due", "next_due", "run_id")
@@ -31,6 +31,6 @@ def run_id(name: str, due_at: float) -> str:
 def _schedule(policy: QueuePolicy) -> Schedule:
     if not policy.cron:
         return Interval(policy.every_s)
-    from fdn.runtime.cron import Cron  # here, because few apps need what it imports
+    from fdn.runtime.clocks.cron import Cron  # here, because few apps need what it imports
 
     return Cron(policy.cron, policy.timezone)

@@ -6,10 +6,10 @@ import typing
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from fdn.context import Context
 from fdn.errors import BadRequest, ConfigError
 from fdn.messages.decodability import HINT, undecodable_class
 from fdn.messages.payloads import MISFITS, PLAIN, decoder_of
+from fdn.scopes.context import Context
 from fdn.services.tasks.arguments import split_arguments
 from fdn.services.tasks.context import TaskContext
 
@@ -41,6 +41,11 @@ class TaskSignature:
         self._decoders = {key: self._decoder(key, hints.get(key, Any)) for key in self.stored.parameters}
         self._is_positional = all(it.kind <= it.POSITIONAL_OR_KEYWORD for it in self.stored.parameters.values())
         self._result = self._decoder("return", hints.get("return", Any))
+
+    @property
+    def takes_flow(self) -> bool:
+        """Whether a parameter has the type `fdn.Flow`."""
+        return _flow_class() in self.supplied.values()
 
     def read(self, packed: bytes) -> dict[str, Any]:
         """Return stored arguments by parameter, each with its annotated type.
@@ -105,9 +110,14 @@ class TaskSignature:
         return BadRequest(f"the arguments do not fit task {self._name}: {cause}", hint=f"it takes {self.stored}")
 
 
+def _flow_class() -> type | None:
+    """Return `fdn.Flow`, if an annotation has imported it."""
+    return getattr(sys.modules.get("fdn.services.workflows.flow"), "Flow", None)
+
+
 def _supplied_kind(hint: Any) -> type | None:
     node = getattr(sys.modules.get("fdn.node"), "Node", Context)  # an annotation with the class has imported it
-    flow = getattr(sys.modules.get("fdn.services.tasks.flow"), "Flow", Context)
+    flow = _flow_class() or Context
     is_optional = type(None) in typing.get_args(hint)
     for kind in typing.get_args(hint) if is_optional else (hint,):
         if kind is node or kind is flow or kind is Context or kind is TaskContext:

@@ -8,12 +8,12 @@ import uuid
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
-from fdn.context import scope_var
-from fdn.durations import Duration, refuse_months, to_seconds
 from fdn.errors import BadRequest
+from fdn.scopes.context import scope_var
 from fdn.services.tasks.definition import TaskDefinition, valid_priority
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, NewTask
 from fdn.services.tasks.values import pack_arguments
+from fdn.values.durations import Duration, refuse_months, to_seconds
 
 __all__ = ("StartTime", "new_task", "new_task_id", "valid_task_id")
 
@@ -84,7 +84,7 @@ def valid_task_id(task_id: object) -> str:
 
 def _read_start(at: StartTime, now: float) -> float:
     """Return seconds since 1970. A time of day means its next occurrence, and a date without a zone is local."""
-    from fdn.moments import read_moment
+    from fdn.values.moments import read_moment
 
     hint = 'expected a datetime, seconds since 1970, "2030-01-31 12:00" or "04:30"; pass a delay as after='
     try:

@@ -11,7 +11,7 @@ from fdn.errors import BadRequest, Corrupt
 from fdn.messages.encoding import encode_inline
 from fdn.services.tasks.arguments import split_arguments
 from fdn.services.tasks.requests import CHUNK_BYTES, INLINE_BYTES_MAX, StoredFile
-from fdn.units import format_size
+from fdn.values.units import format_size
 
 __all__ = ("chunks_of", "file_of", "joined", "outline_of", "pack_arguments", "pack_value", "too_large")
 

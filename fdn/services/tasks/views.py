@@ -10,7 +10,7 @@ from fdn.services.tasks.ledger import TaskLedger
 from fdn.services.tasks.queue import TaskQueue
 from fdn.services.tasks.records import NEVER, SEPARATOR, STAMP_DIGITS, StepRow, TaskRecord, position_of, stamp_of
 from fdn.services.tasks.requests import STATES, ListTasks, StepInfo, TaskCounts, TaskEnd, TaskInfo
-from fdn.units import format_duration
+from fdn.values.units import format_duration
 
 __all__ = ("counts_of", "end_of_task", "error_text", "info_of", "scan_tasks", "step_info")
 

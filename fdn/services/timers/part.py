@@ -1,16 +1,18 @@
 """Timers as a part of a node. The first timer that an app declares loads it."""
 
-from collections.abc import Awaitable, Callable, Iterable
+import dataclasses
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+from fdn.declarations import DeclaredTimer
 from fdn.parts import PartOf
 from fdn.problems import Problem
-from fdn.runtime.part import Part
-from fdn.runtime.part_stats import TimersStats
+from fdn.runtime.parts.part import Part
+from fdn.runtime.parts.part_stats import TimersStats
 from fdn.services.timers.service import Timers
 
 if TYPE_CHECKING:
-    from fdn.coordination.singleton_timer import SingletonTimer
+    from fdn.coordination.locks.singleton_timer import SingletonTimer
     from fdn.kernel import Kernel
 
 __all__ = ("TimersPart",)
@@ -29,12 +31,17 @@ class TimersPart(Part):
         )
         self._singletons: list[tuple[SingletonTimer, Callable[[Any], Awaitable[None]] | None]] = []
 
-    def add(self, name: str, singleton: bool, catch_up: bool = True, **options: Any) -> None:
+    async def declare(self, declarations: Sequence[DeclaredTimer]) -> tuple[()]:
+        for timer in declarations:
+            self._add(**{field.name: getattr(timer, field.name) for field in dataclasses.fields(timer)})
+        return ()
+
+    def _add(self, name: str, singleton: bool, catch_up: bool = True, **options: Any) -> None:
         """Add a timer before the node is ready. The arguments are the fields of `fdn.app.DeclaredTimer`."""
         if not singleton:
             self._timers.add(name, **options)
             return
-        from fdn.coordination.singleton_timer import SingletonTimer  # here, because it imports consensus
+        from fdn.coordination.locks.singleton_timer import SingletonTimer  # here, because it imports consensus
         from fdn.services.timers.progress import TimerProgress
 
         kernel, schedule = self.kernel, options["schedule"]
@@ -42,7 +49,9 @@ class TimersPart(Part):
         options |= {"handler": leader.bound(options["handler"]), "may_run": leader.is_ours}
         due = schedule.first(kernel.wall())
         if catch_up and schedule.first(schedule.first(due)) - due >= 2 * _PROGRESS_PERIOD_S_MIN:
-            progress = TimerProgress(name, str(schedule), lambda: kernel.node.kv, lambda: kernel.identity.is_confirmed)
+            progress = TimerProgress(
+                name, str(schedule), lambda: kernel.node.kv, lambda: kernel.identity.may_write("0.2.0")
+            )
             options |= {"progress": progress, "may_wait": leader.is_held}
         timer = self._timers.add(name, **options)
         self._singletons.append((leader, timer.take_over if timer.progress else None))

@@ -13,7 +13,7 @@ import msgspec
 from fdn.errors import Conflict, DeadlineExceeded, Error, NoQuorum
 
 if TYPE_CHECKING:
-    from fdn.coordination.kv import Guarding, Kv
+    from fdn.coordination.key_value.kv import Guarding, Kv
 
 __all__ = ("NextRun", "TimerProgress")
 

@@ -15,19 +15,19 @@ import random
 from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
-from fdn.context import Context, Scope, new_span, new_trace, scope_var
 from fdn.exits import ends_task
 from fdn.failures import log_failure
 from fdn.handlers.injection import wants
 from fdn.messages.meters import Meter
 from fdn.messages.spans import SpanRing
 from fdn.problems import Problem
-from fdn.runtime.part_stats import TimersStats
-from fdn.runtime.schedule import Schedule
-from fdn.runtime.trends import counted, rough_duration
+from fdn.runtime.clocks.schedule import Schedule
+from fdn.runtime.parts.part_stats import TimersStats
+from fdn.runtime.parts.trends import counted, rough_duration
+from fdn.scopes.context import Context, Scope, new_span, new_trace, scope_var
 
 if TYPE_CHECKING:
-    from fdn.coordination.kv import Guarding
+    from fdn.coordination.key_value.kv import Guarding
     from fdn.services.timers.progress import TimerProgress
 
 __all__ = ("Timers", "TimersStats")

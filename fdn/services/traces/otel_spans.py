@@ -11,12 +11,12 @@ from opentelemetry.sdk.trace import Event, ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.sampling import Decision
 from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 
-from fdn.context import new_span, scope_var
 from fdn.errors import Error
 from fdn.failures import message_of, traceback_text
 from fdn.messages.observers import Activity, Observer
-from fdn.otel import is_decided, join_contexts, span_context, with_decision
-from fdn.runtime.redaction import redacted
+from fdn.runtime.diagnostics.redaction import redacted
+from fdn.scopes.context import new_span, scope_var
+from fdn.scopes.otel import is_decided, join_contexts, span_context, with_decision
 from fdn.transports.wire.envelope import Envelope
 
 __all__ = ("OtelObserver",)

@@ -11,14 +11,14 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from fdn._dataclass import dataclass
-from fdn.context import new_trace
 from fdn.errors import BadRequest, NotFound, Unreachable
 from fdn.messages.spans import Symptom
 from fdn.registry.system.change_recorder import CodeDeployment, own_deployment
-from fdn.runtime.gathering import ClusterQuery, gather
-from fdn.runtime.loaded_code import LOADED
-from fdn.runtime.part import Part
-from fdn.runtime.responding import answers
+from fdn.runtime.control.gathering import ClusterQuery, gather
+from fdn.runtime.control.responding import answers
+from fdn.runtime.diagnostics.loaded_code import LOADED
+from fdn.runtime.parts.part import Part
+from fdn.scopes.context import new_trace
 from fdn.services.traces.receivers import possible_receivers
 from fdn.services.traces.requests import GetTrace, ListErrors, ListTraces, ReadSpans, TraceListing, TraceStory
 from fdn.services.traces.search import RingSearch

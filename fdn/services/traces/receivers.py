@@ -9,7 +9,7 @@ from collections.abc import Collection
 
 from fdn.messages.offers import decode_offers
 from fdn.messages.subjects import Patterns, is_pattern
-from fdn.runtime.view import View
+from fdn.runtime.membership.view import View
 
 __all__ = ("possible_receivers",)
 

@@ -6,7 +6,7 @@ import msgspec
 
 from fdn.parts import ADMIN
 from fdn.port import Request, request
-from fdn.runtime.gathering import ClusterQuery
+from fdn.runtime.control.gathering import ClusterQuery
 
 __all__ = ("GetTrace", "ListErrors", "ListTraces", "ReadSpans", "TraceListing", "TraceStory")
 

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from fdn.context import Scope
-from fdn.log_ring import clipped
 from fdn.messages.spans import RingEntry, SpanFailure, trace_id_of
-from fdn.runtime.loaded_code import LOADED
-from fdn.runtime.redaction import redacted, redacted_source
+from fdn.runtime.diagnostics.loaded_code import LOADED
+from fdn.runtime.diagnostics.log_ring import clipped
+from fdn.runtime.diagnostics.redaction import redacted, redacted_source
+from fdn.scopes.context import Scope
 from fdn.services.traces.tree import SpanRecord
 from fdn.transports.offload import offload
 

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from fdn.services.tuning.knobs import KNOBS, STEP
 from fdn.services.tuning.requests import KnownLoad, NodeActivity, TuningState
-from fdn.units import format_duration
+from fdn.values.units import format_duration
 
 __all__ = ("ClusterActivity", "TuningVerdict", "judge", "load_for", "may_switch_in_s", "merged", "next_move")
 

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from fdn.coordination.desired import DesiredRows
+from fdn.coordination.key_value.desired import DesiredRows
 from fdn.errors import ConfigError, Conflict
 from fdn.parts import PartOf
-from fdn.runtime.part import Part
-from fdn.runtime.responding import answers
+from fdn.runtime.control.responding import answers
+from fdn.runtime.parts.part import Part
 from fdn.services.tuning import requests
 from fdn.services.tuning.judging import ClusterActivity, merged
 from fdn.services.tuning.knobs import KNOBS

@@ -2,8 +2,8 @@
 
 import msgspec
 
-from fdn.coordination.decider import Decider
-from fdn.coordination.desired import DesiredRows, StoredRow
+from fdn.coordination.key_value.desired import DesiredRows, StoredRow
+from fdn.coordination.locks.decider import Decider
 from fdn.errors import Conflict
 from fdn.services.tuning.requests import TuningState
 

@@ -12,9 +12,9 @@ import pytest
 from msgspec.structs import replace
 
 import fdn
-from fdn.cli.node_checks import judge
 from fdn.cli.root import run
 from fdn.keys.rules import Rule
+from fdn.services.doctor.commands.node_checks import judge
 from fdn.services.doctor.requests import ClusterCheckup, KeyCheckup, NodeCheckup
 from fdn.settings import ConsensusSettings
 from fdn.testing import until

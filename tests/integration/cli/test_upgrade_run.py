@@ -7,8 +7,8 @@ import pytest
 from msgspec.structs import replace
 
 import fdn
-from fdn.cli.rolling.command_line import RestartCommand
-from fdn.cli.rolling.health import ClusterHealth, MemberHealth, ReplicatedLog
+from fdn.services.upgrade.commands.rolling.command_line import RestartCommand
+from fdn.services.upgrade.commands.rolling.restart_order import ClusterHealth, MemberHealth, ReplicatedLog
 from fdn.testing import ProcessCluster, eventually
 
 ROLES = {"a": "leader", "b": "voter", "c": "voter", "w": "stateless"}

@@ -10,7 +10,7 @@ import fdn
 import fdn.sync
 from fdn.cli.root import run
 from fdn.testing import ProcessCluster
-from tools import code_index
+from tools.soaks import code_index
 
 APP = """import fdn
 app = fdn.App()

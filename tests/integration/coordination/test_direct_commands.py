@@ -8,10 +8,10 @@ from unittest import mock
 import pytest
 
 import fdn
-from fdn.coordination import direct
-from fdn.coordination.session import WINDOW
+from fdn.coordination.requests import direct
+from fdn.coordination.requests.session import WINDOW
 from fdn.keys.rules import Rule
-from fdn.runtime.control_links import ControlLinks
+from fdn.runtime.control.control_links import ControlLinks
 from fdn.settings import ConsensusSettings
 from tests.integration.node.keyed import Keys
 

@@ -16,7 +16,7 @@ import pytest
 
 import fdn
 import fdn.sync
-from fdn.coordination.expiry import Sweeper
+from fdn.coordination.key_value.expiry import Sweeper
 from fdn.testing import Cluster, virtual
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 from fdn.testing import eventually
-from tools import components
+from tools.testing import components
 
 NGINX = components.program("nginx", Path(__file__).parents[3])
 

@@ -15,8 +15,8 @@ from fdn.bench.dashboard import simulated_dashboard
 from fdn.testing import ProcessCluster, eventually
 from tests.integration.dashboard.nginx import NGINX, nginx
 from tests.integration.interfaces import own_interfaces
-from tools import components
-from tools.screenshots import DRAWN, dashboard_url
+from tools.docs.screenshots import DRAWN, dashboard_url
+from tools.testing import components
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not find_chromium(), reason="Chromium is not installed")]
 
@@ -110,8 +110,8 @@ def shop():
     with ProcessCluster(faults=True) as cluster:
         (cluster.folder / "fdn.toml").write_text(SETTINGS)
         (cluster.folder / "tokens").write_text("".join(f"{role} {role} {token}\n" for role, token in TOKENS.items()))
-        cluster.start(2, app="tools.shop_app:whole")
-        cluster.start(app="tools.shop_app:billing")
+        cluster.start(2, app="tools.docs.shop_app:whole")
+        cluster.start(app="tools.docs.shop_app:billing")
         with cluster[0].client() as client:
             client.kv.put("__proto__", MARKUP)
             client.kv.put("long" * 60, "db://me:hunter2@host \u202e")

@@ -1,4 +1,4 @@
-from tools.orders import tally
+from tools.soaks.orders import tally
 
 
 def test_the_soak_counts_an_order_without_a_bill_as_lost():

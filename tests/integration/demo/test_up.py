@@ -16,7 +16,7 @@ from blake3 import blake3
 import fdn
 import fdn.sync
 from fdn.demo.report import PROMISES
-from fdn.processes.views import Eye
+from fdn.hosting.processes.views import Eye
 from fdn.testing import ProcessCluster, eventually, first_line
 from tests.integration.demo.page import SHOWN, facts
 

@@ -10,7 +10,7 @@ from typing import Self
 
 import pytest
 
-from tools import components
+from tools.testing import components
 
 __all__ = ("NameServer",)
 

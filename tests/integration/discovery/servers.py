@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tools import components
+from tools.testing import components
 
 ROOT = Path(__file__).parents[3]
 ADMIN = "admin-token"

@@ -15,7 +15,7 @@ from fdn.cli.root import run as run_command
 from fdn.discovery import consul_agent
 from fdn.discovery.strategies import make_strategy
 from fdn.discovery.strategy import LookFailed, Surroundings
-from fdn.sources import parse_source
+from fdn.values.sources import parse_source
 from tests.doubles.consul import ConsulAgent
 from tests.doubles.serving import serving
 from tests.integration.discovery.servers import ADMIN, Api, real_consul

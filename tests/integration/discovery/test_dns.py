@@ -12,10 +12,10 @@ import pytest
 
 import fdn
 from fdn.discovery import dns as dns_module
-from fdn.runtime.facts import DiscoveryFailed, Fact, NodesFound
+from fdn.runtime.diagnostics.facts import DiscoveryFailed, Fact, NodesFound
 from fdn.settings import DiscoverySettings
-from fdn.sources import parse_source
 from fdn.transports.endpoint import Endpoint
+from fdn.values.sources import parse_source
 from tests.integration.discovery.dnsmasq import NameServer
 from tests.integration.node.test_life import run
 from tests.integration.ports import free_base

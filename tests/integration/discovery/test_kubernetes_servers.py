@@ -17,7 +17,7 @@ import pytest
 from fdn.cli.root import run as run_command
 from fdn.discovery import kubernetes
 from fdn.discovery.strategy import LookFailed
-from fdn.sources import parse_source
+from fdn.values.sources import parse_source
 from tests.doubles.kubernetes import KubernetesApi, slice_of
 from tests.doubles.serving import serving
 from tests.integration.discovery.servers import Api, real_kubernetes

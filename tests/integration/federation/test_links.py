@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from fdn.errors import Cancelled, Denied, Error, NotFound, RemoteError, Unreachable
+from fdn.scopes.tracing import trace
 from fdn.testing import NodeProcess, ProcessCluster, eventually
-from fdn.tracing import trace
 
 APP = "tests.integration.federation.apps:app"
 

@@ -15,7 +15,7 @@ import fdn
 from fdn.keys.authorized import AuthorizedKey
 from fdn.keys.files import KeyFolder
 from fdn.keys.rules import Rule
-from fdn.runtime.facts import HandshakeRefused
+from fdn.runtime.diagnostics.facts import HandshakeRefused
 from fdn.transports.wire.envelope import Kind
 from fdn.transports.zmq.keypair import new_keypair
 

@@ -15,7 +15,7 @@ from fdn.keys import spreading
 from fdn.keys.audit import check, entries
 from fdn.keys.authorized import AuthorizedKey, utc
 from fdn.keys.files import AUTHORIZED, read_authorized, read_key
-from fdn.runtime.binding import bind_all
+from fdn.runtime.links.binding import bind_all
 from fdn.transports.channel import Channel
 from fdn.transports.wire.envelope import Kind
 from fdn.transports.zmq.keypair import new_keypair

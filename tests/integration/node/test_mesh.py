@@ -2,7 +2,7 @@
 
 import pytest
 
-from tools.mesh import MeshPlan, measure_mesh
+from tools.soaks.mesh import MeshPlan, measure_mesh
 
 
 @pytest.mark.long

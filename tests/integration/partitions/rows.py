@@ -5,7 +5,7 @@ import contextlib
 import msgspec
 
 from fdn.parts import PARTS, PartOf
-from fdn.runtime.part import Part
+from fdn.runtime.parts.part import Part
 from fdn.services.partitions.part import PartitionsPart
 from fdn.services.partitions.requests import ListPartitions
 from fdn.services.partitions.tenant import OutboxEntry

@@ -2,9 +2,9 @@ import random
 
 import pytest
 
+from fdn.services.log.records import apply_changes
 from fdn.services.partitions.overlay import RowOverlay
 from fdn.services.partitions.tenant import partition_of
-from fdn.services.streams.sequencer import apply_changes
 
 
 class Rows(dict):

@@ -3,8 +3,8 @@ import contextlib
 import pytest
 
 import fdn
+from fdn.services.log.records import StreamRow
 from fdn.services.partitions.store import FILE, PartitionStore
-from fdn.services.streams.records import StreamRow
 
 
 def test_removing_a_copy_during_its_snapshot_ends_the_transfer_and_is_no_damage(tmp_path):

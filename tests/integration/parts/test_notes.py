@@ -62,7 +62,7 @@ with fdn.sync.Node(name="b") as node, fdn.sync.Client(node.endpoint, timeout=60)
     print(asyncio.run(FEEDS["notes"](ask, {})), b"./notes.js" in browser_files()["parts.js"])
 asyncio.run(on_asyncio())
 
-from tools import face_types
+from tools.docs import face_types
 print(face_types.stub())
 """
 
@@ -92,7 +92,9 @@ def python(checkout, code):
 
 
 def test_the_checks_pass_and_the_manual_shows_the_entry(checkout):
-    output = python(checkout, "import pathlib, tools.checks as it; raise SystemExit(it.check(pathlib.Path.cwd()))")
+    output = python(
+        checkout, "import pathlib, tools.testing.checks as it; raise SystemExit(it.check(pathlib.Path.cwd()))"
+    )
     assert "types (mypy, strict)" in output
     assert ENTRY in (ROOT / "docs/explanation/parts.md").read_text()
 

@@ -202,7 +202,7 @@ def test_an_app_that_cannot_start_says_why(cluster: ProcessCluster, shop: Path) 
 
 def test_an_import_costs_what_it_did() -> None:
     """Cron, its time zones and the supervision of workers are for those who use them."""
-    heavy = "{'cronsim', 'zoneinfo', 'fdn.processes.workers'}"
+    heavy = "{'cronsim', 'zoneinfo', 'fdn.hosting.processes.node_supervisor'}"
     program = f"import fdn, sys; fdn.App; fdn.Node; print(sorted({heavy} & set(sys.modules)))"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=30)
     assert done.stdout == "[]\n"

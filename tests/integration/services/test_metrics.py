@@ -11,7 +11,8 @@ import pytest
 import fdn
 from tests.integration.outsiders import ROOT, process, until
 from tests.integration.ports import free_base
-from tools import components, merged_metrics
+from tools.soaks import merged_metrics
+from tools.testing import components
 
 
 def test_quantiles_merge_and_a_killed_and_a_stopped_node_are_named(capsys):

@@ -16,7 +16,7 @@ from fdn.cli.root import run
 from fdn.settings import CallSettings
 from tests.integration.outsiders import ROOT, process, until
 from tests.integration.ports import free_base
-from tools import components
+from tools.testing import components
 
 app = fdn.App()
 

@@ -14,7 +14,7 @@ import fdn
 from tests.doubles.serving import serving
 from tests.integration.node.test_life import run
 from tests.integration.outsiders import ROOT, prometheus, traefik, until, vmagent
-from tools import components
+from tools.testing import components
 
 
 @asynccontextmanager

@@ -9,7 +9,7 @@ from fdn.cli.root import run
 from fdn.testing import ProcessCluster, eventually
 from tests.integration.dashboard.test_page import MARKUP, Page
 from tests.interop.peers import HERE, why_not
-from tools.screenshots import DRAWN, dashboard_url
+from tools.docs.screenshots import DRAWN, dashboard_url
 
 pytestmark = pytest.mark.slow
 

@@ -1,10 +1,10 @@
 from fdn.testing import ProcessCluster, eventually
-from tools.traces import soak
+from tools.soaks.traces import soak
 
 
 def test_traces_and_the_black_box_survive_kill_9():
     with ProcessCluster(name="fdn") as cluster:
-        first, *_ = cluster.start(3, app="tools.traces_app:app")
+        first, *_ = cluster.start(3, app="tools.soaks.traces_app:app")
         with first.client() as client:
             client.cast("tax@n3", {"tax": 600})
             eventually(

@@ -9,7 +9,7 @@ from fdn.keys.audit import entries
 from fdn.keys.authorized import AuthorizedKey
 from fdn.keys.files import KeyFolder
 from fdn.keys.repetitions import OF_ONE_MAX
-from fdn.runtime.facts import Fact
+from fdn.runtime.diagnostics.facts import Fact
 from fdn.settings import Settings
 from fdn.transports.wire.handshake import Role
 from tests.unit.fdn.harness import virtual

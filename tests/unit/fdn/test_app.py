@@ -7,8 +7,8 @@ import pytest
 
 import fdn
 from fdn.app import App
-from fdn.runtime.cron import Cron
-from fdn.runtime.schedule import Interval
+from fdn.runtime.clocks.cron import Cron
+from fdn.runtime.clocks.schedule import Interval
 from tests.unit.fdn.harness import World, until, virtual
 
 

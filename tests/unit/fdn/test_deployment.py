@@ -13,7 +13,7 @@ from fdn.config_file import load
 from fdn.deployment import compose, kubernetes, name_of, systemd
 from fdn.errors import BadRequest
 from fdn.settings import Settings
-from tools import components
+from tools.testing import components
 
 ROOT = Path(__file__).parents[3]
 APP = "shop.app:app"

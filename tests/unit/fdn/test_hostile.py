@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 import fdn
-from fdn.runtime.facts import HandshakeRefused
+from fdn.runtime.diagnostics.facts import HandshakeRefused
 from fdn.topologies import records, swim
 from fdn.topologies.anti_entropy import Entries, VersionedEntry
 from fdn.topologies.identity import NodeId

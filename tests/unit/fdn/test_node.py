@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import fdn
-from fdn.runtime.facts import MemberDead, MemberLeft, MemberSuspect, NameClash
+from fdn.runtime.diagnostics.facts import MemberDead, MemberLeft, MemberSuspect, NameClash
 from tests.unit.fdn.harness import Recorder, World, until, virtual
 
 

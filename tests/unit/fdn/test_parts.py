@@ -7,10 +7,10 @@ import pytest
 import fdn
 from fdn.keys.rules import ACTS
 from fdn.parts import PARTS, PartOf, Requests, resolve
-from fdn.runtime.part import Part
+from fdn.runtime.parts.part import Part
 from fdn.settings import value_of
 from tests.integration.parts.notes.settings import NotesSettings
-from tools.part_imports import owner_of
+from tools.testing.part_imports import owner_of
 
 
 @pytest.mark.parametrize("part", PARTS, ids=lambda part: part.name)

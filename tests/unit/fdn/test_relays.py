@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import fdn
-from fdn.runtime.facts import RouteChanged
+from fdn.runtime.diagnostics.facts import RouteChanged
 from tests.unit.fdn.harness import World, until, virtual
 
 app = fdn.App("relays")

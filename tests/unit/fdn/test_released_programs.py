@@ -7,7 +7,7 @@ import pickle
 import pytest
 
 import fdn
-from fdn.context import current_scope
+from fdn.scopes.context import current_scope
 from fdn.testing import Cluster, virtual
 
 

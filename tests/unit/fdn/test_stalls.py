@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 
 import fdn
-from fdn.runtime.facts import DataPlaneLagging, DataPlaneRecovered
-from fdn.runtime.view import Member
+from fdn.runtime.diagnostics.facts import DataPlaneLagging, DataPlaneRecovered
+from fdn.runtime.membership.view import Member
 from tests.unit.fdn.harness import World, until, virtual
 
 SETTINGS: dict[str, Any] = {"data": {"stall_warn_s": 0.5, "stall_max_s": 3.0}}

@@ -14,16 +14,16 @@ from fdn.cli.arguments import fields_of, is_field
 from fdn.cli.gathered import clock
 from fdn.cli.root import run
 from fdn.config_file import load
-from fdn.coordination.rows import ttl_seconds
+from fdn.coordination.key_value.rows import ttl_seconds
 from fdn.events.patterns.files import NamedSentence
 from fdn.events.patterns.grammar import parse_pattern
-from fdn.moments import read_moment
 from fdn.services.alerts.rules import MetricRule, load_rules
 from fdn.services.alerts.settings import AlertSettings
 from fdn.services.config.layers import local_layers, tops
 from fdn.services.config.schema import ConfigSchema
 from fdn.settings import value_of
 from fdn.testing import Cluster, virtual
+from fdn.values.moments import read_moment
 
 DAY, MIB = 86_400, 2**20
 NOW = datetime.datetime(2026, 12, 25, 20, 0).timestamp()

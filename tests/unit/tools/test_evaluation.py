@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from tools.evaluation import run
+from tools.benches.evaluation import run
 
 
 def evaluate(kind, folder, values, out, **described):

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tools.everything.slopes import slope_of
-from tools.everything.traffic import judge
+from tools.soaks.everything.slopes import slope_of
+from tools.soaks.everything.traffic import judge
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,7 @@ from fdn.services.alerts.requests import (
     SilenceAlerts,
     TryOutputs,
 )
-from fdn.text import unquote
+from fdn.values.text import unquote
 
 if TYPE_CHECKING:
     from fdn.services.alerts.outputs import AlertOutputs

@@ -6,11 +6,11 @@ from typing import Any, Final
 import click
 import msgspec
 
+from fdn.cli.cluster_problems import cluster_problems
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.gathered import clock, echo
-from fdn.cli.member_checks import cluster_problems
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Column, note, printable
 from fdn.cli.watching import watch_option, watch_rows

@@ -14,11 +14,11 @@ from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import note, printable
 from fdn.errors import Conflict, Error, NotFound, VersionMismatch
-from fdn.runtime.trends import rough_duration
+from fdn.runtime.parts.trends import rough_duration
 from fdn.services.backup.commands import reading
 from fdn.services.backup.file import BackupReader, BackupWriter, NewFile, RecordParser
 from fdn.services.backup.requests import BackupManifest, BeginBackup, EndBackup, ReadBackup, ReadBackupStatus
-from fdn.units import format_size
+from fdn.values.units import format_size
 
 if TYPE_CHECKING:
     from fdn.sync import Client

@@ -13,10 +13,10 @@ import click
 from fdn.cli.options import Invocation, UserPath
 from fdn.cli.output import Column, note, printable
 from fdn.errors import ConfigError, NotFound
-from fdn.runtime.backup_hooks import KEYS, is_named
+from fdn.runtime.parts.backup_hooks import KEYS, is_named
 from fdn.services.backup.file import BackupReader, RecordParser, read_passphrase
 from fdn.services.backup.requests import BackupItem, BackupManifest
-from fdn.units import format_size
+from fdn.values.units import format_size
 
 __all__ = ("STEP_S", "TransferProgress", "opened", "passphrase_of", "passphrase_option", "report", "utc", "verified")
 

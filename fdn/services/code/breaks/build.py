@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import Final
 
 from fdn.errors import BadRequest, NotFound
-from fdn.installation import app_folder
-from fdn.runtime.loaded_code import ModuleSource, read_source
+from fdn.hosting.installation import app_folder
+from fdn.runtime.diagnostics.loaded_code import ModuleSource, read_source
 from fdn.services.code.shelf import source_files
-from fdn.text_files import user_path
+from fdn.values.text_files import user_path
 
 __all__ = ("NewBuild", "opened_build")
 

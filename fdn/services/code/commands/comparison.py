@@ -9,7 +9,7 @@ import msgspec
 
 from fdn.app import App
 from fdn.errors import BadRequest, NotFound
-from fdn.loading import load_app, load_apps
+from fdn.hosting.loading import load_app, load_apps
 from fdn.node import Node
 from fdn.services.code.breaks.build import NewBuild
 from fdn.services.code.breaks.findings import BuildReport

@@ -26,8 +26,8 @@ from fdn.services.config.requests import (
     RollbackConfig,
     SetConfig,
 )
-from fdn.text import check_encoding, decode, trim, unquote
-from fdn.units import parse_share
+from fdn.values.text import check_encoding, decode, trim, unquote
+from fdn.values.units import parse_share
 
 __all__ = ("COMMANDS",)
 

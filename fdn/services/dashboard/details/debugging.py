@@ -3,7 +3,7 @@
 import zlib
 from typing import Any, Final
 
-from fdn.log_ring import clipped
+from fdn.runtime.diagnostics.log_ring import clipped
 from fdn.services.dashboard.details.queries import Parameters, SystemAsk, given, selection
 
 __all__ = ("logs", "stacks")

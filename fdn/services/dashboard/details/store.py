@@ -9,7 +9,7 @@ import contextlib
 from collections.abc import Mapping
 from typing import Any, Final
 
-from fdn.coordination.paging import is_oversized
+from fdn.coordination.key_value.paging import is_oversized
 from fdn.errors import BadRequest, Conflict, Denied, Error
 from fdn.keys.acts import owners_of
 from fdn.metrics.query import QUERY

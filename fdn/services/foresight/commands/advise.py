@@ -10,7 +10,7 @@ from fdn.cli.gathered import echo
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.services.foresight.commands.shared import duration_within, findings, note_unknown, selection_options
 from fdn.services.foresight.requests import ListAdvice
-from fdn.units import format_duration
+from fdn.values.units import format_duration
 
 __all__ = ("command",)
 

@@ -20,7 +20,7 @@ from fdn.services.foresight.commands.shared import (
 )
 from fdn.services.foresight.requests import Anomaly, ListAnomalies
 from fdn.services.foresight.signals import OF_CLUSTER, OF_NODE
-from fdn.units import format_duration
+from fdn.values.units import format_duration
 
 __all__ = ("command",)
 

@@ -10,10 +10,10 @@ from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Column, note
 from fdn.errors import NotFound
 from fdn.metrics.forecast import DAY_S
-from fdn.runtime.trends import rough_duration
+from fdn.runtime.parts.trends import rough_duration
 from fdn.services.foresight.commands.shared import bars, duration_within, figure, findings, selection_options
 from fdn.services.foresight.requests import ListForecasts, Outlook
-from fdn.units import format_duration
+from fdn.values.units import format_duration
 
 __all__ = ("command",)
 

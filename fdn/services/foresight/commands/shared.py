@@ -12,7 +12,7 @@ from fdn.cli.options import long_duration
 from fdn.cli.output import note, printable
 from fdn.errors import Error
 from fdn.services.foresight.requests import Findings, ForesightQuery
-from fdn.units import format_duration, format_size
+from fdn.values.units import format_duration, format_size
 
 if TYPE_CHECKING:
     from fdn.sync import Client

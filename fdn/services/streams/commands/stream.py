@@ -33,7 +33,7 @@ from fdn.services.streams.requests import (
     RecoverStream,
     UpdateStream,
 )
-from fdn.units import format_duration, format_size
+from fdn.values.units import format_duration, format_size
 
 if TYPE_CHECKING:
     from fdn.sync import Client

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from fdn.problems import Problem
-from fdn.runtime.trends import Backlog, Samples, counted, rough_duration
+from fdn.runtime.parts.trends import Backlog, Samples, counted, rough_duration
 from fdn.services.streams.consumers.store import DeadLetter
 
 __all__ = ("GroupWatch",)

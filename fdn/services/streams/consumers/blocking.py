@@ -10,12 +10,12 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
 from fdn.client.port import ClientPort
-from fdn.durations import NO_LIMIT_S, Duration
 from fdn.errors import ConfigError
 from fdn.services.streams.consumers.clients import client_subscription
 from fdn.services.streams.consumers.event import DurableEvent
 from fdn.services.streams.consumers.subscription import DurableSubscription
-from fdn.sync.workers import WorkerThreads
+from fdn.sync.handler_threads import WorkerThreads
+from fdn.values.durations import NO_LIMIT_S, Duration
 
 __all__ = ("BlockingDurableSubscription", "subscribe_client", "subscribe_node")
 

@@ -4,12 +4,12 @@ import os
 from collections.abc import Callable
 from typing import Any
 
-from fdn.durations import Duration, to_seconds
 from fdn.errors import ConfigError
 from fdn.port import Port
 from fdn.services.streams.consumers.handling import event_handler
 from fdn.services.streams.consumers.options import durable_options
 from fdn.services.streams.consumers.subscription import DurableSubscription
+from fdn.values.durations import Duration, to_seconds
 
 __all__ = ("client_subscription", "subscribe_durably")
 

@@ -6,11 +6,11 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from fdn.context import unpack_headers, unpack_trace, unpack_tracestate
 from fdn.errors import BadRequest
 from fdn.events.subscriptions import Event
 from fdn.messages.payloads import PLAIN, decode
-from fdn.services.streams.records import StoredEvent
+from fdn.scopes.context import unpack_headers, unpack_trace, unpack_tracestate
+from fdn.services.log.records import StoredEvent
 from fdn.transports.wire.envelope import MetaKey
 
 __all__ = ("DurableEvent", "has_field", "mentions", "opened", "order_key", "traced_meta", "unpack_events")

@@ -8,12 +8,13 @@ import traceback
 from collections.abc import Callable
 from typing import Final, NamedTuple, cast
 
-from fdn.context import loop_time
 from fdn.errors import Error
 from fdn.failures import printable
-from fdn.log_ring import clipped
 from fdn.port import A, Port, Request
-from fdn.runtime.redaction import redacted
+from fdn.runtime.diagnostics.log_ring import clipped
+from fdn.runtime.diagnostics.redaction import redacted
+from fdn.scopes.context import loop_time
+from fdn.services.log.records import StoredEvent
 from fdn.services.streams.consumers.event import unpack_events
 from fdn.services.streams.consumers.options import DurableOptions
 from fdn.services.streams.consumers.requests import (
@@ -23,7 +24,6 @@ from fdn.services.streams.consumers.requests import (
     SettleEvents,
     is_passing,
 )
-from fdn.services.streams.records import StoredEvent
 
 __all__ = ("UNBEGUN_S", "ConsumerIdentity", "EventRun", "GroupFeed")
 

@@ -4,13 +4,13 @@ import inspect
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from fdn.context import Context, Scope, received_scope, scope_var
 from fdn.messages.interceptors import Incoming
 from fdn.messages.observers import begin, end
 from fdn.messages.payloads import PLAIN, decoder_for, signature_of
+from fdn.scopes.context import Context, Scope, received_scope, scope_var
+from fdn.services.log.records import StoredEvent
 from fdn.services.streams.consumers.event import opened, traced_meta
 from fdn.services.streams.consumers.subscription import StoredHandler
-from fdn.services.streams.records import StoredEvent
 from fdn.transports.wire.envelope import Envelope, Kind
 
 if TYPE_CHECKING:

@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from fdn.errors import Error, NotFound, Overloaded, Unreachable
+from fdn.services.log.records import StoredEvent, overlap
 from fdn.services.streams.consumers.event import has_field, order_key
 from fdn.services.streams.consumers.group import DurableGroup, UnackedEvent
 from fdn.services.streams.consumers.requests import POLL_S, PulledEvents, PullEvents, SettleEvents
 from fdn.services.streams.consumers.settings import ConsumerSettings
 from fdn.services.streams.consumers.store import DeadLetter, GroupStore
-from fdn.services.streams.records import StoredEvent, overlap
 
 if TYPE_CHECKING:
     from fdn.kernel import Kernel

@@ -10,7 +10,8 @@ import msgspec
 from fdn.errors import BadRequest, Conflict, NotFound, Overloaded
 from fdn.messages.subjects import valid_pattern, valid_queue
 from fdn.problems import Problem
-from fdn.runtime.responding import answers
+from fdn.runtime.control.responding import answers
+from fdn.services.log.records import overlap
 from fdn.services.streams.consumers.backlogs import GroupWatch
 from fdn.services.streams.consumers.event import mentions
 from fdn.services.streams.consumers.group import DurableGroup, GroupPosition
@@ -33,7 +34,6 @@ from fdn.services.streams.consumers.requests import (
     UpdateGroup,
 )
 from fdn.services.streams.consumers.store import GroupStore
-from fdn.services.streams.records import overlap
 
 if TYPE_CHECKING:
     from fdn.kernel import Kernel

@@ -1,7 +1,7 @@
 """Resolves the `since=` and `until=` arguments, which may name an entry of the cluster's journal."""
 
-from fdn.moments import Moment, read_moment, search_journal
 from fdn.port import Port
+from fdn.values.moments import Moment, read_moment, search_journal
 
 __all__ = ("Moment", "read_moment", "resolve_moment")
 

@@ -3,21 +3,21 @@
 import asyncio
 import contextlib
 import itertools
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from fdn._dataclass import dataclass
-from fdn.durations import Duration, to_seconds
+from fdn.declarations import DeclaredSubscription
 from fdn.errors import ConfigError, DeadlineExceeded, NotFound, NotLeader
 from fdn.keys.acts import acts_of
 from fdn.messages.subjects import valid_pattern
 from fdn.parts import typed_request
 from fdn.port import A, Port, Request
 from fdn.problems import Problem
-from fdn.runtime.part import Part
-from fdn.runtime.responding import dispatch
+from fdn.runtime.control.responding import dispatch
+from fdn.runtime.parts.part import Part
 from fdn.services.streams.consumers.handling import event_handler, payload_handler
 from fdn.services.streams.consumers.leader import LedGroups
 from fdn.services.streams.consumers.options import durable_options
@@ -29,11 +29,12 @@ from fdn.services.streams.consumers.requests import (
 )
 from fdn.services.streams.consumers.subscription import DurableSubscription
 from fdn.services.streams.part import StreamsPart
+from fdn.values.durations import Duration, to_seconds
 
 if TYPE_CHECKING:
     from fdn.kernel import Kernel
     from fdn.parts import PartOf
-    from fdn.runtime.view import View
+    from fdn.runtime.membership.view import View
     from fdn.services.streams.led import LedStream
 
 __all__ = ("ConsumerStats", "ConsumersPart")
@@ -63,11 +64,13 @@ class ConsumersPart(Part):
         self._failed: dict[str, DurableSubscription[Any]] = {}  # by group
         self._stopped = 0
 
-    def declare(self, pattern: str, handler: Callable[..., Any], **options: Any) -> None:
-        """Add an app's subscription. It starts when the node is ready, and waits for its stream."""
-        self._unstarted.append(self._add(pattern, handler, is_declared=True, **options))
+    async def declare(self, declarations: Sequence[DeclaredSubscription]) -> tuple[()]:
+        """Add the apps' subscriptions. Each starts when the node is ready, and waits for its stream."""
+        for wish in declarations:
+            self._unstarted.append(self._add(is_declared=True, **self.kernel.node._subscription_options(wish)))
+        return ()
 
-    async def check_declared(self) -> None:
+    async def on_declared(self) -> None:
         """Refuse apps whose subscriptions can never run together, as far as the streams are known.
 
         Raises:

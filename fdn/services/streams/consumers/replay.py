@@ -10,11 +10,12 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from fdn.client.decoded import Decoded
-from fdn.context import loop_time
 from fdn.errors import BadRequest, Error, NotFound
 from fdn.messages.payloads import PLAIN, decoder_for
 from fdn.messages.subjects import valid_pattern
 from fdn.port import Port
+from fdn.scopes.context import loop_time
+from fdn.services.log.records import StoredEvent
 from fdn.services.streams.consumers.event import DurableEvent, opened, unpack_events
 from fdn.services.streams.consumers.moments import Moment, resolve_moment
 from fdn.services.streams.consumers.requests import (
@@ -24,7 +25,6 @@ from fdn.services.streams.consumers.requests import (
     ReadPage,
     is_passing,
 )
-from fdn.services.streams.records import StoredEvent
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from fdn.services.log.records import StoredEvent
 from fdn.services.streams.consumers.group import DurableGroup, GroupPosition
-from fdn.services.streams.records import StoredEvent
 
 if TYPE_CHECKING:
     from fdn.services.streams.led import LedStream

@@ -13,14 +13,14 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sized
 from typing import Any, Final, Generic, Self, TypeVar
 
-from fdn.context import scope_var
-from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest, Error, NotFound
 from fdn.exits import ends_task
 from fdn.failures import release_frames
 from fdn.messages.payloads import PLAIN, decoder_for
 from fdn.messages.reporting import FailureLog
 from fdn.port import Port
+from fdn.scopes.context import scope_var
+from fdn.services.log.records import StoredEvent
 from fdn.services.streams.consumers.event import DurableEvent, opened
 from fdn.services.streams.consumers.feed import UNBEGUN_S, ConsumerIdentity, EventRun, GroupFeed
 from fdn.services.streams.consumers.moments import resolve_moment
@@ -33,7 +33,7 @@ from fdn.services.streams.consumers.requests import (
     ReadEvents,
     is_passing,
 )
-from fdn.services.streams.records import StoredEvent
+from fdn.values.durations import Duration, to_seconds
 
 __all__ = ("DurableSubscription", "StoredHandler")
 

@@ -4,8 +4,8 @@ import dataclasses
 from pathlib import Path
 from typing import Any
 
-from fdn.runtime.part import Part
-from fdn.runtime.responding import answers
+from fdn.runtime.control.responding import answers
+from fdn.runtime.parts.part import Part
 from fdn.services.notes.requests import ListNotes, SetNote
 from fdn.transports.offload import offload
 

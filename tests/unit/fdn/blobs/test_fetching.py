@@ -10,10 +10,10 @@ import pytest
 
 from fdn.blobs.fetching import BlobFetch, Fetcher
 from fdn.blobs.holdings import BlobRead, OutlineOf, Stat
-from fdn.context import deadline
 from fdn.errors import Conflict, Corrupt, DeadlineExceeded, Error, NotFound, Unreachable
 from fdn.messages.blob_outline import DIGEST_BYTES, PIECE_BYTES_MIN, Outline, OutlineHasher
 from fdn.messages.blob_reference import Reference
+from fdn.scopes.context import deadline
 from fdn.settings import BlobSettings
 from tests.unit.fdn.harness import virtual
 

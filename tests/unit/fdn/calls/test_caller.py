@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 import fdn
-from fdn.context import current_scope
+from fdn.scopes.context import current_scope
 from fdn.transports.channel import Channel
 from tests.unit.fdn.handlers.apps import app
 from tests.unit.fdn.harness import Recorder, World, until, virtual

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
-from fdn.cli import checks
-from fdn.cli.checks import CheckResult, Verdict, examine
 from fdn.cli.contexts import ClusterContext
 from fdn.cli.options import Invocation
+from fdn.services.doctor.commands import machine_checks
+from fdn.services.doctor.commands.machine_checks import CheckResult, Verdict, examine
 from fdn.settings import setting_fields
 
 
@@ -56,9 +56,9 @@ def test_every_check_answers_and_names_are_unique() -> None:
 
 
 def test_python(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert checks._python().verdict is Verdict.OK
+    assert machine_checks._python().verdict is Verdict.OK
     monkeypatch.setattr(sys, "version_info", (3, 10, 2))
-    assert checks._python().detail == "3.10.2, and fdn needs 3.11"
+    assert machine_checks._python().detail == "3.10.2, and fdn needs 3.11"
 
 
 def zmq_twin(version: tuple[int, int, int], *features: str) -> types.SimpleNamespace:
@@ -81,7 +81,7 @@ def zmq_twin(version: tuple[int, int, int], *features: str) -> types.SimpleNames
 )
 def test_libzmq(twin: object, verdict: Verdict, said: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(importlib, "import_module", lambda name: twin)
-    found = checks._libzmq()
+    found = machine_checks._libzmq()
     assert found.verdict is verdict
     assert said in found.detail
 
@@ -91,18 +91,18 @@ def test_a_pyzmq_that_cannot_be_imported(monkeypatch: pytest.MonkeyPatch) -> Non
         raise ImportError("libzmq.so.5: cannot open shared object file")
 
     monkeypatch.setattr(importlib, "import_module", broken)
-    assert checks._libzmq().verdict is Verdict.FAIL
-    assert "libzmq.so.5" in checks._libzmq().detail
+    assert machine_checks._libzmq().verdict is Verdict.FAIL
+    assert "libzmq.so.5" in machine_checks._libzmq().detail
 
 
 def test_another_distribution_with_one_of_our_names(monkeypatch: pytest.MonkeyPatch) -> None:
     owners = {"fdn": ["fdn-cluster", "fdn"], "transports": ["fdn-cluster", "buses"], "topologies": ["graphs"]}
     monkeypatch.setattr(importlib.metadata, "packages_distributions", lambda: owners)
-    found = checks._packages()
+    found = machine_checks._packages()
     assert found.verdict is Verdict.FAIL
     assert found.detail == "fdn is also in fdn"
     monkeypatch.setattr(importlib.metadata, "packages_distributions", dict)
-    assert checks._packages().verdict is Verdict.OK
+    assert machine_checks._packages().verdict is Verdict.OK
 
 
 @pytest.mark.parametrize(
@@ -116,41 +116,41 @@ def test_another_distribution_with_one_of_our_names(monkeypatch: pytest.MonkeyPa
 )
 def test_descriptors(limit: tuple[int, int], verdict: Verdict, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda which: limit)
-    assert checks._descriptors().verdict is verdict
+    assert machine_checks._descriptors().verdict is verdict
 
 
 def test_clock(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert checks._clock().verdict is Verdict.OK
+    assert machine_checks._clock().verdict is Verdict.OK
     monkeypatch.delattr(time, "CLOCK_BOOTTIME", raising=False)
-    assert "no boottime" in checks._clock().detail
+    assert "no boottime" in machine_checks._clock().detail
     monkeypatch.setattr(time, "get_clock_info", lambda name: types.SimpleNamespace(resolution=0.0156))
-    assert checks._clock().detail == "monotonic, in steps of 15.6 ms"
+    assert machine_checks._clock().detail == "monotonic, in steps of 15.6 ms"
 
 
 def test_shared_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert checks._shared_memory(tmp_path).detail.endswith(f"free in {tmp_path}")
+    assert machine_checks._shared_memory(tmp_path).detail.endswith(f"free in {tmp_path}")
     monkeypatch.setattr(shutil, "disk_usage", lambda folder: types.SimpleNamespace(free=1024))
-    assert checks._shared_memory(tmp_path) == CheckResult(
+    assert machine_checks._shared_memory(tmp_path) == CheckResult(
         "shared memory",
         Verdict.WARN,
         f"1KiB free in {tmp_path}",
         "free some, or give the container more: docker run --shm-size=1g",
     )
     monkeypatch.setattr(os, "access", lambda path, mode: False)
-    assert checks._shared_memory(tmp_path).verdict is Verdict.WARN
-    assert "there is no" in checks._shared_memory(tmp_path / "gone").detail
+    assert machine_checks._shared_memory(tmp_path).verdict is Verdict.WARN
+    assert "there is no" in machine_checks._shared_memory(tmp_path / "gone").detail
 
 
 def test_loopback(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert checks._loopback("loopback", socket.AF_INET, "127.0.0.1").verdict is Verdict.OK
+    assert machine_checks._loopback("loopback", socket.AF_INET, "127.0.0.1").verdict is Verdict.OK
 
     def down(*args: object, **kwargs: object) -> socket.socket:
         raise OSError(99, "Cannot assign requested address")
 
     monkeypatch.setattr(socket, "create_server", down)
-    assert checks._loopback("loopback", socket.AF_INET, "127.0.0.1").verdict is Verdict.FAIL
+    assert machine_checks._loopback("loopback", socket.AF_INET, "127.0.0.1").verdict is Verdict.FAIL
     # Without IPv6 most clusters are fine.
-    assert checks._loopback("loopback ipv6", socket.AF_INET6, "::1").verdict is Verdict.WARN
+    assert machine_checks._loopback("loopback ipv6", socket.AF_INET6, "::1").verdict is Verdict.WARN
 
 
 @pytest.mark.parametrize(
@@ -162,27 +162,27 @@ def test_loopback(monkeypatch: pytest.MonkeyPatch) -> None:
     ],
 )
 def test_ports(taken: set[int], verdict: Verdict, said: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(checks, "_is_free", lambda port: port not in taken)
-    found = checks._ports()
+    monkeypatch.setattr(machine_checks, "_is_free", lambda port: port not in taken)
+    found = machine_checks._ports()
     assert (found.name, found.verdict) == ("ports 7400-7403", verdict)
     assert said in found.detail
 
 
 def test_whether_a_port_is_free(listener: int, closed_port: int) -> None:
-    assert not checks._is_free(listener)
-    assert checks._is_free(closed_port)
+    assert not machine_checks._is_free(listener)
+    assert machine_checks._is_free(closed_port)
 
 
 def test_configuration() -> None:
     Path("fdn.toml").write_text('cluster = "blue"')
-    (found,) = checks._configuration({})
+    (found,) = machine_checks._configuration({})
     count = len(list(setting_fields()))
     assert (found.verdict, found.detail) == (Verdict.OK, f"fdn.toml; 1 of {count} settings given, the rest default")
-    _, environment = checks._configuration({"FDN_JION": "a:1"})
+    _, environment = machine_checks._configuration({"FDN_JION": "a:1"})
     assert (environment.verdict, environment.name) == (Verdict.WARN, "environment")
     assert "did you mean FDN_JOIN?" in environment.detail
     Path("fdn.toml").write_text("clutser = 1")
-    (found,) = checks._configuration({})
+    (found,) = machine_checks._configuration({})
     assert found == CheckResult(
         "configuration", Verdict.FAIL, "fdn.toml:1: unknown key clutser", "did you mean cluster?"
     )
@@ -190,13 +190,13 @@ def test_configuration() -> None:
 
 def test_context(listener: int, closed_port: int) -> None:
     invocation = Invocation(timeout_s=1.0)
-    assert checks._context(invocation).detail == "none in use"
+    assert machine_checks._context(invocation).detail == "none in use"
     up, down = f"tcp://127.0.0.1:{listener}", f"tcp://127.0.0.1:{closed_port}"
     invocation.contexts.write("up", ClusterContext(join=(down, up)))
     invocation.contexts.use("up")
-    assert checks._context(invocation).detail == f"up: {up} answers"
+    assert machine_checks._context(invocation).detail == f"up: {up} answers"
     invocation.contexts.write("up", ClusterContext(join=(down,)))
-    found = checks._context(invocation)
+    found = machine_checks._context(invocation)
     assert (found.verdict, found.detail) == (Verdict.FAIL, f"up: {down}: Connection refused")
 
 
@@ -206,6 +206,6 @@ def test_a_context_whose_cluster_has_ended() -> None:
     invocation = Invocation()
     invocation.contexts.write("up", ClusterContext(join=("h:1",), pid=process.pid))
     invocation.contexts.use("up")
-    assert checks._context(invocation).verdict is Verdict.WARN
+    assert machine_checks._context(invocation).verdict is Verdict.WARN
     invocation.context = "up"
-    assert checks._context(invocation).verdict is Verdict.FAIL
+    assert machine_checks._context(invocation).verdict is Verdict.FAIL

@@ -2,9 +2,9 @@ import json
 
 import pytest
 
-from fdn.cli import doctor
-from fdn.cli.checks import CheckResult, Verdict
 from fdn.cli.root import run
+from fdn.services.doctor.commands import doctor
+from fdn.services.doctor.commands.machine_checks import CheckResult, Verdict
 
 WELL = CheckResult("clock", Verdict.OK, "ticks")
 ODD = CheckResult("ports", Verdict.WARN, "7401 in use", "take others")

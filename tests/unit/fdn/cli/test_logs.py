@@ -19,6 +19,6 @@ def test_follow_prints_the_tail_and_then_each_new_line_once(capsys, monkeypatch)
             with contextlib.suppress(fdn.RemoteError):
                 node.call("order", amounts.pop(), timeout=60)
 
-        monkeypatch.setattr("fdn.cli.logs.time", types.SimpleNamespace(sleep=order))
+        monkeypatch.setattr("fdn.services.debug.commands.time", types.SimpleNamespace(sleep=order))
         lines = [line for line in typed("logs pay -f").splitlines() if " shop: " in line]
         assert [line.split()[-2] for line in lines] == ["-1.0", "-2.0", "-3.0"]

@@ -5,15 +5,15 @@ from typing import Any
 
 import pytest
 
-from fdn import running
 from fdn.cli.root import run
+from fdn.hosting import running
 from fdn.node import Node
 
 
 @pytest.fixture(autouse=True)
 def _put_back(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fdn.cli.log_setup.configure", lambda settings: None)
-    monkeypatch.setattr("fdn.own_process.settle_process", lambda: None)
+    monkeypatch.setattr("fdn.hosting.own_process.settle_process", lambda: None)
     monkeypatch.setattr(sys, "path", list(sys.path))
     monkeypatch.setattr(sys, "modules", dict(sys.modules))
 

@@ -91,7 +91,9 @@ def test_verify_gives_up_while_indexes_differ(capsys):
 )
 def test_recovery_needs_a_log_and_no_dry_run(tmp_path, has_log, flag, code, runs):
     remains = mock.Mock(best=mock.Mock() if has_log else None, why_none="no log", survey=list, others=list)
-    with mock.patch.multiple("fdn.coordination.recovery", Remains=mock.DEFAULT, recover_from=mock.DEFAULT) as fakes:
+    with mock.patch.multiple(
+        "fdn.coordination.raft_group.recovery", Remains=mock.DEFAULT, recover_from=mock.DEFAULT
+    ) as fakes:
         fakes["Remains"].return_value.__enter__.return_value = remains
         assert run(["raft", "recover", str(tmp_path), flag]) == code
     assert fakes["recover_from"].call_count == runs

@@ -108,7 +108,7 @@ def test_help_lists_the_commands_without_importing_them(capsys: pytest.CaptureFi
     assert err == ""
     shown = " ".join(out.split())  # long lines are wrapped
     assert all(f" {name} {line}" in shown for name, (_, line) in COMMANDS.items())
-    heavy = ("fdn.node", "fdn.cli.doctor", "zmq", "numpy", "structlog", "asyncio", "msgspec")
+    heavy = ("fdn.node", "fdn.services.doctor.commands.doctor", "zmq", "numpy", "structlog", "asyncio", "msgspec")
     script = (
         "import sys, fdn.cli.root\n"
         "fdn.cli.root.run(['--help'])\n"

@@ -5,18 +5,18 @@ from typing import Any
 
 import pytest
 
-from fdn import running
 from fdn.cli.root import run
+from fdn.hosting import running
+from fdn.hosting.processes import node_supervisor
+from fdn.hosting.processes.node_supervisor import WorkerOptions, WorkerReporter
 from fdn.node import Node
-from fdn.processes import workers
-from fdn.processes.workers import WorkerOptions, WorkerReporter
-from fdn.runtime.identity import establish
+from fdn.runtime.membership.identity import establish
 
 
 @pytest.fixture(autouse=True)
 def _put_back(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fdn.cli.log_setup.configure", lambda settings: None)
-    monkeypatch.setattr("fdn.own_process.settle_process", lambda: None)
+    monkeypatch.setattr("fdn.hosting.own_process.settle_process", lambda: None)
     monkeypatch.setattr(sys, "path", list(sys.path))
     monkeypatch.setattr(sys, "modules", dict(sys.modules))
     Path("shop_of_this_test.py").write_text(
@@ -47,7 +47,7 @@ def ordered(monkeypatch: pytest.MonkeyPatch) -> list[WorkerOptions]:
         voice.ready([{"event": "ready", "name": plan.name, "pid": 1, "endpoint": "tcp://h:1"} for plan in order.plans])
         return 0
 
-    monkeypatch.setattr(workers, "supervise", supervise)
+    monkeypatch.setattr(node_supervisor, "supervise", supervise)
     return orders
 
 

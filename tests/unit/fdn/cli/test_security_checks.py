@@ -8,10 +8,10 @@ from unittest import mock
 
 import pytest
 
-from fdn.cli import security_checks
 from fdn.cli.root import run
 from fdn.errors import Denied, Unreachable
 from fdn.keys.audit import AuditLog
+from fdn.services.doctor.commands import security_checks
 
 
 class Doctor:

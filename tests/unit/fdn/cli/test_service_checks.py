@@ -1,9 +1,9 @@
 import pytest
 
-from fdn.cli.checks import Verdict
 from fdn.cli.options import Invocation
-from fdn.cli.service_checks import examine_services
 from fdn.errors import Unreachable
+from fdn.services.doctor.commands.machine_checks import Verdict
+from fdn.services.doctor.commands.service_checks import examine_services
 from tests.unit.fdn.cli.fakes import FakeCluster
 
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from fdn.cli.checks import Verdict
 from fdn.cli.options import Invocation
-from fdn.cli.source_checks import examine_sources
+from fdn.services.doctor.commands.machine_checks import Verdict
+from fdn.services.doctor.commands.source_checks import examine_sources
 from tests.doubles.kubernetes import KubernetesApi
 from tests.doubles.serving import serving
 

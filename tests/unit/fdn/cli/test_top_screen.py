@@ -4,7 +4,7 @@ import itertools
 import click
 
 from fdn.bench.dashboard_nodes import SimulatedMembers
-from fdn.cli.top_screen import draw, fit
+from fdn.services.dashboard.commands.top_screen import draw, fit
 
 
 def test_the_screen_fits_any_terminal_and_keeps_all_blocks():

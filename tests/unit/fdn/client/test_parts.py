@@ -7,9 +7,9 @@ import msgpack
 import numpy
 import pytest
 
-from fdn.arrays import describe
 from fdn.client.codec import Kind, decode, encode
 from fdn.client.parts import on_ext, put_back
+from fdn.values.arrays import describe
 
 VECTORS = json.loads((Path(__file__).parents[3] / "interop" / "vectors.json").read_text(encoding="utf-8"))
 GOOD = [pytest.param(vector, id=vector["name"]) for vector in VECTORS["attachments"]]

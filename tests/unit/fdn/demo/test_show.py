@@ -11,8 +11,8 @@ import fdn
 from fdn.demo.indexer import Indexed, IndexShard
 from fdn.demo.show import QUERIES, Demonstration
 from fdn.demo.source import index_source
-from fdn.processes.cluster import ClusterPlan, LocalCluster, LocalNode
-from fdn.runtime.facts import MemberDead, MemberSuspect
+from fdn.hosting.processes.cluster import ClusterPlan, LocalCluster, LocalNode
+from fdn.runtime.diagnostics.facts import MemberDead, MemberSuspect
 
 
 class Driver:

@@ -5,8 +5,8 @@ import pytest
 
 from fdn.demo.up import ClusterReporter, UpOptions, _finished, up
 from fdn.errors import ConfigError, Error
-from fdn.processes.cluster import ClusterPlan
-from fdn.processes.interrupt import Interrupt
+from fdn.hosting.processes.cluster import ClusterPlan
+from fdn.hosting.processes.interrupt import Interrupt
 
 
 def test_a_task_that_ends_first_is_finished():

@@ -5,7 +5,7 @@ import pytest
 
 from fdn.discovery.addresses_file import AddressesFile, read_address
 from fdn.discovery.strategy import LookFailed
-from fdn.sources import parse_source
+from fdn.values.sources import parse_source
 from tests.unit.fdn.discovery.around import AROUND
 from tests.unit.fdn.harness import virtual
 

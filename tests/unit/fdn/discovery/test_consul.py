@@ -11,7 +11,7 @@ import pytest
 from fdn.discovery import consul_agent as agent_module
 from fdn.discovery.consul import Consul
 from fdn.discovery.strategy import LookFailed
-from fdn.sources import parse_source
+from fdn.values.sources import parse_source
 from tests.doubles.consul import ConsulAgent, instance
 from tests.doubles.serving import serving
 from tests.unit.fdn.discovery.around import AROUND

@@ -6,7 +6,7 @@ import pytest
 
 from fdn.discovery.consul_agent import ConsulAgent
 from fdn.discovery.strategy import Found, LookFailed
-from fdn.sources import parse_source
+from fdn.values.sources import parse_source
 from tests.doubles.serving import serving
 from tests.unit.fdn.discovery.around import AROUND
 

@@ -12,7 +12,7 @@ from fdn.discovery import consul_sessions as sessions_module
 from fdn.discovery.consul_sessions import ConsulSessions
 from fdn.discovery.strategy import Surroundings
 from fdn.settings import DiscoverySettings
-from fdn.sources import parse_source
+from fdn.values.sources import parse_source
 from tests.doubles.consul import ConsulAgent
 from tests.doubles.serving import serving
 from tests.unit.fdn.discovery.around import AROUND

@@ -10,7 +10,7 @@ import pytest
 from fdn.discovery import dns as dns_module
 from fdn.discovery.dns import Addresses, Services
 from fdn.discovery.strategy import Found, LookFailed, Surroundings
-from fdn.sources import parse_source
+from fdn.values.sources import parse_source
 from tests.unit.fdn.discovery.around import AROUND
 from tests.unit.fdn.harness import virtual
 

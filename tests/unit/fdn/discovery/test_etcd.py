@@ -12,7 +12,7 @@ from fdn.discovery import etcd as etcd_module
 from fdn.discovery.etcd import Etcd
 from fdn.discovery.strategy import LookFailed, Surroundings
 from fdn.settings import DiscoverySettings
-from fdn.sources import parse_source
+from fdn.values.sources import parse_source
 from tests.unit.fdn.discovery.around import AROUND
 
 

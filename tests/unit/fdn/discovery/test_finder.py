@@ -11,9 +11,9 @@ import fdn
 from fdn.discovery import finder as finder_module
 from fdn.discovery.finder import Finder
 from fdn.discovery.strategy import Found, LookFailed, Surroundings
-from fdn.runtime.facts import DiscoveryFailed, Fact, NodesFound
+from fdn.runtime.diagnostics.facts import DiscoveryFailed, Fact, NodesFound
 from fdn.settings import DiscoverySettings, Settings
-from fdn.sources import Source
+from fdn.values.sources import Source
 from tests.unit.fdn.harness import World, until, virtual
 
 ENDPOINTS = {"coordination": "tcp://127.0.0.1:7400"}

@@ -14,8 +14,8 @@ from fdn.discovery.gossip import MulticastDiscovery
 from fdn.discovery.strategy import LookFailed, Surroundings
 from fdn.errors import ConfigError
 from fdn.settings import DiscoverySettings, Settings
-from fdn.sources import parse_source
 from fdn.testing import virtual
+from fdn.values.sources import parse_source
 from tests.unit.fdn.discovery.around import AROUND
 
 GROUP = "239.192.74.99"

@@ -11,7 +11,7 @@ import pytest
 from fdn.discovery import kubernetes as kubernetes_module
 from fdn.discovery.kubernetes import Kubernetes
 from fdn.discovery.strategy import Found, LookFailed
-from fdn.sources import parse_source
+from fdn.values.sources import parse_source
 from tests.doubles.kubernetes import KubernetesApi, pod, slice_of
 from tests.doubles.serving import serving
 from tests.unit.fdn.discovery.around import AROUND

@@ -2,7 +2,7 @@ import pytest
 
 from fdn.discovery.elixir import Code
 from fdn.discovery.libcluster_strategies import STRATEGIES, Options
-from fdn.sources import parse_source
+from fdn.values.sources import parse_source
 
 
 def test_hosts_are_read_with_their_ports() -> None:

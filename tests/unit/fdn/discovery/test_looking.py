@@ -2,7 +2,7 @@ import asyncio
 from pathlib import Path
 
 from fdn.discovery.looking import look_once
-from fdn.sources import parse_source
+from fdn.values.sources import parse_source
 
 
 def test_every_source_answers_for_itself(tmp_path: Path) -> None:

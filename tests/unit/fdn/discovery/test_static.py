@@ -1,7 +1,7 @@
 import asyncio
 
 from fdn.discovery.static import Static
-from fdn.sources import parse_source
+from fdn.values.sources import parse_source
 from tests.unit.fdn.discovery.around import AROUND
 from tests.unit.fdn.harness import virtual
 

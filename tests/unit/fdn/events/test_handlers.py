@@ -8,11 +8,11 @@ import msgspec
 import pytest
 
 import fdn
-from fdn.context import current_scope
 from fdn.events.handlers import HandledSubscription, OrderedBy
 from fdn.events.queue import Delivery, OverflowPolicy
 from fdn.messages.interceptors import Dispatch, Incoming
-from fdn.runtime.data_plane import NoTicket, Ticket
+from fdn.runtime.data.data_plane import NoTicket, Ticket
+from fdn.scopes.context import current_scope
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from tests.unit.fdn.harness import until, virtual
 

@@ -7,8 +7,8 @@ import pytest
 
 from fdn.events.interests import Interests
 from fdn.messages.offers import Interest, Offers, encode_offers
-from fdn.runtime.send_options import Key
-from fdn.runtime.view import Member, NodeState, View
+from fdn.runtime.data.send_options import Key
+from fdn.runtime.membership.view import Member, NodeState, View
 
 ME = "n1"
 

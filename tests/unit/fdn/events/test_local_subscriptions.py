@@ -9,7 +9,7 @@ from fdn.events.local_subscriptions import LocalSubscriptions
 from fdn.events.queue import Delivery, OverflowPolicy
 from fdn.events.subscriptions import Subscription
 from fdn.messages.offers import Interest
-from fdn.runtime.data_plane import NoTicket
+from fdn.runtime.data.data_plane import NoTicket
 from fdn.transports.wire.envelope import Envelope, Kind
 from tests.unit.fdn.harness import virtual
 

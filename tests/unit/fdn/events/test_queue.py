@@ -2,7 +2,7 @@ import msgspec
 import pytest
 
 from fdn.events.queue import Delivery, EventQueue, Gap, OverflowPolicy
-from fdn.runtime.data_plane import NoTicket
+from fdn.runtime.data.data_plane import NoTicket
 from fdn.transports.wire.envelope import Envelope, Kind
 
 NO_TICKET = NoTicket()

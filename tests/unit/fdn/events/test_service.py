@@ -7,8 +7,8 @@ import msgspec
 import pytest
 
 import fdn
-from fdn.context import current_scope
 from fdn.messages.interceptors import Incoming, Interceptor, Outgoing
+from fdn.scopes.context import current_scope
 from fdn.settings import EventSettings
 from fdn.transports.channel import Channel
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey

@@ -5,7 +5,7 @@ import pytest
 
 from fdn.errors import DeadlineExceeded, Unreachable
 from fdn.events.stream_gate import PART, StreamGate
-from fdn.runtime.view import EMPTY_VIEW, Member, Standing, View
+from fdn.runtime.membership.view import EMPTY_VIEW, Member, Standing, View
 from fdn.settings import CallSettings, Settings
 from fdn.testing import virtual
 

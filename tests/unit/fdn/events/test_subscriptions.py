@@ -8,7 +8,7 @@ import pytest
 import fdn
 from fdn.events.queue import Delivery, OverflowPolicy
 from fdn.events.subscriptions import Subscription, policy_of
-from fdn.runtime.data_plane import NoTicket
+from fdn.runtime.data.data_plane import NoTicket
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from tests.unit.fdn.harness import virtual
 

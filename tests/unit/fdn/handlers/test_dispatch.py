@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 import fdn
-from fdn.context import scope_var
+from fdn.scopes.context import scope_var
 from fdn.transports.channel import Channel
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.transports.wire.handshake import Identity

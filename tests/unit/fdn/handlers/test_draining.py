@@ -2,7 +2,7 @@ import asyncio
 
 import fdn
 from fdn.handlers.draining import DrainStage, Stage, drain
-from fdn.runtime.facts import DrainStageEnded
+from fdn.runtime.diagnostics.facts import DrainStageEnded
 from tests.unit.fdn.harness import World, until, virtual
 
 

@@ -5,7 +5,7 @@ import pytest
 from fdn.errors import Denied, from_wire
 from fdn.handlers.guard import AccessGuard
 from fdn.messages.payloads import decode
-from fdn.runtime.data_plane import NoTicket
+from fdn.runtime.data.data_plane import NoTicket
 from fdn.transports.wire.envelope import Envelope, Kind
 
 

@@ -3,10 +3,10 @@ from typing import Any
 
 import pytest
 
-from fdn.context import Context
 from fdn.errors import ConfigError
 from fdn.handlers.injection import given
 from fdn.messages.payloads import encode, signature_of, wire
+from fdn.scopes.context import Context
 
 
 class Giver:

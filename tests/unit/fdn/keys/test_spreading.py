@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from fdn.coordination.desired import DesiredRows
+from fdn.coordination.key_value.desired import DesiredRows
 from fdn.errors import BadRequest, Conflict, NoQuorum
 from fdn.keys.authorized import Authorized, AuthorizedKey
 from fdn.keys.files import KeyFolder, read_authorized, write_authorized

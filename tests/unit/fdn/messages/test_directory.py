@@ -2,7 +2,7 @@ from collections.abc import Callable, Collection
 from typing import Any
 
 from fdn.messages.directory import Route
-from fdn.runtime.send_options import Key, node_of_key
+from fdn.runtime.data.send_options import Key, node_of_key
 
 
 def test_nodes_take_turns_from_the_first_on():

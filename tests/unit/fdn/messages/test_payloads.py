@@ -9,9 +9,9 @@ from unittest import mock
 import msgspec
 import pytest
 
-from fdn.context import Context
 from fdn.errors import BadRequest, ConfigError
 from fdn.messages.payloads import Signature, decode, does_not_fit, encode, is_async_handler, signature_of, wire
+from fdn.scopes.context import Context
 
 
 @dataclasses.dataclass

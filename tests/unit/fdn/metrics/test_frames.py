@@ -3,8 +3,8 @@ import sys
 
 SCRIPT = """
 import asyncio, gc, threading, time
-from fdn.runtime.folded_stacks import folded_stacks
-from fdn.runtime.inspection import thread_stacks
+from fdn.runtime.diagnostics.folded_stacks import folded_stacks
+from fdn.runtime.diagnostics.inspection import thread_stacks
 
 def descend(depth):
     descend(depth - 1) if depth else time.sleep(0.0002)

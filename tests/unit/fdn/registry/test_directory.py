@@ -8,7 +8,7 @@ from fdn.errors import BadRequest, NotFound, Unreachable
 from fdn.messages.directory import Route
 from fdn.messages.offers import Offer, Offers, encode_offers
 from fdn.registry.directory import RegistryDirectory
-from fdn.runtime.view import Member, NodeState, View
+from fdn.runtime.membership.view import Member, NodeState, View
 
 MATH = Offers((Offer("math", ("add", "sub")), Offer("who")))
 

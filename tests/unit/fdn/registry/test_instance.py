@@ -4,7 +4,7 @@ import pytest
 
 from fdn.messages.offers import Offer
 from fdn.registry.instance import Health, instance_of, targets_of
-from fdn.runtime.view import Member, NodeState
+from fdn.runtime.membership.view import Member, NodeState
 
 
 def member(**facts: Any) -> Member:

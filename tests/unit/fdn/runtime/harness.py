@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from fdn.runtime.greeting import Greeter
+from fdn.runtime.links.greeting import Greeter
 from fdn.transports.channel import Channel
 from fdn.transports.memory import MemoryConnection, MemoryListener, MemoryNetwork, MemoryTransport
 from fdn.transports.transport import Batch, ListenerStats, OnEvent, Receive

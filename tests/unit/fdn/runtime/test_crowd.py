@@ -8,9 +8,9 @@ import random
 import pytest
 
 from fdn.errors import Unreachable
-from fdn.runtime.admitting import SWIM
-from fdn.runtime.control_bulk import BULK_FEATURE
-from fdn.runtime.control_plane import ControlPlane
+from fdn.runtime.control.control_bulk import BULK_FEATURE
+from fdn.runtime.control.control_plane import ControlPlane
+from fdn.runtime.membership.admitting import SWIM
 from fdn.settings import EventSettings, OverlaySettings, Settings
 from fdn.testing import Cluster, until, virtual
 

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from fdn.registry.instance import Instance
-from fdn.services.catalog import Catalog
+from fdn.services.http.catalog import Catalog
 
 __all__ = ("Held", "catalog", "instance")
 

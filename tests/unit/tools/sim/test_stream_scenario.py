@@ -1,4 +1,4 @@
-from fdn.services.streams.replication import StreamCopy
+from fdn.services.log.replication import StreamCopy
 from tools.sim import stream_scenario
 from tools.sim.report import run, run_seeds
 from tools.sim.stream_scenario import STREAMS

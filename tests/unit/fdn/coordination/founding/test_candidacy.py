@@ -8,10 +8,10 @@ import fdn
 from fdn.consensus.identity import NodeId
 from fdn.consensus.raft import Configuration
 from fdn.coordination.founding.rule import FoundingRule
-from fdn.coordination.log_opening import open_log
-from fdn.runtime.identity import establish
-from fdn.runtime.joining import VACANT
-from fdn.runtime.view import Member, Standing
+from fdn.coordination.raft_group.log_opening import open_log
+from fdn.runtime.membership.identity import establish
+from fdn.runtime.membership.joining import VACANT
+from fdn.runtime.membership.view import Member, Standing
 from fdn.testing import Cluster, virtual
 
 

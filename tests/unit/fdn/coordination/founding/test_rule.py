@@ -1,7 +1,7 @@
 import pytest
 
 from fdn.coordination.founding.rule import FoundingRule, obstacle_to_founding
-from fdn.runtime.view import Member, Standing
+from fdn.runtime.membership.view import Member, Standing
 from fdn.settings import ConsensusSettings, DiscoverySettings, Settings
 
 SEED = {"bind": "127.0.0.1:7400+", "join": ("127.0.0.1:7400",)}

@@ -2,7 +2,7 @@ import pytest
 
 from fdn.consensus.storage import CopyStorage
 from fdn.errors import BadRequest, ConfigError, Error
-from fdn.runtime.identity import COPIES_FILE
+from fdn.runtime.membership.identity import COPIES_FILE
 from fdn.testing import Cluster, virtual
 
 

@@ -6,7 +6,7 @@ import pytest
 
 import fdn
 from fdn.events.delivery.classes import Promise, promise
-from fdn.runtime.send_options import NO_OPTIONS, SendOptions
+from fdn.runtime.data.send_options import NO_OPTIONS, SendOptions
 
 
 @pytest.mark.parametrize(

@@ -8,8 +8,8 @@ import pytest
 
 import fdn
 from fdn.events.delivery.classes import Promise
-from fdn.runtime.facts import DeliveryGivenUp
-from fdn.runtime.send_options import node_of_key
+from fdn.runtime.data.send_options import node_of_key
+from fdn.runtime.diagnostics.facts import DeliveryGivenUp
 from fdn.settings import DeliverySettings
 from fdn.transports.channel import Channel
 from fdn.transports.memory import MemoryConnection

@@ -6,7 +6,7 @@ import contextlib
 import pytest
 
 import fdn
-from fdn.runtime.data_plane import DATA_FEATURES
+from fdn.runtime.data.data_plane import DATA_FEATURES
 from fdn.settings import DeliverySettings
 from fdn.transports.wire.envelope import Kind
 from tests.unit.fdn.harness import World, virtual

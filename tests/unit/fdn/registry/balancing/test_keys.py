@@ -2,7 +2,7 @@ import collections
 
 from fdn.registry.balancing.backend import Backend, Backends
 from fdn.registry.balancing.keys import LOAD_MAX, backend_of_key
-from fdn.runtime.send_options import node_of_key
+from fdn.runtime.data.send_options import node_of_key
 
 
 def backends(count: int = 10) -> Backends:

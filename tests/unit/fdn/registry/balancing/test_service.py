@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import fdn
-from fdn.runtime.facts import Fact, InstanceEjected, InstanceReturned
+from fdn.runtime.diagnostics.facts import Fact, InstanceEjected, InstanceReturned
 from tests.unit.fdn.harness import World, until, virtual
 
 

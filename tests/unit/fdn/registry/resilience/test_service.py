@@ -7,7 +7,7 @@ from typing import Any, ClassVar, Protocol
 import pytest
 
 import fdn
-from fdn.runtime.facts import BreakerChanged, Fact
+from fdn.runtime.diagnostics.facts import BreakerChanged, Fact
 from tests.unit.fdn.harness import World, until, virtual
 
 

@@ -2,8 +2,8 @@ import dataclasses
 from typing import Any
 
 from fdn.registry.system.channel_report import channel_report
-from fdn.runtime.governor import FlowStats
-from fdn.runtime.view import Member
+from fdn.runtime.data.governor import FlowStats
+from fdn.runtime.membership.view import Member
 from fdn.transports.transport import ConnectionStats, ListenerStats
 
 

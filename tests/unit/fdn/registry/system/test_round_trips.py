@@ -5,7 +5,7 @@ import pytest
 
 from fdn.errors import BadRequest, NotFound, Unreachable
 from fdn.registry.system.round_trips import RoundTrips
-from fdn.runtime.view import Member, View
+from fdn.runtime.membership.view import Member, View
 from fdn.transports.channel import Channel
 from tests.unit.fdn.harness import virtual
 

@@ -9,7 +9,7 @@ import pytest
 
 from fdn.testing import virtual
 from tests.unit.fdn.services.alerts.watching import ask, watched
-from tools.alerts import receiving
+from tools.soaks.webhook import receiving
 
 
 @virtual

@@ -1,7 +1,7 @@
 import pytest
 
 import fdn
-from fdn.runtime.view import Member, Standing, View
+from fdn.runtime.membership.view import Member, Standing, View
 from fdn.services.alerts.outages import consensus_dangers, gone_nodes, members_by_name
 from fdn.testing import virtual
 from tests.unit.fdn.services.alerts.watching import ask, states, watched

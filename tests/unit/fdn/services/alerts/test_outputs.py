@@ -9,7 +9,7 @@ from fdn.services.alerts import outputs
 from fdn.services.alerts.outputs import AlertOutputs, trial_event
 from fdn.services.alerts.rules import load_rules
 from fdn.services.alerts.settings import AlertSettings
-from tools.alerts import receiving
+from tools.soaks.webhook import receiving
 
 EVENT = trial_event(60)
 

@@ -10,7 +10,7 @@ import pytest
 import fdn
 from fdn.cli.root import run
 from fdn.services.alerts import reporter
-from fdn.services.http_dns import HttpDns
+from fdn.services.http.part import HttpDns
 
 
 def readiness(url):

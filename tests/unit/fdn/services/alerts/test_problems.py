@@ -6,9 +6,9 @@ import contextlib
 import pytest
 
 import fdn
-from fdn.runtime.journal import AFTER_CRASH, AFTER_SILENCE, ORDERED_TO_RESTART, JournalEntry
-from fdn.runtime.stall_watch import LoopStall
-from fdn.runtime.trends import Backlog
+from fdn.runtime.diagnostics.journal import AFTER_CRASH, AFTER_SILENCE, ORDERED_TO_RESTART, JournalEntry
+from fdn.runtime.diagnostics.stall_watch import LoopStall
+from fdn.runtime.parts.trends import Backlog
 from fdn.services.alerts.recurrences import crash_loops, leader_changes, loop_stalls
 from fdn.services.dashboard.verdicts import lost_instances, status_of
 from fdn.settings import ConsensusSettings

@@ -6,7 +6,7 @@ from fdn.services.alerts.ledger import AlertLedger, finding
 from fdn.services.alerts.settings import BUILTIN, AlertSettings
 from fdn.settings import ConsensusSettings
 from fdn.testing import Cluster
-from tools.alerts import receiving
+from tools.soaks.webhook import receiving
 
 # The disk of the machine that runs the tests may really be full.
 QUICK = {"interval_s": 1, "gone_s": 2, "worse_s": 2, "resolve_s": 2, "builtin": sorted({*BUILTIN} - {"resource_full"})}

@@ -9,7 +9,7 @@ import pytest
 
 import fdn
 from fdn.errors import Corrupt
-from fdn.runtime.backup_hooks import BackupRecord
+from fdn.runtime.parts.backup_hooks import BackupRecord
 from fdn.services.backup import file
 from fdn.services.backup.commands.reading import verified
 from fdn.services.backup.requests import BackupItem, BackupManifest

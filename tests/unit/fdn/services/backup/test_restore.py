@@ -10,7 +10,7 @@ import pytest
 
 import fdn
 from fdn.parts import PARTS, resolve
-from fdn.runtime.backup_hooks import PartBackup
+from fdn.runtime.parts.backup_hooks import PartBackup
 from fdn.services.backup import requests
 from fdn.services.backup.file import RecordParser
 from fdn.testing import Cluster, until, virtual

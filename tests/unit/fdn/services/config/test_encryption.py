@@ -12,7 +12,7 @@ import fdn
 from fdn.cli.root import run
 from fdn.keys.files import KeyFolder, read_key
 from fdn.keys.sealed import seal
-from fdn.runtime.identity import NodeIdentity
+from fdn.runtime.membership.identity import NodeIdentity
 from fdn.services.config.encryption import SecretCipher
 from fdn.testing import Cluster, until, virtual
 from tests.unit.fdn.services.backup.test_restore import backed_up, problem_ids, restored
@@ -86,7 +86,7 @@ async def test_no_disk_holds_a_secret_even_that_of_a_node_without_the_storage_ke
 @virtual
 async def test_secrets_are_encrypted_once_the_upgrade_is_confirmed_and_again_after_a_rotation(keys, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr(NodeIdentity, "is_confirmed", False)
+        patch.setattr(NodeIdentity, "may_write", lambda identity, version: False)
         async with running(keys) as cluster:
             await cluster[0].config(Shop).set(key=SECRET)
             await cluster[0].config(Shop).set(key="another")

@@ -1,7 +1,7 @@
 import pytest
 
 import fdn
-from fdn.runtime.request_fields import read
+from fdn.runtime.control.request_fields import read
 from fdn.services.config.requests import ConfigWrite
 
 

@@ -2,7 +2,7 @@ import pytest
 
 from fdn.errors import ConfigError
 from fdn.services.dashboard.admission import DashboardAdmission
-from fdn.settings.dashboard import DashboardSettings
+from fdn.services.dashboard.settings import DashboardSettings
 
 TOKEN = "t" * 20
 

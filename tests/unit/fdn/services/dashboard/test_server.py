@@ -9,7 +9,7 @@ from fdn.errors import Unreachable
 from fdn.services.dashboard.admission import DashboardAdmission, DashboardUser
 from fdn.services.dashboard.pages import ACTIONS, FEEDS
 from fdn.services.dashboard.server import DashboardServer
-from fdn.settings.dashboard import DashboardSettings
+from fdn.services.dashboard.settings import DashboardSettings
 
 OPERATOR, READER = DashboardUser("operator", "olga", "o" * 20), DashboardUser("reader", "rolf", "r" * 20)
 METHODS = ("GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "TRACE")

@@ -11,7 +11,7 @@ import fdn
 from fdn.calls.retry import Retry
 from fdn.errors import DeadlineExceeded, Error, Unreachable
 from fdn.messages.payloads import PLAIN
-from fdn.runtime.send_options import SendOptions
+from fdn.runtime.data.send_options import SendOptions
 from fdn.settings.federation import FederationSettings
 from fdn.testing import Cluster
 from fdn.transports.wire.envelope import MetaKey

@@ -6,7 +6,7 @@ import pytest
 
 import fdn
 from fdn.errors import Denied, NotFound, Unreachable
-from fdn.runtime.facts import ClusterLinkDown, ClusterLinkUp
+from fdn.runtime.diagnostics.facts import ClusterLinkDown, ClusterLinkUp
 from fdn.testing import until, virtual
 from tests.unit.fdn.services.federation.bridges import World
 

@@ -3,7 +3,7 @@
 import pytest
 
 from fdn.metrics.query import MetricSeries
-from fdn.runtime.stall_watch import LoopStall
+from fdn.runtime.diagnostics.stall_watch import LoopStall
 from fdn.services.foresight.rules import (
     InlineHandler,
     KeyLoad,

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from fdn.registry.instance import Health, Instance
-from fdn.services.catalog import Catalog
+from fdn.services.http.catalog import Catalog
 from fdn.services.http.consul import ConsulApi, ConsulRefusal
 from tests.unit.fdn.services.around import Held, catalog, instance
 

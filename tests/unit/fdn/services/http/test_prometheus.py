@@ -1,4 +1,4 @@
-from fdn.services.catalog import entry_of
+from fdn.services.http.catalog import entry_of
 from fdn.services.http.prometheus import target_groups
 from tests.unit.fdn.services.around import instance
 

@@ -8,8 +8,8 @@ import pytest
 
 from fdn.errors import BadRequest, Conflict
 from fdn.registry.instance import Instance
-from fdn.services.catalog import Catalog
 from fdn.services.http import service as service_module
+from fdn.services.http.catalog import Catalog
 from fdn.services.http.consul import ConsulApi
 from fdn.services.http.service import HttpService
 from fdn.transports.endpoint import Endpoint

@@ -1,4 +1,4 @@
-from fdn.runtime.journal import Journal
+from fdn.runtime.diagnostics.journal import Journal
 from fdn.services.journal.file import JournalFile
 
 

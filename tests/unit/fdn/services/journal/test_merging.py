@@ -1,6 +1,6 @@
 import pytest
 
-from fdn.runtime.journal import JournalEntry
+from fdn.runtime.diagnostics.journal import JournalEntry
 from fdn.services.journal.merging import merge_journals
 
 

@@ -9,7 +9,7 @@ import pytest
 
 import fdn
 from fdn.parts import PARTS, resolve
-from fdn.runtime.part import Part
+from fdn.runtime.parts.part import Part
 from fdn.testing import Cluster, until, virtual
 
 QUICK = {"consensus": fdn.settings.ConsensusSettings(stable_s=1.0)}

@@ -5,8 +5,9 @@ from unittest.mock import Mock
 import pytest
 
 from fdn.errors import DeadlineExceeded, Overloaded
-from fdn.services.streams.outbox import StreamOutbox, stored_body
-from fdn.services.streams.records import NewEvent
+from fdn.services.log.pieces import stored_body
+from fdn.services.log.records import NewEvent
+from fdn.services.streams.outbox import StreamOutbox
 from fdn.testing import virtual
 
 

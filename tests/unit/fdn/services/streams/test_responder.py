@@ -3,7 +3,7 @@ from unittest.mock import Mock
 import msgspec
 
 from fdn.errors import BadRequest, Denied, NotLeader, Overloaded, from_wire
-from fdn.services.streams.messages import LeaderRequest
+from fdn.services.log.messages import LeaderRequest
 from fdn.services.streams.responder import LeaderResponder
 
 

@@ -1,7 +1,7 @@
 import msgspec
 
-from fdn.services.streams.messages import Submission
-from fdn.services.streams.records import EventBatch, NewEvent, events_of
+from fdn.services.log.messages import Submission
+from fdn.services.log.records import EventBatch, NewEvent, events_of
 from fdn.services.streams.sequencer import Sequencer
 
 

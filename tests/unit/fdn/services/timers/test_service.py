@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from fdn.context import Context, current_scope
 from fdn.errors import ConfigError
-from fdn.runtime.cron import Cron
-from fdn.runtime.schedule import Interval, Schedule
+from fdn.runtime.clocks.cron import Cron
+from fdn.runtime.clocks.schedule import Interval, Schedule
+from fdn.scopes.context import Context, current_scope
 from fdn.services.timers.service import Timers, TimersStats
 from tests.unit.fdn.harness import until, virtual
 

@@ -9,8 +9,8 @@ import pytest
 from opentelemetry.sdk.trace import TracerProvider, sampling
 
 import fdn
-from fdn.context import Scope, scope_var
 from fdn.errors import Unreachable
+from fdn.scopes.context import Scope, scope_var
 from fdn.services.traces import otel_spans
 
 PROGRAM = """

@@ -1,7 +1,7 @@
 from fdn.testing import Cluster, virtual
 from tests.unit.fdn.services.dashboard.details.asking import feed, order
 from tests.unit.fdn.services.traces.shop import ON
-from tools import shop_app
+from tools.docs import shop_app
 
 
 @virtual

@@ -3,7 +3,7 @@ import pytest
 import fdn
 from fdn.testing import Cluster, virtual
 from tests.unit.fdn.services.dashboard.details.asking import act, feed
-from tools import shop_app
+from tools.docs import shop_app
 
 
 @virtual

@@ -1,7 +1,7 @@
 import msgspec
 
+from fdn.services.log.records import StoredEvent
 from fdn.services.streams.consumers.event import mentions, order_key
-from fdn.services.streams.records import StoredEvent
 
 
 def stored(payload, meta=None):

@@ -1,0 +1,38 @@
+"""The cluster's list of problems, as `fdn problems`, `fdn members` and `fdn doctor` read it."""
+
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from fdn.cli.connection import ask
+from fdn.problems import Problem, ProblemList
+
+if TYPE_CHECKING:
+    from fdn.sync import Client
+
+__all__ = ("cluster_problems", "problems_of")
+
+_WAIT_MAX_S: Final = 10.0
+
+
+def cluster_problems(client: "Client", wait_s: float = _WAIT_MAX_S) -> ProblemList:
+    """Ask the node for the list.
+
+    Raises:
+        Error: The node has an earlier release, or the key lacks `admin alerts.problems`.
+    """
+    answer = ask(client, "fdn.alerts.problems", {"wait_s": min(wait_s, 0.8 * client.timeout)})
+    return msgspec.convert(answer, ProblemList)
+
+
+def problems_of(member: Mapping[str, Any], found: Iterable[Problem] = ()) -> list[str]:
+    """Return the problems of one row of `fdn.node.members`; none if the member has left.
+
+    The gossiped problems of consensus need no list, so they also show with an earlier release or a narrow key.
+    """
+    if member["status"] == "left":
+        return []
+    gossiped = (member.get("standing") or {}).get("problems", {}) if member["status"] != "dead" else {}
+    shown = ("consensus",) if member["status"] == "alive" else ("consensus", "node_gone", "node_unwell")
+    return [*gossiped.values(), *(it.sentence for it in found if it.node == member["name"] and it.kind not in shown)]

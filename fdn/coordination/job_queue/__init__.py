@@ -1,0 +1,3 @@
+"""Job queues in consensus: `node.queue`."""
+
+__all__ = ()

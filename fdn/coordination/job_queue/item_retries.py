@@ -1,0 +1,163 @@
+"""Gives the failed items of a queue without `tries=` back to its workers, after growing pauses.
+
+Such an item lies in `NAME.failed` like any other, and a key marks it. A second key holds the time of the queue's next
+retry. The node of a worker that asks for an item carries out a retry that is due. All steps are ordinary operations, so
+members of every version apply the same log. A node that dies between two steps leaves a duplicate, never a gap.
+"""
+
+import asyncio
+import contextvars
+import hashlib
+import logging
+import urllib.parse
+from collections.abc import Callable
+from typing import Any, Final
+
+import msgspec
+
+from fdn.consensus.claims import ClaimKind, Enter, Leave, Push
+from fdn.consensus.machine import ABSENT, Compare, Delete, Failure, Get, Operation, Operator, Property, Put, Txn
+from fdn.coordination.job_queue.failed_items import CHECK_S, failed_queue
+from fdn.coordination.requests.messages import Answer, LineFor, LineIs, QuestionKind
+from fdn.coordination.requests.requester import Requester, error_of, settle
+from fdn.errors import Error
+
+__all__ = ("ItemRetries",)
+
+_log = logging.getLogger("fdn.coordination.item_retries")
+_PREFIX: Final = "fdn.queues/"
+_PAUSE_S: Final = 10.0  # before the first retry
+_PAUSE_S_MAX: Final = 300.0
+_QUIET_S: Final = 600.0  # without a failed item, after which the pauses begin anew
+_SETTLE_S: Final = 3600.0  # an operation on a held item must not end with an unknown outcome
+_QUEUES_MAX: Final = 4096  # whose last check is remembered
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class _Schedule(msgspec.Struct, frozen=True):
+    at: float = 0.0  # seconds since 1970: of the next retry, or of the last one if no item waits
+    pause_s: float = _PAUSE_S
+    waits: bool = False
+
+
+class ItemRetries:
+    """One node's share of the retries, on the control plane's loop."""
+
+    def __init__(self, requester: Requester, loop: asyncio.AbstractEventLoop, wall: Callable[[], float]) -> None:
+        self._requester = requester
+        self._loop = loop
+        self._wall = wall
+        self._checked_at: dict[str, float] = {}
+        self._running: dict[str, asyncio.Task[None]] = {}
+
+    async def postpone(self, name: str, value: bytes, timeout_s: float) -> None:
+        """Copy an item to the dead-letter queue, and schedule its retry.
+
+        Raises:
+            Error: The item may be in the dead-letter queue, so the caller must leave it in its queue.
+        """
+        await self._schedule(name, value, timeout_s)  # fails early without the permission
+        await self._do(Push(failed_queue(name), value), timeout_s)
+        await self._schedule(name, value, timeout_s)  # a retry may have ended meanwhile
+
+    async def check(self, name: str, wait_s: float = 0.0) -> None:
+        """Begin the queue's retry if it is due, and wait up to `wait_s` for it. This reads once in `CHECK_S`."""
+        now = self._loop.time()
+        if name not in self._running and now >= self._checked_at.get(name, now - CHECK_S) + CHECK_S / 2:
+            if len(self._checked_at) >= _QUEUES_MAX:
+                self._checked_at.clear()
+            self._checked_at[name] = now
+            self._running[name] = self._loop.create_task(self._check(name), context=contextvars.Context())
+        if wait_s and name in self._running:
+            await asyncio.wait([self._running[name]], timeout=wait_s)
+
+    async def close(self) -> None:
+        """End the running retries. Their held items return when the node's session ends."""
+        for task in self._running.values():
+            task.cancel()
+        await asyncio.gather(*self._running.values(), return_exceptions=True)
+
+    async def _schedule(self, name: str, value: bytes, timeout_s: float) -> None:
+        while True:
+            schedule, revision = await self._read(name, timeout_s)
+            if not schedule.waits:
+                pause_s = schedule.pause_s if self._wall() < schedule.at + _QUIET_S else _PAUSE_S
+                schedule = _Schedule(self._wall() + pause_s, pause_s, waits=True)
+            if await self._replace(name, revision, schedule, Put(_mark(name, value), b""), timeout_s=timeout_s):
+                return
+
+    async def _check(self, name: str) -> None:
+        try:
+            schedule, revision = await self._read(name, CHECK_S)
+            now, pause_s = self._wall(), min(2 * schedule.pause_s, _PAUSE_S_MAX)
+            if not schedule.waits:
+                if revision != ABSENT and now > schedule.at + _QUIET_S:
+                    await self._replace(name, revision, None)
+                return
+            is_due = not now < schedule.at <= now + 2 * _PAUSE_S_MAX  # a later time comes from a wrong clock
+            following = _Schedule(now + pause_s, pause_s, waits=True)
+            if is_due and (revision := await self._replace(name, revision, following)):
+                await self._retry(name)
+                # If an item has failed meanwhile, the schedule has changed, and all marks stay.
+                await self._replace(name, revision, _Schedule(now, pause_s), Delete(_key(name) + "/", True))
+        except Error as error:  # the next check tries again
+            _log.debug("the failed items of queue %r are not retried now: %s", name, error)
+        finally:
+            del self._running[name]
+
+    async def _retry(self, name: str) -> None:
+        """Move the marked items to their queue. The other items go round once, and so keep their order."""
+        failed, moved = failed_queue(name), 0
+        found = (await self._ask(QuestionKind.LINE, LineFor(ClaimKind.QUEUE, failed), CHECK_S)).result
+        assert isinstance(found, LineIs)
+        for _ in range(sum(line.items for line in found.lines)):
+            if (claim := await self._do(Enter(ClaimKind.QUEUE, failed, waits=False), _SETTLE_S)) is None:
+                break
+            is_copied = False
+            try:
+                mark = await self._ask(QuestionKind.READ, Get(_mark(name, claim.item.value)), CHECK_S)
+                is_marked = bool(mark.txn_result().rows[0])
+                await self._do(Push(name if is_marked else failed, claim.item.value), _SETTLE_S)
+                is_copied, moved = True, moved + is_marked
+            finally:
+                self._requester.do(Leave(ClaimKind.QUEUE, failed, claim.number, is_copied), _SETTLE_S, lambda _: None)
+        if moved:
+            _log.info("queue %r: %d failed items are tried again", name, moved, extra={"queue": name})
+
+    async def _read(self, name: str, timeout_s: float) -> tuple[_Schedule, int]:
+        for row in (await self._ask(QuestionKind.READ, Get(_key(name)), timeout_s)).txn_result().rows[0]:
+            try:
+                return msgspec.json.decode(row.value, type=_Schedule), row.modified
+            except ValueError:
+                return _Schedule(waits=True), row.modified
+        return _Schedule(), ABSENT
+
+    async def _replace(
+        self, name: str, revision: int, schedule: _Schedule | None, *more: Put | Delete, timeout_s: float = CHECK_S
+    ) -> int:
+        """Compare and set the schedule. Returns its new revision, or 0 if another node has changed it."""
+        key = _key(name)
+        write = Delete(key) if schedule is None else Put(key, msgspec.json.encode(schedule))
+        unchanged = Compare(key, Property.MODIFIED, Operator.EQUAL, revision)
+        result = await self._do(Txn((unchanged,), (write, *more)), timeout_s)
+        return int(result.revision) if result.succeeded else 0
+
+    async def _do(self, operation: Operation, timeout_s: float) -> Any:
+        answered: asyncio.Future[Answer] = self._loop.create_future()
+        self._requester.do(operation, timeout_s, lambda answer: settle(answered, answer))
+        if isinstance(result := (await answered).result, Failure):
+            raise error_of(result)
+        return result
+
+    async def _ask(self, about: QuestionKind, question: Get | LineFor, timeout_s: float) -> Answer:
+        answered: asyncio.Future[Answer] = self._loop.create_future()
+        self._requester.ask(about, _encode(question), timeout_s, lambda answer: settle(answered, answer))
+        return await answered
+
+
+def _key(name: str) -> str:
+    return _PREFIX + urllib.parse.quote(name, safe="")
+
+
+def _mark(name: str, value: bytes) -> str:
+    return f"{_key(name)}/{hashlib.blake2b(value, digest_size=12).hexdigest()}"

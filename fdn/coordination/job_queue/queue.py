@@ -1,0 +1,185 @@
+"""Queues that outlive whoever fills and empties them."""
+
+import contextlib
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import cast
+
+from fdn.consensus.claims import ClaimKind, Enter, Push
+from fdn.coordination.job_queue.failed_items import TRIES, describe_set_aside, failed_queue, valid_tries
+from fdn.coordination.locks.claimable import Claimable
+from fdn.coordination.locks.claims import ClaimService, Hold, outlasts
+from fdn.coordination.locks.lease import LeaseState
+from fdn.errors import BadRequest, Conflict, Denied, Error, NoQuorum, NotFound
+from fdn.failures import printable
+from fdn.values.durations import Duration, to_seconds
+from fdn.values.raw_values import bytes_of
+
+__all__ = ("Queue",)
+
+_log = logging.getLogger("fdn.coordination.queue")
+
+
+class Queue(Claimable):
+    """A durable, ordered job queue. Each item goes to one consumer at a time.
+
+    ```python
+    queue = node.queue("invoices")
+    await queue.put(b"4711")
+    async for item in queue:         # waits while the queue is empty, and ends when the node drains
+        async with item:
+            await send(item.value)   # an exception puts the item back to where it was
+    ```
+
+    `async with queue as item` and `acquire` take one item, and wait for it until their timeout.
+
+    A majority has stored an item when `put` returns. The item stays until a consumer finishes it. A dead consumer's
+    item is redelivered after `ttl`, so a job can run twice; check `item.attempt`. Every item passes through consensus,
+    so use events for high rates.
+    """
+
+    def __init__(
+        self,
+        claim_service: ClaimService,
+        name: str,
+        *,
+        ttl: Duration | None = None,
+        timeout: Duration | None = None,
+        tries: int = TRIES,
+    ) -> None:
+        super().__init__(claim_service, Enter(ClaimKind.QUEUE, name), ttl=ttl, timeout=timeout)
+        self._tries = valid_tries(tries)
+
+    async def __aiter__(self) -> AsyncIterator[Hold]:
+        """Yield each item, and wait through idle times and outages. The iteration ends when the node drains.
+
+        Asking for the next item finishes the last one, unless it is released. An unreleased item returns to the queue
+        when the loop ends by `break` or an exception.
+        """
+        while (hold := await self._next_item(self._wait_for_item, outlasts)) is not None:
+            error: BaseException | None = None
+            try:
+                yield hold
+            except BaseException as ending:
+                error = ending
+                raise
+            finally:
+                if not hold._is_released():
+                    try:
+                        await self.end(hold, error)
+                    except Conflict as loss:
+                        _log.warning("an item may run twice: %s", loss, extra={"queue": hold.name})
+
+    async def put(self, value: bytes | str, *, timeout: Duration | None = None) -> int:
+        """Append an item, and return its increasing number.
+
+        Raises:
+            BadRequest: The item is too large, or the queue is full.
+        """
+        said = bytes_of(value)
+        number: int = await self._claim_service.do(Push(self._wanted.name, said), to_seconds("timeout", timeout))
+        return number
+
+    async def size(self) -> int:
+        """Return the number of items that wait for a consumer."""
+        line = await self.look()
+        return 0 if line is None else line.items
+
+    async def acquire(self, *, timeout: Duration | None = None) -> Hold:
+        """Wait for the next item that has tries left; `timeout` starts again after an item is set aside.
+
+        Raises:
+            DeadlineExceeded: No item came in time.
+            NoQuorum: No majority can be reached.
+        """
+        hold = await self._next_item(lambda: Claimable.acquire(self, timeout=timeout))
+        assert hold is not None
+        return hold
+
+    async def try_acquire(self) -> Hold | None:
+        """Take the next item that has tries left, or return None if no item waits.
+
+        Raises:
+            NoQuorum: No majority can be reached.
+        """
+        return await self._next_item(super().try_acquire)
+
+    async def end(self, hold: Hold, error: BaseException | None = None) -> None:
+        """End an `async with` block. An error puts the item back, or sets it aside after its last try.
+
+        Raises:
+            Conflict: The item was lost to another taker, and the block has raised no error.
+        """
+        failed = isinstance(error, Exception) and not isinstance(error, NoQuorum)
+        try:
+            if failed and 0 < self._tries <= hold.attempt and hold.state is LeaseState.SAFE:
+                with contextlib.suppress(Error):  # the next taker sets the item aside
+                    await self._set_aside(
+                        hold, f"failed in try {hold.attempt} with {printable(cast(Exception, error))!r}"
+                    )
+        finally:
+            await super().end(hold, error)
+
+    def failed(self) -> "Queue":
+        """The dead-letter queue `NAME.failed`, which holds the items that were set aside."""
+        return Queue(
+            self._claim_service, failed_queue(self._wanted.name), ttl=self._ttl, timeout=self._timeout, tries=0
+        )
+
+    async def retry_failed(self) -> int:
+        """Move the items that were set aside to the end of this queue, with fresh tries. Returns their number.
+
+        Raises:
+            NoQuorum: No majority can be reached.
+        """
+        failed = self.failed()
+        moved, waiting = 0, await failed.size()
+        while moved < waiting and (hold := await failed.try_acquire()) is not None:
+            async with hold:
+                await self.put(hold.value)
+            moved += 1
+        return moved
+
+    async def _next_item(
+        self, take: Callable[[], Awaitable[Hold | None]], is_passing: Callable[[Error], bool] = lambda _: False
+    ) -> Hold | None:
+        spent: list[Hold] = []  # an item that cannot be moved stays held until the next one is taken
+        try:
+            hold = await take()
+            while hold is not None and 0 < self._tries < hold.attempt:
+                spent.append(hold)
+                try:
+                    if await self._set_aside(hold, f"was not finished in {hold.attempt - 1} tries"):
+                        spent.pop()
+                except Error as error:
+                    if not is_passing(error):
+                        raise
+                    spent.pop()._leave(False)
+                if spent and self._tries is TRIES:  # no other way leads such an item back to a worker
+                    if (hold := await super().try_acquire()) is None:
+                        return spent.pop()
+                else:
+                    hold = await take()
+            return hold
+        finally:
+            for each in spent:
+                each._leave(False)
+
+    async def _wait_for_item(self) -> Hold | None:
+        hold = await self._claim_service.next_item(self._wanted, self._ttl)
+        if hold is not None:
+            hold._on_exit = self.end
+        return hold
+
+    async def _set_aside(self, hold: Hold, reason: str) -> bool:
+        """Move an item to the dead-letter queue. Returns False if that queue refuses it."""
+        is_retried, refusal = self._tries is TRIES, None
+        try:
+            await (self._claim_service.postpone(hold.name, hold.value) if is_retried else self.failed().put(hold.value))
+        except (BadRequest, Denied, NotFound) as error:
+            refusal = error
+        text = describe_set_aside(hold.name, hold.value, reason, refusal, is_retried)
+        _log.log(logging.ERROR if refusal else logging.WARNING, "%s", text, extra={"queue": hold.name})
+        if refusal is None:
+            await hold.release()
+        return refusal is None

@@ -1,0 +1,77 @@
+"""Numbers that all nodes count on."""
+
+import asyncio
+from typing import Final
+
+from fdn.consensus.machine import Add, KeyValue
+from fdn.coordination.key_value.kv import Kv
+from fdn.errors import BadRequest
+from fdn.handle import Handle
+from fdn.values.durations import Duration
+
+__all__ = ("RESTORED_MIN", "Counter", "Sequence")
+
+RESTORED_MIN: Final = 2**50  # only a restore makes revisions this large
+
+
+class Counter(Handle):
+    """A cluster-wide atomic counter, stored under the key `fdn.counter/NAME`.
+
+    Each `add` passes through consensus, and applies once. Use a metric for values that you only monitor. Methods raise
+    the errors of `fdn.Kv`.
+    """
+
+    def __init__(self, kv: Kv, name: str) -> None:
+        self._kv = kv
+        self._key = f"fdn.counter/{name}"
+
+    def __repr__(self) -> str:
+        return f"<counter {self._key!r}>"
+
+    async def add(self, amount: int = 1, *, timeout: Duration | None = None) -> int:
+        """Add `amount`, and return the new value. A counter starts at 0."""
+        return int((await self._added(amount, timeout)).value)
+
+    async def _added(self, amount: int, timeout: Duration | None = None) -> KeyValue:
+        return (await self._kv.txn(then=[Add(self._key, amount)], timeout=timeout)).rows[0][0]
+
+    async def get(self, *, timeout: Duration | None = None) -> int:
+        """Return the current value."""
+        row = await self._kv.get(self._key, timeout=timeout)
+        return 0 if row is None else int(row.value)
+
+
+class Sequence(Handle):
+    """A generator of unique numbers from 1. A stopped process leaves the rest of its block as a gap.
+
+    In a restored cluster, the numbers continue above all numbers that the backed-up cluster can have given out.
+    """
+
+    _NEEDS_TURNS = True
+
+    def __init__(self, kv: Kv, name: str, block: int = 100) -> None:
+        if block < 1:
+            raise BadRequest(f"block={block}", hint="expected 1 or more")
+        self._counter = Counter(kv, name)
+        self._block = block
+        self._left = iter(range(0))
+        self._taking = asyncio.Lock()  # who comes meanwhile has his of the same block
+
+    def __repr__(self) -> str:
+        return f"<sequence {self._counter._key!r} block={self._block}>"
+
+    async def next(self) -> int:
+        """Return the next number. Reserving a block can raise the errors of `fdn.Kv`."""
+        if self._block == 1:
+            return await self._reserve()
+        async with self._taking:
+            for number in self._left:
+                return number
+            last = await self._reserve()
+            self._left = iter(range(last - self._block + 1, last + 1))
+            return next(self._left)
+
+    async def _reserve(self) -> int:
+        """Return the last number of a new block. A key that was created after a restore counts from its revision."""
+        row = await self._counter._added(self._block)
+        return int(row.value) + (row.created if row.created >= RESTORED_MIN else 0)

@@ -1,0 +1,166 @@
+"""Desired state: rows of the key-value store, which writers replace by compare-and-set and every node follows.
+
+The classes here only await the functions that they are given. They work on either plane, and in the simulator.
+"""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from typing import Any, Final, Generic, NamedTuple, TypeAlias, TypeVar
+
+import msgspec
+
+from fdn.coordination.key_value.paging import Pager
+from fdn.errors import Error
+
+__all__ = ("DesiredRow", "DesiredRows", "SendToStore", "StoredRow")
+
+_log = logging.getLogger("fdn.services.config.desired")
+_T = TypeVar("_T")
+_WATCH_S: Final = 20.0
+_TIMEOUT_S: Final = 5.0
+_RETRY_S: Final = 1.0
+
+SendToStore: TypeAlias = Callable[[str, dict[str, Any]], Awaitable[Any]]
+
+
+class StoredRow(NamedTuple):
+    """A row and the revision of its last change. A missing row has no value, and revision 0."""
+
+    key: str
+    value: bytes | None = None
+    revision: int = 0
+
+
+class DesiredRows:
+    """Reads, replaces and follows rows as bytes. Methods raise `fdn.Error` without a majority.
+
+    Args:
+        send: Answers `fdn.kv.get`, `fdn.kv.txn` and `fdn.kv.watch` with this node's rights.
+        sleep: Waits for a number of seconds.
+        timeout_s: The default time limit of one request.
+    """
+
+    def __init__(
+        self,
+        send: SendToStore,
+        sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
+        timeout_s: float = _TIMEOUT_S,
+    ) -> None:
+        self._send = send
+        self._sleep = sleep
+        self._timeout_s = timeout_s
+
+    async def read(self, key: str, timeout_s: float | None = None, consistency: str = "linearizable") -> StoredRow:
+        """Return one row."""
+        answer = await self._ask("fdn.kv.get", timeout_s, key=key, consistency=consistency)
+        return _row(key, *answer["rows"])
+
+    async def read_each(self, keys: Sequence[str], timeout_s: float | None = None) -> list[StoredRow]:
+        """Return the rows of `keys`, in their order."""
+        if len(keys) <= 2:  # a transaction would enter the log
+            return [await self.read(key, timeout_s) for key in keys]
+        answer = await self._ask("fdn.kv.txn", timeout_s, then=[{"op": "get", "key": key} for key in keys])
+        return [_row(key, *rows) for key, rows in zip(keys, answer["rows"], strict=True)]
+
+    async def read_prefix(self, prefix: str) -> tuple[list[StoredRow], int]:
+        """Return all rows under `prefix` in key order, and the revision of the first page."""
+        pager, rows, revisions = Pager(), list[StoredRow](), []
+        while pager.size:
+            try:
+                page = await self._ask("fdn.kv.get", None, key=prefix, prefix=True, start=pager.start, limit=pager.size)
+            except Error as error:
+                pager.on_error(error)
+            else:
+                rows += [_row(row["key"], row) for row in page["rows"]]
+                revisions.append(page["revision"])
+                pager.on_page(len(page["rows"]), rows[-1].key if rows else "")
+        return rows, revisions[0]
+
+    async def replace(
+        self,
+        unchanged: Collection[StoredRow],
+        values: Mapping[str, bytes | None],
+        timeout_s: float | None = None,
+        *,
+        ephemeral: Collection[str] = (),
+    ) -> int:
+        """Write `values` atomically, unless a row of `unchanged` has another revision. None deletes a row.
+
+        Returns:
+            The new revision, or 0 if another writer came first.
+        """
+        when = [{"key": row.key, "modified": row.revision} for row in unchanged]
+        then = [
+            {"op": "delete", "key": key}
+            if value is None
+            else {"op": "put", "key": key, "value": value, "ephemeral": key in ephemeral}
+            for key, value in values.items()
+        ]
+        answer = await self._ask("fdn.kv.txn", timeout_s, when=when, then=then)
+        return int(answer["revision"]) if answer["succeeded"] else 0
+
+    async def watch(
+        self, key: str, after: int, take: Callable[[StoredRow], Awaitable[None] | None], *, prefix: bool = False
+    ) -> None:
+        """Pass each change after the revision `after` to `take`. Returns if the store has discarded a change."""
+        since = after + 1
+        while True:
+            wanted = {"key": key, "prefix": prefix, "since": since, "wait_s": _WATCH_S}
+            answer = await self._ask("fdn.kv.watch", _WATCH_S + self._timeout_s, **wanted)
+            if answer["compacted"]:
+                return
+            since = answer["next"]
+            for change in answer["changes"]:
+                if taking := take(_row(change["key"], change["now"])):
+                    await taking
+
+    async def follow(self, key: str, take: Callable[[StoredRow], Awaitable[None] | None]) -> None:
+        """Pass the current row and each later one to `take`, through lost leaders and compaction. Never returns."""
+        while True:
+            try:
+                answer = await self._ask("fdn.kv.get", None, key=key)
+                if taking := take(_row(key, *answer["rows"])):
+                    await taking
+                await self.watch(key, answer["revision"], take)
+            except Error as error:
+                _log.debug("%s cannot be followed: %s", key, error)
+                await self._sleep(_RETRY_S)
+
+    async def _ask(self, request: str, timeout_s: float | None, **fields: Any) -> Any:
+        return await self._send(request, {**fields, "timeout_s": self._timeout_s if timeout_s is None else timeout_s})
+
+
+class DesiredRow(Generic[_T]):
+    """One typed JSON row. A missing or unreadable row has the value None, which never means an empty state."""
+
+    def __init__(self, rows: DesiredRows, key: str, kind: type[_T]) -> None:
+        self._rows = rows
+        self._key = key
+        self._kind = kind
+
+    async def read(self, timeout_s: float, consistency: str = "linearizable") -> tuple[_T | None, int]:
+        """Return the value, and the revision that `replace` needs."""
+        row = await self._rows.read(self._key, timeout_s, consistency)
+        return self._decode(row), row.revision
+
+    async def replace(self, value: _T, revision: int, beside: Mapping[str, Any], timeout_s: float) -> bool:
+        """Write the row and the rows `beside` it, unless the row has changed. A value of None deletes a row."""
+        values = {self._key: value, **beside}
+        encoded = {key: None if each is None else msgspec.json.encode(each) for key, each in values.items()}
+        return bool(await self._rows.replace([StoredRow(self._key, revision=revision)], encoded, timeout_s))
+
+    async def follow(self, take: Callable[[_T | None], None]) -> None:
+        """Pass the current value and each later one to `take`. Never returns."""
+        await self._rows.follow(self._key, lambda row: take(self._decode(row)))
+
+    def _decode(self, row: StoredRow) -> _T | None:
+        try:
+            return None if row.value is None else msgspec.json.decode(row.value, type=self._kind)
+        except (msgspec.DecodeError, ValueError, RecursionError) as error:
+            _log.error("the row %s is ignored, because it cannot be read: %s", self._key, error)
+            return None
+
+
+def _row(key: str, found: Mapping[str, Any] | None = None) -> StoredRow:
+    return StoredRow(key) if found is None else StoredRow(key, bytes(found["value"]), found["modified"])

@@ -1,0 +1,188 @@
+"""Keys that expire, built from ordinary transactions, so that voters of every version apply the same log alike.
+
+A write with a `ttl` also writes the row `fdn.ttl/KEY` in the same transaction. When the time has come, the leader
+deletes the key on condition that it still has the revision of that row. So any later write replaces the expiry.
+"""
+
+import asyncio
+import heapq
+import math
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from fdn.consensus.machine import (
+    Add,
+    Compacted,
+    Compare,
+    Delete,
+    Get,
+    KeyValue,
+    Operator,
+    Property,
+    Put,
+    Txn,
+    TxnResult,
+)
+from fdn.coordination.key_value.rows import EXPIRIES
+from fdn.coordination.raft_group.group import Group
+from fdn.coordination.requests.messages import Answer
+from fdn.coordination.requests.requester import Requester
+from fdn.errors import Error
+
+__all__ = ("Sweeper", "with_expiry", "without_expiry")
+
+_BATCH_KEYS: Final = 64  # each takes two of a transaction's 128 operations
+_FOLLOWER_DELAY_S: Final = 1.0  # a follower acts only if the leader does not, such as a leader of version 0.1.0
+_AGAIN_S: Final = 0.5
+_TIMEOUT_S: Final = 5.0
+
+
+class _Expiry(msgspec.Struct):
+    ttl_s: float
+    at: float  # seconds since 1970, by the clock of the writing node
+
+
+_decode: Final = msgspec.json.Decoder(_Expiry).decode
+
+
+def with_expiry(txn: Txn, ttl_s: float, now: float) -> Txn:
+    """Return `txn` with an expiry row for each key that it writes. `now` is the wall clock."""
+    value = msgspec.json.encode(_Expiry(ttl_s, now + ttl_s))
+    then, otherwise = (
+        (*branch, *(Put(EXPIRIES + it.key, value) for it in branch if isinstance(it, Put | Add)))
+        for branch in (txn.then, txn.otherwise)
+    )
+    return Txn(txn.when, then, otherwise, txn.guards)
+
+
+def without_expiry(txn: Txn, result: TxnResult) -> TxnResult:
+    """Return the result of `with_expiry(txn)` as the result of `txn`."""
+    count = len(txn.then if result.succeeded else txn.otherwise)
+    return TxnResult(result.succeeded, result.rows[:count], result.revision)
+
+
+class Sweeper:
+    """Deletes expired keys. Every holder of the log runs one, on the control plane's loop.
+
+    A holder counts the `ttl` on its own clock from the moment that it applies the write. Only for rows that it finds
+    after a restart or in a snapshot does it trust the writer's wall clock.
+    """
+
+    def __init__(
+        self,
+        group: Group,
+        requester: Requester,
+        loop: asyncio.AbstractEventLoop,
+        wall: Callable[[], float],
+        leads: Callable[[], bool],
+    ) -> None:
+        self._machine = group.machine
+        self._requester = requester
+        self._loop = loop
+        self._wall = wall
+        self._leads = leads
+        self._replayed = group.last_entry[1]  # the log up to here was written before this start
+        self._seen = 0  # a revision
+        self._due: dict[str, float] = {}  # by expiry row
+        self._heap: list[tuple[float, str]] = []  # also holds outdated times
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_busy = False
+
+    def close(self) -> None:
+        """Delete nothing more."""
+        self._is_busy = True
+        self._due.clear()
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def on_applied(self) -> None:
+        """Take note of the expiry rows that have changed."""
+        seen, self._seen = self._seen, self._machine.index
+        try:
+            changes = self._machine.history.since(seen + 1, EXPIRIES)
+        except Compacted:
+            self._scan()
+        else:
+            if not changes:
+                return
+            for change in changes:
+                self._due.pop(change.key, None)
+                if change.now is not None:
+                    self._note(change.now, is_fresh=change.revision - self._machine.skipped > self._replayed)
+        if len(self._heap) > 2 * len(self._due) + _BATCH_KEYS:
+            self._heap = sorted((at, key) for key, at in self._due.items())
+        self._arm()
+
+    def idle_s(self) -> float:
+        """Return the seconds until the next key expires."""
+        return min(self._due.values(), default=math.inf) - self._loop.time()
+
+    def skip(self, seconds: float) -> None:
+        """Let `seconds` of each key's lifetime pass at once, in a test."""
+        self._due = {key: at - seconds for key, at in self._due.items()}
+        self._heap = sorted((at, key) for key, at in self._due.items())
+        self._arm()
+
+    def _scan(self) -> None:
+        self._due.clear()
+        start = ""
+        while rows := self._machine.get(Get(EXPIRIES, True, start)):
+            for row in rows:
+                self._note(row, is_fresh=False)
+            start = rows[-1].key + "\0"
+
+    def _note(self, row: KeyValue, is_fresh: bool) -> None:
+        try:
+            expiry = _decode(row.value)
+        except ValueError:
+            return  # a user's own row
+        left_s = expiry.ttl_s if is_fresh else min(expiry.ttl_s, expiry.at - self._wall())
+        self._plan(row.key, self._loop.time() + left_s)
+
+    def _plan(self, key: str, at: float) -> None:
+        self._due[key] = at
+        heapq.heappush(self._heap, (at, key))
+
+    def _arm(self, delay_s: float = 0.0) -> None:
+        if self._is_busy or not self._due:
+            return
+        at = self._heap[0][0] + delay_s
+        if at < (math.inf if self._timer is None else self._timer.when()):
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer = self._loop.call_at(at, self._sweep)
+
+    def _sweep(self) -> None:
+        assert self._timer is not None
+        delay_s = 0.0 if self._leads() else _FOLLOWER_DELAY_S
+        now, self._timer = max(self._loop.time(), self._timer.when()), None
+        keys: dict[str, float] = {}
+        while self._heap and self._heap[0][0] + delay_s <= now and len(keys) < _BATCH_KEYS:
+            at, key = heapq.heappop(self._heap)
+            if self._due.get(key) == at:
+                keys[key] = at
+        if not keys:
+            self._arm(delay_s)
+            return
+        self._is_busy = True
+        self._requester.do(self._deletion(keys), _TIMEOUT_S, lambda answer: self._on_answer(keys, answer))
+
+    def _deletion(self, expiries: dict[str, float]) -> Txn:
+        when, then = [], []
+        for expiry in (row for key in expiries for row in self._machine.get(Get(key))):
+            key = expiry.key.removeprefix(EXPIRIES)
+            is_current = any(row.modified == expiry.modified for row in self._machine.get(Get(key)))
+            when.append(Compare(key if is_current else expiry.key, Property.MODIFIED, Operator.EQUAL, expiry.modified))
+            then += [Delete(expiry.key), Delete(key)] if is_current else [Delete(expiry.key)]
+        return Txn(tuple(when), tuple(then))
+
+    def _on_answer(self, keys: dict[str, float], answer: Answer | Error) -> None:
+        """Plan again whatever is left: one key of the batch was written meanwhile, or no majority answered."""
+        self._is_busy = False
+        was_raced = isinstance(answer, Answer) and isinstance(answer.result, TxnResult) and self._leads()
+        for key, at in keys.items():
+            if self._due.get(key) == at:
+                self._plan(key, self._loop.time() + (0.0 if was_raced else _AGAIN_S))
+        self._arm()

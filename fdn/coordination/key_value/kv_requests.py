@@ -1,0 +1,305 @@
+"""The key-value store for thin clients: system requests on `coordination`, in plain maps that any language can write.
+
+`docs/spec/0001-wire.md` lists them. A client that wants to be sure of what it asked through one node that died opens a
+session, and numbers its transactions: then it may ask again through any other node.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterable, Mapping
+from typing import Annotated, Any, Final, Literal, NamedTuple, TypeAlias
+
+import msgspec
+
+from fdn.consensus.claims import ClaimKind
+from fdn.consensus.machine import (
+    Add,
+    CloseSession,
+    Compare,
+    Delete,
+    Do,
+    Failure,
+    Get,
+    Guard,
+    KeyChange,
+    KeyValue,
+    OpenSession,
+    Operator,
+    Property,
+    Put,
+    Txn,
+    encode_command,
+)
+from fdn.coordination.key_value.expiry import without_expiry
+from fdn.coordination.key_value.rows import condition_maps, is_shown, operation_maps
+from fdn.coordination.requests.messages import Answer, Changes, QuestionKind, WatchFor
+from fdn.coordination.requests.requester import Requester, error_of, new_handle, settle
+from fdn.errors import BadRequest, Overloaded
+from fdn.runtime.control.control_requests import asking
+from fdn.runtime.control.request_fields import TIMEOUT_MAX_S, TIMEOUT_S, bounded, bytes_of, read
+
+__all__ = ("TIMEOUT_S", "KvRequests", "Seconds", "bounded", "bytes_of", "read", "transaction_of")
+
+_SWEEP_S: Final = 60.0  # between two searches for sessions that their clients have abandoned
+_READS: Final = {"linearizable": QuestionKind.READ, "lease": QuestionKind.LEASE_READ, "local": QuestionKind.LOCAL_READ}
+_encode = msgspec.msgpack.Encoder().encode
+
+Seconds: TypeAlias = Annotated[float, msgspec.Meta(ge=0)]  # NaN is refused, too: a timer set to it upsets all others
+
+
+class _Asked(msgspec.Struct, forbid_unknown_fields=True):
+    timeout_s: float = TIMEOUT_S
+
+
+class _Get(_Asked):
+    key: str = ""
+    prefix: bool = False
+    start: str = ""
+    limit: int = 0
+    consistency: str = "linearizable"
+    max_age_s: Seconds = 0.0
+
+
+class _Condition(msgspec.Struct, forbid_unknown_fields=True):
+    """Compares one property of a key. A missing key has revisions and version 0."""
+
+    key: str
+    value: Any = None  # bytes, or a string
+    modified: int | None = None
+    version: int | None = None
+    created: int | None = None
+    operator: Literal["equal", "unequal", "less", "greater"] = "equal"
+
+
+class _Operation(msgspec.Struct, forbid_unknown_fields=True):
+    """`put` with a value, `add` with an amount, `delete` or `get`."""
+
+    op: str
+    key: str
+    value: Any = b""  # bytes, or a string
+    ephemeral: bool = False
+    prefix: bool = False
+    amount: int = 1
+    start: str = ""
+    limit: int = 0
+
+
+class _Guard(msgspec.Struct, forbid_unknown_fields=True):
+    name: str
+    token: int
+    kind: ClaimKind = ClaimKind.LOCK
+
+
+class _Txn(_Asked):
+    when: tuple[_Condition, ...] = ()
+    then: tuple[_Operation, ...] = ()
+    otherwise: tuple[_Operation, ...] = ()
+    guards: tuple[_Guard, ...] = ()
+    session: int = 0  # of the client's own; 0: the answering node's
+    sequence: int = 0
+    acknowledged: int = 0
+    ttl_s: Annotated[float, msgspec.Meta(gt=0, le=1e10)] | None = None  # of the keys that it writes
+
+
+class _Watch(_Asked):
+    key: str = ""
+    prefix: bool = True
+    since: int = 0
+    wait_s: Seconds = 2.0
+
+
+class _Session(_Asked):
+    session: int = 0
+    owner: str = "client"
+    ttl_s: Seconds = 15.0
+    delay_s: Seconds = 0.0
+
+
+class _Opened(NamedTuple):
+    owner: bytes | str
+    ttl_s: float
+    ends_at: float  # unless it is renewed
+
+
+class KvRequests:
+    """See the module. It belongs to the control plane's loop.
+
+    Args:
+        sessions_max: That clients may have opened here; one of them half as many.
+        expiring: Returns a transaction whose keys expire after the given seconds.
+    """
+
+    def __init__(
+        self,
+        requester: Requester,
+        loop: asyncio.AbstractEventLoop,
+        sessions_max: int,
+        expiring: Callable[[Txn, float], Txn],
+    ) -> None:
+        self._expiring = expiring
+        self._requester = requester
+        self._loop = loop
+        self._sessions_max = sessions_max
+        self._opened: dict[int, _Opened] = {}  # by handle
+        self._sweep_at = 0.0
+
+    async def answer(self, name: str, payload: Any) -> Any:
+        """Answer one of them.
+
+        Raises:
+            BadRequest: The payload is not what it takes.
+            Error: As `fdn.coordination.key_value.kv.Kv`.
+        """
+        match name:
+            case "fdn.kv.get":
+                return await self._get(read(payload, _Get))
+            case "fdn.kv.txn":
+                return await self._txn(read(payload, _Txn))
+            case "fdn.kv.watch":
+                return await self._watch(read(payload, _Watch))
+        return await self._session(name, read(payload, _Session))
+
+    async def _get(self, wanted: _Get) -> dict[str, Any]:
+        about = _READS.get(wanted.consistency)
+        if about is None:
+            raise BadRequest(f"consistency={wanted.consistency!r}", hint=f"expected one of {', '.join(_READS)}")
+        body = _encode(Get(wanted.key, wanted.prefix, wanted.start, wanted.limit))
+        answer = await self._ask(about, body, wanted.timeout_s, wanted.max_age_s)
+        result = answer.txn_result()
+        age_s = answer.age_s if answer.age_s < TIMEOUT_MAX_S else None
+        return {"rows": _rows(result.rows[0]), "count": result.totals[0], "revision": result.revision, "age_s": age_s}
+
+    async def _txn(self, wanted: _Txn) -> dict[str, Any]:
+        asked = Txn(
+            tuple(map(_condition, wanted.when)),
+            tuple(map(_operation, wanted.then)),
+            tuple(map(_operation, wanted.otherwise)),
+            tuple(Guard(guard.kind, guard.name, guard.token) for guard in wanted.guards),
+        )
+        operation = asked if wanted.ttl_s is None else self._expiring(asked, wanted.ttl_s)
+        if wanted.session:
+            command = Do(wanted.session, wanted.sequence, wanted.acknowledged, operation)
+            answer = await self._ask(QuestionKind.COMMAND, encode_command(command), wanted.timeout_s)
+        else:
+            answered = self._loop.create_future()
+            self._requester.do(operation, bounded(wanted.timeout_s), lambda answer: settle(answered, answer))
+            answer = await answered
+        result = answer.result
+        if isinstance(result, Failure):
+            raise error_of(result)
+        result = without_expiry(asked, answer.txn_result())
+        return {
+            "succeeded": result.succeeded,
+            "rows": list(map(_rows, result.rows)),
+            "count": sum(result.totals),
+            "revision": result.revision,
+        }
+
+    async def _watch(self, wanted: _Watch) -> dict[str, Any]:
+        question = WatchFor(wanted.key, wanted.prefix, wanted.since, min(wanted.wait_s, wanted.timeout_s))
+        answer = await self._ask(QuestionKind.WATCH, _encode(question), wanted.timeout_s)
+        changes = answer.result
+        assert isinstance(changes, Changes)
+        shown = [_change(each) for each in changes.changes if is_shown(each.key, wanted.key)]
+        return {"changes": shown, "next": changes.next, "compacted": changes.compacted}
+
+    async def _session(self, name: str, wanted: _Session) -> Any:
+        if name == "fdn.session.open":
+            return await self._open(wanted)
+        if name == "fdn.session.renew":
+            answer = await self._ask(QuestionKind.RENEW, _encode(wanted.session), wanted.timeout_s)
+            if answer.result and wanted.session in self._opened:
+                opened = self._opened[wanted.session]
+                self._opened[wanted.session] = opened._replace(ends_at=self._loop.time() + opened.ttl_s)
+            return bool(answer.result)
+        answer = await self._ask(QuestionKind.COMMAND, encode_command(CloseSession(wanted.session)), wanted.timeout_s)
+        self._opened.pop(wanted.session, None)
+        return answer.result
+
+    async def _open(self, wanted: _Session) -> Any:
+        owner = asking.get()
+        self._make_room(owner)
+        handle = new_handle()
+        self._opened[handle] = _Opened(owner, wanted.ttl_s, self._loop.time() + wanted.ttl_s)
+        command = encode_command(OpenSession(wanted.owner, wanted.ttl_s, wanted.delay_s, handle))
+        answer = await self._ask(QuestionKind.COMMAND, command, wanted.timeout_s)
+        if isinstance(answer.result, Failure):
+            self._opened.pop(handle, None)
+            raise error_of(answer.result)
+        return answer.result
+
+    def _make_room(self, owner: bytes | str) -> None:
+        each_max = self._sessions_max // 2
+        now = self._loop.time()
+        if len(self._opened) < each_max and now < self._sweep_at:
+            return
+        self._sweep_at = now + _SWEEP_S
+        self._opened = {handle: opened for handle, opened in self._opened.items() if opened.ends_at > now}
+        count, whose, bound = len(self._opened), "clients", "consensus.client_sessions_max"
+        if count < self._sessions_max:
+            count = sum(opened.owner == owner for opened in self._opened.values())
+            if count < each_max:
+                return
+            whose, bound = "clients of one name", f"half of {bound}"
+        raise Overloaded(
+            f"{whose} have opened {count} sessions at this node, {bound}", hint="close some, or ask another node"
+        )
+
+    async def _ask(self, about: QuestionKind, body: bytes, timeout_s: float, max_age_s: float = 0.0) -> Answer:
+        answered: asyncio.Future[Answer] = self._loop.create_future()
+        self._requester.ask(about, body, bounded(timeout_s), lambda answer: settle(answered, answer), max_age_s)
+        return await answered
+
+
+def transaction_of(
+    when: Iterable[Any], then: Iterable[Any], otherwise: Iterable[Any], guards: tuple[Guard, ...]
+) -> Txn:
+    """Check a transaction as a client's is checked. Its conditions and operations are objects or maps."""
+    return Txn(
+        tuple(_condition(read(each, _Condition)) for each in condition_maps(when)),
+        tuple(_operation(read(each, _Operation)) for each in operation_maps(then)),
+        tuple(_operation(read(each, _Operation)) for each in operation_maps(otherwise)),
+        guards,
+    )
+
+
+def _condition(said: _Condition) -> Compare:
+    operator = Operator[said.operator.upper()]
+    if said.value is not None:
+        return Compare(said.key, Property.VALUE, operator, value=bytes_of(said.value))
+    if said.modified is not None:
+        return Compare(said.key, Property.MODIFIED, operator, said.modified)
+    if said.version is not None:
+        return Compare(said.key, Property.VERSION, operator, said.version)
+    if said.created is not None:
+        return Compare(said.key, Property.CREATED, operator, said.created)
+    raise BadRequest(f"a condition about {said.key!r} without value, modified or version")
+
+
+def _operation(said: _Operation) -> Put | Delete | Get | Add:
+    match said.op:
+        case "put":
+            return Put(said.key, bytes_of(said.value), said.ephemeral)
+        case "delete":
+            return Delete(said.key, said.prefix)
+        case "get":
+            return Get(said.key, said.prefix, said.start, said.limit)
+        case "add":
+            return Add(said.key, said.amount)
+    raise BadRequest(f"op={said.op!r}", hint="expected put, add, delete or get")
+
+
+def _row(row: KeyValue) -> dict[str, Any]:
+    return msgspec.structs.asdict(row)
+
+
+def _rows(rows: tuple[KeyValue, ...]) -> list[dict[str, Any]]:
+    return list(map(_row, rows))
+
+
+def _change(change: KeyChange) -> Mapping[str, Any]:
+    return {
+        "revision": change.revision,
+        "key": change.key,
+        "now": None if change.now is None else _row(change.now),
+        "before": None if change.before is None else _row(change.before),
+    }

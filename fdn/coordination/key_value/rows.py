@@ -1,0 +1,145 @@
+"""The checks of keys, values and transactions that nodes and clients share.
+
+A stored value is bytes. Text is stored as UTF-8, and a typed value as JSON, which any language can read.
+"""
+
+from collections.abc import Iterable, Mapping
+from typing import Any, ClassVar, Final, Protocol, TypeAlias
+
+from fdn.errors import BadRequest
+from fdn.values.durations import NO_LIMIT_S, Duration, refuse_months, to_seconds
+from fdn.values.raw_values import bytes_of, valid_text
+
+__all__ = (
+    "EXPIRIES",
+    "Storable",
+    "cas_condition",
+    "condition_maps",
+    "guard_of",
+    "is_shown",
+    "operation_maps",
+    "stored",
+    "ttl_seconds",
+)
+
+EXPIRIES: Final = "fdn.ttl/"  # followed by a key: the row that says when this key expires
+_TYPED: Final = ("__struct_fields__", "__dataclass_fields__", "model_dump_json")
+_PROPERTIES: Final = ("value", "created", "modified", "version")  # by the numbers of `fdn.Property`
+_OPERATORS: Final = ("equal", "unequal", "less", "greater")  # by the numbers of `fdn.Operator`
+
+
+class _Struct(Protocol):
+    __struct_fields__: ClassVar[tuple[str, ...]]
+
+
+class _Dataclass(Protocol):
+    __dataclass_fields__: ClassVar[dict[str, Any]]
+
+
+class _Model(Protocol):
+    def model_dump_json(self) -> str: ...
+
+
+Storable: TypeAlias = bytes | bytearray | memoryview | str | _Struct | _Dataclass | _Model
+
+
+def stored(value: Any) -> bytes:
+    """Return the bytes of a row's value.
+
+    Raises:
+        BadRequest: The value is not `Storable`, or does not fit its own annotations.
+    """
+    kind = type(value)
+    if kind not in (bytes, str) and not hasattr(kind, "__bytes__") and any(hasattr(kind, mark) for mark in _TYPED):
+        from fdn.messages.row_codec import encode_row  # a script with plain values does not load msgspec
+
+        return encode_row(value, kind)
+    return bytes_of(
+        value, "expected bytes, a string, a dataclass, a msgspec.Struct or a pydantic model; or pass json.dumps(value)"
+    )
+
+
+def ttl_seconds(ttl: Duration | None) -> float | None:
+    """Return the seconds of a row's `ttl`, or None for a permanent row."""
+    refuse_months("ttl", ttl)
+    seconds = to_seconds("ttl", ttl, longest=None)
+    if seconds is not None and (seconds <= 0 or isinstance(ttl, bool)):
+        raise BadRequest(f"ttl={ttl!r}", hint="expected a duration above 0, or None for a permanent key")
+    return None if seconds is None or seconds > 100 * NO_LIMIT_S else seconds
+
+
+def is_shown(key: str, prefix: str) -> bool:
+    """Return whether a listing or watch of `prefix` shows `key`. Expiry rows show only under their own prefix."""
+    return not key.startswith(EXPIRIES) or prefix.startswith(EXPIRIES)
+
+
+def guard_of(hold: Any) -> Any:
+    """Return the fencing condition of a `guard=` argument."""
+    if not hasattr(type(hold), "guard") and not hasattr(hold, "guard"):
+        raise BadRequest(
+            f"guard={hold!r:.80} is not a hold", hint="pass the result of `async with lock` or `acquire()`"
+        )
+    return hold.guard
+
+
+def cas_condition(key: str, revision: Any, expected: Any) -> dict[str, Any]:
+    """Return the condition of `kv.cas` as a map."""
+    if (revision is None) == (expected is None):
+        raise BadRequest(f"cas({key!r}) needs either revision= or expected=")
+    if revision is not None and not (isinstance(revision, int) and revision >= 0):
+        raise BadRequest(f"revision={revision!r}", hint="expected a row's revision, or 0 for a key that does not exist")
+    return {"key": key, "value": expected} if revision is None else {"key": key, "modified": int(revision)}
+
+
+def condition_maps(given: Iterable[Any]) -> list[dict[str, Any]]:
+    """Return `fdn.Compare` objects and maps as the maps of `fdn.kv.txn`."""
+    return [_checked(it if isinstance(it, Mapping) else _condition(it)) for it in _steps("when", given)]
+
+
+def operation_maps(given: Iterable[Any]) -> list[dict[str, Any]]:
+    """Return `fdn.Put`, `fdn.Delete`, `fdn.Get`, `fdn.Add` and maps as the maps of `fdn.kv.txn`."""
+    return [_checked(it if isinstance(it, Mapping) else _operation(it)) for it in _steps("then or otherwise", given)]
+
+
+def _steps(name: str, given: Any) -> Iterable[Any]:
+    if isinstance(given, Mapping | str | bytes) or not isinstance(given, Iterable):
+        raise BadRequest(f"{name} is {given!r:.80}", hint="expected a list")
+    return given
+
+
+def _checked(step: Mapping[str, Any]) -> dict[str, Any]:
+    fields = dict(step)
+    if "key" in fields:
+        valid_text("the key", fields["key"])
+    if "value" in fields and ("op" in fields or fields["value"] is not None):
+        fields["value"] = stored(fields["value"])
+    return fields
+
+
+def _condition(compare: Any) -> dict[str, Any]:
+    """Defaults are left out, because older nodes lack some fields."""
+    if not hasattr(compare, "operator"):
+        raise BadRequest(f"{compare!r:.80} is not a condition", hint="expected fdn.Compare, or a map")
+    if compare.property not in range(len(_PROPERTIES)) or compare.operator not in range(len(_OPERATORS)):
+        raise BadRequest(
+            f"{compare!r:.200} names no property or no operator",
+            hint='such as fdn.Compare("k", fdn.Property.VERSION, fdn.Operator.EQUAL, 1)',
+        )
+    name, operator = _PROPERTIES[int(compare.property)], _OPERATORS[int(compare.operator)]
+    used, unused = (compare.value, compare.number) if name == "value" else (compare.number, compare.value)
+    if unused or used is None:
+        raise BadRequest(
+            f"{compare!r:.200} has the wrong operand", hint="pass value= for Property.VALUE, and else number="
+        )
+    return {"key": compare.key, name: used} | ({} if operator == "equal" else {"operator": operator})
+
+
+def _operation(operation: Any) -> dict[str, Any]:
+    tag = getattr(getattr(operation, "__struct_config__", None), "tag", None)
+    name = str(tag).partition("/")[0].lower()
+    if name not in ("put", "delete", "get", "add"):
+        raise BadRequest(
+            f"{operation!r:.80} is not an operation", hint="expected fdn.Put, fdn.Delete, fdn.Get, fdn.Add, or a map"
+        )
+    fields = {field: getattr(operation, field) for field in operation.__struct_fields__}
+    return {"op": name} | {field: it for field, it in fields.items() if it or field not in ("start", "limit")}

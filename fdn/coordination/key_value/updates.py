@@ -1,0 +1,188 @@
+"""`kv.update`: read, compute and compare-and-set, for nodes and clients.
+
+The callers of one handle take turns on a key, and each starts from the row that its predecessor wrote. So only
+processes compete, and a process that loses backs off for a few round trips.
+"""
+
+import asyncio
+import collections
+import contextlib
+import inspect
+import math
+import random
+import threading
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, NamedTuple, Protocol
+
+from fdn.errors import BadRequest, Conflict, DeadlineExceeded
+from fdn.messages.row_codec import encode_row, row_decoder
+from fdn.values.raw_values import valid_text
+
+__all__ = ("Updates",)
+
+# Pauses are counted in round trips of a write. A process near the leader wins every race that it enters. So a winner
+# leaves a gap before its next write, and the gap doubles while other processes write the key too.
+_GAP_TRIPS_LEAST: Final = 6
+_GAP_TRIPS_MAX: Final = 48
+_TURNS_MAX: Final = 16  # writes of one process between two gaps, while its callers wait or it has no rival
+_BACKOFF_TRIPS: Final = 6
+_TRIP_S_LEAST: Final = 0.0005
+_TRIP_S_MAX: Final = 0.1
+
+
+class _Row(Protocol):
+    @property
+    def value(self) -> bytes: ...
+    @property
+    def modified(self) -> int: ...
+
+
+class _Written(NamedTuple):
+    key: str
+    value: bytes
+    modified: int
+    sent_at: float
+    trip_s: float
+    gap_trips: float = 0.0
+    turns: int = 0  # since the last gap
+
+
+_NOTHING: Final = _Written("", b"", 0, -math.inf, 0.0)
+
+
+class Updates:
+    """The running updates of one `kv` handle.
+
+    Args:
+        clock: Monotonic seconds.
+        blocks: Whether the callers are threads, whose coroutines run without an event loop.
+    """
+
+    def __init__(self, clock: Callable[[], float], blocks: bool = False) -> None:
+        self._clock = clock
+        self._blocks = blocks
+        self._chance = (random.Random() if blocks else random.Random(clock())).random  # repeats in virtual time
+        self._lock = threading.Lock()
+        self._queues: dict[str, collections.deque[Any]] = {}  # an event for each caller; the first has its turn
+        self._written: dict[str, _Written] = {}  # for the keys in `_queues`
+        self._last = _NOTHING
+
+    async def run(
+        self,
+        key: str,
+        kind: Any,
+        function: Callable[[Any], Any],
+        default: Any,
+        timeout_s: float,
+        read: Callable[[float], Awaitable[_Row | None]],
+        write: Callable[[bytes, int], Awaitable[int]],
+    ) -> Any:
+        """Update one key, and return the new value.
+
+        Args:
+            key: The key.
+            kind: The type of its value.
+            function: Returns the new value for the current one.
+            default: Stands for the value of a missing key.
+            timeout_s: No attempt begins later. An attempt gets its full time, so that its outcome is known.
+            read: Returns the row, within the given seconds.
+            write: Stores bytes if the row has the given revision, as `Kv.cas` does.
+        """
+        valid_text("the key", key)
+        if not callable(function):
+            raise BadRequest(f"update({key!r}): {function!r:.80} is not a function", hint="such as lambda n: n + 1")
+        if timeout_s <= 0:
+            raise BadRequest(f"timeout={timeout_s:g}", hint="expected seconds above 0; math.inf sets no limit")
+        decode, initial = row_decoder(kind), None if default is None else encode_row(default, kind)
+        began_at, conflicts = self._clock(), 0
+        turn = self._enter(key)
+        try:
+            await self._wait(turn, timeout_s)
+            last = await self._after_gap(key)
+            row: _Row | None = last if last.sent_at > began_at else None  # as fresh as a read
+            while turn.is_set() and (left_s := began_at + timeout_s - self._clock()) > 0:
+                row = row or await read(left_s if conflicts else timeout_s)
+                current = initial if row is None else row.value
+                data = encode_row(await self._new(function, None if current is None else decode(key, current)), kind)
+                sent_at = self._clock()
+                try:
+                    revision = await write(data, 0 if row is None else row.modified)
+                except Conflict as conflict:
+                    if "row" not in conflict.facts:  # the guard or the session is lost
+                        raise
+                    row, conflicts = conflict.facts["row"], conflicts + 1
+                    if conflicts % 2 == 0:  # every second attempt starts at once, from the row in the refusal
+                        trips = self._chance() * _BACKOFF_TRIPS
+                        await self._wait(self._event(), trips * self._trip_s(sent_at))
+                        row = None
+                else:
+                    has_rivals = conflicts or (last.modified and row is not None and row.modified != last.modified)
+                    gap = (
+                        min(2 * last.gap_trips + _GAP_TRIPS_LEAST, _GAP_TRIPS_MAX)
+                        if has_rivals
+                        else last.gap_trips // 2
+                    )
+                    self._last = _Written(key, data, revision, sent_at, self._trip_s(sent_at), gap, last.turns + 1)
+                    self._written[key] = self._last
+                    return decode(key, data)
+        finally:
+            self._leave(key, turn)
+        raise DeadlineExceeded(
+            f"{key!r} was not updated within {timeout_s:g} s: other callers kept changing it",
+            hint="this call wrote nothing; allow more time, or spread the updates over more keys",
+            maybe_carried_out=False,
+            conflicts=conflicts,
+        )
+
+    async def _after_gap(self, key: str) -> _Written:
+        """Leave a gap for other processes if one is due, and return this handle's recent write of the key."""
+        last = self._written.get(key, self._last)
+        idle_s = self._clock() - last.sent_at - last.trip_s
+        if last.key != key or idle_s > _GAP_TRIPS_MAX * last.trip_s:
+            return _NOTHING
+        if last.turns < _TURNS_MAX and (len(self._queues[key]) > 1 or not last.gap_trips):
+            return last
+        trips = max(self._chance() * last.gap_trips, _GAP_TRIPS_LEAST)
+        await self._wait(self._event(), trips * last.trip_s - idle_s)
+        return last._replace(sent_at=-math.inf, turns=0)
+
+    async def _new(self, function: Callable[[Any], Any], current: Any) -> Any:
+        new = function(current)
+        if not inspect.isawaitable(new):
+            return new
+        if self._blocks:
+            getattr(new, "close", bool)()
+            raise BadRequest("a blocking client cannot run an `async def` in update", hint="pass a plain function")
+        return await new
+
+    def _trip_s(self, sent_at: float) -> float:
+        return min(max(self._clock() - sent_at, _TRIP_S_LEAST), _TRIP_S_MAX)
+
+    def _event(self) -> Any:
+        return threading.Event() if self._blocks else asyncio.Event()
+
+    async def _wait(self, event: Any, seconds: float) -> None:
+        if self._blocks:
+            event.wait(seconds)
+        elif not event.is_set():
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    await event.wait()
+
+    def _enter(self, key: str) -> Any:
+        turn = self._event()
+        with self._lock:
+            queue = self._queues.setdefault(key, collections.deque())
+            queue.append(turn)
+            queue[0].set()
+        return turn
+
+    def _leave(self, key: str, turn: Any) -> None:
+        with self._lock:
+            queue = self._queues[key]
+            queue.remove(turn)
+            if queue:
+                queue[0].set()
+            else:
+                del self._queues[key]
+                self._written.pop(key, None)

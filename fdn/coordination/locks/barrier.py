@@ -1,0 +1,60 @@
+"""Barriers: nobody goes on before all are there."""
+
+import contextlib
+
+from fdn.consensus.claims import ClaimKind, Enter
+from fdn.coordination.locks.claimable import Claimable
+from fdn.coordination.locks.claims import ClaimService, Hold
+from fdn.errors import Error
+from fdn.values.durations import Duration
+
+__all__ = ("Barrier",)
+
+
+class Barrier(Claimable):
+    """A reusable barrier that blocks until `parties` participants have arrived.
+
+    ```python
+    barrier = node.barrier("phase", 3, party="worker-1")
+    await barrier.wait()              # until three are there
+    async with barrier as meeting:    # also waits for all participants at the end of the block
+        ...
+    ```
+
+    Each round has an increasing number, its `token`. A returning participant waits until the previous round is empty. A
+    participant that dies while waiting stops counting. A participant that dies inside counts as having left. Detecting
+    a death takes up to `ttl`.
+    """
+
+    def __init__(
+        self,
+        claim_service: ClaimService,
+        name: str,
+        parties: int,
+        *,
+        party: str = "",
+        ttl: Duration | None = None,
+        timeout: Duration | None = None,
+    ) -> None:
+        super().__init__(claim_service, Enter(ClaimKind.BARRIER, name, parties, party=party), ttl=ttl, timeout=timeout)
+
+    async def wait(self, *, timeout: Duration | None = None) -> int:
+        """Wait until all participants have arrived, and return the number of the round.
+
+        Raises:
+            DeadlineExceeded: Participants were missing after `timeout`. The caller stops counting as arrived.
+        """
+        hold = await self.acquire(timeout=timeout)
+        with contextlib.suppress(Error):  # it is given back later; the others have gone on, so this one does
+            await hold.release()
+        return hold.token
+
+    async def end(self, hold: Hold, error: BaseException | None = None) -> None:
+        """Leave the barrier. Without `error`, wait until all participants have left.
+
+        Raises:
+            DeadlineExceeded: Participants were still inside after the barrier's timeout.
+        """
+        await super().end(hold, error)
+        if error is None:
+            await self._claim_service.wait_left(ClaimKind.BARRIER, self._wanted.name, hold.token, timeout=self._timeout)

@@ -1,0 +1,84 @@
+"""Elections: one leader, whom all can ask for."""
+
+from collections.abc import AsyncIterator
+
+import msgspec
+
+from fdn.consensus.claims import ClaimKind, Enter
+from fdn.coordination.locks.claimable import Claimable
+from fdn.coordination.locks.claims import ClaimService
+from fdn.coordination.requests.messages import LineShown
+from fdn.scopes.context import DEADLINE_S_MAX
+from fdn.values.durations import Duration
+from fdn.values.raw_values import bytes_of
+
+__all__ = ("Election", "Leader")
+
+
+class Leader(msgspec.Struct, frozen=True):
+    """The leader of an election.
+
+    Attributes:
+        node: The name of the leader's node, or a client's host and process id.
+        value: The value that the leader publishes.
+        token: The fencing token. It exceeds the token of every earlier holder that this holder excludes.
+    """
+
+    node: str
+    value: bytes
+    token: int
+
+    @property
+    def node_name(self) -> str:
+        """The name of the leader's node. Alias of `node`."""
+        return self.node
+
+
+class Election(Claimable):
+    """A leader election in which the leader publishes a value.
+
+    ```python
+    async with node.election("scheduler", value="tcp://127.0.0.1:8000") as leadership:
+        async for state in leadership.states():  # safe, jeopardy, expired: another candidate may then lead
+            ...
+    async for leader in node.election("scheduler").observe():
+        ...
+    ```
+
+    Candidates lead in request order. Leave the block to resign, and call `leadership.proclaim` to change the value.
+    Leadership has the guarantees of `fdn.Lock`. A paused leader can miss its replacement, so write with
+    `guard=leadership`.
+    """
+
+    def __init__(
+        self,
+        claim_service: ClaimService,
+        name: str,
+        *,
+        value: bytes | str = b"",
+        ttl: Duration | None = None,
+        timeout: Duration | None = None,
+    ) -> None:
+        said = bytes_of(value)
+        wait = DEADLINE_S_MAX if timeout is None else timeout
+        super().__init__(claim_service, Enter(ClaimKind.ELECTION, name, value=said), ttl=ttl, timeout=wait)
+
+    async def leader(self) -> Leader | None:
+        """Return the current leader from a linearizable read, or None."""
+        return _leader_of(await self.look())
+
+    async def observe(self) -> AsyncIterator[Leader | None]:
+        """Yield the current leader or None, and each change. A short leadership may be skipped."""
+        told: Leader | object | None = self
+        async for line in self._claim_service.watch(ClaimKind.ELECTION, self._wanted.name):
+            leader = _leader_of(line)
+            if leader != told:
+                told = leader
+                yield leader
+
+
+def _leader_of(line: LineShown | None) -> Leader | None:
+    if line is None or not line.holders or line.holders[0].token < 0:
+        return None
+    claim = line.holders[0]
+    return Leader(line.owners.get(claim.session, ""), claim.value, claim.token)

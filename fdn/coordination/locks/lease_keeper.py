@@ -1,0 +1,170 @@
+"""The sessions on which this node's locks stand: opened when needed, shared, renewed, closed when nobody needs them.
+
+They are renewed from the control plane's loop, so that work on the user's costs nobody a lock; a node whose user's loop
+does not turn at all any more renews nothing.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from fdn.consensus.machine import CloseSession, Failure, OpenSession, encode_command
+from fdn.coordination.locks.lease import Lease, LeaseState
+from fdn.coordination.requests.messages import Answer, QuestionKind
+from fdn.coordination.requests.requester import Requester, error_of, new_handle
+from fdn.errors import DeadlineExceeded, Error, NoQuorum
+
+__all__ = ("HeldLease", "LeaseKeeper")
+
+_log = logging.getLogger("fdn.coordination.lease_keeper")
+_RENEWALS: Final = 3  # within a session's time
+_OPEN_S: Final = 5.0  # for the answer to the opening of one, at least
+_GOODBYE_S: Final = 0.25  # to end the sessions of a node that stops; else they end by themselves
+_TICK_S: Final = 0.001  # past the change: a clock that is read a hair before it would have to be read again and again
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class HeldLease:
+    """One session that is kept alive. Another thread may read `lease` and `state` at any time.
+
+    Attributes:
+        session: Its handle.
+        lease: How long it lives for certain: a value, and replaced by the next one.
+        users: How many claims stand on it; whoever has them counts.
+    """
+
+    def __init__(self, session: int, lease: Lease, clock: Callable[[], float]) -> None:
+        self.session = session
+        self.lease = lease
+        self.users = 0
+        self._clock = clock
+
+    @property
+    def state(self) -> LeaseState:
+        """How it stands now."""
+        return self.lease.state(self._clock())
+
+    def next_change_s(self) -> float | None:
+        """Seconds until the state changes if nothing is heard; None once it is expired."""
+        now = self._clock()
+        due = self.lease.next_deadline(now)
+        return None if due is None else due - now + _TICK_S
+
+
+class LeaseKeeper:
+    """See the module. It belongs to the control plane's loop.
+
+    Args:
+        name: Of this node, for people who look who holds what.
+        clock: Seconds; it goes on while the machine sleeps.
+        is_well: Whether the user's loop turns.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        requester: Requester,
+        loop: asyncio.AbstractEventLoop,
+        clock: Callable[[], float],
+        is_well: Callable[[], bool],
+    ) -> None:
+        self._name = name
+        self._requester = requester
+        self._loop = loop
+        self._clock = clock
+        self._is_well = is_well
+        self._kept: dict[tuple[float, float], asyncio.Future[HeldLease]] = {}  # by ttl and delay
+        self._timers: dict[int, asyncio.TimerHandle] = {}
+
+    async def take(self, ttl_s: float, delay_s: float, timeout_s: float) -> HeldLease:
+        """A session to stand on. It is kept for as long as somebody does, and a while longer.
+
+        Args:
+            ttl_s: How long this node may be silent before it ends.
+            delay_s: How long nobody else gets a lock that it held then.
+            timeout_s: Seconds to open one, if there is none.
+
+        Raises:
+            NoQuorum: No majority can be reached.
+            DeadlineExceeded: There was no answer in time.
+            BadRequest: They are out of bounds.
+        """
+        key, ends_at = (ttl_s, delay_s), self._loop.time() + timeout_s
+        while True:
+            known = self._kept.get(key)
+            if known is None or (known.done() and (known.exception() or known.result().state is not LeaseState.SAFE)):
+                known = self._kept[key] = self._open(ttl_s, delay_s)
+            await asyncio.wait([known], timeout=max(0.0, ends_at - self._loop.time()))
+            if not known.done():
+                raise self._requester.late(False)
+            if isinstance(known.exception(), NoQuorum | DeadlineExceeded):
+                continue  # it had less time than this one has
+            if known.result().state is not LeaseState.EXPIRED:
+                return known.result()
+
+    async def close(self) -> None:
+        """End them all, if that can be done at once. Idempotent."""
+        for timer in self._timers.values():
+            timer.cancel()
+        sessions = list(self._timers)
+        self._timers.clear()
+        for known in self._kept.values():
+            if known.done() and not known.exception():
+                known.result().lease = known.result().lease.ended()
+        self._kept.clear()
+        ended = [self._loop.create_future() for _ in sessions]
+        for session, future in zip(sessions, ended, strict=True):
+            self._end(session, lambda answer, future=future: future.set_result(None))  # type: ignore[misc]
+        await asyncio.gather(*ended)
+
+    def _open(self, ttl_s: float, delay_s: float) -> "asyncio.Future[HeldLease]":
+        sent_at = self._clock()
+        opened: asyncio.Future[HeldLease] = self._loop.create_future()
+
+        def answered(answer: Answer | Error) -> None:
+            if isinstance(answer, Answer) and isinstance(answer.result, Failure):
+                answer = error_of(answer.result)
+            if isinstance(answer, Error):
+                opened.set_exception(answer)
+                opened.exception()  # whoever asked may be gone: then nobody minds
+                return
+            assert isinstance(answer.result, int)
+            held = HeldLease(answer.result, Lease(ttl_s, sent_at), self._clock)
+            self._timers[held.session] = self._loop.call_later(ttl_s / _RENEWALS, self._renew, held, self._clock())
+            opened.set_result(held)
+
+        opening = OpenSession(self._name, ttl_s, delay_s, new_handle())
+        # Others wait for it too, each for as long as he likes; and after its own time it is worth nothing.
+        self._requester.ask(QuestionKind.COMMAND, encode_command(opening), max(_OPEN_S, ttl_s), answered)
+        return opened
+
+    def _renew(self, held: HeldLease, used_at: float) -> None:
+        ttl_s, now = held.lease.ttl_s, self._clock()
+        if held.state is LeaseState.EXPIRED:
+            del self._timers[held.session]
+            if held.users:
+                _log.warning("a session has ended with %d locks on it", held.users)
+            return
+        if held.users:
+            used_at = now
+        elif now - used_at > ttl_s:
+            del self._timers[held.session]
+            held.lease = held.lease.ended()
+            self._end(held.session, lambda answer: None)
+            return
+        self._timers[held.session] = self._loop.call_later(ttl_s / _RENEWALS, self._renew, held, used_at)
+        if not self._is_well():
+            return
+
+        def renewed(answer: Answer | Error) -> None:
+            if isinstance(answer, Answer):
+                lease = held.lease
+                held.lease = lease.renewed(now, self._clock()) if answer.result else lease.ended()
+
+        self._requester.ask(QuestionKind.RENEW, _encode(held.session), ttl_s / _RENEWALS, renewed)
+
+    def _end(self, session: int, done: Callable[[Answer | Error], None]) -> None:
+        self._requester.ask(QuestionKind.COMMAND, encode_command(CloseSession(session)), _GOODBYE_S, done)

@@ -1,0 +1,44 @@
+"""Semaphores: so many at a time in the whole cluster."""
+
+from fdn.consensus.claims import ClaimKind, Enter, Resize
+from fdn.coordination.locks.claimable import Claimable
+from fdn.coordination.locks.claims import ClaimService
+from fdn.values.durations import Duration
+
+__all__ = ("Semaphore",)
+
+
+class Semaphore(Claimable):
+    """A cluster-wide counting semaphore.
+
+    ```python
+    async with node.semaphore("payment-api", 10):
+        ...
+    ```
+
+    Waiters get permits in request order. A request for several permits gets all at once, and blocks later requests
+    meanwhile. A dead node's permits return after `ttl`. A holder that pauses beyond `ttl` can briefly exceed the limit;
+    its fencing token reveals this.
+    """
+
+    def __init__(
+        self,
+        claim_service: ClaimService,
+        name: str,
+        permits: int,
+        *,
+        take: int = 1,
+        ttl: Duration | None = None,
+        timeout: Duration | None = None,
+    ) -> None:
+        super().__init__(claim_service, Enter(ClaimKind.SEMAPHORE, name, permits, take), ttl=ttl, timeout=timeout)
+
+    async def resize(self, permits: int) -> None:
+        """Set the number of permits, overriding every user's `permits`. Pass 0 to remove the override.
+
+        Holders keep their permits. After a reduction, waiters block until enough permits return.
+
+        Raises:
+            Conflict: A waiter needs more than `permits`.
+        """
+        await self._claim_service.do(Resize(self._wanted.name, permits))

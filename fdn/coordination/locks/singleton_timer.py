@@ -1,0 +1,93 @@
+"""A timer that runs on exactly one node of the cluster."""
+
+import asyncio
+import functools
+import inspect
+import logging
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+from fdn.coordination.locks.claims import Hold
+from fdn.coordination.locks.election import Election
+from fdn.coordination.locks.lease import LeaseState
+from fdn.errors import Error
+
+__all__ = ("SingletonTimer",)
+
+_log = logging.getLogger("fdn.coordination.duty")
+_PAUSE_S: Final = 1.0  # after something that may pass, such as no majority
+
+
+class SingletonTimer:
+    """Campaigns in an election again and again, and runs something only while this node leads.
+
+    What runs when leadership is lost is cancelled, before another node can lead: as far as a lease can tell, see
+    `fdn.coordination.locks.lock.Lock`.
+
+    Args:
+        name: For the log.
+        election: Makes the election, once the node runs.
+    """
+
+    def __init__(self, name: str, election: Callable[[], Election]) -> None:
+        self._name = name
+        self._election = election
+        self._hold: Hold | None = None
+        self._campaign: asyncio.Task[None] | None = None
+        self._runs: set[asyncio.Task[Any]] = set()
+
+    def begin(self, take_over: Callable[[Hold], Awaitable[None]] | None = None) -> None:
+        """Stand for election from now on. After each win, no run begins until `take_over` has returned."""
+        self._campaign = asyncio.create_task(self._lead(take_over), name=f"fdn-singleton-timer-{self._name}")
+
+    async def close(self) -> None:
+        """Lead no more. Idempotent."""
+        if self._campaign is not None:
+            self._campaign.cancel()
+            await asyncio.wait([self._campaign])
+
+    def is_ours(self) -> bool:
+        """Whether this node may begin anything of it now."""
+        return self._hold is not None and self._hold.state is LeaseState.SAFE
+
+    def is_held(self) -> bool:
+        """Whether this node has the lease, also while it cannot reach the majority."""
+        return self._hold is not None
+
+    def bound(self, handler: Callable[..., Any]) -> Callable[..., Any]:
+        """The same function; while it runs, it is cancelled if another node may soon lead."""
+
+        @functools.wraps(handler)
+        async def run(*arguments: Any, **given: Any) -> Any:
+            task = asyncio.current_task()
+            assert task is not None
+            self._runs.add(task)
+            try:
+                result = handler(*arguments, **given)
+                return await result if inspect.isawaitable(result) else result
+            finally:
+                self._runs.discard(task)
+
+        return run
+
+    async def _lead(self, take_over: Callable[[Hold], Awaitable[None]] | None) -> None:
+        while True:
+            try:
+                hold = await self._election().acquire()
+                _log.info("this node now runs the singleton timer %s", self._name)
+                if take_over is not None:
+                    await take_over(hold)
+                self._hold = hold
+                await hold.wait_lost()
+                self._end_runs()
+                _log.warning("this node no longer runs the singleton timer %s; another node may take over", self._name)
+                await hold.release()
+            except Error as error:
+                _log.info("no node is known to run the singleton timer %s: %s", self._name, error)
+                self._end_runs()
+                await asyncio.sleep(_PAUSE_S)
+
+    def _end_runs(self) -> None:
+        self._hold = None
+        for task in self._runs:
+            task.cancel()

@@ -1,0 +1,127 @@
+"""Who holds the log: what the autopilot is told of the cluster, and how its decisions are carried out.
+
+Every holder of the log looks on, so that the next leader knows since when somebody is dead; only the leader decides.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable, Collection, Mapping
+from typing import Final
+
+from fdn.consensus.autopilot import Autopilot, AutopilotSettings, Candidate, MembershipPlan
+from fdn.consensus.identity import NodeId
+from fdn.coordination.raft_group.departure import is_volatile
+from fdn.coordination.raft_group.group import Group
+from fdn.coordination.raft_group.lazy_consensus import LazyConsensus
+from fdn.coordination.raft_group.log_problems import STORAGE, problem_of
+from fdn.errors import Error
+from fdn.runtime.membership.view import Member, NodeState
+from fdn.runtime.parts.hand_over import is_retiring
+from fdn.settings import ConsensusSettings
+
+__all__ = ("CHANGE_S", "AutopilotDriver", "candidates")
+
+_log = logging.getLogger("fdn.coordination.steering")
+CHANGE_S: Final = 90.0  # for a change of members; newcomers have to catch up
+_LOOK_S: Final = 1.0  # between two decisions
+
+
+class AutopilotDriver:
+    """See the module. It belongs to the control plane's loop.
+
+    Args:
+        consensus: Knows the cluster.
+        group: Whose members are steered.
+        may_decide: Asked before each decision.
+        on_changed: Called when a change has ended, well or not.
+    """
+
+    def __init__(
+        self,
+        consensus: LazyConsensus,
+        group: Group,
+        loop: asyncio.AbstractEventLoop,
+        may_decide: Callable[[], bool],
+        on_changed: Callable[[], None],
+    ) -> None:
+        self._consensus = consensus
+        self._group = group
+        self._loop = loop
+        self._may_decide = may_decide
+        self._on_changed = on_changed
+        self._autopilot = Autopilot(_settings_of(consensus.settings.consensus))
+        self._changes: set[asyncio.Task[None]] = set()
+        self._timer = loop.call_later(_LOOK_S, self._look)
+
+    async def close(self) -> None:
+        """Decide nothing any more. Idempotent."""
+        self._timer.cancel()
+        for change in self._changes:
+            change.cancel()
+        await asyncio.gather(*self._changes, return_exceptions=True)
+
+    def give_up(self, node: str) -> None:
+        """Replace a dead member at the next decision."""
+        self._autopilot.give_up(NodeId(node))
+
+    def _look(self) -> None:
+        self._timer = self._loop.call_later(_LOOK_S, self._look)
+        if not self._may_decide():
+            return
+        status = self._group.status()
+        known = candidates(self._consensus.members, self._consensus.foreign, status.configuration.members)
+        for node, member in self._consensus.members.items():
+            if (member.state is NodeState.DRAINING or is_retiring(member)) and node not in status.configuration.voters:
+                known.pop(NodeId(node), None)  # a stopping node must not gain a vote
+        plan = self._autopilot.decide(status, known, self._loop.time())
+        if plan is not None:
+            _log.info("consensus: %s", plan.reason)
+            change = self._loop.create_task(self._change(plan))
+            self._changes.add(change)
+            change.add_done_callback(self._changes.discard)
+
+    async def _change(self, plan: MembershipPlan) -> None:
+        try:
+            await self._group.change_members(plan.voters, plan.learners, CHANGE_S, plan.witnesses)
+        except Error as error:
+            _log.info("consensus: the membership change is postponed: %s", error)
+        self._on_changed()
+
+
+def candidates(
+    members: Mapping[str, Member], foreign: Collection[str], holders: Collection[NodeId]
+) -> dict[NodeId, Candidate]:
+    """Who may hold the log.
+
+    A dead member whose name a living one has is not among them: that node has lost its data directory and come back
+    under a new id, so the old one never will. A member whose storage failed counts as dead.
+
+    Args:
+        members: The cluster, by node id.
+        foreign: Members that belong to a cluster with another id.
+        holders: Who holds it now.
+    """
+    successors = {member.name for member in members.values() if member.status == "alive"}
+    found = {}
+    for member in members.values():
+        node, standing = NodeId(member.node), member.standing
+        if member.status == "left" or (member.status == "dead" and member.name in successors):
+            continue
+        if standing is None and node not in holders:  # what a dead member said of itself is forgotten
+            continue
+        is_handing_over = is_retiring(member) and node in holders  # it orders its own removal
+        if standing is None or is_handing_over or not (standing.aside or member.node in foreign):
+            is_witness = standing is not None and standing.witness
+            is_alive = member.status == "alive" and not problem_of(member, STORAGE)
+            found[node] = Candidate(is_alive, member.tags.get("zone", ""), is_witness, is_volatile(standing))
+    return found
+
+
+def _settings_of(own: ConsensusSettings) -> AutopilotSettings:
+    return AutopilotSettings(
+        voters_target=own.voters_target,
+        voters_min=min(3, own.voters_target),
+        learners_target=own.learners_target,
+        dead_after_s=own.dead_after_s,
+        stable_s=own.stable_s,
+    )

@@ -1,0 +1,88 @@
+"""What a node does with its vote when it stops gracefully.
+
+An even number of voters tolerates no more failures than one voter fewer, so the node gives up its vote. A node without
+`data_dir` always does, because it never returns as the same member. The only voter first makes another member a voter.
+
+Stored data never comes to depend on processes without `data_dir` alone: the last voter with one keeps its vote.
+"""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Final
+
+from fdn.consensus.raft import Configuration
+from fdn.errors import BadRequest, Denied, Error, NotFound
+from fdn.runtime.membership.view import Member, NodeState, Standing
+
+__all__ = ("change_before_stop", "give_up_vote", "is_volatile")
+
+_log = logging.getLogger("fdn.coordination.departure")
+_RETRY_S: Final = 0.02
+
+
+def is_volatile(standing: Standing | None) -> bool:
+    """Whether a member says that it would hold the log in memory only."""
+    return standing is not None and standing.storage == "memory" and not standing.witness
+
+
+def change_before_stop(me: str, configuration: Configuration, members: Mapping[str, Member]) -> dict[str, str]:
+    """The payload of the next `fdn.raft.change` request; empty if the voters stay as they are."""
+    voters = set[str](configuration.voters)
+    if me not in voters:
+        return {"remove": me} if me in configuration.outgoing else {}
+    alive = {node: it.standing for node, it in members.items() if it.status == "alive" and it.standing is not None}
+    staying = {node for node in alive if node != me and members[node].state is not NodeState.DRAINING}
+    if me not in alive:
+        return {}
+    is_durable = alive[me].storage == "disk"
+    others = voters - {me}
+    if not others:
+        successors = [
+            (it.storage != "disk", node not in configuration.learners, node)
+            for node, it in alive.items()
+            if node in staying and not (it.aside or it.witness) and it.cluster_id in ("", alive[me].cluster_id)
+            if it.storage == "disk" or not is_durable  # stored data must not come to depend on one process
+        ]
+        return {"add": min(successors)[-1]} if successors else {}
+    if is_durable:
+        lasting = {node for node in voters if not is_volatile(alive.get(node))}
+        if lasting == {me}:
+            return {"remove": others.pop()} if len(others) == 1 else {}
+        if len(voters) % 2 and len(lasting) % 2:
+            return {}
+    # When a whole cluster stops, durable voters keep their votes: any majority of them can then restart it.
+    remaining = others & (staying if is_durable else alive.keys())
+    return {"remove": me} if 2 * len(remaining) > len(others) else {}
+
+
+async def give_up_vote(
+    me: str,
+    next_change: Callable[[], dict[str, str]],
+    request: Callable[[dict[str, str]], Awaitable[object]],
+    timeout_s: float,
+) -> bool:
+    """Request changes from the leader until none is needed, or `timeout_s` has passed. Failures are logged.
+
+    Returns:
+        Whether the leader has removed this node.
+    """
+    problem = f"no answer within {timeout_s:g} s"
+    try:
+        async with asyncio.timeout(timeout_s):
+            while change := next_change():
+                try:
+                    await request(change)
+                    if change.get("remove") == me:
+                        _log.info("consensus: this node has given up its vote")
+                        return True
+                except NotFound:
+                    return True  # an earlier attempt has removed this node
+                except (BadRequest, Denied):
+                    raise
+                except Error as error:  # an election or another change is under way
+                    problem = error.message
+                await asyncio.sleep(_RETRY_S)
+    except (TimeoutError, Error) as error:
+        _log.warning("consensus: this node stops, and may still count as a voter: %s", str(error) or problem)
+    return False

@@ -1,0 +1,192 @@
+"""Consensus messages between two members whose link is broken go over a third member.
+
+A peer that stays silent after a message is probed: directly at first, then over a few relays. The first relay that
+returns the echo carries Raft's messages and requests in both directions, until a direct probe is answered again.
+Both protocols tolerate loss, duplicates and reordering, so a change of route needs no handover.
+
+A relay forwards only what comes directly from its origin, and only directly to its target, so nothing can loop.
+"""
+
+import asyncio
+import contextlib
+import enum
+import logging
+import random
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from fdn.coordination.raft_group.lazy_consensus import LazyConsensus
+from fdn.transports.errors import OversizedEnvelope
+
+__all__ = ("DETOUR", "Detours")
+
+_log = logging.getLogger("fdn.coordination.detours")
+DETOUR: Final = "fdn.detour"
+# Ticks of silence, each an election timeout: a failed leader is replaced before any relay is asked.
+_PROBE_DIRECTLY: Final = 2
+_PROBE_RELAYS: Final = 3
+_GIVE_UP: Final = 8
+_STARVED_FACTOR: Final = 16  # for the length of a tick: on a machine without processors, every peer is silent
+
+
+class _Step(enum.IntEnum):
+    PROBE = 0
+    ECHO = 1  # returns on the path of its probe
+    CHOSEN = 2  # the origin uses this relay, and asks the target to use it too
+    CARRY = 3
+
+
+class _Detoured(msgspec.Struct, frozen=True, array_like=True):
+    step: int
+    origin: str
+    target: str
+    protocol: str = ""
+    body: bytes = b""
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(_Detoured).decode
+
+
+class Detours:
+    """Sends one member's consensus messages, directly or over a relay. It belongs to the control plane's loop.
+
+    Args:
+        consensus: Knows the members and the links to them.
+        deliver: Takes the origin, protocol and body of a message that came over a relay.
+        on_rerouted: Called with a peer that has a new relay; messages on the former route may be lost.
+    """
+
+    def __init__(
+        self,
+        consensus: LazyConsensus,
+        loop: asyncio.AbstractEventLoop,
+        rng: random.Random,
+        deliver: Callable[[str, str, msgspec.Raw], None],
+        on_rerouted: Callable[[str], None],
+    ) -> None:
+        self._consensus = consensus
+        self._control = consensus.control
+        self._me = consensus.identity.node
+        self._is_enabled = consensus.settings.relay.enabled
+        self._loop = loop
+        self._rng = rng
+        self._deliver = deliver
+        self._on_rerouted = on_rerouted
+        self._relays: dict[str, str] = {}  # by peer
+        self._silent_ticks: dict[str, int] = {}  # by peer, since the first message that it has not followed with one
+        self._timer: asyncio.TimerHandle | None = None
+
+    def send(self, peer: str, protocol: str, body: bytes) -> bool:
+        """Send a message without waiting. Returns False if no link takes it."""
+        if self._is_enabled:
+            self._silent_ticks.setdefault(peer, 0)
+            if self._timer is None:
+                self._tick_later()
+        if peer in self._relays:
+            return self._post(self._relays[peer], _Step.CARRY, peer, protocol, body)
+        return self._control.send(peer, protocol, body)
+
+    def next_hop(self, peer: str) -> str:
+        """The relay to a peer, or the peer itself."""
+        return self._relays.get(peer, peer)
+
+    def heard(self, peer: str) -> None:
+        """Note that a consensus message of this peer has arrived."""
+        self._silent_ticks.pop(peer, None)
+
+    def close(self) -> None:
+        """Stop probing and relaying. Idempotent."""
+        self._is_enabled = False
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def on_message(self, sender: str, body: msgspec.Raw | bytearray) -> None:
+        """Take a message of the protocol `DETOUR`.
+
+        Raises:
+            ValueError: The message is malformed.
+        """
+        message = _decode(body)
+        peer, is_direct = message.origin, sender == message.origin
+        if not self._is_enabled or not self._is_peer(peer):
+            return
+        if message.target != self._me:
+            if is_direct and self._is_peer(message.target):
+                with contextlib.suppress(OversizedEnvelope):  # the origin's limits are larger; its request times out
+                    self._control.send(message.target, DETOUR, bytes(body))
+            return
+        if not is_direct and not self._may_relay(sender):
+            return
+        match message.step:
+            case _Step.PROBE:
+                self._post(sender, _Step.ECHO, peer)
+            case _Step.ECHO if is_direct:
+                self.heard(peer)
+                self._go_directly(peer)
+            case _Step.ECHO if self._silent_ticks.get(peer, 0) >= _PROBE_RELAYS:
+                self._post(sender, _Step.CHOSEN, peer)
+                self._go_over(sender, peer)
+            case _Step.CHOSEN if not is_direct:
+                self._go_over(sender, peer)
+            case _Step.CARRY if message.protocol != DETOUR:
+                self._deliver(peer, message.protocol, msgspec.Raw(message.body))
+
+    def _go_over(self, relay: str, peer: str) -> None:
+        self.heard(peer)
+        if self._relays.get(peer) == relay:
+            return
+        self._relays[peer] = relay
+        name_of = self._control.name_of
+        _log.warning("consensus messages to %s go over %s: the direct link is silent", name_of(peer), name_of(relay))
+        if self._timer is None:
+            self._tick_later()
+        self._on_rerouted(peer)
+
+    def _go_directly(self, peer: str) -> None:
+        if self._relays.pop(peer, None):
+            _log.info("consensus messages to %s go directly", self._control.name_of(peer))
+
+    def _tick_later(self) -> None:
+        tick_s = self._consensus.settings.consensus.election_timeout_s
+        self._timer = self._loop.call_later(tick_s * (_STARVED_FACTOR if self._control.is_starved() else 1), self._tick)
+
+    def _tick(self) -> None:
+        self._timer = None
+        self._silent_ticks = {peer: ticks + 1 for peer, ticks in self._silent_ticks.items()}
+        for peer, ticks in (dict.fromkeys(self._relays, 0) | self._silent_ticks).items():
+            if ticks >= _GIVE_UP or not self._is_peer(peer):
+                self._silent_ticks.pop(peer, None)
+                self._go_directly(peer)
+                continue
+            if ticks >= _PROBE_DIRECTLY or peer in self._relays:
+                self._post(peer, _Step.PROBE, peer)
+            # In a crowd the peer is slow for everybody, and each relay would cost it another connection.
+            if ticks >= _PROBE_RELAYS and (peer in self._relays or not self._control.is_crowded()):
+                for relay in self._candidates(peer):
+                    self._post(relay, _Step.PROBE, peer)
+        if self._silent_ticks or self._relays:
+            self._tick_later()
+
+    def _candidates(self, peer: str) -> list[str]:
+        """The relay in use alone at first, so that a peer with nothing to say keeps its route; then random members."""
+        if peer in self._relays and self._silent_ticks[peer] == _PROBE_RELAYS:
+            return [self._relays[peer]]
+        members = self._consensus.members.values()
+        able = [it.node for it in members if it.neighbour and it.node != peer and self._may_relay(it.node)]
+        return self._rng.sample(able, min(len(able), self._consensus.settings.relay.candidates))
+
+    def _may_relay(self, node: str) -> bool:
+        """A relay could read and forge what it carries, so a member that a rule restricts is never one."""
+        restrict = self._consensus.restrict
+        return self._is_peer(node) and (restrict is None or restrict(node) is None)
+
+    def _is_peer(self, node: str) -> bool:
+        member = self._consensus.members.get(node)
+        is_live = member is not None and member.status in ("alive", "suspect")
+        return is_live and node != self._me and node not in self._consensus.foreign
+
+    def _post(self, hop: str, step: _Step, target: str, protocol: str = "", body: bytes = b"") -> bool:
+        return self._control.send(hop, DETOUR, _encode(_Detoured(step, self._me, target, protocol, body)))

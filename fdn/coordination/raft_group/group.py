@@ -1,0 +1,606 @@
+"""One Raft group's member on this node: the core, its storage thread, its state machine, and whoever waits for them.
+
+`Persist` goes to the storage thread, and the core hears `Persisted` when it is done. Proposals of one pass of the loop
+go to the core together, and so share a write and a message.
+"""
+
+import asyncio
+import logging
+import math
+import random
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Any, Final
+
+import msgspec
+
+from fdn.consensus.claims import ClaimQueue, OnLine
+from fdn.consensus.errors import RemoteProtocolError
+from fdn.consensus.identity import LogIndex, NodeId
+from fdn.consensus.machine import (
+    Command,
+    ExpireSessions,
+    Get,
+    KeyValue,
+    Leases,
+    Machine,
+    MachineLimits,
+    MachineState,
+    Result,
+    encode_command,
+)
+from fdn.consensus.raft import (
+    Apply,
+    Changed,
+    ChangeMembers,
+    ClockJumped,
+    Configuration,
+    ConnectionLost,
+    Effect,
+    EntryKind,
+    Input,
+    Persist,
+    Persisted,
+    PersistFailed,
+    Proposal,
+    Propose,
+    Raft,
+    RaftRole,
+    RaftSettings,
+    RaftStatus,
+    Read,
+    Received,
+    RequestOutcome,
+    RequestResult,
+    Send,
+    SnapshotWanted,
+    Tick,
+    TransferLeadership,
+    decode,
+    encode,
+)
+from fdn.consensus.raft.messages import (
+    Heartbeat,
+    PreVote,
+    PreVoteReply,
+    RequestVote,
+    TimeoutNow,
+)
+from fdn.consensus.storage import Opened, StorageError
+from fdn.coordination.locks.claim_ages import ClaimAges
+from fdn.coordination.raft_group.storage_driver import GroupStorage, StorageDriver, state_of
+from fdn.coordination.requests.errors import ended, error_of, unknown
+from fdn.errors import DeadlineExceeded, Error, NoQuorum, NotLeader
+
+__all__ = ("Group", "GroupStorage", "state_of")
+
+_log = logging.getLogger("fdn.coordination.group")
+_STARVED_PATIENCE_S: Final = 5.0  # on a machine without processors, each election would only add to the load
+_LATE_S: Final = 0.02  # a loop that is turned later than this was held up
+_JUMP_S: Final = 0.005  # of a machine that slept, or was paused with its clock; less than a lease allows for drift
+_LOOKS_AT_CLOCKS: Final = 3  # this thread may have been stopped between the one and the other
+
+
+class Group:
+    """See the module. All of it belongs to one loop.
+
+    Args:
+        me: This node.
+        opened: What the storage found.
+        storage: Where the log lies.
+        send: Sends an encoded message to a peer, if there is a way to it; never waits.
+        loop: The control plane's.
+        rng: Chance.
+        changes_max: The number of recent changes that are kept for watches.
+        boottime: Seconds of a clock that goes on while the machine sleeps; leases do not survive a jump between it and
+            the loop's.
+        disk_wait_s: Real seconds for which the loop may block for the write of a lone entry.
+        on_changed: Told of each change of role, term or leader.
+        on_applied: Called when the state has changed.
+        on_members: Called when a change of members was committed.
+
+    Attributes:
+        electable: The only candidates that this member helps to elect while its log is in doubt; otherwise None.
+        malformed: Messages that were none.
+        ages: How long locks have been held, and items have waited.
+        on_line: Told of lines that have changed; see `fdn.consensus.claims.ClaimTable`.
+    """
+
+    def __init__(
+        self,
+        me: NodeId,
+        opened: Opened,
+        storage: GroupStorage,
+        send: Callable[[NodeId, bytes], object],
+        loop: asyncio.AbstractEventLoop,
+        rng: random.Random,
+        *,
+        settings: RaftSettings | None = None,
+        limits: MachineLimits | None = None,
+        changes_max: int = 10_000,
+        boottime: Callable[[], float],
+        disk_wait_s: float = 0.0,
+        on_changed: Callable[[Changed], None] = lambda changed: None,
+        on_applied: Callable[[], None] = lambda: None,
+        on_members: Callable[[], None] = lambda: None,
+        is_starved: Callable[[], bool] = bool,
+    ) -> None:
+        self._is_starved = is_starved
+        self._loop = loop
+        self._on_changed = on_changed
+        self._on_applied = on_applied
+        self._on_members = on_members
+        self._boottime = boottime
+        self._jump = boottime() - loop.time()
+        self._settings = settings or RaftSettings()
+        self._raft = Raft(me, opened.durable, self._settings, rng, loop.time())
+        self.on_line: OnLine = lambda line, settled: None
+        self.ages = ClaimAges(loop.time())
+        limits = limits or MachineLimits()
+        self._machine = Machine(
+            limits,
+            changes_max=changes_max,
+            on_session=self._on_session,
+            on_line=self._on_line,
+        )
+        self._disk = StorageDriver(storage, self._machine, limits, self._give)
+        self._disk_wait_s = disk_wait_s
+        self._send = send
+        self._leases = Leases()
+        self._leads = False
+        self._requests = 0
+        self._proposed: list[Proposal] = []
+        self._waiting: dict[int, Callable[[Any], None]] = {}  # what to call with the outcome, or an `Error`
+        self._elections: set[asyncio.Future[NodeId]] = set()  # who waits for one
+        self._expiring: dict[int, tuple[LogIndex, ...]] = {}
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = math.inf
+        self._is_late = False
+        self._closed = False
+        self._confirmed_at = -math.inf
+        self._me = me
+        self.electable: Collection[str] | None = None
+        self.malformed = 0
+
+    def start(self, state: MachineState | None = None) -> None:
+        """Begin; `state` is that of the snapshot which the storage names, if it has one: see `state_of`."""
+        if state is not None:
+            self._machine.take(state)
+        self._rearm(self._loop.time())
+
+    def close(self) -> None:
+        """Take part no longer. Whoever waits hears that it may have been done. Idempotent."""
+        self._closed = True
+        if self._timer is not None:
+            self._timer.cancel()
+        for request in list(self._waiting):
+            self._tell(request, unknown("this node stopped"))
+        for known in self._elections:
+            if not known.done():
+                known.set_exception(ended())
+
+    # -- what others tell
+
+    def receive(self, sender: NodeId, body: bytes | bytearray | msgspec.Raw) -> None:
+        """A message came in. What is none is counted and dropped."""
+        try:
+            message = decode(body)
+        except RemoteProtocolError:
+            self.malformed += 1
+            return
+        if self.electable is not None:
+            match message:
+                case PreVote() | RequestVote() if sender not in self.electable:
+                    return
+                case PreVoteReply() | TimeoutNow() if self._me not in self.electable:
+                    return
+                case Heartbeat():  # its commit index is valid only for the log that the leader remembers
+                    message = msgspec.structs.replace(message, commit_index=0)
+        self._give(Received(sender, message))
+
+    def lost(self, peer: NodeId, detail: str = "") -> None:
+        """The connection to a peer ended, or it is held dead."""
+        self._give(ConnectionLost(peer, detail))
+
+    def storage_failed(self, error: StorageError) -> None:
+        """Nothing is known of the disk any more: this node takes part in nothing until it is started anew."""
+        self._give(PersistFailed(str(error)))
+
+    # -- what this node asks
+
+    async def propose(self, command: Command, timeout_s: float) -> Result:
+        """Put a command into the log, and return what came of it once it is applied here.
+
+        Raises:
+            NotLeader: Ask the one named; nothing was done.
+            Overloaded: Too much is under way; nothing was done.
+            NoQuorum: It did not get through in time, and may yet; names whom the leader does not hear.
+            Error: This node's part in consensus has ended.
+        """
+        answer = self._loop.create_future()
+        request = self.submit(encode_command(command), lambda outcome: _settle(answer, outcome))
+        if len(self._proposed) == 1:
+            self._loop.call_soon(self.flush)
+        result: Result = await self._wait(request, answer, timeout_s)
+        return result
+
+    def submit(self, command: bytes, done: Callable[[Result | Error], None]) -> int:
+        """Queue a command for the next `flush`. `done` is called once, with the result or the error.
+
+        Returns:
+            The request's number.
+
+        Raises:
+            Error: This node's part in consensus has ended.
+        """
+        request = self._ask(done)
+        self._proposed.append(Proposal(request, command))
+        return request
+
+    def flush(self) -> None:
+        """Put the submitted commands into the log."""
+        if self._proposed:
+            proposed, self._proposed = self._proposed, []
+            self._give(Propose(tuple(proposed)))
+
+    async def get(self, wanted: Get, timeout_s: float, *, lease: bool = False) -> tuple[KeyValue, ...]:
+        """Read what is there, having seen everything that was answered before this was called (linearizable).
+
+        Args:
+            wanted: See there.
+            timeout_s: Seconds to wait for the leader and a majority.
+            lease: A lease of the leader will do, if there is one: no round trip, and right as long as clocks drift no
+                more than `RaftSettings.clock_drift_max`.
+
+        Raises:
+            NoQuorum: Nobody confirmed in time that this is the newest.
+            Error: As `propose`.
+        """
+        await self.confirm(timeout_s, lease=lease)
+        return self._machine.get(wanted)
+
+    async def confirm(self, timeout_s: float, *, lease: bool = False) -> None:
+        """Return when this node's state holds everything that was answered before this was called.
+
+        Raises:
+            As `get`.
+        """
+        began_at = self._loop.time()
+        gives_up_at = began_at + timeout_s
+        while True:
+            await self.leader(gives_up_at - self._loop.time())
+            request, answer = self._await()
+            self._give(Read(request, lease))
+            try:
+                await self._wait(request, answer, gives_up_at - self._loop.time())
+            except NotLeader:
+                continue  # it was lost just then; a read may be made again
+            self._confirmed_at = max(self._confirmed_at, began_at)
+            return
+
+    async def refresh(self, max_age_s: float, timeout_s: float) -> float:
+        """Return how old this node's state may be, in seconds; infinity if nobody ever confirmed it.
+
+        Args:
+            max_age_s: If it may be older, it is confirmed first; 0 takes it as it is.
+            timeout_s: Seconds for that.
+
+        Raises:
+            As `get`, if it has to be confirmed.
+        """
+        if max_age_s > 0 and self._loop.time() - self._confirmed_at > max_age_s:
+            await self.confirm(timeout_s)
+        return self._loop.time() - self._confirmed_at
+
+    async def leader(self, timeout_s: float) -> NodeId:
+        """Who leads, as far as this node knows; waits for an election if nobody does.
+
+        Raises:
+            NoQuorum: Nobody did in time.
+        """
+        if self._closed:
+            raise ended()
+        if self._raft.leader is not None:
+            return self._raft.leader
+        known = self._loop.create_future()
+        self._elections.add(known)
+        try:
+            async with asyncio.timeout(timeout_s):
+                found: NodeId = await known
+                return found
+        except TimeoutError:
+            raise self._no_answer(timeout_s) from None
+        finally:
+            self._elections.discard(known)
+
+    def get_local(self, wanted: Get) -> tuple[tuple[KeyValue, ...], LogIndex]:
+        """What this node holds, however old, and the revision of it."""
+        return self._machine.get(wanted), self._machine.index
+
+    async def change_members(
+        self,
+        voters: Iterable[NodeId],
+        learners: Iterable[NodeId],
+        timeout_s: float,
+        witnesses: Iterable[NodeId] = (),
+    ) -> None:
+        """Make these the voters and the learners; returns when the change is complete.
+
+        `witnesses` are those of the new voters that shall hold no data.
+
+        Raises:
+            Conflict: Another change is under way.
+            BadRequest: It makes no sense.
+            Error: As `propose`.
+        """
+        request, answer = self._await()
+        self._give(ChangeMembers(request, frozenset(voters), frozenset(learners), frozenset(witnesses)))
+        await self._wait(request, answer, timeout_s)
+
+    async def transfer(self, target: NodeId | None, timeout_s: float) -> None:
+        """Hand leadership over; to whoever is furthest along if nobody is named.
+
+        Raises:
+            Error: As `propose`.
+        """
+        request, answer = self._await()
+        self._give(TransferLeadership(request, target))
+        await self._wait(request, answer, timeout_s)
+
+    def take_snapshot(self) -> None:
+        """Take a snapshot now, and drop the log before it, unless one is under way or there is nothing new."""
+        self._give(SnapshotWanted())
+
+    def renew(self, handle: int) -> bool:
+        """The owner of a session was heard, by the leader. False: it has ended, or will, or this node does not lead."""
+        session = self._machine.sessions.of(handle)
+        return session is not None and self._leases.renew(session.number, self._loop.time())
+
+    @property
+    def machine(self) -> Machine:
+        """The state: to be read only."""
+        return self._machine
+
+    def status(self) -> RaftStatus:
+        """Where this member stands."""
+        return self._raft.status()
+
+    @property
+    def known_leader(self) -> NodeId | None:
+        """Who leads, if this node knows."""
+        return self._raft.leader
+
+    @property
+    def configuration(self) -> Configuration:
+        """Who holds the log, as far as it has come here."""
+        return self._raft.configuration
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether this member has stopped for good, as after a failed write."""
+        return self._raft.role is RaftRole.STOPPED
+
+    @property
+    def is_impaired(self) -> bool:
+        """Whether the disk lost entries that have not been fetched again."""
+        return self._raft.is_impaired
+
+    @property
+    def disk_silent_s(self) -> float:
+        """Seconds for which the disk has finished none of its pending writes."""
+        return max(0.0, self._loop.time() - self._raft.disk_silent_since)
+
+    @property
+    def last_entry(self) -> tuple[int, int]:
+        """The term and index at which the log ends."""
+        return self._raft.log.last_term, self._raft.log.last_index
+
+    def holds(self, term: int, index: int) -> bool:
+        """Whether the log or its snapshot includes this committed entry."""
+        return index <= self._raft.log.last_index and self._raft.log.term_at(LogIndex(index)) in (None, term)
+
+    def acknowledged(self) -> Mapping[NodeId, tuple[int, int]]:
+        """For each member, the term and index that it acknowledged while this node led."""
+        return self._raft.acknowledged()
+
+    def unheard(self) -> list[NodeId]:
+        """The voters that this node, if it leads, has not heard for an election timeout."""
+        status = self._raft.status()
+        limit = self._settings.election_timeout_s
+        return sorted(
+            node
+            for node in (*status.configuration.voters, *status.configuration.outgoing)
+            if node in status.peers and status.peers[node].contact_age_s > limit
+        )
+
+    # -- requests
+
+    def _ask(self, done: Callable[[Any], None]) -> int:
+        if self._closed:
+            raise ended()
+        self._requests += 1
+        self._waiting[self._requests] = done
+        return self._requests
+
+    def _await(self) -> tuple[int, "asyncio.Future[Any]"]:
+        answer = self._loop.create_future()
+        return self._ask(lambda outcome: _settle(answer, outcome)), answer
+
+    async def _wait(self, request: int, answer: "asyncio.Future[Any]", timeout_s: float) -> Any:
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await answer
+        except TimeoutError:
+            raise self._no_answer(timeout_s) from None
+        finally:
+            self._waiting.pop(request, None)
+
+    def _no_answer(self, timeout_s: float) -> Error:
+        status = self._raft.status()
+        voters = ", ".join(status.configuration.voters) or "nobody"
+        unheard = self.unheard()
+        if unheard:
+            who = f"{', '.join(unheard)} of {voters} do not answer"
+        elif status.leader is None:
+            who = f"none of {voters} leads"
+        else:
+            return DeadlineExceeded(
+                f"consensus did not answer within {timeout_s:g} s", hint="it may yet be carried out; ask again"
+            )
+        return NoQuorum(
+            f"no majority answered within {timeout_s:g} s: {who}",
+            hint="it may yet be carried out, once the voters are back",
+            maybe_carried_out=True,
+        )
+
+    def _answer(self, answer: RequestResult) -> None:
+        expired = self._expiring.pop(answer.request, None)
+        if expired is not None:
+            if answer.outcome is RequestOutcome.REFUSED:
+                # Not at once: whatever refused it, such as a change of leaders, lasts.
+                self._leases.undone(expired, self._loop.time() + self._settings.heartbeat_interval_s)
+        else:
+            self._tell(answer.request, answer.index if answer.outcome is RequestOutcome.DONE else error_of(answer))
+
+    def _tell(self, request: int, outcome: Any) -> None:
+        done = self._waiting.pop(request, None)
+        if done is not None:
+            done(outcome)
+
+    # -- the core
+
+    def _give(self, item: Input) -> None:
+        if self._closed:
+            return
+        now = self._loop.time()
+        # Before a read is served under a lease that ended meanwhile.
+        if abs(self._boottime() - now - self._jump) > _JUMP_S:
+            if self._has_jumped():
+                self._give(ClockJumped())
+            now = self._loop.time()
+        effects = self._raft.handle(item, now)
+        if effects and type(first := effects[0]) is Persist:
+            effects = self._persist(first, effects[1:])
+        for effect in effects:
+            if isinstance(effect, Send):
+                self._send(effect.peer, encode(effect.message))
+            elif isinstance(effect, Apply):
+                self._apply(effect)
+            elif isinstance(effect, RequestResult):
+                self._answer(effect)
+            elif isinstance(effect, Changed):
+                self._on_role(effect)
+            else:
+                self._disk.carry_out(effect)
+        self._rearm(now)
+
+    def _persist(self, write: Persist, later: list[Effect]) -> list[Effect]:
+        """Start a write after the messages that follow it, and return the effects that remain.
+
+        Those messages do not depend on the write: a message that needs one comes after `Persisted`.
+        """
+        self._send_leading(later)
+        if not self._disk_wait_s or self._raft.uncommitted != 1:  # concurrent writes gain more from sharing a sync
+            self._disk.carry_out(write)
+        elif self._disk.persist_within(self._disk_wait_s, write):
+            released = self._raft.handle(Persisted(write.token), self._loop.time())
+            self._send_leading(released)  # a follower acknowledges before it applies earlier entries
+            later += released
+        return later
+
+    def _send_leading(self, effects: list[Effect]) -> None:
+        while effects and type(send := effects[0]) is Send:
+            del effects[0]
+            self._send(send.peer, encode(send.message))
+
+    def _apply(self, effect: Apply) -> None:
+        for entry in effect.entries:
+            result = self._machine.apply(entry)
+            if entry.kind is EntryKind.CONFIGURATION:
+                self._on_members()
+            request = effect.requests.get(entry.index)
+            if request is None:
+                continue
+            self._expiring.pop(request, None)
+            self._tell(request, result)
+        self._on_applied()
+
+    def _on_role(self, changed: Changed) -> None:
+        if changed.role is RaftRole.LEADER and not self._leads:
+            self._leads = True
+            self._leases.lead(self._machine.sessions, self._loop.time())
+        elif changed.role is not RaftRole.LEADER and self._leads:
+            self._leads = False
+            self._leases.follow()
+        if changed.leader is not None:
+            for known in self._elections:
+                if not known.done():
+                    known.set_result(changed.leader)
+        self._on_changed(changed)
+
+    def _on_line(self, line: ClaimQueue, settled: Collection[int]) -> None:
+        self.ages.on_line(line, self._loop.time())
+        self.on_line(line, settled)
+
+    def _on_session(self, session: LogIndex, ttl_s: float | None) -> None:
+        if ttl_s is None:
+            self._leases.close(session)
+        elif self._leads:
+            self._leases.open(session, ttl_s, self._loop.time())
+
+    # -- time
+
+    def _has_jumped(self) -> bool:
+        for _ in range(_LOOKS_AT_CLOCKS):
+            jump = self._boottime() - self._loop.time()
+            if abs(jump - self._jump) <= _JUMP_S:
+                return False
+        _log.warning("the clock jumped by %.3f s: leases that were counted with it do not hold", jump - self._jump)
+        self._jump = jump
+        return True
+
+    def _rearm(self, now: float) -> None:
+        if self._leads and self._timer_at <= now + self._settings.heartbeat_interval_s:
+            at = self._raft.urgent_deadline  # a leader's other deadlines are later, and take longer to find
+        else:
+            at = due if (due := self._raft.next_deadline()) is not None else math.inf
+            if self._leads and (due := self._leases.next_deadline()) is not None:
+                at = min(at, due)
+        if at < self._timer_at and not self._closed:  # an earlier timer stays, and looks again
+            self._arm(at)
+
+    def _arm(self, at: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer, self._timer_at = self._loop.call_at(at, self._on_time), at
+
+    def _on_time(self) -> None:
+        self._timer, self._timer_at = None, math.inf
+        now = self._loop.time()
+        expired = self._leases.expired(now)
+        if expired:
+            self._requests += 1
+            self._expiring[self._requests] = expired
+            self._give(Propose((Proposal(self._requests, encode_command(ExpireSessions(expired))),)))
+        self._raft.bear_silence(_STARVED_PATIENCE_S if self._is_starved() else 0.0)
+        due = self._raft.next_deadline()
+        if due is not None and due <= now:
+            late_s = now - due
+            may_wait = self._raft.role is RaftRole.FOLLOWER and not self._raft.is_behind
+            if late_s > _LATE_S and not self._is_late and may_wait:
+                # This process did not run: the leader's signs of life may lie in its sockets, unread.
+                self._is_late = True
+                grace_s = min(late_s, self._settings.election_timeout_s / 2)
+                self._arm(now + grace_s)
+                return
+            self._is_late = False
+            self._give(Tick())
+        self._rearm(now)
+
+
+def _settle(answer: "asyncio.Future[Any]", outcome: Any) -> None:
+    if answer.done():
+        return  # whoever asked waits no more
+    if isinstance(outcome, Error):
+        answer.set_exception(outcome)
+    else:
+        answer.set_result(outcome)

@@ -1,0 +1,242 @@
+"""The share of consensus that belongs to the kernel: every member gossips its standing and adopts the cluster id.
+
+The rest is the part `fdn.coordination.part`, which a node imports only when it uses consensus.
+"""
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from fdn import __version__
+from fdn.coordination.founding.service import Founding
+from fdn.errors import Conflict, Error
+from fdn.runtime.control.control_plane import ControlPlane
+from fdn.runtime.control.control_requests import Answer
+from fdn.runtime.membership.identity import NodeIdentity
+from fdn.runtime.membership.view import Member, Standing, View
+from fdn.runtime.parts.upgrade_confirmation import adopted, obstacle_to_confirming
+from fdn.settings import Settings
+
+if TYPE_CHECKING:
+    from fdn.coordination.raft_group.member import ConsensusMember
+
+__all__ = ("RAFT", "LazyConsensus")
+
+_log = logging.getLogger("fdn.coordination.place")
+_PROBLEM_CHARS_MAX: Final = 600  # problems travel in the gossiped record
+RAFT: Final = "fdn.raft"
+
+
+class LazyConsensus:
+    """This node's standing in consensus, and its way to the consensus part. It is a layer of the control plane.
+
+    Args:
+        load: Loads a part by name.
+
+    Attributes:
+        awake: This node's consensus member, once the part has started.
+        founding: Decides whether this node founds the group.
+        members: The cluster, by node id.
+        is_retiring: Whether this node hands its votes and copies over.
+        foreign: Members that belong to a cluster with another id.
+        restrict: Why a member may not do an act to something; None for who may do everything. Without it all may.
+    """
+
+    def __init__(
+        self,
+        control: ControlPlane,
+        settings: Settings,
+        identity: NodeIdentity,
+        loop: asyncio.AbstractEventLoop,
+        load: Callable[[str], Awaitable[object]],
+    ) -> None:
+        self.control = control
+        self.settings = settings
+        self.identity = identity
+        self.members: dict[str, Member] = {}
+        self.is_retiring = False
+        self.foreign: set[str] = set()
+        self.restrict: Callable[[str], Callable[[str, str], Error | None] | None] | None = None
+        self.founding = Founding(
+            settings,
+            identity,
+            loop,
+            lambda: self.stand(*self._stood),
+            lambda text: self.report("two_groups", text),
+            control.seeds,
+        )
+        self._loop = loop
+        self._load = load
+        self._problems: dict[str, str] = {}
+        self._stood: tuple[str, int, tuple[str, ...], bool] = ("", 0, (), False)
+        self.awake: ConsensusMember | None = None
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def start(self) -> None:
+        """Gossip this node's standing, and follow the views of the control plane."""
+        self.control.links.watch_rivals(self.founding.on_rival)
+        self.founding.start(self.control.view().members)
+        self.stand()
+        self.control.layers.append(self)
+        self.control.decider = self.decide
+        self.on_view(self.control.view())
+
+    async def member(self) -> "ConsensusMember":
+        """Return this node's consensus member. The first call loads the part.
+
+        Raises:
+            ConfigError: The log cannot be used.
+        """
+        if self.awake is None:
+            await self._load("consensus")
+        assert self.awake is not None
+        return self.awake
+
+    async def ask_store(self, request: str, payload: Any) -> Any:
+        """Answer a request of the key-value store with this node's own rights."""
+        return await (await self.member()).answer(request, payload)
+
+    def answers(self) -> dict[str, Answer]:
+        """Return the system requests that do not load the part."""
+        return {"fdn.raft.aside": self._step_aside, "fdn.upgrade.confirm": self._confirm_upgrade}
+
+    def _step_aside(self, aside: Any) -> None:
+        """Hold the log again, or not any more, whatever the autopilot would like."""
+        if self.settings.stateless and not aside:
+            raise Conflict(f"node {self.identity.name} is stateless", hint="restart it without that setting first")
+        self.identity.aside = bool(aside)
+        self.identity.keep()
+        self.stand(*self._stood)
+
+    def _confirm_upgrade(self, payload: Any) -> str:
+        force = isinstance(payload, dict) and payload.get("force") is True
+        if not self.identity.is_confirmed and (obstacle := obstacle_to_confirming(self.members.values(), force=force)):
+            raise Conflict(
+                f"the upgrade cannot be confirmed: {obstacle}",
+                hint="start and upgrade every member; pass --force if a dead member will not return",
+            )
+        self.confirm(__version__)
+        if not self.identity.is_confirmed:
+            raise Error("the confirmation cannot be stored", hint="free or repair the disk of this node")
+        return __version__
+
+    def confirm(self, version: str) -> None:
+        """Store and gossip the oldest version that must be able to read the stores."""
+        if version != self.identity.confirmed:
+            with contextlib.suppress(OSError):  # the former formats stay in use, and the next view tries again
+                self.identity.confirm(version)
+                self.stand(*self._stood)
+
+    def retire(self, is_retiring: bool) -> None:
+        """Tell the members that this node takes no votes and copies, or that it takes them again."""
+        self.is_retiring = is_retiring
+        self.stand(*self._stood)
+
+    def keep(self, task: "asyncio.Task[None]") -> None:
+        """Cancel this one in the end, if it still runs."""
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    def close(self) -> None:
+        """Cancel the tasks that wait for consensus. Idempotent."""
+        self.founding.close()
+        for task in self._tasks:
+            task.cancel()
+
+    def report(self, kind: str, problem: str) -> None:
+        """Log a problem of this node and publish it in `Standing.problems`. An empty `problem` clears that kind."""
+        problem = problem[:_PROBLEM_CHARS_MAX]
+        if problem == self._problems.get(kind, ""):
+            return
+        if problem:
+            _log.error("%s", problem, extra={"problem": kind})
+            self._problems[kind] = problem
+        else:
+            _log.info("the problem %r is resolved", kind, extra={"problem": kind})
+            del self._problems[kind]
+        self.stand(*self._stood)
+
+    def stand(self, role: str = "", term: int = 0, voters: tuple[str, ...] = (), copies: bool = False) -> None:
+        """Tell the cluster, if anything of it is new; see `Standing`."""
+        settings, self._stood = self.settings, (role, term, voters, copies)
+        self.control.stand(
+            Standing(
+                cluster_id=self.identity.cluster_id,
+                role=role,
+                term=term,
+                voters=voters,
+                founds=self.founding.may_found,
+                expect=settings.expect,
+                aside=self.identity.aside or self.is_retiring or settings.stateless,
+                storage="memory" if self.identity.folder is None else "disk",
+                witness=settings.consensus.witness,
+                copies=copies,
+                problems=dict(self._problems),
+                retiring=self.is_retiring,
+                confirmed=self.identity.confirmed,
+                stateless=settings.stateless,
+                backs="" if self.identity.cluster_id else self.identity.backs,
+            )
+        )
+
+    # -- the control plane tells
+
+    def on_message(self, sender: str, protocol: str, body: msgspec.Raw | bytearray) -> bool:
+        """Consume the messages of members with another cluster id, so that no part gets them."""
+        return sender in self.foreign
+
+    def on_lost(self, node: str, detail: str) -> None:
+        """Do nothing: a lost connection does not change this node's standing."""
+
+    def on_view(self, view: View) -> None:
+        """Adopt the cluster id that members gossip, and note the members that gossip another one."""
+        self.members = dict(view.members)
+        self.founding.on_view(self.members)
+        for member in view.members.values():
+            said = "" if member.standing is None else member.standing.cluster_id
+            if said and said != self.identity.cluster_id and member.status in ("alive", "suspect"):
+                self._on_cluster_id(member, said)
+        if not self.identity.is_confirmed:
+            self.confirm(adopted(self.identity.confirmed, filter(self._may_confirm, view.members.values())))
+
+    def _may_confirm(self, member: Member) -> bool:
+        if member.standing is None or member.node in self.foreign or member.status not in ("alive", "suspect"):
+            return False
+        if not member.standing.confirmed:
+            return member.is_outdated
+        object_to = self.restrict(member.node) if self.restrict else None
+        return object_to is None or object_to("admin", "upgrade.confirm") is None
+
+    def decide(self, key: str, value: str, timeout_s: float, done: Callable[[int, str], None]) -> None:
+        """Have a majority agree on a value; see `fdn.runtime.control.control_interface.TopologyDecider`."""
+        if self.identity.cluster_id:
+            self.keep(self._loop.create_task(self._decide(key, value, timeout_s, done)))
+        else:
+            done(0, "")
+
+    async def _decide(self, key: str, value: str, timeout_s: float, done: Callable[[int, str], None]) -> None:
+        put = {"op": "put", "key": key, "value": value}
+        try:
+            decided = await (await self.member()).answer("fdn.kv.txn", {"then": [put], "timeout_s": timeout_s})
+        except Error as error:
+            done(0, str(error))
+        else:
+            done(decided["revision"], "")
+
+    def _on_cluster_id(self, member: Member, cluster_id: str) -> None:
+        mine = self.identity.cluster_id
+        if not mine:
+            try:
+                self.identity.belong(cluster_id, self.identity.has_log)
+            except OSError as error:
+                self.identity.cluster_id = cluster_id
+                why = f"data_dir cannot be written: {error}; free or repair the disk, then restart the node"
+                self.report("storage", why)
+            self.stand(*self._stood)
+        else:
+            self.foreign.add(member.node)
+            self.founding.on_rival(member.name, cluster_id)

@@ -1,0 +1,90 @@
+"""Opens a member's log on its storage thread, and says what to do when that fails."""
+
+import asyncio
+import shutil
+from collections.abc import Callable
+
+from fdn.consensus.identity import LogIndex, NodeId, Term
+from fdn.consensus.machine import MachineLimits, MachineState
+from fdn.consensus.raft import Configuration, Snapshot
+from fdn.consensus.storage import LogCorrupted, MemoryStorage, Opened, SqliteStorage, Storage, StorageError, Write
+from fdn.coordination.raft_group.group import state_of
+from fdn.errors import ConfigError
+from fdn.runtime.loops.storage_thread import StorageThread
+from fdn.runtime.membership.identity import LOG_FOLDER, NodeIdentity
+
+__all__ = ("open_log",)
+
+
+async def open_log(
+    identity: NodeIdentity, founding: Configuration, cluster_id: str, on_failure: Callable[[StorageError], None]
+) -> tuple[StorageThread[Write, Opened], Opened, MachineState | None]:
+    """Open or create the log, and record in the identity that it exists.
+
+    Args:
+        identity: Names the node and its data directory.
+        founding: The configuration of a new log; empty for a member that is added to a group. It is dropped if
+            the node learns the id of another founder while the log opens.
+        cluster_id: The id to record if the identity has none.
+        on_failure: Called when a later write fails.
+
+    Returns:
+        The storage thread, the stored log, and the state in its snapshot if it has one.
+
+    Raises:
+        ConfigError: The log cannot be used.
+    """
+    loop, folder = asyncio.get_running_loop(), identity.folder
+    snapshot = Snapshot(LogIndex(0), Term(0), founding)
+    storage: Storage
+    if folder is None:
+        storage = MemoryStorage(snapshot)
+    else:
+        storage = SqliteStorage(folder / LOG_FOLDER, NodeId(identity.node), snapshot)
+    thread = StorageThread(storage, f"fdn-log-{identity.name}", loop, on_failure)
+    try:
+        opened = await thread.open()
+        if opened.is_new and identity.has_log:
+            raise LogCorrupted(f"the log in {folder}/{LOG_FOLDER} is gone, and with it how this node has voted")
+        state = await _read_state(thread, opened.durable.snapshot)
+        if identity.cluster_id:
+            founding = Configuration()
+        if not identity.has_log and _is_unused(opened) and opened.durable.snapshot.configuration != founding:
+            # A founding was overtaken, or cut short by a crash. Its voters must not serve under another group's id.
+            await thread.close()
+            if folder is not None:
+                shutil.rmtree(folder / LOG_FOLDER)
+            return await open_log(identity, founding, cluster_id, on_failure)
+        # Before the first vote: a node that loses its log must not return under the same id.
+        identity.belong(identity.cluster_id or cluster_id, folder is not None)
+    except BaseException as error:
+        await thread.close()
+        if not isinstance(error, StorageError | OSError):
+            raise
+        hint = "check that data_dir is this node's own, is writable and has room"
+        if isinstance(error, LogCorrupted):
+            hint = (
+                f"delete {folder}/{LOG_FOLDER} as a whole: the node comes back as a new member and fetches the data "
+                "from the other voters; restore a backup only if no other voter is left"
+            )
+        raise ConfigError(f"consensus cannot begin: {error}", hint=hint) from error
+    return thread, opened, state
+
+
+def _is_unused(opened: Opened) -> bool:
+    return not (opened.durable.term or opened.durable.snapshot.index or opened.durable.entries)
+
+
+async def _read_state(thread: StorageThread[Write, Opened], snapshot: Snapshot) -> MachineState | None:
+    if not snapshot.size:
+        return None
+    read: asyncio.Future[MachineState] = asyncio.get_running_loop().create_future()
+
+    def done(state: MachineState | StorageError) -> None:
+        if isinstance(state, StorageError):
+            read.set_exception(state)
+        else:
+            read.set_result(state)
+
+    thread.on_files(lambda files: state_of(files, snapshot, MachineLimits()), done)
+    return await read

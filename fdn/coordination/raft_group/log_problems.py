@@ -1,0 +1,42 @@
+"""The ways in which a member's log can be unusable, each worded with its remedy for `Standing.problems`."""
+
+from typing import Final
+
+from fdn.consensus.raft import Cause
+from fdn.coordination.raft_group.group import Group
+from fdn.runtime.membership.view import Member
+
+__all__ = ("OLD_LOG", "STORAGE", "old_log", "problem_of", "storage_failed", "storage_problem")
+
+STORAGE: Final = "storage"  # the member takes no part in Raft; the autopilot replaces it
+OLD_LOG: Final = "old_log"  # the member follows the leader and does not vote
+_HANG_S: Final = 10.0
+
+
+def storage_problem(group: Group) -> str:
+    """The problem of a member whose disk hangs or whose Raft core has stopped; otherwise an empty string."""
+    if not group.is_stopped:
+        return f"the disk has finished no write for {_HANG_S:g} s; check it" if group.disk_silent_s >= _HANG_S else ""
+    change = group.status().history[-1]
+    if change.cause is Cause.STORAGE_FAILED:
+        return storage_failed(change.detail)
+    return f"the log of consensus is unusable: {change.cause.value}; stop the node, delete its data_dir, and start it"
+
+
+def old_log(evidence: str) -> str:
+    """The problem of a member whose log was rolled back or cut short."""
+    return (
+        f"the log of consensus is older than it was ({evidence}), so the node does not vote until it has caught up; "
+        "start the other voters, or run `fdn raft recover` on the newest data_dir if none is left"
+    )
+
+
+def storage_failed(detail: object) -> str:
+    """The problem of a member that cannot write its log."""
+    return f"the storage of consensus failed: {detail}; free or repair the disk, then restart the node"
+
+
+def problem_of(member: Member | None, *kinds: str) -> str:
+    """The first problem of these kinds that a member reports, or an empty string."""
+    problems = {} if member is None or member.standing is None else member.standing.problems
+    return next((problems[kind] for kind in kinds if kind in problems), "")

@@ -1,0 +1,700 @@
+"""This node's membership in consensus: when it begins, who holds the log, who leads, and the way there.
+
+`fdn.coordination.founding.rule` decides which node founds the group; a node that holds a log continues with it. The
+leader's autopilot chooses the other holders. A member opens its log when the leader first writes to it.
+"""
+
+import asyncio
+import contextlib
+import functools
+import logging
+import random
+import time
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+import msgspec
+
+from fdn.consensus.identity import NodeId
+from fdn.consensus.machine import Txn, TxnResult
+from fdn.consensus.raft import Changed, Configuration, RaftRole, RaftSettings
+from fdn.consensus.storage import Opened, StorageError, Write
+from fdn.coordination.founding.rivals import new_cluster_id
+from fdn.coordination.job_queue.item_retries import ItemRetries
+from fdn.coordination.key_value.copying import NewsTeller
+from fdn.coordination.key_value.expiry import Sweeper, with_expiry
+from fdn.coordination.key_value.keys_copy import KeysCopy
+from fdn.coordination.key_value.kv_requests import KvRequests
+from fdn.coordination.locks.claim_requests import ClaimRequests
+from fdn.coordination.locks.lease_keeper import LeaseKeeper
+from fdn.coordination.raft_group.autopilot_driver import CHANGE_S, AutopilotDriver
+from fdn.coordination.raft_group.departure import change_before_stop, give_up_vote
+from fdn.coordination.raft_group.detours import DETOUR, Detours
+from fdn.coordination.raft_group.group import Group
+from fdn.coordination.raft_group.lazy_consensus import RAFT, LazyConsensus
+from fdn.coordination.raft_group.log_opening import open_log
+from fdn.coordination.raft_group.log_problems import (
+    OLD_LOG,
+    STORAGE,
+    old_log,
+    problem_of,
+    storage_failed,
+    storage_problem,
+)
+from fdn.coordination.raft_group.raft_requests import RaftRequests
+from fdn.coordination.raft_group.rollback import ACKNOWLEDGED, RollbackGuard
+from fdn.coordination.requests.messages import (
+    PROTOCOL,
+    Answer,
+    Answers,
+    News,
+    Question,
+    QuestionKind,
+    Questions,
+    decode,
+    encode,
+)
+from fdn.coordination.requests.permissions import objection
+from fdn.coordination.requests.requester import Requester
+from fdn.coordination.requests.responder import Responder
+from fdn.coordination.requests.splitting import send_fitting
+from fdn.coordination.requests.voter_probes import VoterProbes
+from fdn.errors import BadRequest, Error, NotLeader, VersionMismatch, to_wire
+from fdn.keys.rules import beginning
+from fdn.messages.reporting import FailureLog
+from fdn.runtime.diagnostics.facts import LeaderChanged
+from fdn.runtime.loops.plane_thread import PlaneLoop
+from fdn.runtime.loops.storage_thread import StorageThread
+from fdn.runtime.parts.upgrade_confirmation import founding_version
+from fdn.transports.channel import Channel
+from fdn.transports.errors import OversizedEnvelope
+
+__all__ = ("ConsensusMember",)
+
+_log = logging.getLogger("fdn.coordination.seat")
+_LEASE_BEATS: Final = 2  # so that it holds until the next heartbeat is answered, however late that is
+_GOODBYE_S: Final = 0.5
+_FOUNDING_S: Final = 0.5
+_DIRECT: Final = "\0"  # before a requester's id: its answers go over its direct link
+_UNUSED: Final = "it has not begun: consensus starts at its first use, such as `fdn kv put KEY VALUE`"
+_VOLATILE: Final = "; if they have ended without a data_dir, stop all nodes and start them again"
+
+
+class ConsensusMember:
+    """See the module. It belongs to the control plane's loop.
+
+    Args:
+        consensus: Knows the members, the settings and the data directory.
+        boottime: See `Group`.
+        wall: Seconds since 1970.
+
+    Attributes:
+        requester: For what this node itself asks.
+        retries: Gives failed queue items back to their workers.
+        leases: On which its locks stand.
+        group: This node's copy of the log, if it holds one.
+        sweeper: Deletes expired keys, if this node holds the log.
+    """
+
+    def __init__(
+        self,
+        consensus: LazyConsensus,
+        loop: asyncio.AbstractEventLoop,
+        rng: random.Random,
+        boottime: Callable[[], float],
+        wall: Callable[[], float] = time.time,
+    ) -> None:
+        self._consensus = consensus
+        self._control = consensus.control
+        self._settings = settings = consensus.settings
+        self._identity = consensus.identity
+        self._loop = loop
+        self._unreadable = FailureLog(loop, "%d message(s) are not valid consensus messages, the last from %s: %s")
+        self._rng = rng
+        self._boottime = boottime
+        self._wall = wall
+        self.sweeper: Sweeper | None = None
+        self._me = NodeId(consensus.identity.node)
+        self._leader = ""  # as others say
+        self._term = 0
+        self._voters: tuple[str, ...] = ()  # as the leader said last
+        self._is_wanted = False
+        self._is_announced = True  # False while those who founded with us do not vote yet
+        self._said: tuple[Any, ...] = ()
+        self._told_leader: NodeId | None = None
+        self._pinned: frozenset[NodeId] = frozenset()
+        self._opening: asyncio.Task[None] | None = None
+        self._founding_timer: asyncio.TimerHandle | None = None
+        self._thread: StorageThread[Write, Opened] | None = None
+        self._responder: Responder | None = None
+        self._autopilot: AutopilotDriver | None = None
+        self._rollback: RollbackGuard | None = None
+        self._loss = ""  # what the storage found missing when it opened the log
+        self._is_leaving = self._has_given_up_vote = False
+        self._closed = False
+        self.group: Group | None = None
+        own = settings.consensus
+        self.requester = Requester(
+            consensus.identity.name,
+            self,
+            loop,
+            session_ttl_s=own.session_ttl_s,
+            unanswered_max=own.requests_max,
+            is_well=self._control.is_well,
+            is_starved=self._control.is_starved,
+        )
+        self._detours = Detours(consensus, loop, rng, self.on_message, self.requester.on_lost)
+        self._probes = VoterProbes(
+            lambda node, timeout_s: self._control.ping(node, Channel.COORDINATION, timeout_s),
+            loop,
+            2 * own.election_timeout_s,
+        )
+        self.requester.on_overdue = lambda: self._probes.probe(self._known_voters())
+        self._copy = KeysCopy(self.requester.ask, loop, rng, own.copy_bytes_max, self._stand_soon)
+        self._copiers: tuple[str, ...] = ()  # who wants to hear what is committed
+        self._teller: NewsTeller | None = None
+        self.leases = LeaseKeeper(consensus.identity.name, self.requester, loop, boottime, self._control.is_well)
+        self._kv_requests = KvRequests(self.requester, loop, own.client_sessions_max, self.expiring)
+        self.retries = ItemRetries(self.requester, loop, wall)
+        self._line_requests = ClaimRequests(self.requester, loop, self.retries, self.takes_new_commands)
+        self._raft_requests = RaftRequests(self, loop)
+
+    # -- life
+
+    async def start(self) -> None:
+        """Go on with the log, if there is one.
+
+        Raises:
+            ConfigError: It cannot be used; says why.
+        """
+        if self._identity.has_log:
+            await self._open(Configuration())
+
+    async def leave(self) -> None:
+        """End the sessions, then give up vote and leadership, while the other members can still be reached."""
+        self._is_leaving = True
+        await self.leases.close()
+        await self.requester.close()
+        timeout_s = self._settings.stop_timeout_s / 2
+        change = functools.partial(self.answer, "fdn.raft.change")
+        self._has_given_up_vote = await give_up_vote(self._me, self._change_before_stop, change, timeout_s)
+        group = self.group
+        if (
+            group is not None
+            and group.status().role is RaftRole.LEADER
+            and len(group.status().configuration.voters) > 1
+        ):
+            with contextlib.suppress(Error):  # they will find out
+                await group.transfer(None, _GOODBYE_S)
+
+    def give_up_voter(self, node: str) -> None:
+        """End the wait of `consensus.dead_after_s` for a dead member."""
+        if self._autopilot is not None:
+            self._autopilot.give_up(node)
+
+    def voters_after_stop(self) -> Sequence[str]:
+        """Return the voters, or nothing if a graceful stop takes no vote away."""
+        if self._has_given_up_vote or (not self._is_leaving and self._change_before_stop()):
+            return ()
+        return self._known_voters() if self.leader() in ("", self._me) else self._voters
+
+    def _change_before_stop(self) -> dict[str, str]:
+        if self.group is None or (self._consensus.is_retiring and self._me not in self._voters):
+            return {}
+        known = Configuration(tuple(map(NodeId, self._voters))) if self._is_witness() else self.group.configuration
+        return change_before_stop(self._me, known, self._consensus.members)
+
+    async def close(self) -> None:
+        """Let go of everything. Idempotent."""
+        self._closed = True
+        if self._founding_timer is not None:
+            self._founding_timer.cancel()
+        if self.sweeper is not None:
+            self.sweeper.close()
+        await self._copy.close()
+        await self.retries.close()
+        await self.requester.close()
+        await self._probes.close()
+        self._detours.close()
+        if self._teller is not None:
+            self._teller.close()
+        if self._autopilot is not None:
+            await self._autopilot.close()
+        if self._opening is not None:
+            self._opening.cancel()
+            await asyncio.gather(self._opening, return_exceptions=True)
+        if self._responder is not None:
+            await self._responder.close()
+        if self.group is not None:
+            self.group.close()
+        if self._rollback is not None:
+            await self._rollback.close()
+        if self._thread is not None:
+            await self._thread.close()
+
+    # -- what can be asked of it
+
+    async def answer(self, name: str, payload: Any) -> Any:
+        """Answer a system request.
+
+        Raises:
+            Error: As the request says.
+        """
+        if name.startswith("fdn.raft."):
+            return await self._raft_requests.answer(name, payload)
+        requests = self._line_requests if name.startswith("fdn.line.") else self._kv_requests
+        return await requests.answer(name, payload)
+
+    def expiring(self, txn: Txn, ttl_s: float) -> Txn:
+        """Return `txn` with an expiry for each key that it writes.
+
+        Raises:
+            VersionMismatch: No voter would delete the keys.
+        """
+        voters = [it for node in self._known_voters() if (it := self._consensus.members.get(node)) is not None]
+        if voters and not self._holds_data() and all(voter.is_outdated for voter in voters):
+            names = ", ".join(voter.name for voter in voters)
+            raise VersionMismatch(f"the voters {names} are too old for ttl=", hint="upgrade one of them")
+        return with_expiry(txn, ttl_s, self._wall())
+
+    async def ask_member(self, node: str, request: str, payload: Any, timeout_s: float) -> Any:
+        """Pass a system request on to the leader, or to the relay that reaches it. Raises what the leader does."""
+        return await self._control.ask(self._detours.next_hop(node), request, payload, timeout_s)
+
+    @property
+    def me(self) -> NodeId:
+        """This node."""
+        return self._me
+
+    @property
+    def cluster_id(self) -> str:
+        """Empty before consensus has begun."""
+        return self._identity.cluster_id
+
+    def takes_new_commands(self) -> bool:
+        """Return whether the log may hold commands that 0.1.0 does not know. Thread-safe."""
+        members = tuple(self._consensus.members.values())
+        return self._identity.may_write("0.2.0") and not any(it.is_outdated for it in members if it.status != "left")
+
+    def name_of(self, node: str) -> str:
+        """A node's name for people, or its id if it is not known."""
+        member = self._consensus.members.get(node)
+        return node if member is None else member.name
+
+    def is_to_witness(self, node: str) -> bool:
+        """Whether a member says that it would hold no data."""
+        member = self._consensus.members.get(node)
+        return member is not None and member.standing is not None and member.standing.witness
+
+    # -- called by LazyConsensus
+
+    def on_message(self, sender: str, protocol: str, body: msgspec.Raw | bytearray) -> None:
+        """A member has sent something for this member."""
+        if protocol == RAFT:
+            self._detours.heard(sender)
+            if self.group is not None and self._rollback is not None:
+                if self.group.electable is not None:
+                    self._rollback.ask(sender)
+                self.group.receive(NodeId(sender), body)
+            elif not self._settings.stateless:
+                self._open_soon()  # the leader wants us to hold the log
+            return
+        try:
+            if protocol == DETOUR:
+                self._detours.on_message(sender, body)
+                return
+            if protocol == ACKNOWLEDGED:
+                if self._rollback is not None:
+                    self._rollback.on_message(sender, body)
+                return
+            message = decode(body)
+        except (ValueError, RecursionError) as error:
+            self._unreadable.report(sender, BadRequest(str(error)))
+            return
+        if isinstance(message, News):  # a broadcast proves nothing about the link to its sender
+            self._copy.on_news(message)
+            return
+        self._detours.heard(sender)
+        if isinstance(message, Answers):
+            self.requester.on_answers(message.answers)
+        else:
+            self._on_questions(sender, message.questions, _DIRECT + sender if message.is_direct else sender)
+
+    def on_lost(self, node: str, detail: str) -> None:
+        """The connection to a member ended, or it is held dead."""
+        if self.group is not None and self._rollback is not None:
+            if node in self.group.configuration.members:
+                self._rollback.share()
+            self.group.lost(NodeId(node), detail)
+        self.requester.on_lost(node)
+
+    def on_view(self) -> None:
+        """The cluster looks different."""
+        leader, term = "", self._term
+        copiers = []
+        for member in self._consensus.members.values():
+            standing = member.standing
+            if standing is None or member.me or member.status not in ("alive", "suspect"):
+                continue
+            if standing.copies:
+                copiers.append(member.node)
+            if standing.role == "leader" and standing.term >= term and member.node not in self._consensus.foreign:
+                leader, term, self._voters = member.node, standing.term, standing.voters
+        self._copiers = tuple(copiers)
+        if (leader, term) != (self._leader, self._term):
+            self._leader, self._term = leader, term
+            self.requester.on_leader()
+        if self._rollback is not None:
+            self._rollback.ask()
+        if self.group is None and (self._is_wanted or self._settings.expect):
+            self._found_if_due()
+        elif self._is_witness():
+            self._stand_soon()  # its log does not tell who votes: the leader does
+
+    # -- routes, for the requester
+
+    def leader(self) -> str:
+        """See `fdn.coordination.requests.requester.LeaderRoutes`."""
+        if self.group is not None:
+            known = self.group.known_leader
+            if known == self._me and not self._is_announced:
+                return ""
+            if known is not None:
+                return known
+        return self._leader
+
+    def holder(self, question: Question) -> str:
+        """See `fdn.coordination.requests.requester.LeaderRoutes`."""
+        if self._holds_data() or (question.about is QuestionKind.LOCAL_READ and self._copy.serves(question.max_age_s)):
+            return self._me
+        able = [node for node in self._voters if self._has_data(node)]
+        if question.about is QuestionKind.COPY and able:
+            return self._rng.choice(able)  # there may be many copies
+        return self.leader() or next(iter(able), "")
+
+    def ask(self, node: str, questions: Sequence[Question]) -> bool:
+        """See `fdn.coordination.requests.requester.LeaderRoutes`."""
+        if node == self._me:
+            self._on_questions(node, questions)
+            return True
+        return send_fitting(
+            questions, lambda some: self._detours.send(node, PROTOCOL, encode(Questions(tuple(some)))), self._unsendable
+        )
+
+    def _unsendable(self, question: Question, misfit: OversizedEnvelope) -> None:
+        self._refuse(
+            self._me,
+            [question],
+            BadRequest(f"too much for one request: {misfit.size} bytes of {misfit.limit}", hint="ask for less at once"),
+        )
+
+    def why_not(self) -> str:
+        """See `fdn.coordination.requests.requester.LeaderRoutes`."""
+        voters = self._known_voters()
+        if voters:
+            missing = [self.name_of(node) for node in voters if not self._is_up(node) or self._probes.is_silent(node)]
+            everybody = ", ".join(map(self.name_of, voters))
+            problems = {it: problem_of(self._consensus.members.get(it), STORAGE, OLD_LOG) for it in voters}
+            causes = [f"{self.name_of(node)}: {problem}" for node, problem in problems.items() if problem]
+            if missing:
+                advice = _VOLATILE if self._identity.folder is None and 2 * len(missing) >= len(voters) else ""
+                causes.insert(0, f"{', '.join(missing)} of the voters {everybody} cannot be reached{advice}")
+            elif not self.leader():
+                causes.insert(0, f"none of the voters {everybody} leads")
+            return "; ".join(causes)
+        decision = self._consensus.founding.decide()
+        is_wanted = self._is_wanted or self._settings.expect or self._opening is not None
+        reason = _UNUSED if (decision.voters or decision.founder) and not is_wanted else decision.reason
+        return problem_of(self._consensus.members.get(self._me), STORAGE) or reason
+
+    def _known_voters(self) -> Sequence[str]:
+        if self._is_stopped() and self._voters:
+            return self._voters
+        if self.group is not None and self.group.configuration.voters and not self._is_witness():
+            return sorted({*self.group.configuration.voters, *self.group.configuration.outgoing})
+        return self._voters
+
+    def begin(self) -> None:
+        """See `fdn.coordination.requests.requester.LeaderRoutes`."""
+        self._is_wanted = True
+        if self.group is None and self._opening is None:
+            self._found_if_due()
+
+    # -- founding
+
+    def _found_if_due(self) -> None:
+        if self._is_opening() or self._identity.cluster_id or self._closed:
+            return
+        decision = self._consensus.founding.decide()
+        try:
+            self._consensus.founding.back(decision.backs)
+        except OSError as error:
+            self._consensus.report(STORAGE, storage_failed(error))
+            return
+        if self._is_opening():  # `back` has published a view, for which this method has run already
+            return
+        if self._settings.expect and self._founding_timer is None and not decision.voters:
+            self._founding_timer = self._loop.call_later(_FOUNDING_S, self._look_again)  # a seed's answer is no view
+        if decision.voters:
+            self._opening = self._loop.create_task(self._found(decision.voters))
+            self._opening.add_done_callback(self._on_opened)
+        elif decision.founder:
+            self._control.send(decision.founder, PROTOCOL, encode(Questions(())))  # an empty batch asks it to found
+
+    def _is_opening(self) -> bool:
+        return self._opening is not None
+
+    def _look_again(self) -> None:
+        self._founding_timer = None
+        if self.group is None:
+            self._found_if_due()
+
+    async def _found(self, members: Sequence[str]) -> None:
+        self._is_announced = len(members) == 1
+        await self._open(Configuration((self._me,)))
+        group = self.group
+        if group is None or not group.configuration.voters:  # another node has founded while the log opened
+            self._is_announced = True
+            return
+        self._consensus.confirm(self._identity.confirmed or founding_version(self._consensus.members.values()))
+        _log.info("consensus of cluster %s begins here", self._identity.cluster_id)
+        if len(members) > 1:
+            voters = sorted(members)[: self._settings.consensus.voters_target]
+            try:
+                await group.confirm(CHANGE_S)  # from then on it may be changed
+                await group.change_members(map(NodeId, voters), (), CHANGE_S)
+            except Error as error:
+                _log.warning("not all of %s vote yet: %s", ", ".join(map(self.name_of, voters)), error)
+            self._is_announced = True
+            self._stand()
+            self.requester.on_leader()
+
+    # -- the log
+
+    def _open_soon(self) -> None:
+        if self._opening is None and not self._closed:
+            self._opening = self._loop.create_task(self._open(Configuration()))
+            self._opening.add_done_callback(self._on_opened)
+
+    def _on_opened(self, opening: "asyncio.Task[None]") -> None:
+        self._opening = None
+        self.requester.on_leader()
+        if not opening.cancelled() and (error := opening.exception()) is not None:
+            self._consensus.report(STORAGE, storage_failed(error.__cause__ or error))
+
+    async def _open(self, founding: Configuration) -> None:
+        cluster_id = new_cluster_id(time.time()) if founding.voters else ""
+        thread, opened, state = await open_log(self._identity, founding, cluster_id, self._on_storage_failed)
+        self._thread, self._loss = thread, opened.loss
+        self.group = group = Group(
+            self._me,
+            opened,
+            thread,
+            lambda peer, body: self._detours.send(peer, RAFT, body),
+            self._loop,
+            self._rng,
+            settings=RaftSettings(
+                heartbeat_interval_s=self._settings.consensus.heartbeat_interval_s,
+                election_timeout_s=self._settings.consensus.election_timeout_s,
+                lease_s=_LEASE_BEATS * self._settings.consensus.heartbeat_interval_s,
+                defer_s=self._settings.consensus.defer_s,
+                snapshot_after_entries=self._settings.consensus.log_entries,
+                trailing_entries=self._settings.consensus.log_entries // 10,
+            ),
+            disk_wait_s=self._settings.consensus.disk_wait_s if isinstance(self._loop, PlaneLoop) else 0.0,
+            changes_max=self._settings.consensus.log_entries // 10,
+            boottime=self._boottime,
+            is_starved=self._control.is_starved,
+            on_changed=self._on_changed,
+            on_applied=self._on_applied,
+            on_members=self._stand_soon,
+        )
+        self._responder = Responder(self._me, group, self._loop, self._send_answers)
+        self._teller = NewsTeller(group.machine, self._loop, self._tell_news)
+        self._autopilot = AutopilotDriver(self._consensus, group, self._loop, self._may_steer, self._stand)
+        self._rollback = RollbackGuard(
+            self._consensus, group, self._loop, self._detours.send, self._is_witness, self._stand_soon
+        )
+        self._rollback.start(is_new=opened.is_new)
+        self.sweeper = Sweeper(group, self.requester, self._loop, self._wall, lambda: group.known_leader == self._me)
+        group.start(state)
+        self._stand()
+
+    def _on_storage_failed(self, error: StorageError) -> None:
+        if self.group is not None:
+            self.group.storage_failed(error)
+
+    def _on_applied(self) -> None:
+        if self._responder is not None:
+            self._responder.on_applied()
+        if self.sweeper is not None:
+            self.sweeper.on_applied()
+        if self._teller is not None and self.group is not None:
+            self._teller.on_applied(bool(self._copiers) and self.group.known_leader == self._me)
+
+    def _tell_news(self, news: News) -> None:
+        restrict, body = self._consensus.restrict, encode(news)
+        if restrict is None:
+            self._control.broadcast(PROTOCOL, body, self._copiers)
+            return
+        for node in self._copiers:  # not along the trees: who passes it on may be one who may not read it
+            object_to = restrict(node)
+            if object_to is None or object_to("read", beginning("")) is None:
+                self._control.send(node, PROTOCOL, body)
+
+    def _on_changed(self, changed: Changed) -> None:
+        _log.info(
+            "consensus: %s in term %d, led by %s: %s",
+            changed.role.value,
+            changed.term,
+            self.name_of(changed.leader or "") or "nobody",
+            changed.cause.value,
+            extra={"role": changed.role.value, "term": changed.term, "leader": changed.leader},
+        )
+        if changed.leader != self._told_leader:
+            self._told_leader = changed.leader
+            leader = changed.leader or ""
+            self._control.tell(
+                LeaderChanged(changed.at, leader, self.name_of(leader), changed.term, changed.cause.value)
+            )
+        # The core is in the middle of a step: what follows from this may ask it again.
+        self._loop.call_soon(self._after_change)
+
+    def _after_change(self) -> None:
+        if self._closed or self.group is None:
+            return
+        if self.group.is_stopped:
+            self.requester.on_lost(self._me)  # watches that wait here move to another holder
+        self._stand()
+        self.requester.on_leader()
+
+    def _stand_soon(self) -> None:
+        if not self._closed:
+            self._loop.call_soon(self._stand)
+
+    def _stand(self) -> None:
+        """Tell the cluster where we stand, if that is new."""
+        role, term, voters = "", 0, tuple[str, ...]()
+        self._report_problems()
+        if self._is_stopped():
+            self._control.pin(())
+        elif self._is_witness():
+            votes = self._me in self._voters
+            role = "witness" if votes else ""
+            self._control.pin(self._voters if votes else ())
+        elif self.group is not None:
+            status = self.group.status()
+            log_holders = (*status.configuration.voters, *status.configuration.learners)
+            self._control.pin(log_holders if self._me in log_holders else ())
+            if status.role is RaftRole.LEADER and self._is_announced:
+                role, term, voters = "leader", status.term, status.configuration.voters
+            elif status.configuration.is_voter(self._me):
+                role = "voter"
+            elif self._me in status.configuration.learners:
+                role = "learner"
+        said = (self._identity.cluster_id, role, term, voters, self._copy.is_kept)
+        if said != self._said:
+            self._said = said
+            self._consensus.stand(role, term, voters, self._copy.is_kept)
+
+    def _report_problems(self) -> None:
+        if self.group is None or self._rollback is None:
+            return
+        self._consensus.report(STORAGE, storage_problem(self.group))
+        evidence = (self._loss or "its end is missing") if self.group.is_impaired else self._rollback.evidence
+        is_replaced = self._leader and self.group.known_leader is None and self._me not in self._voters
+        self._consensus.report(OLD_LOG, old_log(evidence) if evidence and not is_replaced else "")
+
+    def _is_stopped(self) -> bool:
+        return self.group is not None and self.group.is_stopped
+
+    def _may_steer(self) -> bool:
+        """Those who founded with us are to vote first."""
+        self._report_problems()  # a hanging disk causes no event, so it is checked at each decision
+        if self.group is not None and self.group.status().role is RaftRole.LEADER:
+            self._stand()
+            return self._is_announced
+        return True
+
+    def _is_witness(self) -> bool:
+        """Whether this node votes, or would, and holds no data. Until its voice is first needed its log is empty."""
+        if self.group is None:
+            return False
+        known = self.group.configuration
+        return self._me in known.witnesses if known.members else self._settings.consensus.witness
+
+    def _holds_data(self) -> bool:
+        if self.group is None or self.group.is_stopped:
+            return False
+        known = self.group.configuration
+        return known.may_lead(self._me) or self._me in known.learners
+
+    # -- questions
+
+    def _on_questions(self, sender: str, questions: Sequence[Question], reply_to: str = "") -> None:
+        if not questions:
+            self.begin()
+            return
+        member = self._consensus.members.get(sender)
+        if member is not None and member.status == "dead":
+            return  # no answer would reach it, so it must not keep its sessions and locks alive
+        if self._consensus.restrict is not None:
+            questions = self._allowed(sender, questions, self._consensus.restrict(sender))
+        if self._responder is not None and self._holds_data():
+            self._responder.answer(reply_to or sender, questions)
+        elif sender == self._me and all(it.about is QuestionKind.LOCAL_READ for it in questions):
+            self._loop.call_soon(self._send_answers, sender, list(map(self._copy.answer, questions)))
+        else:
+            leader = self.leader()
+            self._refuse(sender, questions, NotLeader("this node holds no log", leader=leader))
+
+    def _allowed(
+        self, sender: str, questions: Sequence[Question], object_to: Callable[[str, str], Error | None] | None
+    ) -> Sequence[Question]:
+        """Those that a member may ask; it is told why it may not ask the others."""
+        if object_to is None:
+            return questions
+        allowed = []
+        for question in questions:
+            denied = objection(question, object_to)
+            if denied is None:
+                allowed.append(question)
+            else:
+                self._refuse(sender, [question], denied)
+        return allowed
+
+    def _refuse(self, sender: str, questions: Sequence[Question], why: Error) -> None:
+        error = to_wire(why, node=self._me)
+        self._loop.call_soon(self._send_answers, sender, [Answer(question.id, error=error) for question in questions])
+
+    def _send_answers(self, requester: str, answers: list[Answer]) -> None:
+        if requester == self._me:
+            self.requester.on_answers(answers)
+        elif requester.startswith(_DIRECT):
+            node = requester.removeprefix(_DIRECT)
+            if not self._control.links.send_direct(node, PROTOCOL, encode(Answers(tuple(answers)))):
+                self._send_answers(node, answers)
+        else:
+            send_fitting(
+                answers,
+                lambda some: self._detours.send(requester, PROTOCOL, encode(Answers(tuple(some)))),
+                lambda answer, misfit: self._refuse_answer(requester, answer, misfit),
+            )
+
+    def _refuse_answer(self, requester: str, answer: Answer, misfit: OversizedEnvelope) -> None:
+        error = BadRequest(
+            f"too much for one answer: {misfit.size} bytes of {misfit.limit}",
+            hint="read less at once, as with `limit`; any requested change was applied",
+        )
+        if isinstance(answer.result, TxnResult):
+            error.facts = {"revision": answer.result.revision, "count": sum(answer.result.totals)}
+        self._send_answers(requester, [Answer(answer.id, error=to_wire(error, node=self._me))])
+
+    def _has_data(self, node: str) -> bool:
+        return self._is_up(node) and not (
+            self.is_to_witness(node) or problem_of(self._consensus.members[node], STORAGE)
+        )
+
+    def _is_up(self, node: str) -> bool:
+        member = self._consensus.members.get(node)
+        return member is not None and member.status in ("alive", "suspect")

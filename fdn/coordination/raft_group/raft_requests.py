@@ -1,0 +1,160 @@
+"""What `fdn raft` asks: where a member stands and why, and what people decide about the group.
+
+System requests on `coordination`; those that only the leader can answer are passed on to it.
+"""
+
+import asyncio
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, Final
+
+import blake3
+
+from fdn.consensus.identity import NodeId
+from fdn.consensus.raft import Changed, Configuration, RaftRole, RaftStatus
+from fdn.coordination.raft_group.group import Group
+from fdn.errors import BadRequest, Conflict, NoQuorum, NotFound
+from fdn.transports.offload import offload
+
+if TYPE_CHECKING:
+    from fdn.coordination.raft_group.member import ConsensusMember
+
+__all__ = ("RaftRequests",)
+
+_TIMEOUT_S: Final = 5.0
+_OF_THE_LEADER: Final = frozenset({"fdn.raft.peers", "fdn.raft.transfer", "fdn.raft.change"})
+
+
+class RaftRequests:
+    """See the module. It belongs to the control plane's loop."""
+
+    def __init__(self, member: "ConsensusMember", loop: asyncio.AbstractEventLoop) -> None:
+        self._member = member
+        self._loop = loop
+
+    async def answer(self, name: str, payload: Any) -> Any:
+        """Answer one of them.
+
+        Raises:
+            BadRequest: The payload is not what it takes.
+            Error: It cannot be done; says why.
+        """
+        member, given = self._member, payload or {}
+        if not isinstance(given, dict):
+            raise BadRequest(f"{name} takes a map", hint="such as {}")
+        if name == "fdn.raft.status":
+            return self._status()
+        leader = member.leader()
+        if name in _OF_THE_LEADER and leader != member.me:
+            if not leader:
+                raise NoQuorum(f"there is no leader: {member.why_not() or 'an election is under way'}")
+            return await member.ask_member(leader, name, payload, _TIMEOUT_S)
+        group = member.group
+        if group is None:
+            raise NotFound("this node holds no log", hint="`fdn raft peers` lists the voters and learners")
+        match name:
+            case "fdn.raft.peers":
+                return self._peers(group.status())
+            case "fdn.raft.transfer":
+                target = given.get("target")
+                if target != member.me:  # else it is done
+                    await group.transfer(None if target is None else NodeId(str(target)), _TIMEOUT_S)
+                return {"leader": await group.leader(_TIMEOUT_S)}
+            case "fdn.raft.change":
+                return await self._change(group, str(given.get("add", "")), str(given.get("remove", "")))
+            case "fdn.raft.snapshot":
+                group.take_snapshot()
+                return {"index": group.status().applied_index}
+        return await self._digest(group)  # fdn.raft.digest
+
+    def _status(self) -> dict[str, Any]:
+        member = self._member
+        told = {"node": member.me, "name": member.name_of(member.me), "cluster_id": member.cluster_id, "role": "none"}
+        if member.group is None:
+            return told | {"leader": member.leader() or None, "missing": member.why_not()}
+        status = member.group.status()
+        now = self._loop.time()
+        role = "learner" if member.me in status.configuration.learners else status.role.value
+        role = "witness" if member.me in status.configuration.witnesses else role
+        return told | {
+            "role": role,
+            "term": status.term,
+            "leader": status.leader,
+            "voters": status.configuration.voters,
+            "learners": status.configuration.learners,
+            "commit_index": status.commit_index,
+            "applied_index": status.applied_index,
+            "last_index": status.last_index,
+            "snapshot_index": status.snapshot_index,
+            "elections": status.elections,
+            "keys_bytes": member.group.machine.size,
+            "missing": member.why_not(),
+            "history": [self._told(changed, now) for changed in status.history],
+        }
+
+    def _told(self, changed: Changed, now: float) -> Mapping[str, Any]:
+        return {
+            "age_ms": round((now - changed.at) * 1000),
+            "role": changed.role.value,
+            "term": changed.term,
+            "leader": None if changed.leader is None else self._member.name_of(changed.leader),
+            "cause": changed.cause.value,
+            "by": None if changed.by is None else self._member.name_of(changed.by),
+            "detail": changed.detail,
+        }
+
+    def _peers(self, status: RaftStatus) -> list[dict[str, Any]]:
+        member, configuration = self._member, status.configuration
+        rows = []
+        for node in sorted(configuration.members):
+            peer = status.peers.get(node)
+            me = node == member.me
+            rows.append(
+                {
+                    "node": node,
+                    "name": member.name_of(node),
+                    "role": "leader" if me else _role(configuration, node),
+                    "match_index": status.stable_index if peer is None else peer.match_index,
+                    "behind": 0 if peer is None else status.last_index - peer.match_index,
+                    "state": "-" if peer is None else peer.state.value,
+                    "contact_ms": 0 if peer is None else round(peer.contact_age_s * 1000),
+                }
+            )
+        return rows
+
+    async def _change(self, group: Group, add: str, remove: str) -> dict[str, Any]:
+        configuration = group.status().configuration
+        voters, learners = set(configuration.voters), set(configuration.learners)
+        if add:
+            voters.add(NodeId(add))
+        elif remove in configuration.members:
+            voters.discard(NodeId(remove))
+        else:
+            raise NotFound(
+                f"node {remove!r} does not hold the log", hint="`fdn raft peers` lists the voters and learners"
+            )
+        learners -= {NodeId(add), NodeId(remove)}
+        witnesses = {NodeId(add)} - configuration.members if add and self._member.is_to_witness(add) else ()
+        await group.change_members(voters, learners, _TIMEOUT_S, witnesses)
+        after = group.status().configuration
+        return {"voters": after.voters, "learners": after.learners}
+
+    async def _digest(self, group: Group) -> dict[str, Any]:
+        """BLAKE3 of the state, and at which index that is."""
+        index, pieces = group.machine.index, group.machine.dump()
+        if group.status().role is RaftRole.STOPPED:
+            raise Conflict("this member has stopped: its disk failed", hint="its log says more")
+
+        def hashed() -> str:
+            hasher = blake3.blake3()
+            for piece in pieces:
+                hasher.update(piece)
+            digest: str = hasher.hexdigest(length=16)
+            return digest
+
+        return {"index": index, "digest": await offload(hashed)}
+
+
+def _role(configuration: Configuration, node: NodeId) -> str:
+    if node in configuration.witnesses:
+        return "witness"
+    return "voter" if configuration.is_voter(node) else "learner"

@@ -1,0 +1,158 @@
+"""Beginning anew when most voters are gone for good: on the data directories that are left, with all nodes stopped.
+
+See `fdn.consensus.recovery` for what is lost, and what may turn out to have been done.
+"""
+
+import re
+import shutil
+import time
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any, Final
+
+from fdn._dataclass import dataclass
+from fdn.consensus.errors import RecoveryRefused
+from fdn.consensus.identity import LogIndex, NodeId, Term
+from fdn.consensus.raft import Configuration, Snapshot
+from fdn.consensus.recovery import Survivor, choose, survey
+from fdn.consensus.storage import SqliteStorage, StorageError
+from fdn.coordination.founding.rivals import new_cluster_id
+from fdn.errors import ConfigError
+from fdn.runtime.membership.identity import ACKNOWLEDGED_FILE, LOG_FOLDER, NodeIdentity, visit
+
+__all__ = ("Remains", "Remnant", "follow_recovery", "recover_from")
+
+_FORMER_LOG: Final = f"{LOG_FOLDER}.before-recovery"
+
+
+@dataclass(frozen=True, slots=True)
+class Remnant:
+    """One data directory that holds a log."""
+
+    identity: NodeIdentity
+    storage: SqliteStorage
+    survivor: Survivor
+
+
+class Remains:
+    """Data directories, opened and locked while this is entered.
+
+    Args:
+        folders: Of nodes that are stopped.
+
+    Attributes:
+        best: Whose log goes furthest; None if nothing can, or need be, founded on these.
+        why_none: Why not.
+    """
+
+    def __init__(self, folders: Iterable[Path]) -> None:
+        self._folders = tuple(folders)
+        self._remnants: list[Remnant] = []
+        self._visited: list[NodeIdentity] = []
+        self.best: Remnant | None = None
+        self.why_none = ""
+
+    def __enter__(self) -> "Remains":
+        try:
+            for folder in self._folders:
+                identity = visit(str(folder))
+                self._visited.append(identity)
+                if identity.has_log:
+                    self._remnants.append(_open(identity, folder))
+            try:
+                chosen = choose(each.survivor for each in self._remnants)
+            except RecoveryRefused as error:
+                self.why_none = str(error)
+            else:
+                self.best = next(each for each in self._remnants if each.survivor is chosen)
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        for remnant in self._remnants:
+            remnant.storage.close()
+        for identity in self._visited:
+            identity.release()
+
+    def others(self) -> list[NodeIdentity]:
+        """Return the directories beside the chosen one, also those without a log.
+
+        Raises:
+            ConfigError: A directory belongs to another cluster than the chosen one.
+        """
+        assert self.best is not None
+        chosen = self.best.identity
+        for identity in self._visited:
+            if identity.cluster_id not in ("", chosen.cluster_id):
+                raise ConfigError(
+                    f"{identity.folder} belongs to cluster {identity.cluster_id}, "
+                    f"and {chosen.folder} to cluster {chosen.cluster_id}",
+                    hint="pass the directories of one cluster; use --into to add a directory to a recovered cluster",
+                )
+        return [identity for identity in self._visited if identity is not chosen]
+
+    def survey(self) -> list[dict[str, Any]]:
+        """What each holds, for people."""
+        return [
+            {
+                "name": each.identity.name,
+                "node": each.identity.node,
+                "last_term": each.survivor.last_term,
+                "last_index": each.survivor.last_index,
+                "voters": each.survivor.configuration.voters,
+                "chosen": each is self.best,
+            }
+            for each in self._remnants
+        ]
+
+
+def recover_from(remnant: Remnant) -> str:
+    """Make this node the only member of a new cluster; returns the id of that.
+
+    Raises:
+        ConfigError: It cannot be written.
+    """
+    cluster_id = new_cluster_id(time.time(), recovered=True)
+    try:
+        remnant.identity.belong(cluster_id, has_log=True)
+        remnant.storage.refound()
+        assert remnant.identity.folder is not None
+        (remnant.identity.folder / ACKNOWLEDGED_FILE).unlink(missing_ok=True)  # it describes the former group
+    except (OSError, StorageError) as error:
+        raise ConfigError(f"{remnant.identity.folder} cannot be written: {error}") from error
+    return cluster_id
+
+
+def follow_recovery(identity: NodeIdentity, cluster_id: str) -> None:
+    """Let a stopped node join a recovered cluster. It keeps its id, streams and copies, and fetches the log anew.
+
+    Raises:
+        ConfigError: `cluster_id` is no id of a recovered cluster, or the directory cannot be written.
+    """
+    if not re.fullmatch(r"00[0-9a-f]{14}", cluster_id):
+        raise ConfigError(
+            f"{cluster_id!r} is not the id of a recovered cluster",
+            hint="pass the 16 digits that `fdn raft recover` has printed; `fdn raft status` shows them too",
+        )
+    folder = identity.folder
+    assert folder is not None
+    if identity.cluster_id == cluster_id:
+        return  # its log, if it has one, is the recovered cluster's
+    try:
+        if (folder / LOG_FOLDER).exists():  # first: the former log must never run under the new id
+            shutil.rmtree(folder / _FORMER_LOG, ignore_errors=True)
+            (folder / LOG_FOLDER).rename(folder / _FORMER_LOG)
+        identity.belong(cluster_id, has_log=False)
+    except OSError as error:
+        raise ConfigError(f"{folder} cannot be written: {error}") from error
+
+
+def _open(identity: NodeIdentity, folder: Path) -> Remnant:
+    node = NodeId(identity.node)
+    storage = SqliteStorage(folder / LOG_FOLDER, node, Snapshot(LogIndex(0), Term(0), Configuration()))
+    try:
+        return Remnant(identity, storage, survey(node, storage.open().durable))
+    except StorageError as error:
+        raise ConfigError(f"the log in {folder} cannot be used: {error}") from error

@@ -1,0 +1,131 @@
+"""Carries out the storage effects of a Raft core on the storage thread: log writes and snapshots."""
+
+import logging
+from collections.abc import Callable
+from typing import Protocol, TypeVar
+
+from fdn.consensus.errors import RemoteProtocolError
+from fdn.consensus.identity import LogIndex
+from fdn.consensus.machine import (
+    Machine,
+    MachineLimits,
+    MachineState,
+    read_state,
+)
+from fdn.consensus.raft import (
+    ChunkRead,
+    Compact,
+    Input,
+    Persist,
+    Persisted,
+    PersistFailed,
+    ReadChunk,
+    Restore,
+    Restored,
+    Snapshot,
+    SnapshotFailed,
+    SnapshotTaken,
+    StoreChunk,
+    TakeSnapshot,
+)
+from fdn.consensus.storage import LogCorrupted, Storage, StorageError, Write
+
+__all__ = ("GroupStorage", "StorageDriver", "state_of")
+
+_log = logging.getLogger("fdn.coordination.group")
+_T = TypeVar("_T")
+
+
+class GroupStorage(Protocol):
+    """What a group needs of `fdn.runtime.loops.storage_thread.StorageThread`."""
+
+    def write(self, write: Write, done: Callable[[], None] = lambda: None) -> None: ...
+
+    def write_within(self, wait_s: float, write: Write, done: Callable[[], None]) -> bool: ...
+
+    def on_files(self, job: Callable[[Storage], _T], done: Callable[[_T | StorageError], None]) -> None: ...
+
+
+class StorageDriver:
+    """The disk side of one `Group`. It belongs to the group's loop.
+
+    Args:
+        machine: The state that snapshots save and restore.
+        give: Passes each result to the Raft core.
+    """
+
+    def __init__(
+        self, storage: GroupStorage, machine: Machine, limits: MachineLimits, give: Callable[[Input], None]
+    ) -> None:
+        self._storage = storage
+        self._machine = machine
+        self._limits = limits
+        self._give = give
+        self._restoring: Snapshot | None = None  # the newest that was to be loaded
+
+    def persist_within(self, wait_s: float, effect: Persist) -> bool:
+        """Start a write. Returns True if it finished within `wait_s`; the caller then tells the core."""
+        return self._storage.write_within(wait_s, effect, lambda: self._give(Persisted(effect.token)))
+
+    def carry_out(self, effect: Persist | StoreChunk | Compact | TakeSnapshot | ReadChunk | Restore) -> None:
+        """Start the effect without waiting for the disk."""
+        storage = self._storage
+        match effect:
+            case Persist(token=token) | StoreChunk(token=token):
+                storage.write(effect, lambda: self._give(Persisted(token)))
+            case Compact():
+                storage.write(effect)
+            case TakeSnapshot(index=index, term=term, configuration=configuration):
+                pieces = self._machine.dump()
+                storage.on_files(
+                    lambda files: files.save_snapshot(index, term, configuration, pieces),
+                    lambda saved: self._on_saved(index, saved),
+                )
+            case ReadChunk(peer=peer, snapshot=snapshot, offset=offset, length=length):
+                storage.on_files(
+                    lambda files: files.read_chunk(snapshot, offset, length),
+                    lambda data: self._give(ChunkRead(peer, snapshot.index, offset, _bytes_of(data))),
+                )
+            case Restore(token=token, snapshot=snapshot):
+                self._restoring = snapshot
+                storage.write(effect, lambda: self._load(snapshot, token))
+
+    def _load(self, snapshot: Snapshot, token: int) -> None:
+        self._give(Persisted(token))
+        if not snapshot.size:  # a witness's
+            self._give(Restored(snapshot.index))
+            return
+
+        def loaded(state: MachineState | StorageError) -> None:
+            if snapshot is not self._restoring:
+                return  # a newer one has come meanwhile, and may have taken this one's file away
+            if isinstance(state, StorageError):
+                self._give(PersistFailed(str(state)))
+                return
+            self._machine.take(state)
+            self._give(Restored(snapshot.index))
+
+        self._storage.on_files(lambda files: state_of(files, snapshot, self._limits), loaded)
+
+    def _on_saved(self, index: LogIndex, saved: Snapshot | StorageError) -> None:
+        if isinstance(saved, StorageError):
+            _log.warning("no snapshot could be taken, the log grows on: %s", saved)
+            self._give(SnapshotFailed(index))
+        else:
+            self._give(SnapshotTaken(index, saved.size, saved.digest))
+
+
+def state_of(files: Storage, snapshot: Snapshot, limits: MachineLimits) -> MachineState:
+    """What a snapshot holds. It takes long if there is much, and so is not for the loop.
+
+    Raises:
+        LogCorrupted: It is not there, or cannot be read.
+    """
+    try:
+        return read_state(files.read_snapshot(snapshot), limits)
+    except RemoteProtocolError as error:
+        raise LogCorrupted(f"the snapshot of {snapshot.index} is of no use: {error}") from error
+
+
+def _bytes_of(data: bytes | StorageError | None) -> bytes | None:
+    return None if isinstance(data, StorageError) else data

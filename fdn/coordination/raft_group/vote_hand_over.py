@@ -1,0 +1,90 @@
+"""How a retiring node leaves the consensus group: one change of the members at a time, as the leader confirms them."""
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from fdn.coordination.raft_group.departure import is_volatile
+from fdn.coordination.raft_group.log_problems import STORAGE, problem_of
+from fdn.errors import BadRequest, Denied, Error
+from fdn.runtime.membership.view import Member
+from fdn.runtime.parts.hand_over import PendingMove, StopSafety, heirs, no_heir
+
+if TYPE_CHECKING:
+    from fdn.coordination.raft_group.lazy_consensus import LazyConsensus
+    from fdn.coordination.raft_group.member import ConsensusMember
+
+__all__ = ("hand_over_vote", "next_step", "safety_of_stop")
+
+_WHAT: Final = {"leader": "the leadership of consensus", "learner": "the copy of the consensus log"}
+_VOTE: Final = "the vote in consensus"
+
+
+async def hand_over_vote(member: "ConsensusMember", consensus: "LazyConsensus") -> Sequence[PendingMove]:
+    """Ask the leader for the next change. The result is empty when the group no longer lists this node."""
+    if member.group is None and not consensus.identity.has_log:
+        return ()
+    what = _VOTE
+    try:
+        peers = await member.answer("fdn.raft.peers", {})
+        roles = {peer["node"]: peer["role"] for peer in peers}
+        if member.me not in roles:
+            return ()
+        what = _WHAT.get(roles[member.me], _VOTE)
+        step = next_step(member.me, roles, consensus.members, consensus.settings.consensus.voters_target)
+        if step is None:
+            return [PendingMove(what, no_heir(consensus.members))]
+        await member.answer(*step)
+    except Error as error:
+        # A new voter may need minutes to fetch the log. A missing leader and a refusal are obstacles.
+        if member.leader() and not isinstance(error, BadRequest | Denied):
+            return [PendingMove(what, progress=error.message)]
+        return [PendingMove(what, error.message)]
+    return [PendingMove(what)]
+
+
+def next_step(
+    me: str, roles: Mapping[str, str], members: Mapping[str, Member], voters_target: int
+) -> tuple[str, dict[str, Any]] | None:
+    """Return the next system request, or None if no member can take the vote.
+
+    Args:
+        me: This node's id.
+        roles: The role of each holder of the log, by node id.
+        members: The cluster, by node id.
+        voters_target: The number of voters that the cluster wants.
+    """
+    if roles[me] == "learner":
+        return "fdn.raft.change", {"remove": me}
+    others = {node for node, role in roles.items() if role != "learner" and node != me}
+    able = [it.node for it in heirs(members) if it.standing and not it.standing.aside and not problem_of(it, STORAGE)]
+    if not able:
+        return None
+    successors = [node for node in able if node in others]
+    spares = sorted((node for node in able if node not in others), key=lambda node: node not in roles)
+    if spares and (len(others) < voters_target or not successors):
+        return "fdn.raft.change", {"add": spares[0]}
+    living = {node for node in others if _is_up(members.get(node))}
+    if 2 * len(living) <= len(others):
+        return "fdn.raft.change", {"remove": min(others - living)}
+    if roles[me] == "leader":
+        return "fdn.raft.transfer", {"target": successors[0]}
+    return "fdn.raft.change", {"remove": me}
+
+
+def safety_of_stop(me: str, voters: Collection[str], members: Mapping[str, Member]) -> StopSafety:
+    """Return whether the other living voters form a majority, and whether one of the voters stores the log."""
+    if me not in voters:
+        return StopSafety()
+    others = [members.get(node) for node in voters if node != me]
+    if not others:
+        return StopSafety(("the only vote and the last copy of the consensus log",))
+    living = [it for it in others if it is not None and _is_up(it)]
+    if 2 * len(living) <= len(voters):
+        return StopSafety((f"the majority of consensus, which keeps {len(living)} of {len(voters)} voters",))
+    if not is_volatile(members[me].standing) and all(it is not None and is_volatile(it.standing) for it in others):
+        return StopSafety(("the last copy of the consensus log on a disk",))
+    return StopSafety()
+
+
+def _is_up(member: Member | None) -> bool:
+    return member is not None and member.status == "alive" and not problem_of(member, STORAGE)

@@ -1,0 +1,202 @@
+"""Sends a busy writer's commands from the user's loop straight to the leader, which saves two thread hand-overs.
+
+Only a command's first attempt goes this way. It has a number of the node's session like any other, so the control plane
+can take it over at any time, and repeat it. That happens after any error, lost connection, new leader or late answer.
+"""
+
+import asyncio
+import math
+from collections.abc import Callable, Sequence
+from typing import Final
+
+import msgspec
+
+from fdn.consensus.machine import Do, Failure, Operation, encode_command
+from fdn.coordination.requests.messages import (
+    PROTOCOL,
+    Answer,
+    Answers,
+    Question,
+    QuestionKind,
+    Questions,
+    decode,
+    encode,
+)
+from fdn.coordination.requests.requester import Done, Requester, SentCommand
+from fdn.errors import Error, Unreachable
+from fdn.runtime.control.control_links import DIRECT_FEATURE, DIRECT_LANE
+from fdn.runtime.data.data_links import DataLinks
+from fdn.runtime.links.link import Link
+from fdn.runtime.loops.plane_thread import PlaneHost
+from fdn.transports.channel import Channel
+from fdn.transports.transport import Batch, ConnectionEvent
+from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.handshake import Refused, Welcome
+
+__all__ = ("Command", "DirectCommands")
+
+_BUSY_BATCHES: Final = 8  # within `_IDLE_S`, from which a node opens a connection of its own to the leader
+_IDLE_S: Final = 10.0  # without a command, after which that connection closes
+_LOOK_S: Final = 0.25  # between two looks for late answers
+_LATE_S: Final = 0.25  # without an answer, after which the control plane repeats a command
+_TIMEOUT_S_MIN: Final = 1.0  # a shorter timeout could pass before the control plane has the command
+_PAUSE_S: Final = 10.0  # without a connection, after one has failed
+_BYTES_MAX: Final = 128 * 1024  # of the commands in one message; any frame limit is higher
+_CORE: Final = int(Kind.CORE)
+_COMMAND: Final = QuestionKind.COMMAND
+
+Command = tuple["asyncio.Future[Answer]", Operation, float]  # with its timeout
+_Settle = Callable[[Sequence[tuple["asyncio.Future[Answer]", Answer | Error]]], None]
+
+
+class DirectCommands:
+    """One node's connection to the leader, on the user's loop. It owns that link.
+
+    Args:
+        requester: Lives on the control plane, in another thread.
+        settle: Gives answers to the callers, on the user's loop.
+        done_for: Returns what the control plane calls with the answer for a future.
+    """
+
+    def __init__(
+        self,
+        requester: Requester,
+        host: PlaneHost,
+        links: DataLinks,
+        loop: asyncio.AbstractEventLoop,
+        settle: _Settle,
+        done_for: Callable[["asyncio.Future[Answer]"], Done],
+    ) -> None:
+        self._requester = requester
+        self._sent = requester.sent_directly
+        self._host = host
+        self._now = host.loop.time
+        self._links = links
+        self._loop = loop
+        self._settle = settle
+        self._done_for = done_for
+        self._link: Link | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._batches = 0  # since `_used_at`, while there is no link
+        self._used_at = self._paused_until = -math.inf
+
+    def __len__(self) -> int:
+        """Return the number of commands that wait for an answer on this connection."""
+        return len(self._sent)
+
+    def try_send(self, commands: Sequence[Command]) -> bool:
+        """Send all of the commands, or none. Returns False if the control plane must send them."""
+        requester, link, now = self._requester, self._link, self._now()
+        session = requester.session
+        if link is None or link.peer != requester.addressee:
+            self._prepare(now)
+            return False
+        self._used_at = now
+        if link.connection is None or session is None:
+            return False
+        first, acknowledged = session.reserve(len(commands))
+        if not first:
+            return False
+        sent: list[SentCommand] = []
+        size = 0
+        for sequence, (future, operation, timeout_s) in enumerate(commands, first):
+            try:
+                body = encode_command(Do(session.handle, sequence, acknowledged, operation))
+            except (TypeError, ValueError, OverflowError):
+                break  # the control plane words the error
+            size += len(body)
+            if size > _BYTES_MAX or timeout_s < _TIMEOUT_S_MIN:
+                break
+            question = Question(next(requester.numbers), _COMMAND, body)
+            sent.append(SentCommand(question, operation, session, sequence, link.peer, now, now + timeout_s, future))
+        else:
+            self._sent.update([(each.question.id, each) for each in sent])
+            message = encode(Questions(tuple([each.question for each in sent]), True))
+            link.connection.send_exempt(Envelope(_CORE, PROTOCOL, 0, 0, None, msgspec.Raw(message)))
+            return True
+        for sequence in range(first, first + len(commands)):
+            session.end(sequence)
+        return False
+
+    def close(self) -> None:
+        """Close the connection, and fail the commands that wait. The node calls this when it stops."""
+        self._hang_up(math.inf)
+        stopped = "this node stopped while a request to consensus was under way"
+        self._settle([(it.future, Error(stopped, maybe_carried_out=True)) for it in self._requester.take_direct()])
+
+    # -- the link tells
+
+    def on_link_open(self, link: Link, welcome: Welcome) -> None:
+        if DIRECT_FEATURE not in welcome.features:
+            self._give_up()
+
+    def on_link_refused(self, link: Link, refused: Refused) -> None:
+        self._give_up()
+
+    def on_link_lost(self, link: Link, event: ConnectionEvent, was_open: bool, dropped: int) -> None:
+        self._give_up()
+
+    def on_link_batch(self, link: Link, batch: Batch) -> None:
+        for envelope in batch.envelopes:
+            try:
+                message = decode(envelope.body)
+            except (ValueError, RecursionError):
+                self._give_up()
+                return
+            if isinstance(message, Answers):
+                self._on_answers(message.answers)
+
+    def _on_answers(self, answers: Sequence[Answer]) -> None:
+        settled, others = [], []
+        for answer in answers:
+            is_plain = answer.error is None and type(answer.result) is not Failure
+            if is_plain and (command := self._sent.pop(answer.id, None)) is not None:
+                command.session.end(command.sequence)
+                settled.append((command.future, answer))
+            else:
+                others.append(answer)
+        if others:
+            self._host.post(self._requester.on_answers, others)
+        self._settle(settled)
+
+    # -- the connection
+
+    def _prepare(self, now: float) -> None:
+        """Count a batch that goes over the control plane, and dial the leader if there are many."""
+        if self._link is not None:
+            self._give_up(0.0)  # another node leads
+        if now - self._used_at > _IDLE_S:
+            self._used_at, self._batches = now, 0
+        self._batches += 1
+        if self._batches < _BUSY_BATCHES or now < self._paused_until or not (leader := self._requester.addressee):
+            return
+        try:
+            self._link = self._links.private_link(leader, Channel.COORDINATION, DIRECT_LANE, self)
+        except Unreachable:
+            return
+        self._requester.done_for = self._done_for
+        self._used_at, self._timer = now, self._loop.call_later(_LOOK_S, self._look)
+        self._link.open()
+
+    def _look(self) -> None:
+        now = self._now()
+        if any(now - each.sent_at > _LATE_S for each in list(self._sent.values())):
+            self._give_up()
+        elif now - self._used_at > _IDLE_S:
+            self._hang_up(0.0)
+        else:
+            self._timer = self._loop.call_later(_LOOK_S, self._look)
+
+    def _give_up(self, pause_s: float = _PAUSE_S) -> None:
+        """Close the connection. The control plane repeats the commands that may be unanswered because of that."""
+        if self._link is not None:
+            self._host.post(self._requester.repeat_direct)
+            self._hang_up(pause_s)
+
+    def _hang_up(self, pause_s: float) -> None:
+        link, self._link = self._link, None
+        self._batches, self._paused_until = 0, max(self._paused_until, self._now() + pause_s)
+        if self._timer is not None:
+            self._timer.cancel()
+        if link is not None:
+            self._links.close_private(link)

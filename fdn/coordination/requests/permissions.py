@@ -1,0 +1,81 @@
+"""What a member asks whoever leads, in the words of `fdn.keys.rules`: for clusters with keys, before it is answered."""
+
+from collections.abc import Callable, Iterator
+from typing import Final
+
+import msgspec
+
+from fdn.consensus.claims import Enter, Leave, Push, Resize, Tell
+from fdn.consensus.errors import RemoteProtocolError
+from fdn.consensus.machine import Add, Delete, Do, Get, Operation, Put, Txn, decode_command
+from fdn.consensus.machine.commands import RefillQueue, SkipRevisions
+from fdn.coordination.key_value.rows import EXPIRIES
+from fdn.coordination.requests.messages import LineFor, Question, QuestionKind, WatchFor
+from fdn.errors import Error
+from fdn.keys.rules import beginning
+
+__all__ = ("objection",)
+
+_READS: Final = (QuestionKind.READ, QuestionKind.LEASE_READ, QuestionKind.LOCAL_READ)
+_gets = msgspec.msgpack.Decoder(Get)
+_watches = msgspec.msgpack.Decoder(WatchFor)
+_lines = msgspec.msgpack.Decoder(LineFor)
+
+
+def objection(question: Question, object_to: Callable[[str, str], Error | None]) -> Error | None:
+    """Why it is not to be answered; None if it may be. What cannot be read is left to whoever answers it.
+
+    Args:
+        question: A member's.
+        object_to: Why that member may not do an act to something.
+    """
+    try:
+        acts = list(_acts(question))
+    except (msgspec.MsgspecError, ValueError, RemoteProtocolError):
+        return None
+    return next((denied for act, what in acts if (denied := object_to(act, what))), None)
+
+
+def _acts(question: Question) -> Iterator[tuple[str, str]]:
+    if question.about in _READS:
+        wanted = _gets.decode(question.body)
+        yield "read", _keys(wanted.key, wanted.prefix)
+    elif question.about is QuestionKind.COPY:
+        yield "read", _keys("", True)
+    elif question.about is QuestionKind.WATCH:
+        watched = _watches.decode(question.body)
+        yield "read", _keys(watched.key, watched.prefix)
+    elif question.about is QuestionKind.LINE:
+        line = _lines.decode(question.body)
+        yield "hold", f"{line.kind.value}/{line.name or '>'}"
+    elif question.about is QuestionKind.COMMAND:
+        command = decode_command(question.body)
+        if isinstance(command, Do):  # the others are about sessions
+            yield from _of_operation(command.operation)
+
+
+def _of_operation(operation: Operation) -> Iterator[tuple[str, str]]:
+    match operation:
+        case Txn():
+            for condition in operation.when:
+                yield "read", condition.key
+            for each in (*operation.then, *operation.otherwise):
+                match each:
+                    case Get() | Delete():
+                        yield "read" if isinstance(each, Get) else "write", _keys(each.key, each.prefix)
+                    case Put() | Add():
+                        yield "write", each.key.removeprefix(EXPIRIES)  # an expiry belongs to its key
+            for guard in operation.guards:
+                yield "hold", f"{guard.kind.value}/{guard.name}"
+        case SkipRevisions() | RefillQueue():
+            yield "admin", "backup.restore"
+        case Push():
+            yield "hold", f"queue/{operation.name}"
+        case Resize():
+            yield "hold", f"semaphore/{operation.name}"
+        case Enter() | Leave() | Tell():
+            yield "hold", f"{operation.kind.value}/{operation.name}"
+
+
+def _keys(key: str, prefix: bool) -> str:
+    return beginning(key) if prefix else key

@@ -1,0 +1,216 @@
+"""Answers what other nodes, and this one, ask of the log that is held here."""
+
+import asyncio
+import collections
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Final
+
+import msgspec
+
+from fdn.consensus.errors import RemoteProtocolError
+from fdn.consensus.identity import LogIndex
+from fdn.consensus.machine import Compacted, ExpireSessions, Get, KeyChange, Result, TxnResult, decode_command
+from fdn.consensus.machine.commands import CutRows
+from fdn.consensus.raft import RaftRole
+from fdn.coordination.key_value.copying import copied
+from fdn.coordination.key_value.watchers import Watchers
+from fdn.coordination.locks.claim_waits import ClaimWaits
+from fdn.coordination.raft_group.group import Group
+from fdn.coordination.requests.messages import (
+    Answer,
+    Changes,
+    Copied,
+    CopyFor,
+    LineFor,
+    LineIs,
+    Question,
+    QuestionKind,
+    Until,
+    WatchFor,
+)
+from fdn.errors import BadRequest, Error, NotLeader, Overloaded, to_wire
+
+__all__ = ("Responder", "cut")
+
+_CONFIRM_S: Final = 5.0
+_WAIT_MAX_S: Final = 60.0  # of a watch; it asks again
+_WAITING_MAX: Final = 16_384  # reads and watches under way
+_CHANGES_MAX: Final = 1000  # in one answer
+_ONCE: Final = frozenset({Until.HELD, Until.GONE, Until.LEFT})  # what is so once remains true of the past
+_EXPIRES: Final = b"ExpireSessions"
+_HEAD_BYTES: Final = 32  # of a command, with its name, however it is encoded
+_gets = msgspec.msgpack.Decoder(Get)
+_numbers = msgspec.msgpack.Decoder(int)
+_watches = msgspec.msgpack.Decoder(WatchFor)
+_lines = msgspec.msgpack.Decoder(LineFor)
+_copies = msgspec.msgpack.Decoder(CopyFor)
+
+
+class Responder:
+    """See the module. It belongs to the control plane's loop.
+
+    Args:
+        node: This node, for errors.
+        group: Where the log is.
+        send: Takes what one pass of the loop has answered to one node.
+    """
+
+    def __init__(
+        self,
+        node: str,
+        group: Group,
+        loop: asyncio.AbstractEventLoop,
+        send: Callable[[str, list[Answer]], None],
+    ) -> None:
+        self._node = node
+        self._group = group
+        self._loop = loop
+        self._send = send
+        self._out: dict[str, list[Answer]] = collections.defaultdict(list)
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._watchers = Watchers(group.machine, loop)
+        self._line_waits = ClaimWaits(group.machine, loop)
+        group.on_line = self._line_waits.on_line
+
+    def answer(self, requester: str, questions: Iterable[Question]) -> None:
+        """Answer them, each when it can be."""
+        for question in questions:
+            if question.about is QuestionKind.COMMAND:
+                self._propose(requester, question)
+            elif len(self._tasks) >= _WAITING_MAX:
+                self._tell(requester, question, Overloaded(f"{_WAITING_MAX} reads and watches wait here"))
+            else:
+                task = self._loop.create_task(self._answer_later(requester, question))
+                self._tasks.add(task)
+                task.add_done_callback(self._tasks.discard)
+        self._group.flush()
+
+    def on_applied(self) -> None:
+        """The state has changed: whoever asked for that is told, and whoever watches what changed looks again."""
+        if self._out:
+            self._flush()
+        self._watchers.on_applied()
+
+    async def close(self) -> None:
+        """Answer nobody any more."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        self._flush()
+
+    def _propose(self, requester: str, question: Question) -> None:
+        if _EXPIRES in question.body[:_HEAD_BYTES] and _expires_sessions(question.body):
+            self._tell(requester, question, BadRequest("only the leader can expire a session"))
+            return
+        try:
+            self._group.submit(question.body, lambda outcome: self._tell(requester, question, outcome))
+        except Error as error:
+            self._tell(requester, question, error)
+
+    async def _answer_later(self, requester: str, question: Question) -> None:
+        outcome: Any
+        age_s = 0.0
+        try:
+            match question.about:
+                case QuestionKind.READ | QuestionKind.LEASE_READ:
+                    wanted = _gets.decode(question.body)
+                    rows = await self._group.get(wanted, _CONFIRM_S, lease=question.about is QuestionKind.LEASE_READ)
+                    outcome = TxnResult(True, (rows,), self._group.machine.index)
+                case QuestionKind.LOCAL_READ:
+                    wanted = _gets.decode(question.body)
+                    age_s = await self._group.refresh(question.max_age_s, _CONFIRM_S)
+                    rows, revision = self._group.get_local(wanted)
+                    outcome = TxnResult(True, (rows,), revision)
+                case QuestionKind.RENEW:
+                    outcome = await self._renew(_numbers.decode(question.body))
+                case QuestionKind.WATCH:
+                    outcome = await self._watch(_watches.decode(question.body))
+                case QuestionKind.COPY:
+                    lacks = _copies.decode(question.body)
+                    age_s = await self._group.refresh(question.max_age_s, _CONFIRM_S)
+                    outcome = copied(self._group.machine, lacks)
+                case QuestionKind.LINE:
+                    line = _lines.decode(question.body)
+                    # Numbers of claims and tokens are revisions: whoever has applied them knows whether
+                    # it was held, and what has been let go never comes back. All else must be the newest.
+                    if line.until not in _ONCE or line.number > self._group.machine.index:
+                        await self._group.confirm(_CONFIRM_S)
+                    outcome = await self._line_waits.wait(msgspec.structs.replace(line, wait_s=_bounded(line.wait_s)))
+                case _:
+                    outcome = BadRequest(f"nothing is known of question {question.about}")
+        except msgspec.MsgspecError as error:
+            outcome = BadRequest(f"the question cannot be read: {error}")
+        except Error as error:
+            outcome = error
+        self._tell(requester, question, outcome, age_s)
+
+    async def _renew(self, handle: int) -> LogIndex:
+        # One that was replaced without knowing must not promise what its successor does not know of.
+        await self._group.confirm(_CONFIRM_S)
+        status = self._group.status()
+        if status.role is not RaftRole.LEADER:
+            raise NotLeader("this node does not lead", leader=status.leader or "")
+        return LogIndex(int(self._group.renew(handle)))
+
+    async def _watch(self, wanted: WatchFor) -> Changes:
+        machine = self._group.machine
+        since = wanted.since or machine.index + 1
+        gives_up_at = self._loop.time() + _bounded(wanted.wait_s)
+        while True:
+            try:
+                found = machine.history.since(since, wanted.key, exact=not wanted.prefix)
+            except Compacted as error:
+                return Changes((), error.oldest, error.oldest)
+            if found:
+                return cut(found, machine.index)
+            since = max(since, machine.index + 1)
+            left = gives_up_at - self._loop.time()
+            if left <= 0:
+                return Changes((), since)
+            since = max(since, await self._watchers.wait(wanted.key, not wanted.prefix, left))
+
+    def _tell(
+        self,
+        requester: str,
+        question: Question,
+        outcome: Result | Changes | Copied | LineIs | Error,
+        age_s: float = 0.0,
+    ) -> None:
+        is_applied = question.about is QuestionKind.COMMAND and not isinstance(outcome, Error)  # `on_applied` follows
+        if isinstance(outcome, Error):
+            answer = Answer(question.id, error=to_wire(outcome, node=self._node))
+        elif type(outcome) is TxnResult and CutRows in map(type, outcome.rows):
+            answer = Answer(question.id, outcome, age_s=age_s, totals=outcome.totals)
+        else:
+            answer = Answer(question.id, outcome, age_s=age_s)  # type: ignore[arg-type]
+        if not self._out and not is_applied:
+            self._loop.call_soon(self._flush)
+        self._out[requester].append(answer)
+
+    def _flush(self) -> None:
+        out, self._out = self._out, collections.defaultdict(list)
+        for requester, answers in out.items():
+            self._send(requester, answers)
+
+
+def _expires_sessions(command: bytes) -> bool:
+    try:
+        return isinstance(decode_command(command), ExpireSessions)
+    except RemoteProtocolError:
+        return False
+
+
+def _bounded(wait_s: float) -> float:
+    return min(_WAIT_MAX_S, wait_s)  # in this order NaN is the most, and not a timer that upsets all others
+
+
+def cut(found: Sequence[KeyChange], index: int, most: int = _CHANGES_MAX) -> Changes:
+    """The first of these changes, up to `index`: so many at most, but all of a revision or none."""
+    if len(found) <= most:
+        return Changes(tuple(found), index + 1)
+    last = found[most].revision
+    kept = [change for change in found if change.revision < last]
+    if not kept:  # one transaction alone is that long
+        kept = [change for change in found if change.revision == last]
+        last += 1
+    return Changes(tuple(kept), last)

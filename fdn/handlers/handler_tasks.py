@@ -1,0 +1,519 @@
+"""Worker tasks: how `async def` handlers, and plain ones on threads, are run.
+
+A service has up to `concurrency` long-lived tasks that take jobs from one bounded queue. Each job runs in its own
+copied
+context, but inside the worker's task: on Python 3.11 a coroutine stepped outside a task breaks `asyncio.timeout()`, and
+one awaited in the worker's own context would leak context variables to the next job.
+
+A job that never waits costs no task switch: the worker goes on to the next one. Most jobs leave the context as it was
+when they began, and then the next one may have it too: so the worker runs its jobs as a *series*, one coroutine in one
+copied context, which ends at the first job that waits or has changed the context. What is left of a job that waits is
+stepped in that context with `Context.run`, and no other job ever enters it. Only then is a deadline held, and another
+worker woken for the jobs behind.
+
+Messages that came together for one handler, and need neither a deadline nor a scope, may be queued together, as a
+*run*: a job is then made only of those that wait or fail.
+"""
+
+import asyncio
+import collections
+import contextvars
+import operator
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
+from typing import Any, Protocol
+
+from fdn.exits import from_signal
+from fdn.failures import release_frames
+from fdn.handlers.callees import callees_var
+from fdn.messages import observers
+from fdn.messages.deadlines import TICK_S, Deadlines
+from fdn.messages.meters import RunTimer
+from fdn.messages.observers import Observer, report_fault
+from fdn.scopes.context import get_scope, scope_var, set_scope
+
+__all__ = ("Run", "WorkItem", "Workers", "loop_pass")
+
+_JOBS_PER_PASS_MAX = 256  # jobs that one worker may finish without waiting before the loop gets its turn
+# The caller is told of its deadline by its own timer, a tick late at most. The handler's end comes after that.
+_GRACE_S = 2 * TICK_S
+
+
+class WorkItem(Protocol):
+    """A handler's run, as the workers see it."""
+
+    deadline_at: float  # loop time, or 0.0 for none
+
+
+class Run:
+    """Messages for one handler that are queued as one thing and taken one by one.
+
+    Args:
+        messages: In their order; each is taken from here.
+        coroutines: Takes the next message and makes its coroutine. Must not raise.
+        job: Makes a job for `end`. Both are called for each message that waits or fails, and for no other.
+        spent: Called when all have been taken, or nobody will any more.
+        timer: Times the messages that neither wait nor fail. `job` must stop it.
+        target: The method, for the observer.
+        peer: The sender, for the observer.
+
+    Attributes:
+        size: How many there were.
+    """
+
+    __slots__ = ("_messages", "coroutines", "job", "peer", "size", "spent", "target", "timer")
+
+    def __init__(
+        self,
+        messages: Iterator[Any],
+        coroutines: Iterator[Coroutine[Any, Any, Any]],
+        job: Callable[[], WorkItem],
+        spent: Callable[[], None],
+        timer: RunTimer | None = None,
+        target: str = "",
+        peer: str = "",
+    ) -> None:
+        self.target = target
+        self.peer = peer
+        self.timer = timer
+        self._messages = messages
+        self.coroutines = coroutines
+        self.job = job
+        self.spent = spent
+        self.size = self.left
+
+    @property
+    def left(self) -> int:
+        """Messages that nobody has taken."""
+        return operator.length_hint(self._messages)
+
+    def clear(self) -> None:
+        """Leave nothing to be taken."""
+        collections.deque(self._messages, maxlen=0)
+
+
+Begin = Callable[[Any], Coroutine[Any, Any, Any] | None]
+End = Callable[[Any, Any, BaseException | None, bool], None]
+
+
+class _LoopPass(Awaitable[None]):
+    def __await__(self) -> Generator[None, None, None]:
+        yield
+
+
+def loop_pass() -> _LoopPass:
+    """Await it to let everything else on the loop run once."""
+    return _LoopPass()
+
+
+class Workers:
+    """The queue and the tasks of one service.
+
+    Args:
+        begin: Called with a job taken from the queue, in the context where it will run, whose `scope_var` is None and
+            may be set; gives the coroutine, or None if the job is void (cancelled or expired meanwhile). Must not
+            raise.
+        end: Called with the job, its result, its error or None, and whether its deadline cut it short. Must not raise.
+        concurrency: Tasks at most; they start when first needed.
+        queue_max: Jobs that may wait while every worker is busy.
+        loop: Where they run.
+        name: For the tasks' names.
+        callees: Where is noted what the jobs call; None for nowhere.
+        observer: Sees each message. After `begin`, a job must then have `activity`, `envelope` and `peer`.
+    """
+
+    def __init__(
+        self,
+        begin: Begin,
+        end: End,
+        concurrency: int,
+        queue_max: int,
+        loop: asyncio.AbstractEventLoop,
+        name: str,
+        callees: set[str] | None = None,
+        observer: Observer | None = None,
+    ) -> None:
+        self._observer = observer
+        self._begin = begin
+        self._end = end
+        self._concurrency = concurrency
+        self._queue_max = queue_max
+        self._loop = loop
+        self._name = name
+        self._jobs: collections.deque[WorkItem | Run] = collections.deque()
+        self._more = 0  # messages that wait beyond one for each thing in `_jobs`, before any of a run is taken
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._task_count = 0  # ever started, for their names
+        self._resting: list[asyncio.Future[None]] = []
+        self._awake = 0  # workers that will look at the queue without being woken
+        self._running: dict[WorkItem, _Waiting] = {}  # jobs whose handler waits
+        self._deadlines: Deadlines[_Waiting] = Deadlines(_Waiting.expire, loop)
+        self._closing = False
+        # A task inherits the context of whoever makes it. That may be a caller on this node, whose trace and deadline
+        # every later job would then see.
+        self._context = contextvars.copy_context()
+        self._context.run(scope_var.set, None)
+        self._context.run(callees_var.set, callees)
+
+    @property
+    def queued(self) -> int:
+        waiting = len(self._jobs) + self._more
+        first = self._jobs[0] if self._more else None  # of no other run can any have been taken
+        return waiting - first.size + first.left if isinstance(first, Run) else waiting
+
+    @property
+    def load(self) -> float:
+        """Jobs for each worker that there may be: 1 and above when all have something to do."""
+        return (len(self._running) + self.queued) / self._concurrency
+
+    @property
+    def is_exhausted(self) -> bool:
+        """Whether jobs are queued, and nearly all workers wait in a handler."""
+        return bool(self._jobs) and len(self._running) >= 0.75 * self._concurrency
+
+    @property
+    def full(self) -> bool:
+        """Whether `put` would not take a job."""
+        return self._room() <= 0
+
+    def _room(self) -> int:
+        """Idle workers count as room: they take their jobs at the next turn of the loop."""
+        return 0 if self._closing else self._queue_max + self._concurrency - len(self._running) - self.queued
+
+    @property
+    def busy(self) -> bool:
+        """Whether any job is queued or running."""
+        return bool(self._jobs or self._running or self._awake)
+
+    def put(self, job: WorkItem) -> bool:
+        """Queue a job. Never waits.
+
+        Returns:
+            False when `queue_max` jobs wait already, or after `refuse`: the job was not taken.
+        """
+        if len(self._jobs) + self._more >= self._queue_max and self.full:
+            return False
+        self._jobs.append(job)
+        if not self._awake:
+            self._wake_one()
+        return True
+
+    def put_run(self, run: Run) -> bool:
+        """Queue a run. Never waits.
+
+        Returns:
+            False when there is no room for all of it: nothing was taken.
+        """
+        if run.size > self._room():
+            return False
+        self._jobs.append(run)
+        self._more += run.size - 1
+        if not self._awake:
+            self._wake_one()
+        return True
+
+    def resize(self, concurrency: int) -> None:
+        """Change the number of tasks. A surplus task ends after its job."""
+        self._concurrency = concurrency
+        if self._jobs and not self._awake:
+            self._wake_one()
+
+    def cancel(self, job: WorkItem) -> bool:
+        """Cancel a job's handler at the point where it waits. False if it does not wait now."""
+        waiting = self._running.get(job)
+        return waiting is not None and waiting.cancel()
+
+    def refuse(self) -> list[Any]:
+        """Take no more jobs; returns those that nobody has begun. Runs end here: nobody waits for what is in them."""
+        self._closing = True
+        self._queue_max = 0
+        jobs = list(self._jobs)
+        self._jobs.clear()
+        self._more = 0
+        for run in jobs:
+            if isinstance(run, Run):
+                run.clear()
+                run.spent()
+        return [job for job in jobs if not isinstance(job, Run)]
+
+    async def close(self) -> None:
+        """Cancel what runs and wait until the tasks have ended. What `refuse` has not taken out is dropped."""
+        self.refuse()
+        tasks = list(self._tasks)
+        for task in tasks:
+            task.cancel()
+        self._deadlines.close()
+        if tasks:
+            await asyncio.wait(tasks)  # not `gather`, which cannot be left while a handler will not be cancelled
+
+    def _wake_one(self) -> None:
+        while self._resting:
+            rest = self._resting.pop()
+            if not rest.done():
+                self._awake += 1
+                rest.set_result(None)
+                return
+        if len(self._tasks) < self._concurrency and not self._closing:
+            self._awake += 1
+            name = f"fdn-{self._name}-{self._task_count}"
+            self._tasks.add(self._loop.create_task(self._work(), name=name, context=self._context.copy()))
+            self._task_count += 1
+
+    async def _work(self) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        rest: asyncio.Future[None] | None = None
+        try:
+            while not self._closing:
+                while self._jobs:
+                    await self._run_some(task)
+                    if len(self._tasks) > self._concurrency:
+                        return
+                self._awake -= 1
+                rest = self._loop.create_future()
+                self._resting.append(rest)
+                await rest
+        finally:
+            # We are told to end, or somebody else has cancelled this task: `asyncio.run` does so with every task at
+            # its end. Another worker takes our place if there is work.
+            if rest is not None and rest in self._resting:
+                self._resting.remove(rest)
+            else:
+                self._awake -= 1
+            self._tasks.discard(task)
+            if self._jobs and not self._awake and not self._loop.is_closed():
+                self._wake_one()
+
+    async def _run_some(self, task: asyncio.Task[None]) -> None:
+        """Run jobs to their end until one waits, the queue is empty, or the loop must have its turn."""
+        left = _JOBS_PER_PASS_MAX
+        while self._jobs and left > 0:
+            context = contextvars.copy_context()
+            series = _Series(left, context)
+            coroutine = self._run_series(series)
+            try:
+                waits_for = context.run(coroutine.send, None)
+            except StopIteration:
+                left = series.left
+            else:
+                await self._run_waiting(series, task, context, coroutine, waits_for)
+                return  # it waited, so the loop has had its turn
+        if self._jobs:
+            await loop_pass()
+
+    async def _run_series(self, series: "_Series") -> Any:
+        """Run jobs in one context until one changes it, or the queue is empty. Of one that waits, return the result.
+
+        The hot path: nothing here is made, entered or raised for a job that does not need it.
+        """
+        jobs, begin, end, context, scope = self._jobs, self._begin, self._end, series.context, get_scope
+        left, observer = series.left, self._observer
+        while jobs and left:
+            job: Any = jobs[0]
+            if type(job) is Run:
+                series.left, series.job = left, job
+                if job.timer is not None:
+                    job.timer.start()
+                goes_on = await self._take_from(job, series)
+                if job.timer is not None and not series.waited:
+                    job.timer.stop()
+                if not goes_on:
+                    return None
+                left = series.left
+                continue
+            left -= 1
+            series.job = jobs.popleft()
+            coroutine = begin(job)
+            if coroutine is not None:
+                before = context.copy()
+                if observer is not None:
+                    try:
+                        token = observer.begin(job.activity, job.envelope.to, job.envelope)
+                    except Exception:
+                        token = report_fault(observer)
+                try:
+                    result = await coroutine
+                except BaseException as error:
+                    if observer is not None:
+                        observers.end(observer, token, job.peer, error)
+                    if series.waited:
+                        raise
+                    end(job, None, error, False)
+                    if from_signal(error):
+                        raise
+                    release_frames(error)
+                else:
+                    if observer is not None:
+                        try:
+                            observer.end(token, job.peer, None)
+                        except Exception:
+                            report_fault(observer)
+                    if series.waited:
+                        return result
+                    end(job, result, None, False)
+                try:
+                    if before != context:
+                        break
+                except Exception:  # values need not be comparable: one was set, at any rate
+                    break
+            if scope() is not None:
+                set_scope(None)
+        series.left = left
+        return None
+
+    async def _take_from(self, run: Run, series: "_Series") -> bool:
+        """The same for messages of a run. Returns whether the series may go on with what is behind it."""
+        context, coroutines, left = series.context, run.coroutines, series.left
+        before, observer = context.copy(), self._observer
+        while left:
+            left -= 1
+            coroutine = next(coroutines, None)
+            if coroutine is None:
+                self._drop(run)
+                break
+            try:
+                if observer is None:
+                    await coroutine
+                else:
+                    token = None
+                    try:
+                        token = observer.begin("cast.in", run.target, None)
+                    except Exception:
+                        report_fault(observer)
+                    await coroutine
+                    try:
+                        observer.end(token, run.peer, None)
+                    except Exception:
+                        report_fault(observer)
+            except BaseException as error:
+                if observer is not None:
+                    observers.end(observer, token, run.peer, error)
+                if series.waited:
+                    raise
+                self._end(run.job(), None, error, False)
+                if from_signal(error):
+                    raise
+                release_frames(error)
+            if series.waited:
+                return False
+            try:
+                if before == context:
+                    continue
+            except Exception:  # values need not be comparable: one was set, at any rate
+                pass
+            series.left = left
+            return False
+        series.left = left
+        return True
+
+    def _drop(self, run: Run) -> None:
+        """All of it has been taken."""
+        if self._jobs and self._jobs[0] is run:  # else `refuse` was quicker
+            self._jobs.popleft()
+            self._more -= run.size - 1
+            run.spent()
+
+    async def _run_waiting(
+        self,
+        series: "_Series",
+        task: asyncio.Task[None],
+        context: contextvars.Context,
+        coroutine: Coroutine[Any, Any, Any],
+        waits_for: Any,
+    ) -> None:
+        job = series.job
+        series.waited = True
+        if type(job) is Run:
+            run, job = job, job.job()
+            if not run.left:
+                self._drop(run)
+        waiting = self._running[job] = _Waiting(task)
+        self._awake -= 1
+        if self._jobs and not self._awake:
+            self._wake_one()
+        held = self._deadlines.add(waiting, job.deadline_at + _GRACE_S) if job.deadline_at else None
+        result: Any = None
+        failure: BaseException | None = None
+        rest = _Rest(coroutine, context.run, waits_for)
+        try:
+            result = await rest
+        except BaseException as error:  # a handler may raise anything, and none of it may end the worker
+            failure = error
+        finally:
+            if held is not None:
+                held.discard(waiting)
+            del self._running[job]
+            self._awake += 1
+        for _ in range(waiting.cancels):
+            task.uncancel()
+        self._end(job, result, failure, waiting.expired)
+        if failure is not None:
+            if rest.closed or from_signal(failure):
+                raise failure
+            release_frames(failure)
+        if task.cancelling():
+            raise asyncio.CancelledError  # not the job was meant, but its worker
+
+
+class _Series:
+    """Where a series of jobs has got to.
+
+    Attributes:
+        context: Where it runs.
+        job: The one that runs, or the run that it is from.
+        left: Jobs that it may still run.
+        waited: Set when `job` waits: it is the last of this series.
+    """
+
+    __slots__ = ("context", "job", "left", "waited")
+
+    def __init__(self, left: int, context: contextvars.Context) -> None:
+        self.context = context
+        self.job: Any = None
+        self.left = left
+        self.waited = False
+
+
+class _Waiting:
+    """A job whose handler waits, and how often we have cancelled it: those cancellations are not the worker's."""
+
+    __slots__ = ("_task", "cancels", "expired")
+
+    def __init__(self, task: asyncio.Task[None]) -> None:
+        self._task = task
+        self.cancels = 0
+        self.expired = False
+
+    def cancel(self) -> bool:
+        self.cancels += 1
+        return self._task.cancel()
+
+    def expire(self) -> None:
+        self.expired = True
+        self.cancel()
+
+
+class _Rest:
+    """What is left of a coroutine that has begun to wait, stepped in its own context."""
+
+    __slots__ = ("_coroutine", "_run", "_waits_for", "closed")
+
+    def __init__(self, coroutine: Coroutine[Any, Any, Any], run: Callable[..., Any], waits_for: Any) -> None:
+        self._coroutine = coroutine
+        self._run = run
+        self._waits_for = waits_for
+        self.closed = False  # the worker's coroutine is being closed, which is no failure of the handler
+
+    def __await__(self) -> Generator[Any, Any, Any]:
+        coroutine, run, waits_for = self._coroutine, self._run, self._waits_for
+        while True:
+            thrown: BaseException | None = None
+            sent: Any = None
+            try:
+                sent = yield waits_for
+            except BaseException as error:  # thrown in by the task: cancellation, or the future's exception
+                thrown = error
+                self.closed = isinstance(error, GeneratorExit)
+            try:
+                waits_for = run(coroutine.send, sent) if thrown is None else run(coroutine.throw, thrown)
+            except StopIteration as stop:
+                return stop.value

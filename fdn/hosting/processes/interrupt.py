@@ -1,0 +1,45 @@
+"""Ctrl-C in two steps: the first asks for an orderly end, the second for an end at once."""
+
+import asyncio
+import signal
+import time
+from typing import Final
+
+from fdn.hosting.stop_signals import StopSignals, ignore_sigterm_at_exit
+
+__all__ = ("Interrupt",)
+
+_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+
+
+class Interrupt:
+    """While used as a context manager, takes SIGINT, SIGTERM and SIGHUP of this process. For the main thread.
+
+    Attributes:
+        first: Set by the first of them.
+        second: Set by a further signal that is not a duplicate: see `fdn.hosting.stop_signals`.
+    """
+
+    def __init__(self) -> None:
+        self.first = asyncio.Event()
+        self.second = asyncio.Event()
+        self._signals = StopSignals()
+
+    def __enter__(self) -> "Interrupt":
+        self._loop = asyncio.get_running_loop()
+        for number in _SIGNALS:
+            self._loop.add_signal_handler(number, self.on_signal, number)
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        for number in _SIGNALS:
+            self._loop.remove_signal_handler(number)
+
+    def on_signal(self, number: int = signal.SIGINT) -> None:
+        """Count one signal."""
+        match self._signals.take(number, time.monotonic()):
+            case "drain":
+                ignore_sigterm_at_exit()
+                self.first.set()
+            case "abort":
+                self.second.set()

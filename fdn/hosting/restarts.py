@@ -1,0 +1,133 @@
+"""How a node's process is started again: by its supervisor, or by replacing its own program.
+
+`fdn run` and `App.run` register their node here, and the part `restart` looks it up. A node that another program
+embeds has no entry, because its process is not fdn's to end.
+"""
+
+import atexit
+import contextlib
+import json
+import os
+import sys
+import threading
+import time
+import weakref
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final, Literal, TypeAlias
+
+__all__ = (
+    "RESTARTERS",
+    "RESTART_STATUS",
+    "SUPERVISED",
+    "WATCHDOG",
+    "ProcessRestarter",
+    "RestartWay",
+    "feed_systemd",
+    "is_supervised",
+)
+
+RestartWay: TypeAlias = Literal["", "exec", "supervisor"]
+
+RESTART_STATUS: Final = 75  # EX_TEMPFAIL: a failure, so that systemd's `Restart=on-failure` applies
+SUPERVISED: Final = "FDN_SUPERVISED"
+_REJOIN: Final = "FDN_REJOIN"
+WATCHDOG: Final = "FDN_WATCHDOG"  # the id of a parent `fdn run`, and the descriptor of its pipe for heartbeats
+
+
+def is_supervised() -> bool:
+    """Return whether the environment promises that a supervisor starts this process again."""
+    return os.environ.get(SUPERVISED, "").strip(" \"'").lower() not in ("", "0", "false", "no", "off")
+
+
+def feed_systemd() -> None:
+    """If the unit has `WatchdogSec=`, send keep-alives from a thread. They end when the process is frozen."""
+    address, every_us = os.environ.get("NOTIFY_SOCKET", ""), os.environ.get("WATCHDOG_USEC", "")
+    if not (address and every_us.isdecimal() and int(every_us)):
+        return
+    if os.environ.get("WATCHDOG_PID", str(os.getpid())) != str(os.getpid()):
+        return
+    import socket
+
+    def feed() -> None:
+        target = "\0" + address[1:] if address.startswith("@") else address
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
+            while True:
+                with contextlib.suppress(OSError):
+                    sender.sendto(b"WATCHDOG=1", target)
+                time.sleep(int(every_us) / 3e6)
+
+    threading.Thread(target=feed, name="fdn-watchdog", daemon=True).start()
+
+
+class ProcessRestarter:
+    """Ends this process so that it starts again. Make it before the apps load, so that their exit hooks run first.
+
+    Args:
+        may_exec: Whether the process may run its command line again when it has no supervisor.
+
+    Attributes:
+        way: Empty if the process cannot be started again.
+        is_wanted: Whether a restart has begun, and no stop signal has overruled it.
+        arguments: Further arguments for the command line of the next process.
+        former_members: Addresses that the process before this one knew. A node without seeds joins them.
+        after_stop: Runs when the node has stopped in order for a restart, and has closed its files.
+    """
+
+    def __init__(self, *, may_exec: bool) -> None:
+        self.way: RestartWay = "supervisor" if is_supervised() else "exec" if may_exec else ""
+        self.is_wanted = False
+        self.arguments: list[str] = []
+        self.former_members = os.environ.pop(_REJOIN, "").split()
+        self.after_stop: Callable[[], None] = lambda: None
+        parent, _, descriptor = os.environ.get(WATCHDOG, "").partition(":")
+        self._pipe = int(descriptor) if parent == str(os.getppid()) and descriptor.isdecimal() else None
+        if self._pipe is not None:
+            os.set_inheritable(self._pipe, False)
+            os.set_blocking(self._pipe, False)
+        feed_systemd()
+        self._environment, self._folder, self._pid = dict(os.environ), "", os.getpid()
+        if self.way == "exec":
+            with contextlib.suppress(OSError):
+                self._folder = os.getcwd()
+            atexit.register(self._at_exit)
+
+    @property
+    def has_watchdog(self) -> bool:
+        """Whether a parent `fdn run` listens to `beat`."""
+        return self._pipe is not None
+
+    def beat(self, message: Mapping[str, object]) -> None:
+        """Send a heartbeat to `fdn.hosting.processes.watchdog`. An empty message ends the watch."""
+        if self._pipe is not None:
+            with contextlib.suppress(OSError):
+                os.write(self._pipe, json.dumps(message).encode() + b"\n")
+
+    def begin(self, limit_s: float, members: Sequence[str]) -> None:
+        """Note that the node stops for a restart. After `limit_s`, end the process whatever holds it."""
+        self.is_wanted = True
+        self._environment[_REJOIN] = " ".join(members)
+        timer = threading.Timer(limit_s, self._end)
+        timer.daemon = True
+        timer.start()
+
+    def _at_exit(self) -> None:
+        if self.is_wanted and os.getpid() == self._pid:
+            for stream in (sys.stdout, sys.stderr):
+                with contextlib.suppress(OSError, ValueError):
+                    stream.flush()
+            self._end()
+
+    def _end(self) -> None:
+        """Take no lock here: user code that hangs may hold it."""
+        if not self.is_wanted:
+            return
+        if self.way == "exec":
+            try:
+                os.chdir(self._folder or ".")
+                os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:], *self.arguments], self._environment)
+            except OSError as error:
+                os.write(2, f"error: the node cannot start again: {error}\n".encode())
+        os._exit(RESTART_STATUS)
+
+
+RESTARTERS: Final[weakref.WeakKeyDictionary[object, ProcessRestarter]] = weakref.WeakKeyDictionary()

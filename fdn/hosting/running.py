@@ -1,0 +1,243 @@
+"""From a node to a process: run it until somebody says stop.
+
+    first SIGINT or SIGTERM   drain: tell the cluster, finish what has begun, leave, exit 0
+    the second                end at once, exit 130; what was under way is lost, and the peers find the node dead
+                              (a SIGTERM within a second of the first signal is a duplicate, and is ignored)
+    SIGUSR1                   write members and counters to the log
+    SIGHUP                    drain, when it says that the terminal was closed, and nohup was not asked for;
+                              else as the caller says, or ignored when it says nothing
+
+A signal before the node has started gives up the start, and exits with 130.
+"""
+
+import asyncio
+import contextlib
+import dataclasses
+import logging
+import os
+import signal
+import sys
+import threading
+import time
+import types
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from fdn.errors import Error
+from fdn.exits import run_loop
+from fdn.hosting.own_process import settle_process
+from fdn.hosting.restarts import RESTART_STATUS, RESTARTERS, ProcessRestarter
+from fdn.hosting.stop_signals import StopSignals, ignore_sigterm_at_exit
+from fdn.node import Node
+from fdn.runtime.diagnostics.log_limit import LogLimit
+from fdn.runtime.loops.fork import ForkGuard
+
+if TYPE_CHECKING:
+    from fdn.app import App
+
+__all__ = ("INTERRUPTED", "run", "run_node")
+
+_log = logging.getLogger("fdn.running")
+INTERRUPTED: Final = 130  # the exit status after an interrupt, as shells give it
+
+
+def run_node(
+    node: Node,
+    *,
+    on_ready: Callable[[Node], None] = lambda node: None,
+    on_hangup: Callable[[], None] | None = None,
+    say: Callable[[str], None] = _log.info,
+    restarter: ProcessRestarter | None = None,
+) -> int:
+    """Start a node and serve until it has stopped: by a signal, or by `fdn leave`. For the main thread.
+
+    Args:
+        node: A node that has not been started.
+        on_ready: Called once, when it runs.
+        on_hangup: Called on the event loop on a SIGHUP that somebody sent, and not a terminal that was closed.
+        say: Told in a sentence what a signal begins.
+        restarter: Starts the process again for `fdn restart`. None leaves that to a declared supervisor.
+
+    Returns:
+        The exit status: 0 after draining, `INTERRUPTED` when the start was given up, 75 for a restart.
+
+    Raises:
+        Error: The node could not start.
+    """
+    restarter = RESTARTERS[node] = restarter or ProcessRestarter(may_exec=False)
+    status = run_loop(_Process(node, on_ready, on_hangup, say).run())
+    if not restarter.is_wanted:
+        return status
+    try:
+        restarter.after_stop()
+    except OSError as error:
+        _log.error("the node restarts, but could not prepare its data directory: %s", error)
+    return RESTART_STATUS
+
+
+def run(*apps: "App", **settings: Any) -> None:
+    """Run a node with these apps until Ctrl-C or SIGTERM; see `App.run`."""
+    _check_place()
+    settle_process()
+    handler = logging.StreamHandler()
+    handler.addFilter(LogLimit())
+    logging.basicConfig(
+        level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s", handlers=[handler]
+    )
+    try:
+        status = run_node(Node(*apps, **settings))
+    except Error as error:
+        lines = [f"error: {error.message}"] + ([f"hint: {error.hint}"] if error.hint else [])
+        sys.stderr.write("\n".join(lines) + "\n")
+        status = error.code
+    if status:
+        raise SystemExit(status)
+
+
+def _check_place() -> None:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        pass
+    else:
+        raise Error(
+            "App.run() starts its own event loop, but one is already running",
+            hint="use `async with fdn.Node(app)` on it",
+        )
+    if threading.current_thread() is not threading.main_thread():
+        raise Error("App.run() takes signals, which only the main thread can", hint="use `fdn.sync.Node` in a thread")
+
+
+def _hand_back_signals(former: Sequence[tuple[int, Any]]) -> None:
+    """In a forked child: SIGTERM ends it again. Ctrl-C reaches all children, which work on for the drain."""
+    for number, handler in former:
+        signal.signal(number, (lambda number, frame: None) if number == signal.SIGINT else handler or signal.SIG_DFL)
+
+
+class _Process:
+    """The life of one process around one node."""
+
+    def __init__(
+        self,
+        node: Node,
+        on_ready: Callable[[Node], None],
+        on_hangup: Callable[[], None] | None,
+        say: Callable[[str], None],
+    ) -> None:
+        self._node = node
+        self._on_ready = on_ready
+        self._on_hangup = on_hangup
+        self._say = say
+        self._signals = StopSignals()
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    async def run(self) -> int:
+        self._loop = asyncio.get_running_loop()
+        former = self._take_signals()
+        guard = ForkGuard("the process")
+        guard.on_fork = lambda: _hand_back_signals(former)
+        self._starting = asyncio.create_task(self._node.start())
+        try:
+            await asyncio.wait([self._starting])
+            if self._starting.cancelled():
+                return INTERRUPTED
+            self._starting.result()
+            try:
+                await self._rejoin()
+                self._on_ready(self._node)
+                await self._node.wait_stopped()
+            finally:
+                await self._node.stop()
+        finally:
+            guard.on_fork = lambda: None
+            for number, handler in former:
+                signal.signal(number, handler)
+        return 0
+
+    async def _rejoin(self) -> None:
+        """After a restart on request, a node without seeds may have a new port, at which no member looks for it."""
+        if (members := RESTARTERS[self._node].former_members) and not self._node.settings.joins:
+            try:
+                await self._node.join(*members)
+            except Error as error:
+                _log.warning("node %s has not found its former members: %s", self._node.name, error)
+
+    def _take_signals(self) -> Sequence[tuple[int, Any]]:
+        # Not `loop.add_signal_handler`: that runs on a turn of the loop, so a handler stuck in Python code would make
+        # the process deaf to Ctrl-C. These run between any two bytecodes of the main thread.
+        wanted: dict[int, Callable[[int, types.FrameType | None], None]] = {
+            signal.SIGINT: self._on_stop,
+            signal.SIGTERM: self._on_stop,
+            signal.SIGUSR1: lambda number, frame: self._post(lambda: self._begin(self._dump())),
+            signal.SIGHUP: self._on_sighup,
+        }
+        # Nohup leaves SIGHUP ignored: whoever asked for it wants the node to outlive the terminal.
+        self._has_terminal = signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN and _is_terminal_there()
+        return [(number, signal.signal(number, handler)) for number, handler in wanted.items()]
+
+    def _post(self, function: Callable[[], Any] | None) -> None:
+        if function is not None:
+            self._loop.call_soon_threadsafe(function)
+
+    def _on_sighup(self, number: int, frame: types.FrameType | None) -> None:
+        if not self._has_terminal or _is_terminal_there():
+            self._post(self._on_hangup)
+        elif self._signals.first_at is None:  # the kernel and the shell both report one closed terminal
+            self._on_stop(number, frame)
+
+    def _on_stop(self, number: int, frame: types.FrameType | None) -> None:
+        meaning = self._signals.take(number, time.monotonic())
+        if meaning == "abort":
+            # Nothing that could wait: user code may hold the loop, and any lock.
+            os.write(2, b"ended at once\n")
+            os._exit(INTERRUPTED)
+        if meaning == "drain":
+            ignore_sigterm_at_exit()
+            RESTARTERS[self._node].is_wanted = False
+            self._post(lambda: self._stop(signal.Signals(number).name))
+
+    def _stop(self, signal_name: str) -> None:
+        if not self._starting.done():
+            said = "the start is given up"
+            self._starting.cancel()
+        else:
+            said = f"node {self._node.name} drains and leaves; once more to end at once"
+            self._begin(self._node.stop())
+        with contextlib.suppress(OSError):  # the terminal may be gone
+            self._say(f"{signal_name}: {said}")
+
+    def _begin(self, work: Any) -> None:
+        task = self._loop.create_task(work)
+        self._tasks.add(task)  # the loop itself keeps tasks only weakly
+        task.add_done_callback(self._tasks.discard)
+
+    async def _dump(self) -> None:
+        try:
+            stats = dataclasses.asdict(await self._node.stats())
+        except Error as error:
+            _log.warning("no state to dump: %s", error)
+            return
+        for member in self._node.members():
+            _log.info(
+                "state: member %s %s",
+                member.name,
+                member.status,
+                extra={
+                    "node": member.node,
+                    "state": member.state.value,
+                    "reachable": member.reachable,
+                    "incarnation": member.incarnation,
+                    "rtt_us": member.rtt_us,
+                },
+            )
+        for part, counters in stats.items():
+            _log.info("state: counters of %s", part, extra=counters)
+
+
+def _is_terminal_there() -> bool:
+    """Whether this process has a terminal that could interrupt it; after that was closed it has none."""
+    try:
+        os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY))
+    except OSError:
+        return False
+    return True

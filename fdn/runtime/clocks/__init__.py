@@ -1,0 +1,3 @@
+"""Schedules and logical clocks. Pure: the caller supplies the time."""
+
+__all__ = ()

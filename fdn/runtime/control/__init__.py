@@ -1,0 +1,3 @@
+"""The control plane: its links, its system requests, and its broadcasts. It never runs user code."""
+
+__all__ = ()

@@ -1,0 +1,111 @@
+"""Messages of the control plane to everybody, along a tree over the overlay's links (Plumtree)."""
+
+import logging
+from collections.abc import Callable
+
+import msgspec
+
+from fdn.runtime.loops.pump import CorePump
+from fdn.topologies import plumtree
+from fdn.topologies.identity import NodeId
+from fdn.topologies.records import RecordsSettings
+
+__all__ = ("BROADCAST", "Broadcasting")
+
+BROADCAST = "fdn.broadcast"
+_log = logging.getLogger("fdn.runtime.broadcasting")
+_HOPS = 4  # of a broadcast, as a rule
+_PATIENCE_S_MAX = 2.0
+_PAYLOAD_BYTES_MAX = RecordsSettings().record_bytes_max + 1024  # the longest that there is, and what is around it
+
+
+class _Payload(msgspec.Struct, frozen=True, array_like=True):
+    """What travels: the message of another core."""
+
+    protocol: str
+    body: msgspec.Raw
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decoder = msgspec.msgpack.Decoder(_Payload)
+
+
+class Broadcasting:
+    """See the module.
+
+    Args:
+        me: Our node id.
+        generation: Of our boot.
+        pump: Drives the core.
+        send: Sends the bytes of a message to a neighbour.
+        deliver: Called once with each broadcast of others: who began it, the protocol, the message.
+        repair: Called with a neighbour that holds a broadcast which has not come.
+    """
+
+    def __init__(
+        self,
+        me: NodeId,
+        generation: int,
+        pump: CorePump,
+        send: Callable[[NodeId, str, bytes], None],
+        deliver: Callable[[NodeId, str, msgspec.Raw], None],
+        repair: Callable[[NodeId], None],
+    ) -> None:
+        self._me = me
+        self._send = send
+        self._deliver = deliver
+        self._repair = repair
+        self._core = plumtree.Plumtree(me, generation, plumtree.PlumtreeSettings(payload_bytes_max=_PAYLOAD_BYTES_MAX))
+        # What was announced comes over several others, and where one is late all are: asked for too early it comes
+        # twice, and the tree is torn up, which makes everybody later still.
+        self._driven = pump.drive(
+            self._core, self._carry_out, on_late=lambda lag_s: min(_HOPS * lag_s, _PATIENCE_S_MAX)
+        )
+        self._peers: frozenset[NodeId] = frozenset()
+        self._unreadable = 0  # payloads
+
+    def neighbours(self, peers: frozenset[NodeId]) -> bool:
+        """These are the neighbours from now on. Returns whether there had been none."""
+        for peer in sorted(self._peers - peers):
+            self._driven.feed_now(plumtree.NeighborDown(peer))
+        for peer in sorted(peers - self._peers):
+            self._driven.feed_now(plumtree.NeighborUp(peer))
+        former, self._peers = self._peers, peers
+        return bool(peers) and not former
+
+    def broadcast(self, protocol: str, body: bytes) -> None:
+        """Tell everybody else."""
+        self._driven.feed(plumtree.Broadcast(_encode(_Payload(protocol, msgspec.Raw(body)))))
+
+    def on_message(self, sender: NodeId, body: msgspec.Raw | bytearray) -> None:
+        """A message of a neighbour.
+
+        Raises:
+            topologies.errors.RemoteProtocolError: It is none.
+        """
+        self._driven.feed(plumtree.PlumtreeReceived(sender, plumtree.decode(body)))
+
+    def stats(self) -> plumtree.PlumtreeStats:
+        return self._core.stats()
+
+    def _carry_out(self, effect: plumtree.PlumtreeEffect) -> None:
+        match effect:
+            case plumtree.PlumtreeSend(peer, message):
+                self._send(peer, BROADCAST, plumtree.encode(message))
+            case plumtree.Delivered(id, payload):
+                if id.root != self._me:
+                    self._open(id.root, payload)
+            case plumtree.Missed(_, announced_by):
+                holders = announced_by or sorted(self._peers)  # who told of it may be no neighbour any more
+                if holders:
+                    self._repair(holders[0])
+
+    def _open(self, root: NodeId, payload: bytes) -> None:
+        try:
+            said = _decoder.decode(payload)
+        except (ValueError, RecursionError) as error:
+            self._unreadable += 1
+            if self._unreadable & (self._unreadable - 1) == 0:  # the first and each doubling: nobody may fill the disk
+                _log.warning("a broadcast of %s cannot be read: %s", root, error, extra={"peer": root})
+            return
+        self._deliver(root, said.protocol, said.body)

@@ -1,0 +1,581 @@
+"""The control plane's links and sessions: `coordination` and `gossip`, to every peer that the overlay wants.
+
+Members' links are kept: they redial by themselves, and every loss is evidence for the failure detector. A dial to a
+seed, or to a member held dead, is a single attempt; when it is answered, the link is taken over.
+"""
+
+import asyncio
+import random
+from collections.abc import Callable, Mapping
+from typing import Protocol
+
+import msgspec
+
+from fdn.runtime.diagnostics.facts import DialFailed, Fact, HandshakeRefused, LinkDown, LinkUp, SettingsDiffer
+from fdn.runtime.links.greeting import Greeter
+from fdn.runtime.links.link import CROWD_PATIENCE, Link
+from fdn.runtime.links.sessions import Session, Sessions, SessionsStats
+from fdn.runtime.membership.mesh_pacer import MeshPacer
+from fdn.settings import LinkSettings
+from fdn.topologies.sizes import LARGE_MEMBERS
+from fdn.transports.channel import Channel
+from fdn.transports.transport import (
+    Batch,
+    ConnectionEvent,
+    ConnectionStats,
+    EventKind,
+    Listener,
+    ListenerStats,
+    Transport,
+)
+from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.handshake import Hello, Identity, Refused, RefusedCode, Welcome
+
+__all__ = ("CONTROL_CHANNELS", "DIRECT_FEATURE", "DIRECT_LANE", "NEWCOMER_FEATURE", "ControlLinks", "LinksOwner")
+
+CONTROL_CHANNELS = (Channel.COORDINATION, Channel.GOSSIP)
+DIRECT_FEATURE = "direct"  # a member's user loop may dial `coordination` too, and is answered on that connection
+DIRECT_LANE = 1
+_DIRECT_BYTES_MAX = 128 * 1024  # of an answer there; any frame limit is higher
+NEWCOMER_FEATURE = "newcomer"  # in HELLO: the node has no member list yet, and can wait for one
+_CORE = int(Kind.CORE)
+_ASIDES_MAX = 64
+_SILENT_MAX = 1024  # addresses of which we remember why nobody answers
+_PASSING_MAX = 1024  # links to members that are no neighbours, for a request or a probe
+_PASSING_S = 2.5  # without a message, after which such a link is closed
+
+
+class LinksOwner(Protocol):
+    """Who is told; the control plane's driver."""
+
+    def on_met(self, identity: Identity, inbound: bool, is_newcomer: bool = False) -> None:
+        """A handshake has told us directly that this node lives. `is_newcomer`: see `NEWCOMER_FEATURE`."""
+
+    def on_evidence(self, node: str, event: ConnectionEvent) -> None:
+        """A link to `node` was lost, or could not be made."""
+
+    def on_seed(self, endpoint: str, outcome: Identity | Refused | ConnectionEvent) -> None:
+        """What came of dialling a bare endpoint."""
+
+    def on_id_taken(self, refused: Refused) -> None:
+        """A peer has refused this node because its id is in use at another address."""
+
+    def on_envelope(self, session: Session, envelope: Envelope) -> None:
+        """Something came in on a session."""
+
+    def on_link_up(self, node: str, channel: Channel) -> None:
+        """Our link to `node` has opened: what is sent now arrives, or the link is lost."""
+
+    def on_link_down(self, node: str, channel: Channel, why: str) -> None:
+        """Our link to `node` was lost, or could not be made."""
+
+    def on_link_lost(self, node: str, why: str) -> None:
+        """Our link to `node`, which was open, was lost."""
+
+    def on_links_changed(self) -> None:
+        """A link opened or was lost: who is reachable may have changed."""
+
+
+class ControlLinks:
+    """See the module. All methods belong to the control plane's loop."""
+
+    def __init__(
+        self,
+        *,
+        transport: Transport,
+        greeter: Greeter,
+        settings: LinkSettings,
+        loop: asyncio.AbstractEventLoop,
+        rng: random.Random,
+        publish: Callable[[Fact], None],
+        owner: LinksOwner,
+        is_patient: Callable[[], bool] = bool,
+    ) -> None:
+        self._is_patient = is_patient
+        self._transport = transport
+        self._greeter = greeter
+        self._settings = settings
+        self._loop = loop
+        self._rng = rng
+        self._publish = publish
+        self._owner = owner
+        self._listeners: dict[Channel, Listener] = {}
+        self._links: dict[tuple[str, Channel], Link] = {}
+        self._dials: dict[str, Link] = {}  # by endpoint: single attempts under way
+        self._silent: dict[str, str] = {}  # by endpoint: why the last attempt failed, as it was told
+        self._wanted: dict[str, Mapping[str, str]] = {}  # node -> endpoints, by the overlay
+        self._features: dict[str, tuple[str, ...]] = {}  # what the members that we have dialled speak
+        self._asides: dict[tuple[str, Channel], Link] = {}  # to where a node says it is, when membership knows better
+        self._passing: dict[Link, int] = {}  # made for a message, not by the overlay; messages sent at the last look
+        self._sweeper: asyncio.TimerHandle | None = None
+        self._skipped_sweeps = 0
+        self._pacer = MeshPacer(loop, rng, self._open)
+        self._gossip_only: set[str] = set()
+        self._paced: set[str] = set()
+        self._slow: set[str] = set()  # endpoints at which the last dial timed out
+        self._sessions = Sessions(
+            greeter,
+            settings.sessions_max,
+            (1 << 30, 1 << 40),
+            self._on_session,
+            self._on_session_refused,
+            lambda session: None,
+        )
+        self.unsent = 0  # messages dropped because no link to the peer was open, or it was full
+
+    def listen(self, channel: Channel, endpoint: str) -> str:
+        """Bind one channel; returns the endpoint with its real port."""
+        listener = self._transport.listen(channel, endpoint, lambda batch: self._on_batch(channel, listener, batch))
+        self._listeners[channel] = listener
+        return listener.endpoint
+
+    def unlisten(self) -> None:
+        """Give the bound ports free again (the group was not free as a whole)."""
+        for listener in self._listeners.values():
+            listener.close()
+        self._listeners.clear()
+
+    def watch_rivals(self, on_rival: Callable[[str, str], None]) -> None:
+        """Report name and cluster id of each node whose handshake fails because it has another cluster id."""
+        self._greeter.on_rival = on_rival
+
+    # -- what the overlay and the healer want
+
+    def connect(
+        self, node: str, endpoints: Mapping[str, str], *, paced: bool = False, gossip_only: bool = False
+    ) -> None:
+        """Keep links to this node.
+
+        Args:
+            paced: The links open in turn, or with the first message.
+            gossip_only: The `coordination` link opens with a message, and closes when idle.
+        """
+        if not gossip_only:
+            self._gossip_only.discard(node)
+        elif not self.is_open(node) or node not in self._wanted:
+            self._gossip_only.add(node)
+        self._wanted[node] = endpoints
+        self._close_asides(node)
+        if paced:
+            self._paced.add(node)
+        if paced and not self.has(node):
+            self._pacer.add(node)
+        else:
+            self._open(node)
+
+    def _kept_channels(self, node: str) -> tuple[Channel, ...]:
+        return (Channel.GOSSIP,) if node in self._gossip_only else CONTROL_CHANNELS
+
+    def _open(self, node: str) -> None:
+        endpoints = self._wanted[node]
+        for channel in self._kept_channels(node):
+            endpoint = endpoints.get(channel.value, "")
+            link = self._links.get((node, channel))
+            if link is not None and link.endpoint != endpoint and endpoint:
+                self._passing.pop(link, None)
+                link.close()
+                link = None
+            if link is None and endpoint:
+                link = self._make(node, channel, endpoint, kept=True)
+            if link is not None:
+                link.kept = True
+                self._passing.pop(link, None)
+                link.open()
+                link.redial_now()
+        if self.are_open(node):
+            self._pacer.done(node)
+
+    def disconnect(self, node: str, goodbye: str = "") -> None:
+        """Drop the links to this node, and believe its sessions no more."""
+        self.release(node, goodbye)
+        self._sessions.drop_peer(node)
+
+    def moved(self, node: str, endpoints: Mapping[str, str]) -> None:
+        """Drop the links and sessions of a node's former address. Its new sessions stay: they carry its join."""
+        self.release(node, "")
+        for session in self._sessions.open_sessions():
+            if session.peer == node and session.hello.identity.endpoints != endpoints:
+                self._sessions.give_up(session, "this node id is in use at another address")
+
+    def release(self, node: str, goodbye: str) -> None:
+        """Drop the links to this node, which may still have links to us."""
+        was_wanted = self._wanted.pop(node, None) is not None
+        self._features.pop(node, None)
+        self._close_asides(node)
+        self._gossip_only.discard(node)
+        self._paced.discard(node)
+        was_waiting = node in self._pacer
+        self._pacer.done(node)
+        if (was_waiting or not was_wanted) and not self.has(node):
+            return
+        for channel in CONTROL_CHANNELS:
+            link = self._links.pop((node, channel), None)
+            if link is not None:
+                self._passing.pop(link, None)
+                link.close(goodbye)
+        self._owner.on_links_changed()
+
+    def dial(self, endpoint: str) -> None:
+        """Try a bare endpoint once; the owner hears `on_seed`."""
+        if endpoint in self._dials:
+            return
+        link = self._dials[endpoint] = self._make("", Channel.COORDINATION, endpoint, kept=False)
+        link.open()
+
+    def send(self, node: str, channel: Channel, envelope: Envelope, endpoint: str = "") -> bool:
+        """Send to a node if there is a way to it. Never waits.
+
+        Args:
+            endpoint: Where to dial if there is no link at all; empty does not.
+        """
+        link = self._links.get((node, channel)) or self.reach(node, channel, endpoint)
+        if link is not None:
+            connection = link.connection
+            if connection is not None and connection.full:
+                self.unsent += 1  # gossip is repeated and newer news supersedes it: better lost than late
+                return False
+            if link.send_exempt(envelope):
+                return True
+        self.unsent += 1
+        return False
+
+    def reach(self, node: str, channel: Channel, endpoint: str) -> Link | None:
+        """Return the link to a node. Without one, dial `endpoint` for a link that closes when idle."""
+        if (node, channel) not in self._links and node in self._pacer:
+            self._open(node)
+        link = self._links.get((node, channel))
+        if link is None and endpoint and len(self._passing) < _PASSING_MAX:
+            self._pass(link := self._make(node, channel, endpoint, kept=False))
+            link.open()
+        return link
+
+    def send_direct(self, node: str, protocol: str, body: bytes) -> bool:
+        """Answer a member on its direct link. Returns False if it has none, or the message does not fit."""
+        session = self._sessions.on_lane(Channel.COORDINATION, node, DIRECT_LANE)
+        if session is None or len(body) > _DIRECT_BYTES_MAX:
+            return False
+        return session.listener.send(session.source, Envelope(_CORE, protocol, 0, 0, None, msgspec.Raw(body)))
+
+    def said_endpoint(self, node: str, channel: Channel) -> str:
+        """Where a node says that it listens, by the newest HELLO of its open sessions; empty if there is none."""
+        identity = self._sessions.identity_of(node)
+        return "" if identity is None else identity.endpoints.get(channel.value, "")
+
+    def send_aside(self, node: str, channel: Channel, envelope: Envelope, endpoint: str) -> bool:
+        """Send to where a node says that it is, while membership holds it to be elsewhere. Never waits.
+
+        Somebody has lied about it, or its data directory was restored from a copy: a later life of it is believed in,
+        at an address where it is not. Only there it can be told, and then it rises above that life.
+        """
+        link = self._asides.get((node, channel))
+        if link is not None and link.endpoint != endpoint:
+            link.close()
+            link = None
+        if link is None:
+            if len(self._asides) >= _ASIDES_MAX:
+                self.unsent += 1
+                return False
+            link = self._asides[node, channel] = self._new_link(node, channel, endpoint, kept=False)
+        if link.send_exempt(envelope):
+            return True
+        self.unsent += 1
+        return False
+
+    def is_open(self, node: str, channel: Channel = Channel.COORDINATION) -> bool:
+        """Whether our link to that node is open."""
+        link = self._links.get((node, channel))
+        return link is not None and link.connection is not None
+
+    def leads_to(self, node: str) -> bool:
+        """Whether our link to that node is open, or still waits for its first turn."""
+        return node in self._pacer or self.is_open(node, self._kept_channels(node)[0])
+
+    def was_paced(self, node: str) -> bool:
+        """Whether the links to that node were wanted while a crowd arrived, and have not been lost since."""
+        return node in self._paced
+
+    def has(self, node: str) -> bool:
+        """Whether there is any link to that node, open or not."""
+        return any((node, channel) in self._links for channel in CONTROL_CHANNELS)
+
+    def are_open(self, node: str) -> bool:
+        """Whether our links to that node are open on all channels that are kept."""
+        return all(self.is_open(node, channel) for channel in self._kept_channels(node))
+
+    def handshake_s(self, node: str) -> float:
+        """How long our gossip link to that node took to open; 0 if it never was."""
+        link = self._links.get((node, Channel.GOSSIP))
+        return 0.0 if link is None else link.handshake_s
+
+    def is_down(self, node: str) -> bool:
+        """Whether a link to that node should be open and is not, though it was, or was tried."""
+        links = (self._links.get((node, channel)) for channel in self._kept_channels(node))
+        return node in self._wanted and any(link and link.connection is None and link.losses for link in links)
+
+    def open_to(self, feature: str) -> list[str]:
+        """To whom our links are open on both channels, of those that speak an optional part."""
+        return [node for node, said in self._features.items() if feature in said and self.are_open(node)]
+
+    def down(self) -> list[str]:
+        """See `is_down`."""
+        return [node for node in self._wanted if self.is_down(node)]
+
+    def is_wanted(self, node: str) -> bool:
+        """Whether links to that node are kept, whatever becomes of them."""
+        return node in self._wanted
+
+    def keeps(self, node: str, channel: Channel) -> bool:
+        """Whether the link to that node on this channel is kept."""
+        return node in self._wanted and channel in self._kept_channels(node)
+
+    def lacks(self, node: str, feature: str) -> bool:
+        """Whether a member to which our gossip link has opened did not say that it speaks an optional part."""
+        return node in self._features and feature not in self._features[node]
+
+    def speaks(self, node: str, feature: str) -> bool:
+        """Whether a member has said, when our gossip link to it last opened, that it speaks an optional part."""
+        return feature in self._features.get(node, ())
+
+    def when_idle(self, node: str, channel: Channel, callback: Callable[[], None]) -> None:
+        """Call back once, when nothing waits to leave on our link to a node; never if it is not open, or ends first."""
+        link = self._links.get((node, channel))
+        if link is not None and link.connection is not None:
+            link.connection.when_idle(callback)
+
+    def send_clients(self, envelope: Envelope) -> None:
+        """Tell every client that has a session now; one whose queue is full is not told, and counted."""
+        for session in self._sessions.open_sessions():
+            if session.is_client:
+                session.answer(envelope)
+
+    def judge_keys(self) -> None:
+        """Other keys are authorised now."""
+        self._sessions.judge_keys()
+        for link in [*self._links.values(), *self._asides.values()]:
+            link.judge_key()
+
+    def close(self, goodbye: str) -> None:
+        """Say goodbye everywhere and drop everything but the transport."""
+        if self._sweeper is not None:
+            self._sweeper.cancel()
+        self._passing.clear()
+        self._pacer.close()
+        for link in [*self._links.values(), *self._dials.values(), *self._asides.values()]:
+            link.close(goodbye)
+        self._links.clear()
+        self._asides.clear()
+        self._dials.clear()
+
+    def link_stats(self) -> dict[str, ConnectionStats]:
+        """By "node channel", open links only."""
+        return {
+            f"{node} {channel}": link.connection.stats()
+            for (node, channel), link in self._links.items()
+            if link.connection is not None
+        }
+
+    def session_stats(self) -> SessionsStats:
+        return self._sessions.stats()
+
+    def listener_stats(self) -> dict[str, ListenerStats]:
+        """By channel."""
+        return {channel.value: listener.stats() for channel, listener in self._listeners.items()}
+
+    # -- sessions
+
+    def _on_batch(self, channel: Channel, listener: Listener, batch: Batch) -> None:
+        session = self._sessions.of(channel, listener, batch)
+        if session is None:
+            return
+        for envelope in batch.envelopes:
+            if envelope.kind == Kind.BYE:
+                self._sessions.close(session)
+            else:
+                self._owner.on_envelope(session, envelope)
+
+    def _on_session(self, session: Session) -> None:
+        if session.is_client or session.lane == DIRECT_LANE:
+            return
+        identity = session.hello.identity
+        session.answer = lambda envelope: self._answer(session, envelope)
+        self._compare(identity, session.hello.fingerprint)
+        link = self._links.get((session.peer, session.channel))
+        if link is not None:
+            link.redial_now()  # it has just shown that it lives
+        self._owner.on_met(identity, True, NEWCOMER_FEATURE in session.hello.features)
+
+    def _answer(self, session: Session, envelope: Envelope) -> None:
+        endpoint = session.hello.identity.endpoints.get(session.channel.value, "")
+        self.send(session.peer, session.channel, envelope, endpoint)
+
+    def _on_session_refused(self, hello: Hello, refused: Refused) -> None:
+        self._publish(
+            HandshakeRefused(self._loop.time(), hello.identity.name, refused.code, refused.reason, inbound=True)
+        )
+
+    # -- links
+
+    def _make(self, node: str, channel: Channel, endpoint: str, kept: bool) -> Link:
+        link = self._new_link(node, channel, endpoint, kept)
+        if node:
+            self._links[node, channel] = link
+        return link
+
+    def _new_link(self, node: str, channel: Channel, endpoint: str, kept: bool) -> Link:
+        link = Link(
+            transport=self._transport,
+            channel=channel,
+            endpoint=endpoint,
+            peer=node,
+            kept=kept,
+            greeter=self._greeter,
+            owner=self,
+            settings=self._settings,
+            loop=self._loop,
+            rng=self._rng,
+        )
+        link.patience = lambda: CROWD_PATIENCE if endpoint in self._slow or self._is_patient() else 1
+        return link
+
+    def on_link_open(self, link: Link, welcome: Welcome) -> None:
+        self._slow.discard(link.endpoint)
+        identity = welcome.identity
+        self._compare(identity, welcome.fingerprint)
+        if not link.peer:
+            self._silent.pop(link.endpoint, None)
+            del self._dials[link.endpoint]
+            self._take_over(link, identity)
+            self._owner.on_seed(link.endpoint, identity)
+            if identity.node == self._greeter.identity.node:
+                return
+        if link.connection is None or self._is_aside(link):  # there was one already
+            self._owner.on_met(identity, False)
+            return
+        if link.channel is Channel.GOSSIP:
+            self._features[identity.node] = welcome.features
+        if self.are_open(identity.node):
+            self._pacer.done(identity.node)
+        self._publish(LinkUp(self._loop.time(), identity.node, link.channel.value, link.endpoint))
+        self._owner.on_links_changed()
+        self._owner.on_met(identity, False)
+        self._owner.on_link_up(identity.node, link.channel)
+
+    def _take_over(self, link: Link, identity: Identity) -> None:
+        """Use a dialled link as the node's own, unless there is one, or it leads back to us."""
+        key = (identity.node, Channel.COORDINATION)
+        former = self._links.get(key)
+        if identity.node == self._greeter.identity.node or (former is not None and former.connection is not None):
+            link.close("not needed")
+            return
+        if former is not None:
+            self._passing.pop(former, None)
+            link.replace(former)
+        link.peer = identity.node
+        link.kept = identity.node in self._wanted and identity.node not in self._gossip_only
+        self._links[key] = link
+        if not link.kept:
+            self._pass(link)
+
+    def on_link_refused(self, link: Link, refused: Refused) -> None:
+        self._publish(HandshakeRefused(self._loop.time(), link.endpoint, refused.code, refused.reason, inbound=False))
+        self._end_turn(link.peer)
+        if refused.code == RefusedCode.ID_TAKEN:
+            self._owner.on_id_taken(refused)
+        if refused.cluster_id:
+            self._greeter.on_rival(refused.name, refused.cluster_id)
+        if not link.peer:
+            self._dials.pop(link.endpoint, None)
+            link.close()
+            self._owner.on_seed(link.endpoint, refused)
+        elif link.kept:
+            self._owner.on_link_down(link.peer, link.channel, refused.reason)
+        else:
+            self._let_go(link)
+
+    def on_link_lost(self, link: Link, event: ConnectionEvent, was_open: bool, dropped: int) -> None:
+        self._end_turn(link.peer)
+        if not link.peer:
+            self._slow.discard(link.endpoint)
+            if event.kind is EventKind.UNREACHABLE and link.was_connected and len(self._slow) < _SILENT_MAX:
+                self._slow.add(link.endpoint)
+            self._dials.pop(link.endpoint, None)
+            link.close()
+            self._on_silence(link.endpoint, event.detail or event.kind.value)
+            self._owner.on_seed(link.endpoint, event)
+            return
+        if self._is_aside(link):
+            self._let_go(link)
+            return
+        if was_open:
+            reason = f"{event.kind.value}{': ' if event.detail else ''}{event.detail}"
+            self._publish(LinkDown(self._loop.time(), link.peer, link.channel.value, link.endpoint, reason, dropped))
+            self._owner.on_links_changed()
+            self._owner.on_link_lost(link.peer, reason)
+        if link.kept:
+            if event.kind is EventKind.REFUSED and len(self._wanted) >= LARGE_MEMBERS:
+                link.redial_late()  # every member of a large mesh dials this address, and one refusal is proof enough
+            self._owner.on_link_down(link.peer, link.channel, event.detail or event.kind.value)
+        else:
+            self._let_go(link)
+        # A seed loses hundreds of links in a crowd. Its neighbours watch it, and so must a joiner that waits.
+        leaves_to_neighbours = self._is_patient() and not self._greeter.has_feature(NEWCOMER_FEATURE)
+        if link.kept or event.kind is EventKind.REFUSED or (was_open and not leaves_to_neighbours):
+            self._owner.on_evidence(link.peer, event)  # else a probe waited in vain for a link of its own, and tells so
+
+    def _end_turn(self, node: str) -> None:
+        self._paced.discard(node)
+        if node in self._pacer:
+            self._pacer.done(node)
+            self._owner.on_links_changed()
+
+    def _on_silence(self, endpoint: str, why: str) -> None:
+        """Tell of it once, and not with every attempt."""
+        if self._silent.pop(endpoint, "") != why:
+            self._publish(DialFailed(self._loop.time(), endpoint, why))
+        if len(self._silent) >= _SILENT_MAX:
+            del self._silent[next(iter(self._silent))]
+        self._silent[endpoint] = why
+
+    def on_link_batch(self, link: Link, batch: Batch) -> None:
+        """Nodes answer on their own links: nothing that comes back here was asked for, so it is dropped."""
+
+    def _is_aside(self, link: Link) -> bool:
+        return self._asides.get((link.peer, link.channel)) is link
+
+    def _close_asides(self, node: str) -> None:
+        for channel in CONTROL_CHANNELS:
+            link = self._asides.pop((node, channel), None)
+            if link is not None:
+                link.close()
+
+    def _pass(self, link: Link) -> None:
+        self._passing[link] = -1
+        if self._sweeper is None:
+            self._sweeper = self._loop.call_later(_PASSING_S, self._sweep)
+
+    def _sweep(self) -> None:
+        """Close the links that nobody has used since the last look. A crowd looks less often: it would dial again."""
+        self._sweeper = None
+        self._skipped_sweeps = (self._skipped_sweeps + 1) % CROWD_PATIENCE if self._is_patient() else 0
+        for link, sent_before in [] if self._skipped_sweeps else list(self._passing.items()):
+            sent = -1 if link.connection is None else link.connection.stats().messages_sent
+            if link.connection is not None and sent == sent_before:
+                self._let_go(link, "not needed")
+                self._owner.on_links_changed()
+            else:
+                self._passing[link] = sent
+        if self._passing:
+            self._sweeper = self._loop.call_later(_PASSING_S, self._sweep)
+
+    def _let_go(self, link: Link, goodbye: str = "") -> None:
+        self._passing.pop(link, None)
+        if self._is_aside(link):
+            del self._asides[link.peer, link.channel]
+            link.close()
+        if self._links.get((link.peer, link.channel)) is link:
+            del self._links[link.peer, link.channel]
+            link.close(goodbye)
+
+    def _compare(self, identity: Identity, theirs: str) -> None:
+        if theirs and theirs != self._greeter.fingerprint:
+            self._publish(SettingsDiffer(self._loop.time(), identity.node, theirs, self._greeter.fingerprint))

@@ -1,0 +1,762 @@
+"""The control plane: drives the pure cores and owns the `coordination` and `gossip` channels. It never runs user code.
+
+Its driver is the same for every core (`fdn.runtime.loops.pump`); here is what the cores of membership ask for, and how
+one core's effects are another's inputs. It publishes immutable views of the cluster, and watches over the data plane.
+"""
+
+import asyncio
+import functools
+import logging
+import random
+from collections.abc import Callable, Collection
+from typing import Any, assert_never
+
+import msgspec
+
+from fdn.runtime.control.broadcasting import BROADCAST, Broadcasting
+from fdn.runtime.control.control_bulk import BULK, BULK_FEATURE, ControlBulk
+from fdn.runtime.control.control_interface import ControlLayer, ControlPlaneStats, DataPlaneSide, TopologyDecider
+from fdn.runtime.control.control_links import DIRECT_FEATURE, NEWCOMER_FEATURE, ControlLinks
+from fdn.runtime.control.control_requests import ControlRequests
+from fdn.runtime.control.member_sender import MemberSender
+from fdn.runtime.data.route_driver import RELAY, RELAY_FEATURE, RouteDriver
+from fdn.runtime.diagnostics import facts
+from fdn.runtime.diagnostics.stall_watch import LoopStall
+from fdn.runtime.links.greeting import Greeter
+from fdn.runtime.links.link import Link
+from fdn.runtime.links.sessions import Session
+from fdn.runtime.loops.pump import CorePump, Driven
+from fdn.runtime.membership.admitting import RECORDS, SWIM, Admitting
+from fdn.runtime.membership.advising import Advising
+from fdn.runtime.membership.cluster_view import DecodedRecords, make_view
+from fdn.runtime.membership.duplicates import DuplicateWatch, lives_elsewhere
+from fdn.runtime.membership.joiner import Joiner
+from fdn.runtime.membership.member_claims import (
+    claim_of,
+    is_live,
+    is_ours_to_tell,
+    is_restarted,
+    log_refutation,
+    name_objection,
+)
+from fdn.runtime.membership.member_facts import clashes, fact_of
+from fdn.runtime.membership.overlays import OVERLAY, OVERLAY_FEATURE, Overlays
+from fdn.runtime.membership.own_record import OwnRecord
+from fdn.runtime.membership.sides import CutOffNotices
+from fdn.runtime.membership.view import EMPTY_VIEW, NodeRecord, Standing, View
+from fdn.runtime.membership.view_pacer import ViewPacer
+from fdn.settings import Settings
+from fdn.topologies import records, relay, swim, switching
+from fdn.topologies.anti_entropy import Message as RecordsMessage
+from fdn.topologies.errors import RemoteProtocolError
+from fdn.topologies.identity import NodeId
+from fdn.topologies.sizes import LARGE_MEMBERS
+from fdn.topologies.swim.messages import Gossip, PushPull
+from fdn.transports.channel import Channel
+from fdn.transports.transport import ConnectionEvent, EventKind, Transport
+from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.handshake import Hello, Identity, Refused, RefusedCode
+
+__all__ = ("ControlPlane", "features")
+
+_log = logging.getLogger("fdn.runtime.control_plane")
+_EVIDENCE = {
+    EventKind.CLOSED: swim.EvidenceKind.CLOSED,
+    EventKind.REFUSED: swim.EvidenceKind.REFUSED,
+    EventKind.UNREACHABLE: swim.EvidenceKind.UNREACHABLE,
+    EventKind.FAILED: swim.EvidenceKind.UNREACHABLE,
+}
+_RECORDS_SLACK_S = 1.0  # for which an anti-entropy round waits for the timer of a probe
+_CHORES_WAIT_S = 2.0  # after a death on a starved machine, until anti-entropy and dials to the dead go on
+_READ_S_MAX = 0.1  # for what has come while this loop stood still, before anybody is accused
+_encode = msgspec.msgpack.Encoder().encode
+
+
+def features(settings: Settings) -> tuple[str, ...]:
+    """What HELLO and WELCOME of this plane say that we speak."""
+    always = (BULK_FEATURE, OVERLAY_FEATURE, DIRECT_FEATURE)
+    return (*always, RELAY_FEATURE) if settings.relay.enabled else always
+
+
+class ControlPlane:
+    """See the module. All methods belong to the control plane's loop.
+
+    Args:
+        identity: Who we are; the endpoints are filled in by `start`.
+        greeter: Its objection to a HELLO is replaced with ours.
+        is_overloaded: Returns whether the machine has far too few processors just now.
+
+    Attributes:
+        layers: The layers above this plane, in the order in which they get views and messages.
+        decider: Has a majority agree on a value; the default reports that the cluster has no consensus.
+    """
+
+    def __init__(
+        self,
+        *,
+        transport: Transport,
+        settings: Settings,
+        identity: Identity,
+        greeter: Greeter,
+        loop: asyncio.AbstractEventLoop,
+        rng: random.Random,
+        data_side: DataPlaneSide,
+        is_overloaded: Callable[[], bool] = bool,
+    ) -> None:
+        self._is_overloaded = is_overloaded
+        self._transport = transport
+        self._settings = settings
+        self._identity = identity
+        self._greeter = greeter
+        self._loop = loop
+        self._rng = rng
+        self._data_side = data_side
+        self._pump = CorePump(loop, self._settle)
+        self._views = ViewPacer(self._pump, self._publish_view, data_side.fact, self._is_starved_now)
+        self.fact = self.tell = self._views.tell  # publishes a fact on the user's loop
+        self.links = ControlLinks(
+            transport=transport,
+            greeter=greeter,
+            settings=settings.links,
+            loop=loop,
+            rng=rng,
+            publish=self.fact,
+            owner=self,
+            is_patient=self._is_patient,
+        )
+        make_link = functools.partial(Link, transport=transport, settings=settings.links, loop=loop, rng=rng)
+        self.duplicates = DuplicateWatch(greeter, loop, make_link)
+        self.requests = ControlRequests(identity.node, loop, rng.getrandbits(63), self._send_request)
+        self.bulk = ControlBulk(self.links, loop, rng.getrandbits(63), self._on_bulk, endpoint_of=self._gossip_endpoint)
+        self.overlays: Overlays | None = None
+        self.advising: Advising | None = None
+        self._broadcasting: Broadcasting | None = None
+        self._admitting: Admitting | None = None
+        self._encoded: tuple[swim.Message | None, bytes] = None, b""  # the joiners of a batch get the same member list
+        self._neighbours: frozenset[NodeId] | None = None  # None: all members
+        self._swim: swim.Swim | None = None
+        self._claims: dict[NodeId, swim.MemberClaim] = {}  # what we believe of the others
+        self._records: records.Records | None = None
+        self._decoded = DecodedRecords(lambda node: None if self._records is None else self._records.get(node))
+        self._driven: dict[str, Driven[Any]] = {}
+        self._own = OwnRecord(settings.data, loop, data_side, self._publish_record, adapts=settings.adapts_topology)
+        self.layers: list[ControlLayer] = []
+        self.decider: TopologyDecider = lambda key, value, timeout_s, done: done(0, "")
+        sender = MemberSender(self._claims, self.links, self.bulk)
+        self.send, self.send_core = sender.send, sender.send_core
+        self._joiner = Joiner(
+            identity.node, settings, self._claims, self._pump, self.links.dial, self.record_version, self._is_seed_slow
+        )
+        self.routes = RouteDriver(self._claims, self._pump, self.send_core, self._on_route_changed)
+        self.join, self.found, self.wait_settled = self._joiner.join, self._joiner.found, self._joiner.wait_settled
+        self.seeds = self._joiner.seeds
+        self.next_view = self._views.next_view
+        self._view = EMPTY_VIEW
+        self._changed: dict[NodeId, None] | None = None  # the members that differ from that view; None: any
+        self._cut_off = CutOffNotices(lambda: self.links.send_clients(Envelope(Kind.CORE, "fdn.cut_off")))
+        self._malformed = self._unknown_kinds = 0
+        self._load_due_at = loop.time()
+        self._closed = self._is_in_touch = self._is_newcomer = self._was_overloaded = False
+
+    # -- life
+
+    def start(self, identity: Identity, offers: bytes) -> None:
+        """Begin, once all endpoints are known.
+
+        Args:
+            identity: Complete with endpoints.
+            offers: What this node serves, encoded.
+        """
+        self._identity = identity
+        self._greeter.now_known_as(identity)
+        pace = {"local": swim.SwimSettings.local, "lan": swim.SwimSettings.lan, "wan": swim.SwimSettings.wan}
+        swim_settings = pace[self._settings.pace]()
+        self._ack_timeout_s = swim_settings.ack_timeout_s
+        me = claim_of(identity)
+        node, pump = NodeId(identity.node), self._pump
+        self._own.start(pump.on_other_timer, self._may_rest, self.is_starved)
+        pump.on_wake = self._on_wake
+        self._swim = swim.Swim(me, swim_settings, self._rng, self._is_overloaded)
+        sync = records.RecordsSettings.local() if self._settings.pace == "local" else records.RecordsSettings()
+        self._records = records.Records(node, identity.incarnation[0], sync, self._rng, self.is_starved)
+        self._driven = {
+            SWIM: pump.drive(self._swim, self._on_swim, on_late=self._on_late),
+            RECORDS: pump.drive(self._records, self._on_records, self._set_records_slack),
+        }
+        self._joiner.start(self._rng)
+        self.routes.start(node, self._settings.relay, self._rng, self._is_patient)
+        self._broadcasting = Broadcasting(
+            node, identity.incarnation[0], pump, self.send_core, self._on_broadcast, self._repair
+        )
+        send_whole = functools.partial(self.send_core, is_whole=True)  # after a batch, the seed waits for a processor
+        self._admitting = Admitting(self._claims, self._records, send_whole, self._broadcast_on_tree)
+        self.overlays = Overlays(me=me, settings=self._settings, links=self.links, pump=pump, rng=self._rng, owner=self)
+        self.advising = Advising(
+            self.overlays, pump, self._settings.overlay, self._swim.least_rtt_s, self.fact, self._is_patient
+        )
+        self._own.offer(offers, draining=False)
+        self._on_wake()
+
+    def offer(self, offers: bytes, draining: bool) -> None:
+        """Tell the cluster what this node serves from now on."""
+        self._own.offer(offers, draining)
+
+    def stand(self, standing: Standing) -> None:
+        """Tell the cluster, and whoever greets us, of our part in consensus."""
+        self._greeter.cluster_id = standing.cluster_id
+        self._own.stand(standing)
+
+    def publish_part(self, name: str, data: bytes) -> None:
+        """Gossip a part's bytes in this node's record."""
+        self._own.set_part(name, data)
+
+    def broadcast(self, protocol: str, body: bytes, wanted_by: Collection[str] | None = None) -> None:
+        """Send a layer's message to these members at least, or to all; where links are few, along a tree. Some may miss
+        it.
+        """
+        if not self._broadcast_on_tree(protocol, body):
+            for node in self._claims if wanted_by is None else wanted_by:
+                self.send_core(NodeId(node), protocol, body)
+
+    def is_crowded(self) -> bool:
+        """Whether many members have arrived recently, so that all members are slow."""
+        return self._swim is not None and self._swim.is_crowded(self._loop.time())
+
+    def is_starved(self) -> bool:
+        """Whether this machine has lacked processors recently."""
+        return self._swim is not None and self._swim.is_starved(self._loop.time())
+
+    def _is_starved_now(self) -> bool:
+        return self._was_overloaded and self.is_starved()
+
+    def _is_seed_slow(self) -> bool:
+        return self.is_starved() or self.is_crowded()
+
+    def _may_rest(self) -> bool:
+        return len(self._claims) >= LARGE_MEMBERS or self._is_seed_slow()
+
+    def _is_patient(self) -> bool:
+        return self._swim is not None and self._swim.is_patient(self._loop.time())
+
+    def is_well(self) -> bool:
+        """Whether the user's loop turns, or has not stood for long."""
+        return self._own.is_well
+
+    @property
+    def stalls(self) -> list[LoopStall]:
+        """The latest blocks of the user's loop, oldest first."""
+        return list(self._own.watch.stalls)
+
+    def send_clients_away(self) -> None:
+        """Tell clients that this node will stop; each goes elsewhere once it has its answers. Spec: section 5."""
+        self.links.send_clients(Envelope(Kind.CORE, "fdn.draining"))
+
+    def leave(self, reason: str) -> None:
+        """Say goodbye to the cluster. What was sent still has to leave the sockets: `close` with a goodbye sees to
+        it.
+        """
+        if self._swim is not None and self.duplicates.conflict is None:  # a duplicate must not speak for the member
+            self._feed(SWIM, swim.LeaveCluster(reason))
+            self._broadcast_claim(self._swim.me)
+
+    async def close(self, goodbye: str) -> None:
+        """Stop everything and release the sockets. Idempotent."""
+        self._closed = True
+        self._own.close()
+        self._views.release_facts()
+        self._pump.close()
+        self._joiner.close()
+        await self.requests.close()
+        self.bulk.close()
+        self.duplicates.close()
+        self.links.close(goodbye)
+        await self._transport.close()
+
+    # -- what others ask
+
+    def view(self) -> View:
+        """The cluster as of now, round trips included, for which alone no new view is published."""
+        return self._make_view()
+
+    def round_trips(self) -> tuple[dict[str, float], float]:
+        """Return the smoothed round trip to each probed member by name, and a probe's time limit, in seconds."""
+        assert self._swim is not None
+        alive = (it for it in self._view.members.values() if it.status == "alive")
+        measured = ((it.name, self._swim.rtt_s(NodeId(it.node))) for it in alive)
+        return {name: rtt_s for name, rtt_s in measured if rtt_s is not None}, self._ack_timeout_s
+
+    @property
+    def last_view(self) -> View:
+        """The newest view that was made. Any thread may read it."""
+        return self._view
+
+    @property
+    def node(self) -> str:
+        """Our node id."""
+        return self._identity.node
+
+    def record_version(self, node: str) -> tuple[int, int] | None:
+        """The version of a node's record that we hold; None if we hold none."""
+        record = None if self._records is None else self._records.get(NodeId(node))
+        return None if record is None else record.version
+
+    async def ask(self, node: str, request: str, payload: Any, timeout_s: float) -> Any:
+        """Ask a member's control plane, or our own.
+
+        Raises:
+            As `ControlRequests.request`.
+        """
+        if node == self._identity.node:
+            return await self.requests.answer_here(request, payload)
+        return await self.requests.request(node, request, payload, timeout_s)
+
+    async def ping(self, node: str, channel: Channel, timeout_s: float) -> None:
+        """Return when a member's control plane has answered on `coordination` or `gossip`.
+
+        Raises:
+            As `ControlRequests.request`.
+        """
+        if node != self._identity.node:
+            await self.requests.request(node, "fdn.node.ping", None, timeout_s, channel)
+
+    def where(self) -> str:
+        """Which code holds the user's loop right now, for people."""
+        return self._data_side.where()
+
+    def gone_s(self) -> dict[str, float]:
+        """Seconds since each remembered member died or left, by node id."""
+        assert self._swim is not None
+        claims = self._swim.members(self._loop.time())
+        return {node: claim.age_s for node, claim in claims.items() if not is_live(claim)}
+
+    def why(self, node: str) -> list[tuple[float, swim.Statement]]:
+        """What led to what we believe of another member, oldest first, each with its age in seconds."""
+        assert self._swim is not None
+        now = self._loop.time()
+        return [(now - said.at, said) for said in self._swim.why(NodeId(node))]
+
+    def stats(self) -> ControlPlaneStats:
+        assert self._swim is not None
+        assert self._records is not None
+        assert self.overlays is not None
+        assert self._broadcasting is not None
+        return ControlPlaneStats(
+            swim=self._swim.stats(),
+            records=self._records.stats(),
+            bulk=self.bulk.stats(),
+            relay=None if self.routes.core is None else self.routes.core.stats(),
+            topology=self.overlays.stats(),
+            broadcasts=self._broadcasting.stats(),
+            sessions=self.links.session_stats(),
+            listeners=self.links.listener_stats(),
+            links=self.links.link_stats(),
+            unsent=self.links.unsent,
+            malformed=self._malformed,
+            unknown_kinds=self._unknown_kinds,
+            data_lag_s=self._own.lag_s,
+            data_lag_worst_s=self._own.watch.worst_lag_s,
+        )
+
+    def object_to(self, hello: Hello) -> Refused | None:
+        """Why a HELLO that is otherwise good is not welcome: our goodbye, or a name that somebody living has."""
+        if self._swim is None or self._closed:
+            return Refused(RefusedCode.LEAVING, f"node {self._identity.name!r} is not ready", retry=True)
+        if self._swim.me.status is swim.Status.LEFT:
+            return Refused(RefusedCode.LEAVING, f"node {self._identity.name!r} is leaving", retry=True)
+        them = hello.identity
+        if refused := self.duplicates.objection(hello, self._claims.get(NodeId(them.node))):
+            # The member may have moved: a probe of its former address settles that soon.
+            self._feed(SWIM, swim.Evidence(NodeId(them.node), swim.EvidenceKind.CLOSED, "its id dials from elsewhere"))
+            return refused
+        return name_objection(hello, (self._swim.me, *self._claims.values(), *self._swim.waiting.values()))
+
+    def on_beat(self) -> None:
+        """The user's loop has answered."""
+        self._own.on_beat()
+
+    def decide(self, key: str, value: str, timeout_s: float, done: Callable[[int, str], None]) -> None:
+        """Have a majority agree on a value; see `TopologyDecider`."""
+        self.decider(key, value, timeout_s, done)
+
+    def pin(self, nodes: Collection[str]) -> None:
+        """Keep direct links to exactly these members, whatever the overlay: voters, say. See `Overlays.pin`."""
+        assert self.overlays is not None
+        self.overlays.pin(nodes)
+
+    # -- the links tell
+
+    def on_met(self, identity: Identity, inbound: bool, is_newcomer: bool = False) -> None:
+        if identity.endpoints and not lives_elsewhere(identity, self._claims.get(NodeId(identity.node))):
+            if self._swim is not None and self._records is not None and self._joiner.is_newcomer:
+                self._swim.is_joining = True
+                if identity.node not in self._claims and (record := self._records.published()) is not None:
+                    self.send_core(NodeId(identity.node), RECORDS, records.encode(record), identity.endpoints)
+            self._feed(SWIM, swim.Met(claim_of(identity), is_newcomer))
+
+    def on_id_taken(self, refused: Refused) -> None:
+        # Without `retry` the refusal is the duplicate's own, and an established member does not give way to it.
+        if refused.retry or self._joiner.is_newcomer:
+            self.duplicates.check(refused.endpoint)
+
+    def on_evidence(self, node: str, event: ConnectionEvent) -> None:
+        claim = self._claims.get(NodeId(node))
+        if claim is None or event.endpoint not in claim.endpoints.values():
+            return  # about an address that the member no longer has
+        self._feed(SWIM, swim.Evidence(NodeId(node), _EVIDENCE[event.kind], event.detail))
+
+    def on_link_lost(self, node: str, why: str) -> None:
+        for layer in self.layers:
+            layer.on_lost(node, why)
+
+    def on_seed(self, endpoint: str, outcome: Identity | Refused | ConnectionEvent) -> None:
+        self._joiner.on_seed(endpoint, outcome)
+
+    def on_link_up(self, node: str, channel: Channel) -> None:
+        if self.overlays is not None and self.links.keeps(node, channel) and self.links.are_open(node):
+            self.overlays.on_link(node, is_up=True)
+        if channel is Channel.GOSSIP and is_live(self._claims.get(NodeId(node))):
+            self._on_within_earshot(NodeId(node))
+
+    def _on_within_earshot(self, peer: NodeId, *, has_records: bool = False) -> None:
+        """A living member can be told things; one that is held dead may have had the link before it refuted that."""
+        self.bulk.on_link_up(peer)
+        if self._neighbours is None or peer in self._neighbours:
+            is_paced = self._neighbours is None and self.links.was_paced(peer)
+            self._feed(RECORDS, records.PeerUp(peer, compares=not (is_paced or has_records)))
+
+    def on_link_down(self, node: str, channel: Channel, why: str) -> None:
+        if self.overlays is not None:
+            self.overlays.on_link(node, is_up=False, why=f"{channel}: {why}")
+        self.routes.on_links(self.links)
+
+    def on_envelope(self, session: Session, envelope: Envelope) -> None:
+        if envelope.kind == Kind.CORE and not session.is_client:
+            self._on_core(session, envelope)
+        elif not self.requests.on_envelope(session, envelope):
+            self._unknown_kinds += 1
+
+    def on_links_changed(self) -> None:
+        was_in_touch, self._is_in_touch = self._is_in_touch, any(map(self.links.leads_to, self._neighbours or ()))
+        if not (was_in_touch and self._is_in_touch):  # with a linked neighbour, no other link shows in a view
+            self._changed = None
+            self._views.request()
+        self.routes.on_links(self.links)
+
+    # -- the driver
+
+    def _on_core(self, session: Session, envelope: Envelope) -> None:
+        sender = NodeId(session.peer)
+        try:
+            if sender == self._identity.node:  # our word to ourselves takes no network; it would be believed
+                raise RemoteProtocolError("the peer claims to be this node")
+            if envelope.to == BULK:
+                self._on_piece(sender, envelope.body)
+            else:
+                self._take_in(sender, envelope.to, envelope.body)
+        except RemoteProtocolError as error:
+            self._on_malformed(sender, error)
+
+    def _on_malformed(self, peer: str, error: RemoteProtocolError) -> None:
+        # One line for the first and then for each doubling: a hostile peer must not be able to fill a disk.
+        self._malformed += 1
+        if self._malformed & (self._malformed - 1) == 0:
+            _log.warning("message from %s dropped: %s", peer, error, extra={"peer": peer})
+
+    def _on_piece(self, sender: NodeId, body: msgspec.Raw) -> None:
+        if not is_live(self._claims.get(sender)):  # nobody would ever tell us to forget what it sends
+            raise RemoteProtocolError(f"bulk from {sender}, which is not a living member")
+        self.bulk.on_message(sender, body)
+
+    def _gossip_endpoint(self, node: str) -> str:
+        claim = self._claims.get(NodeId(node))
+        return claim.endpoints.get(Channel.GOSSIP.value, "") if claim is not None and is_live(claim) else ""
+
+    def _on_bulk(self, sender: str, protocol: str, body: bytearray) -> None:
+        """A message of a core has come in pieces, and is whole."""
+        self._take_in(NodeId(sender), protocol, body)
+
+    def _take_in(self, sender: NodeId, protocol: str, body: msgspec.Raw | bytearray) -> None:
+        if protocol == SWIM:
+            message = swim.decode(body)
+            self._feed(SWIM, swim.Received(sender, message))
+            if isinstance(message, PushPull):
+                self._joiner.on_member_list(sender, [claim.subject for claim in message.claims])
+                self._pump.run(lambda: None)  # ends the joining
+        elif protocol == RECORDS:
+            self._on_records_message(sender, records.decode(body))
+        elif protocol == RELAY and self.routes.core is not None and is_live(self._claims.get(sender)):
+            self.routes.feed(relay.Received(sender, relay.decode(body)))
+        elif protocol == OVERLAY and self.overlays is not None:
+            self.overlays.on_message(sender, switching.decode(body))
+        elif protocol == BROADCAST and self._broadcasting is not None:
+            self._broadcasting.on_message(sender, body)
+        elif not self._pass_to_layers(sender, protocol, body):
+            self._unknown_kinds += 1
+
+    def _on_records_message(self, sender: NodeId, message: RecordsMessage) -> None:
+        if self._swim is None or self._admitting is None or sender not in self._swim.waiting:
+            self._feed(RECORDS, records.RecordReceived(sender, message, passes_on=True))
+        else:
+            self._admitting.hold(sender, message, self._swim.waiting)
+
+    def _end_joining(self) -> None:
+        if self._swim is not None and self.overlays is not None and not self._joiner.is_newcomer:
+            self._swim.is_joining = False
+            self.overlays.on_joined()
+
+    def _pass_to_layers(self, sender: NodeId, protocol: str, body: msgspec.Raw | bytearray) -> bool:
+        for layer in self.layers:  # noqa: SIM110  # a generator would cost every Raft message more
+            if layer.on_message(sender, protocol, body):
+                return True
+        return False
+
+    def _feed(self, core: str, message: Any) -> None:
+        """Hand an input to one of the cores, if we run it."""
+        driven = self._driven.get(core)
+        if driven is not None:
+            driven.feed(message)
+
+    def _settle(self) -> None:
+        """All cores have done what followed from an input."""
+        if self._joiner.is_newcomer != self._is_newcomer:
+            self._is_newcomer = not self._is_newcomer
+            self._greeter.set_feature(NEWCOMER_FEATURE, self._is_newcomer)
+        if self._swim is not None and self._swim.is_joining:
+            self._end_joining()
+        self._views.publish_if_due(len(self._claims))
+        self._joiner.check_settled()
+
+    def _publish_view(self) -> None:
+        if self.overlays is not None:
+            self.overlays.grow(self._decoded.adapts)
+        view = self._make_view()
+        self._cut_off.on_view(view)
+        self._data_side.view_changed(view)
+        for layer in self.layers:
+            layer.on_view(view)
+
+    def _on_wake(self) -> None:
+        self._own.on_wake()
+        if (now := self._loop.time()) >= self._load_due_at:
+            self._load_due_at = now + self._ack_timeout_s
+            was_overloaded, self._was_overloaded = self._was_overloaded, self._is_overloaded()
+            if was_overloaded and self._was_overloaded:  # one look may meet timers that fire together
+                self._feed(SWIM, swim.Starved())
+
+    def _on_late(self, lag_s: float) -> float:
+        self._driven[SWIM].feed_now(swim.Late(lag_s))  # before what has come: it begins its probes again with that
+        return min(lag_s, _READ_S_MAX)
+
+    def _on_swim(self, effect: swim.Effect) -> None:
+        match effect:
+            case swim.Send(peer, message):
+                if message is not self._encoded[0]:
+                    self._encoded = message, swim.encode(message)
+                is_joiner = self._admitting is not None and self._admitting.is_recent(peer, self._loop.time())
+                self.send_core(peer, SWIM, self._encoded[1], is_whole=is_joiner)
+            case swim.Admitted():
+                self._on_admitted(effect)
+            case swim.MemberChanged():
+                self._on_member_changed(effect)
+            case swim.Refuted(me, heard, sender):
+                self._identity = msgspec.structs.replace(self._identity, incarnation=me.incarnation)
+                self._greeter.now_known_as(self._identity)
+                self._views.is_stale = True
+                log_refutation(heard, sender, me.subject, self.name_of)
+                if not self.is_crowded():  # otherwise gossip carries many refutations in one message
+                    self._broadcast_claim(me)
+            case _:
+                assert_never(effect)
+
+    def _on_admitted(self, batch: swim.Admitted) -> None:
+        assert self._admitting is not None
+        assert self.overlays is not None
+        for change in batch.changes:
+            self._on_member_changed(change, is_batched=True)
+        for held in self._admitting.release(batch.joiners):
+            self._driven[RECORDS].feed_now(held)
+        self.overlays.on_admitted(batch.joiners, self._decoded.adapts)
+        self._admitting.on_admitted(batch.joiners, self._loop.time())
+        for joiner in batch.joiners:
+            if self.links.is_open(joiner, Channel.GOSSIP):
+                self._on_within_earshot(joiner, has_records=True)
+
+    def _set_records_slack(self) -> None:
+        is_urgent = self._records is None or self._records.has_batch or len(self._claims) < LARGE_MEMBERS
+        if driven := self._driven.get(RECORDS):
+            driven.slack_s = 0.0 if is_urgent else _RECORDS_SLACK_S
+
+    def _on_records(self, effect: records.RecordsEffect) -> None:
+        match effect:
+            case records.RecordSend(peer, message):
+                self.send_core(peer, RECORDS, records.encode(message))
+            case records.RecordPublished(message):
+                assert self._broadcasting is not None
+                if self.is_crowded():
+                    self._feed(RECORDS, records.PassOn(NodeId(self.node)))
+                else:
+                    self._broadcasting.broadcast(RECORDS, records.encode(message))
+            case records.RecordChanged(owner):
+                self._note_changed(owner)
+                self._on_news()
+            case _:
+                assert_never(effect)
+
+    def _on_member_changed(self, change: swim.MemberChanged, *, is_batched: bool = False) -> None:
+        self._note_changed(change.subject)
+        if change.after is None:
+            self._changed = None
+            self._claims.pop(change.subject, None)
+            self._decoded.forget(change.subject)
+        else:
+            self._claims[change.subject] = change.after
+        assert self.overlays is not None
+        is_joining = self._swim is not None and self._swim.is_joining
+        self.overlays.on_member_changed(change, waits=is_joining or is_batched)
+        self._on_news()
+        self._joiner.on_member_changed(change)
+        self._publish_change(change)
+        if is_live(change.after) and not is_live(change.before):
+            alive = records.PeerAlive(change.subject, is_restarted(change))
+            if is_batched:  # its record follows within this step
+                self._driven[RECORDS].feed_now(alive)
+            else:
+                self._feed(RECORDS, alive)
+                if self.links.is_open(change.subject, Channel.GOSSIP):
+                    self._on_within_earshot(change.subject)
+        if is_ours_to_tell(change, NodeId(self._identity.node)) and not self._is_left_to_gossip():
+            self._broadcast_claim(change.after)
+        if not is_live(change.after):
+            for layer in self.layers:
+                layer.on_lost(change.subject, "membership has given it up")
+            self.bulk.on_gone(change.subject)
+            self.requests.on_gone(change.subject)
+            self._feed(RECORDS, records.PeerGone(change.subject))
+            self.routes.feed(relay.PeerGone(change.subject))
+            if self._is_starved_now():  # the news of further deaths needs the processors more
+                self._driven[RECORDS].waits_until = self._joiner.driven.waits_until = change.at + _CHORES_WAIT_S
+
+    def _is_left_to_gossip(self) -> bool:
+        """Whether an accusation needs no broadcast. In a large cluster, gossip carries many in one message."""
+        assert self._swim is not None
+        return self._swim.stats().members >= LARGE_MEMBERS
+
+    def _send_request(self, node: str, envelope: Envelope, channel: Channel) -> bool:
+        claim = self._claims.get(NodeId(node))
+        endpoint = ""
+        if claim is not None and self._neighbours is not None:  # in a full mesh there is a link, or it is down
+            endpoint = claim.endpoints.get(channel.value, "")
+        return self.links.send(node, channel, envelope, endpoint)
+
+    # -- the overlay, and what is broadcast over it
+
+    def on_neighbours(self) -> None:
+        assert self.overlays is not None
+        assert self._broadcasting is not None
+        former, self._neighbours = self._neighbours, self.overlays.neighbours
+        if former != self._neighbours:
+            self._changed = None
+            self._feed(SWIM, swim.Neighbours(self._neighbours))
+            self._feed(RECORDS, records.Broadcasts(self._neighbours is not None))
+            for node in self._claims:
+                was, is_one = (peers is None or node in peers for peers in (former, self._neighbours))
+                if was and not is_one:
+                    self._feed(RECORDS, records.PeerDown(node))
+                elif is_one and not was and self.links.is_open(node, Channel.GOSSIP) and is_live(self._claims[node]):
+                    self._feed(RECORDS, records.PeerUp(node))
+            self.on_links_changed()
+        self._views.is_stale = True
+        if self._broadcasting.neighbours(self.overlays.broadcast_peers):
+            self._introduce_us()
+
+    def _on_news(self) -> None:
+        if self.advising is not None:
+            self.advising.on_news()
+
+    def _introduce_us(self) -> None:
+        """We have somebody to tell at last."""
+        assert self._swim is not None
+        assert self._records is not None
+        assert self._broadcasting is not None
+        if self.is_crowded():  # the neighbours pass our claim and our record on, together with others
+            return
+        self._broadcast_claim(self._swim.me)
+        published = self._records.published()
+        if published is not None:
+            self._broadcasting.broadcast(RECORDS, records.encode(published))
+
+    def _broadcast_claim(self, claim: swim.MemberClaim | None) -> None:
+        if claim is not None:
+            self._broadcast_on_tree(SWIM, swim.encode(Gossip((claim,))))
+
+    def _broadcast_on_tree(self, protocol: str, body: bytes) -> bool:
+        """Return False in a full mesh, which has no tree."""
+        if self._neighbours is None or self._broadcasting is None:
+            return False
+        self._broadcasting.broadcast(protocol, body)
+        return True
+
+    def _on_broadcast(self, root: NodeId, protocol: str, body: msgspec.Raw) -> None:
+        try:
+            if protocol == SWIM:
+                self._feed(SWIM, swim.Told(swim.decode(body).claims))
+            elif protocol == RECORDS:
+                self._feed(RECORDS, records.RecordReceived(root, records.decode(body)))
+            elif not self._pass_to_layers(root, protocol, body):
+                self._unknown_kinds += 1
+        except RemoteProtocolError as error:
+            self._on_malformed(root, error)
+
+    def _repair(self, peer: NodeId) -> None:
+        """A neighbour holds a broadcast that did not come: most are records, and what else is missing is gossiped."""
+        if self._neighbours is not None and peer in self._neighbours:
+            self._feed(RECORDS, records.PeerUp(peer))
+
+    def name_of(self, node: str) -> str:
+        """A member's name; the id of one that is none."""
+        if node == self._identity.node:
+            return self._identity.name
+        return self._claims[NodeId(node)].name if node in self._claims else node
+
+    # -- records, views and facts
+
+    def _on_route_changed(self, fact: facts.RouteChanged) -> None:
+        self._note_changed(NodeId(fact.node))
+        self.fact(fact)
+
+    def _note_changed(self, node: NodeId) -> None:
+        self._views.is_stale = True
+        if self._changed is not None:
+            self._changed[node] = None
+
+    def _publish_record(self, record: NodeRecord) -> None:
+        if self._records is not None:
+            self._feed(RECORDS, records.Publish(_encode(record)))
+            self._views.request()
+
+    def _make_view(self) -> View:
+        assert self._swim is not None
+        changed, self._changed = self._changed, dict.fromkeys(self._neighbours or ())  # their round trips vary
+        self._view = make_view(
+            self._swim.me,
+            self._claims.values(),
+            records=self._decoded,
+            rtt_s=self._swim.rtt_s,
+            is_linked=self.links.leads_to,
+            neighbours=self._neighbours,
+            broadcast_peers=frozenset() if self.overlays is None else self.overlays.broadcast_peers,
+            routes={} if self.routes.core is None else self.routes.core.routes(),
+            former=self._view,
+            direct_max=(self.overlays or EMPTY_VIEW).direct_max,
+            changed=None if changed is None else filter(None, map(self._claims.get, changed)),
+        )
+        return self._view
+
+    def _publish_change(self, change: swim.MemberChanged) -> None:
+        assert self._swim is not None
+        fact = fact_of(change)
+        if fact is not None and change.after is not None:
+            if change.after.status is swim.Status.ALIVE:
+                for clash in clashes(change.after, (self._swim.me, *self._claims.values()), change.at):
+                    self.fact(clash)
+            self.fact(fact)

@@ -1,0 +1,274 @@
+"""Calls on the coordination channel: what nodes and clients ask of a node itself, answered without the user's loop.
+
+`fdn members`, `fdn info`, pings and the like keep working while the user's code is stuck.
+"""
+
+import asyncio
+import collections
+import contextvars
+import inspect
+import logging
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any
+
+import msgspec
+
+from fdn.errors import (
+    BadRequest,
+    DeadlineExceeded,
+    Denied,
+    Error,
+    NotFound,
+    Overloaded,
+    Unreachable,
+    from_wire,
+    to_wire,
+)
+from fdn.runtime.links.sessions import Session
+from fdn.transports.channel import Channel
+from fdn.transports.errors import OversizedEnvelope
+from fdn.transports.wire.envelope import Envelope, Kind
+
+__all__ = ("Answer", "ControlRequests", "asking", "decode_answer")
+
+Answer = Callable[[Any], Any | Awaitable[Any]]
+asking: contextvars.ContextVar[bytes | str] = contextvars.ContextVar("asking", default="")
+"""Who asks what is being answered, in answers that wait: `Session.owner`, or empty for this node itself."""
+
+_log = logging.getLogger("fdn.runtime.control_requests")
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder().decode
+_REQUEST_BYTES_MAX = 2 * 1024 * 1024  # twice what the log takes; reading more would keep heartbeats waiting
+_ANSWERING_MAX = 4096  # requests being answered at once, watches among them; further ones are refused
+_LAST_WORDS_S = 1.0
+
+
+class ControlRequests:
+    """Both directions: answers to others, and requests of our own.
+
+    Args:
+        node: Our node id, for errors.
+        send: Sends an envelope to a node on coordination or gossip; False if there is no way.
+
+    Attributes:
+        answers: What is answered, by name.
+        find_answer: Looks up a name that `answers` lacks.
+        hooks: Callbacks by request, which get the caller's id before the request is answered.
+        is_closed: Whether `close` was called.
+        object_to: Why a session may not ask this with that payload, None if it may. Without it everybody may.
+        object_to_answer: Why it may not be told the answer, for which it may have waited for long.
+    """
+
+    def __init__(
+        self, node: str, loop: asyncio.AbstractEventLoop, first_id: int, send: Callable[[str, Envelope, Channel], bool]
+    ) -> None:
+        self._node = node
+        self._loop = loop
+        self._next_id = first_id
+        self._send = send
+        self._pending: dict[int, tuple[str, asyncio.Future[Any]]] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._of_owner: collections.Counter[bytes | str] = collections.Counter()  # of those, by `Session.owner`
+        self.is_closed = False
+        self.answers: dict[str, Answer] = {}
+        self.find_answer: Callable[[str], Answer | None] = lambda name: None
+        self.hooks: dict[str, Callable[[str], None]] = {}
+        self.object_to: Callable[[Session, str, Any], Denied | None] | None = None
+        self.object_to_answer: Callable[[Session, str, Any], Denied | None] = lambda session, request, payload: None
+
+    async def request(
+        self, node: str, target: str, payload: Any, timeout_s: float, channel: Channel = Channel.COORDINATION
+    ) -> Any:
+        """Ask another node.
+
+        Raises:
+            Unreachable: There is no link to it.
+            DeadlineExceeded: No answer in time, or none to come: the node is gone. It may have done it.
+            Error: As the node answered.
+        """
+        return decode_answer(
+            await self.request_encoded(node, target, msgspec.Raw(_encode(payload)), timeout_s, channel)
+        )
+
+    async def request_encoded(
+        self, node: str, target: str, body: msgspec.Raw, timeout_s: float, channel: Channel = Channel.COORDINATION
+    ) -> msgspec.Raw:
+        """Ask any member, this node included, and return the encoded answer. Raises the errors of `request`."""
+        self._next_id = (self._next_id + 1) & 0xFFFF_FFFF_FFFF_FFFF
+        call_id = self._next_id
+        future: asyncio.Future[msgspec.Raw] = self._loop.create_future()
+        try:
+            if node == self._node:
+                async with asyncio.timeout(timeout_s):
+                    return await self._answer_as_peer(target, body)
+            self._pending[call_id] = (node, future)
+            if not self._send(node, Envelope(Kind.CALL, target, call_id, int(timeout_s * 1000), None, body), channel):
+                raise Unreachable(f"there is no {channel} link to node {node}", hint="`fdn members` shows its state")
+            async with asyncio.timeout(timeout_s):
+                return await future
+        except DeadlineExceeded:
+            raise  # the answer; or there will be none
+        except TimeoutError as error:
+            raise DeadlineExceeded(f"node {node} did not answer {target} within {timeout_s:g} s") from error
+        finally:
+            self._pending.pop(call_id, None)
+
+    def on_gone(self, node: str) -> None:
+        """A member is dead or has left: once its last words have had time to arrive, nobody waits for its answers."""
+        waiting = [future for asked, future in self._pending.values() if asked == node]
+        if waiting:
+            self._loop.call_later(_LAST_WORDS_S, _give_up, node, waiting)
+
+    async def answer_here(self, target: str, payload: Any) -> Any:
+        """What this node itself answers, in the plain values that would cross the network.
+
+        Raises:
+            NotFound: There is no such request.
+        """
+        answer = self.answers.get(target) or self.find_answer(target)
+        if answer is None:
+            raise NotFound(f"there is no request {target!r}")
+        result = answer(payload)
+        return _decode(_encode(await result if inspect.isawaitable(result) else result))
+
+    def on_envelope(self, session: Session, envelope: Envelope) -> bool:
+        """Take a CALL, REPLY or ERROR. Returns False for any other kind."""
+        if envelope.kind == Kind.CALL:
+            self._on_call(session, envelope)
+        elif envelope.kind in (Kind.REPLY, Kind.ERROR):
+            node, future = self._pending.get(envelope.id, ("", None))
+            if future is not None and node == session.peer and not future.done():
+                self._settle(future, envelope)
+        else:
+            return envelope.kind == Kind.CANCEL  # answers here are quick; a late one finds nobody waiting
+        return True
+
+    async def close(self) -> None:
+        """Give up what is being answered, and fail who waits for an answer: nobody is left to hear it."""
+        self.is_closed = True
+        for node, future in self._pending.values():
+            if not future.done():
+                future.set_exception(
+                    Unreachable(f"this node stopped before node {node} had answered", maybe_carried_out=True)
+                )
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    async def _answer_as_peer(self, target: str, body: msgspec.Raw) -> msgspec.Raw:
+        """Answer this node's own request with the bytes or the error that a peer would get."""
+        try:
+            return msgspec.Raw(_encode(await self.answer_here(target, _decode(body))))
+        except Exception as error:
+            raise from_wire(to_wire(error, node=self._node)) from error
+
+    def _settle(self, future: asyncio.Future[Any], envelope: Envelope) -> None:
+        if envelope.kind == Kind.REPLY:
+            future.set_result(envelope.body.copy())
+            return
+        try:
+            future.set_exception(from_wire(decode_answer(envelope.body)))
+        except Error as error:
+            future.set_exception(error)
+
+    def _on_call(self, session: Session, envelope: Envelope) -> None:
+        answer = self.answers.get(envelope.to) or self.find_answer(envelope.to)
+        if answer is None:
+            hint = "services are called on the data channel" if not envelope.to.startswith("fdn.") else ""
+            self._fail(
+                session, envelope.id, NotFound(f"this node does not answer {envelope.to[:200]!r} here", hint=hint)
+            )
+            return
+        if len(self._tasks) >= _ANSWERING_MAX or self._of_owner[session.owner] >= _ANSWERING_MAX // 2:
+            full = Overloaded(
+                f"{len(self._tasks)} requests are being answered, or half that number for one caller", hint="try again"
+            )
+            self._fail(session, envelope.id, full)
+            return
+        if len(envelope.body) > _REQUEST_BYTES_MAX:
+            size = BadRequest(
+                f"a request of {len(envelope.body)} bytes",
+                hint=f"expected at most {_REQUEST_BYTES_MAX}: send less at once",
+            )
+            self._fail(session, envelope.id, size)
+            return
+        try:
+            payload = _decode(envelope.body)
+        except (ValueError, RecursionError) as error:
+            self._fail(session, envelope.id, BadRequest(f"the payload cannot be read: {error}"))
+            return
+        if self.object_to is not None and (denied := self.object_to(session, envelope.to, payload)):
+            self._fail(session, envelope.id, denied)
+            return
+        if envelope.to in self.hooks:
+            self.hooks[envelope.to](session.peer)
+        try:
+            result = answer(payload)
+            if not inspect.isawaitable(result):
+                session.answer(Envelope(Kind.REPLY, "", envelope.id, 0, None, msgspec.Raw(_encode(result))))
+                return
+        except Exception as error:
+            self._fail(session, envelope.id, error)
+            return
+        task = self._loop.create_task(self._answer_later(session, envelope, payload, result))
+        self._tasks.add(task)
+        self._of_owner[session.owner] += 1
+        task.add_done_callback(lambda task: self._done(session.owner, task, result))
+
+    def _done(self, owner: bytes | str, task: "asyncio.Task[None]", result: Awaitable[Any]) -> None:
+        if inspect.iscoroutine(result):
+            result.close()  # a task that is cancelled before its first step never awaits it
+        self._tasks.discard(task)
+        self._of_owner[owner] -= 1
+        if not self._of_owner[owner]:
+            del self._of_owner[owner]
+
+    async def _answer_later(self, session: Session, call: Envelope, payload: Any, result: Awaitable[Any]) -> None:
+        asking.set(session.owner)  # in this task's context alone
+        value = None
+        try:
+            value = await result
+            answer = msgspec.Raw(_encode(value))
+            if denied := self.object_to_answer(session, call.to, payload):
+                raise denied
+            session.answer(Envelope(Kind.REPLY, "", call.id, 0, None, answer))
+        except OversizedEnvelope as misfit:
+            large = BadRequest(
+                f"too much for one answer: {misfit.size} bytes of {misfit.limit}",
+                hint="read less at once; any change that was asked for is made",
+            )
+            if isinstance(value, dict):  # its numbers still tell the caller what was done
+                large.facts = {name: field for name, field in value.items() if isinstance(field, int)}
+            self._fail(session, call.id, large)
+        except Exception as error:
+            self._fail(session, call.id, error)
+
+    def _fail(self, session: Session, call_id: int, error: Exception) -> None:
+        if not isinstance(error, Error):
+            _log.error("answering a request failed", exc_info=error, extra={"peer": session.peer})
+        session.answer(
+            Envelope(Kind.ERROR, "", call_id, 0, None, msgspec.Raw(_encode(to_wire(error, node=self._node))))
+        )
+
+
+def decode_answer(body: msgspec.Raw) -> Any:
+    """Decode the answer to a system request.
+
+    Raises:
+        Error: The answer is not valid MessagePack.
+    """
+    try:
+        return _decode(body)
+    except (ValueError, RecursionError) as error:
+        raise Error(f"the answer cannot be read: {error}") from error
+
+
+def _give_up(node: str, waiting: Iterable[asyncio.Future[Any]]) -> None:
+    for future in waiting:
+        if not future.done():
+            future.set_exception(
+                DeadlineExceeded(
+                    f"node {node} was lost before it answered",
+                    hint="the request may have run: check the state before you retry",
+                )
+            )

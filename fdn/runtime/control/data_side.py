@@ -1,0 +1,146 @@
+"""The control plane's way to the user's loop: views, facts and beats handed over, nothing waited for."""
+
+import asyncio
+import collections
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable
+from typing import Any
+
+from fdn.metrics.frames import current_frames, frame_attribute
+from fdn.metrics.histogram import HistogramMetric
+from fdn.metrics.interpreter import GC
+from fdn.runtime.diagnostics.facts import Fact
+from fdn.runtime.membership.view import View
+
+__all__ = ("LoopSide",)
+
+_FRAMES_SHOWN_MAX = 3
+_CHORES_S = 1.5  # between two calls of `on_beat` on a sleeping loop
+_QUIET_NS = 2_000_000  # processor time between two beats, above which a loop is busy and its lag is measured
+
+
+class LoopSide:
+    """A `DataPlaneSide` for a data plane on an event loop of this process.
+
+    Args:
+        loop: The user's loop.
+        thread_id: The thread that runs it, to name what holds it.
+        on_view: Called there with the newest view, when there is another than the last time.
+        on_fact: Called there with each fact.
+        on_beat: Called there with each beat.
+        has_chores: Returns whether `on_beat` has work even on a sleeping loop. Called on the control plane's thread.
+    """
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        thread_id: int,
+        on_view: Callable[[View], None],
+        on_fact: Callable[[Fact], None],
+        on_beat: Callable[[], None],
+        has_chores: Callable[[], bool] = lambda: True,
+    ) -> None:
+        self._loop = loop
+        self._thread_id = thread_id
+        self._on_view = on_view
+        self._on_fact = on_fact
+        self._on_beat = on_beat
+        self._has_chores = has_chores
+        has_clock = sys.platform == "linux" and thread_id == threading.get_ident()
+        self._cpu_clock = time.pthread_getcpuclockid(thread_id) if has_clock else None
+        self._cpu_ns = 0
+        self._chores_at = 0.0
+        self._posted: collections.deque[tuple[Callable[..., None], tuple[Any, ...]]] = collections.deque()
+        self._is_woken = False
+        self._was_asleep = False
+        self._newest: View | None = None
+        self._taken: View | None = None
+        self.lag = HistogramMetric("fdn_loop_lag_seconds")
+
+    def view_changed(self, view: View) -> None:
+        self._newest = view
+        self._post(self._take_view)
+
+    def fact(self, fact: Fact) -> None:
+        self._post(self._on_fact, fact)
+
+    def beat(self) -> bool:
+        if threading.get_ident() == self._thread_id:  # it would only find out that it is late itself
+            GC.drain()
+            if has_chores := self._has_chores():
+                self._on_beat()
+            return not has_chores
+        now = time.monotonic()
+        if not self._is_asleep():
+            self._chores_at = now + _CHORES_S
+            self._post(self._take_beat, now)
+            return False
+        self.lag.observe(0.0)
+        GC.drain()
+        if now >= self._chores_at and self._has_chores():
+            self._chores_at = now + _CHORES_S
+            self._post(self._on_beat)
+        return True
+
+    def where(self) -> str:
+        """The innermost frames of the user's thread; inside C code, the frame that called it."""
+        frame = current_frames().get(self._thread_id)
+        if frame is None:
+            return "its thread is gone"
+        places: list[str] = []  # `traceback` would read the sources of all callers, while heartbeats wait
+        while frame is not None and len(places) < _FRAMES_SHOWN_MAX:
+            code = frame.f_code
+            places.append(f"{code.co_name} ({os.path.basename(code.co_filename)}:{frame.f_lineno})")
+            frame = frame_attribute(frame, "f_back")
+        return ", called from ".join(places)
+
+    def _is_asleep(self) -> bool:
+        """Return whether the loop waits for events. Only the standard loop on Linux reveals that."""
+        if self._cpu_clock is None or not self._loop.is_running():
+            return False
+        before_ns = self._cpu_ns
+        try:
+            self._cpu_ns = time.clock_gettime_ns(self._cpu_clock)
+        except OSError:  # the thread has just ended
+            return False
+        if self._cpu_ns != before_ns:
+            frame = current_frames().get(self._thread_id) if self._cpu_ns - before_ns < _QUIET_NS else None
+            caller = (
+                frame_attribute(frame, "f_back") if frame is not None and frame.f_code.co_name == "select" else None
+            )
+            self._was_asleep = caller is not None and caller.f_code.co_name == "_run_once"
+        return self._was_asleep
+
+    def _take_beat(self, sent_at: float) -> None:
+        self.lag.observe(time.monotonic() - sent_at)
+        GC.drain()
+        self._on_beat()
+
+    def _take_view(self) -> None:
+        view = self._newest
+        if view is not None and view is not self._taken:  # else a newer one was here already: a busy loop skips some
+            self._taken = view
+            self._on_view(view)
+
+    def _post(self, function: Callable[..., None], *arguments: Any) -> None:
+        """Wake the loop once for a row of calls: each wake-up is a system call, and hands the GIL over."""
+        self._posted.append((function, arguments))
+        if not self._is_woken:
+            self._is_woken = True
+            try:
+                self._loop.call_soon_threadsafe(self._take_posted)
+            except RuntimeError:  # a program forgot to stop its node, and nobody is left to tell
+                self._posted.clear()
+                self._is_woken = False
+
+    def _take_posted(self) -> None:
+        self._is_woken = False
+        for _ in range(len(self._posted)):
+            function, arguments = self._posted.popleft()
+            try:
+                function(*arguments)
+            except Exception as error:  # as the loop treats a callback: the rest of the row still runs
+                self._loop.call_exception_handler({"message": f"{function!r} has failed", "exception": error})

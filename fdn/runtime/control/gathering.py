@@ -1,0 +1,36 @@
+"""Requests that one node answers for the whole cluster, by sending them on to every member with `local` set."""
+
+from typing import Annotated, Any
+
+import msgspec
+
+from fdn.runtime.parts.part import Part
+
+__all__ = ("ClusterQuery", "gather")
+
+
+class ClusterQuery(msgspec.Struct, kw_only=True):
+    """The fields that these requests share.
+
+    Attributes:
+        local: Answer for this node alone, in the form that members exchange.
+        nodes: Names of the members to ask. None asks all members.
+        timeout_s: How long to wait for a member.
+    """
+
+    local: bool = False
+    nodes: list[str] | None = None
+    timeout_s: Annotated[float, msgspec.Meta(gt=0, le=3600)] = 2.0
+
+
+async def gather(part: Part, request: str, query: ClusterQuery, kind: Any) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return each member's answer as a `kind` by name, and the `answered` and `missing` fields of the result."""
+    asked = msgspec.structs.replace(query, local=True, nodes=None)
+    result = await part.ask_all(request, asked, members=query.nodes, timeout_s=query.timeout_s)
+    answers, missing = {}, msgspec.to_builtins(result.missing)
+    for name, answer in result.answers.items():
+        try:
+            answers[name] = msgspec.convert(answer, kind)
+        except msgspec.ValidationError as error:
+            missing[name] = {"reason": "failed", "detail": f"the answer cannot be read: {error}"}
+    return answers, {"answered": list(answers), "missing": missing}

@@ -1,0 +1,65 @@
+"""Sends the control plane's messages by node id, at the endpoints that membership knows."""
+
+from collections.abc import Mapping
+
+import msgspec
+
+from fdn.runtime.control.control_bulk import BULK_FEATURE, ControlBulk
+from fdn.runtime.control.control_links import ControlLinks
+from fdn.runtime.membership.member_claims import is_live
+from fdn.topologies import swim
+from fdn.topologies.identity import NodeId
+from fdn.transports.channel import Channel
+from fdn.transports.wire.envelope import Envelope, Kind
+
+__all__ = ("MemberSender",)
+
+_CORE = int(Kind.CORE)
+_COORDINATION = Channel.COORDINATION
+
+
+class MemberSender:
+    """Chooses the channel and the endpoint for a message. `claims` is the live table of the other members."""
+
+    def __init__(self, claims: Mapping[NodeId, swim.MemberClaim], links: ControlLinks, bulk: ControlBulk) -> None:
+        self._claims = claims
+        self._links = links
+        self._bulk = bulk
+
+    def send(self, node: str, protocol: str, body: bytes) -> bool:
+        """Send a layer's message to a member on `coordination`, if there is a way to it. Never waits."""
+        claim = self._claims.get(NodeId(node))
+        if claim is None or not is_live(claim):
+            return False
+        envelope = Envelope(_CORE, protocol, 0, 0, None, msgspec.Raw(body))
+        return self._links.send(node, _COORDINATION, envelope, claim.endpoints.get(_COORDINATION, ""))
+
+    def send_core(
+        self,
+        peer: NodeId,
+        protocol: str,
+        body: bytes,
+        endpoints: Mapping[str, str] | None = None,
+        *,
+        is_whole: bool = False,
+    ) -> None:
+        """Send a message of a core: at once, or in pieces when it is so long that it would hold up others.
+
+        Args:
+            endpoints: Of one that membership does not know.
+            is_whole: Never send pieces, which need further turns of this loop.
+        """
+        if not is_whole and len(body) > self._bulk.settings.whole_bytes_max and self._links.speaks(peer, BULK_FEATURE):
+            self._bulk.send(peer, protocol, body)
+            return
+        claim = self._claims.get(peer)
+        known = endpoints or {} if claim is None else claim.endpoints
+        endpoint = known.get(Channel.GOSSIP.value, "")
+        envelope = Envelope(Kind.CORE, protocol, body=msgspec.Raw(body))
+        if not self._links.is_open(peer, Channel.GOSSIP):
+            said = self._links.said_endpoint(peer, Channel.GOSSIP)
+            if claim is not None and said and said != endpoint:
+                self._links.send_aside(peer, Channel.GOSSIP, envelope, said)
+                return
+            endpoint = endpoint or said  # of a joiner that waits
+        self._links.send(peer, Channel.GOSSIP, envelope, endpoint)

@@ -1,0 +1,462 @@
+"""Our links to other nodes on the `data` and `events` channels: made on first use, closed when idle, rerouted, lost.
+
+Nodes answer on links of their own, so what we send leaves here and nothing comes in.
+"""
+
+import asyncio
+import random
+from collections.abc import Callable, Iterator, Mapping
+
+from fdn.errors import Error, Unreachable
+from fdn.runtime.data.data_routes import DataRoutes, Relays
+from fdn.runtime.data.lanes import Lanes
+from fdn.runtime.data.relaying import Relaying
+from fdn.runtime.diagnostics.facts import Fact, HandshakeRefused, LinkDown, LinkUp
+from fdn.runtime.links.greeting import Greeter
+from fdn.runtime.links.link import CROWD_PATIENCE, Link, LinkOwner, LinkState
+from fdn.runtime.links.sessions import Session
+from fdn.runtime.membership.view import EMPTY_VIEW
+from fdn.settings import Settings
+from fdn.transports.channel import Channel
+from fdn.transports.detours import StagingBudget
+from fdn.transports.limits import Limits
+from fdn.transports.shm.handles import Lender
+from fdn.transports.transport import DETOURS, SHARED_MEMORY, Batch, ConnectionEvent, EventKind, Listener, Transport
+from fdn.transports.wire.envelope import Envelope
+from fdn.transports.wire.handshake import Refused, Welcome
+
+__all__ = ("DATA_CHANNELS", "DataLinks")
+
+DATA_CHANNELS = (Channel.DATA, Channel.EVENTS)
+_HURRY_S = 1.0  # between two looks for idle links while too many are open
+_STALL_CHECK_S = 1.0  # between two looks for connections in a long retransmission back-off
+
+
+class DataLinks:
+    """See the module. All methods belong to the user's loop.
+
+    Args:
+        publish: Takes facts.
+        on_relayed_batch: Called with what comes in over relays, as a listener's batches are.
+        on_sweep: Called at each look for idle links, for whoever else has something to clear away.
+
+    Attributes:
+        first: By node and channel: lane 0 of each, whatever its state.
+        view: The control plane's newest; the data plane sets it.
+        closed: No new link is made any more.
+        relaying: What goes over others, and what we pass on for them.
+        strays: Envelopes that came back on links of ours, where nothing should.
+        on_close: Callbacks that `close` calls first.
+        on_peer_lost: Called with a node id and a reason when calls in flight to it cannot be answered any more.
+        on_refused: Called with a node id, the CALL, CAST, EVENT or ITEM (of a request stream) that it did not take
+            because it had no room for large messages, and an error.
+        lender: Called with the node id of a peer on this host; makes what lends it shared memory by one connection.
+        staging: For large messages to peers on this host.
+        on_rerouted: Called with a node id when a stalled connection to it was replaced: calls on it may be lost.
+        on_reached: Called with (node, relays) when a member has reached us over relays; see `Relaying`.
+        on_undeliverable: Called with (node, relays) when relays do not pass on to a member.
+    """
+
+    def __init__(
+        self,
+        *,
+        transport: Transport,
+        greeter: Greeter,
+        settings: Settings,
+        loop: asyncio.AbstractEventLoop,
+        rng: random.Random,
+        publish: Callable[[Fact], None],
+        limits: Limits,
+        on_relayed_batch: Callable[[Channel, Listener, Batch], None],
+        on_sweep: Callable[[], None],
+    ) -> None:
+        self._transport = transport
+        self._greeter = greeter
+        self._settings = settings
+        self._loop = loop
+        self._rng = rng
+        self._publish = publish
+        self._on_sweep = on_sweep
+        self.first: dict[tuple[str, Channel], Link] = {}
+        self._lanes: dict[tuple[str, Channel], Lanes] = {}  # of those that may have, or have, more
+        self._compresses = {
+            Channel.DATA: settings.data.compression == "on",
+            Channel.EVENTS: settings.events.compression == "on",
+        }
+        self._parallelism = {Channel.DATA: settings.data.parallelism, Channel.EVENTS: settings.events.parallelism}
+        self._sent_before: dict[Link, int] = {}  # messages sent at the last sweep, to find idle links
+        self._sweep: asyncio.TimerHandle | None = None
+        self._stall_check_at = 0.0
+        self._heartbeat_timeout_s = limits.heartbeat_timeout_s
+        self._routes = DataRoutes(loop)
+        self._asides: dict[Session, Link] = {}  # to where a member says that it is, while membership knows it elsewhere
+        self._trials: dict[str, Link] = {}  # direct attempts, while a member is talked to over others for want of one
+        self._private: set[Link] = set()
+        self.on_close: list[Callable[[], None]] = []
+        self.view = EMPTY_VIEW
+        self.closed = False
+        self.strays = 0
+        self.on_relayed_batch = on_relayed_batch
+        self.on_peer_lost: Callable[[str, str], None] = lambda node, reason: None
+        self.on_refused: Callable[[str, Envelope, Error], None] = lambda node, envelope, error: None
+        self.staging: StagingBudget | None = None
+        self.lender: Callable[[str], Lender | None] = lambda peer: None
+        self.on_opened: Callable[[], None] = lambda: None
+        self.on_rerouted: Callable[[str], None] = lambda node: None
+        self.is_starved: Callable[[], bool] = bool  # whether the machine lacks processors
+        self.on_reached: Callable[[str, Relays], None] = lambda node, relays: None
+        self.on_undeliverable: Callable[[str, Relays], None] = lambda node, relays: None
+        self.relaying = Relaying(
+            node=greeter.identity.node,
+            plane=self,
+            settings=settings.relay,
+            limits=limits,
+            loop=loop,
+            first_number=rng.getrandbits(63),
+            inbound_max=settings.links.sessions_max,
+            on_reached=self._adopt,
+            on_undeliverable=lambda node, relays: self.on_undeliverable(node, relays),
+        )
+
+    def start(self) -> None:
+        """Begin to close idle links."""
+        self._sweep = self._loop.call_later(self._settings.links.idle_close_s / 2, self._close_idle)
+
+    def stop(self) -> None:
+        """Make no new links from now on. Idempotent."""
+        self.closed = True
+        if self._sweep is not None:
+            self._sweep.cancel()
+            self._sweep = None
+
+    def close(self) -> None:
+        """Say goodbye on all links. Idempotent."""
+        while self.on_close:
+            self.on_close.pop()()
+        for link in self._all():
+            link.close(goodbye="stopping")
+        self.relaying.close()
+        self.first.clear()
+        self._trials.clear()
+        self._asides.clear()
+        self._lanes.clear()
+
+    def judge_keys(self) -> None:
+        """Other keys are authorised now."""
+        for link in self._all():
+            link.judge_key()
+
+    def _all(self) -> list[Link]:
+        return [*self.every(), *self._trials.values(), *self._asides.values(), *self._private]
+
+    def forget(self, node: str) -> None:
+        """Nothing is sent to this node any more, or it is found elsewhere."""
+        self._routes.forget(node)
+        self.relaying.on_gone(node)
+        self._end_trial(node)
+        for channel in DATA_CHANNELS:
+            first = self.first.pop((node, channel), None)
+            self._lanes.pop((node, channel), None)
+            for link in () if first is None else (first, *first.siblings):
+                self._sent_before.pop(link, None)
+                link.close()
+
+    def lanes_of(self, link: Link) -> Lanes | None:
+        """The lanes that a link is one of; None if it is the only one and was never asked for them."""
+        return self._lanes.get((link.peer, link.channel))
+
+    def close_aside(self, session: Session) -> None:
+        """This session has ended."""
+        aside = self._asides.pop(session, None)
+        if aside is not None:
+            aside.close()
+
+    def lead_elsewhere(self, node: str, endpoints: Mapping[str, str]) -> bool:
+        """Whether we have a link, made to answer somebody unknown, that leads elsewhere than to this member."""
+        links = (self.first.get((node, channel)) for channel in DATA_CHANNELS)
+        return any(link is not None and link.endpoint != endpoints.get(link.channel.value) for link in links)
+
+    def link(self, node: str, channel: Channel) -> Link:
+        """Our link to a member, made on first use and opened by whoever waits for it.
+
+        Raises:
+            Unreachable: No such member, or it says nothing of that channel.
+        """
+        link = self.first.get((node, channel))
+        if link is not None:
+            return link
+        member = self.view.members.get(node)
+        endpoint = "" if member is None else member.endpoints.get(channel.value, "")
+        if not endpoint or self.closed:
+            why = "this node is stopping" if self.closed else "it is not a member"
+            raise Unreachable(
+                f"no route to node {node} on the {channel} channel: {why}",
+                hint="`fdn members` shows what this node sees",
+            )
+        return self.make(node, channel, endpoint)
+
+    def lanes(self, node: str, channel: Channel) -> Lanes:
+        """All our links to a member on one channel: `data.parallelism` or `events.parallelism` of them at most.
+
+        Raises:
+            Unreachable: As `link`.
+        """
+        lanes = self._lanes.get((node, channel))
+        if lanes is None:
+            lanes = self._lanes_behind(self.link(node, channel))
+        return lanes
+
+    def direct_link(self, node: str, channel: Channel) -> Link:
+        """The same as `link`, but never over relays.
+
+        Raises:
+            Unreachable: As `link`; or it is talked to over relays at the time.
+        """
+        if node in self._routes:
+            raise Unreachable(
+                f"there is no direct route to node {node}", hint="`fdn reachability` shows which links are down"
+            )
+        return self.link(node, channel)
+
+    def private_link(self, node: str, channel: Channel, lane: int, owner: LinkOwner) -> Link:
+        """Make a direct link to another member, which only `owner` uses. End it with `close_private`.
+
+        Raises:
+            Unreachable: There is no direct route to such a member, or this node is stopping.
+        """
+        member = self.view.members.get(node)
+        if member is None or member.me or member.via or self.closed or channel.value not in member.endpoints:
+            raise Unreachable(f"there is no direct route to node {node}")
+        link = self._new_link(node, channel, member.endpoints[channel.value], lane, self._transport, owner)
+        self._private.add(link)
+        return link
+
+    def close_private(self, link: Link) -> None:
+        """Close a link of `private_link`."""
+        self._private.discard(link)
+        link.close(goodbye="not needed")
+
+    def is_member(self, node: str) -> bool:
+        """Whether a node is alive, or suspected."""
+        member = self.view.members.get(node)
+        return member is not None and member.status in ("alive", "suspect")
+
+    def has_chores(self) -> bool:
+        """Return whether `in_use` has anything to check or report. Any thread may call it."""
+        return bool(self.first) or not self._routes.is_empty()
+
+    def in_use(self) -> Mapping[str, bool] | None:
+        """To whom messages are sent, for the choice of ways; see `DataRoutes.report`. To be asked now and then."""
+        for node in self._routes.unconfirmed():
+            member = self.view.members.get(node)
+            self.choose_way(node, () if member is None else member.via)
+        if self._loop.time() >= self._stall_check_at:
+            self._stall_check_at = self._loop.time() + _STALL_CHECK_S
+            # A cut of this length would have ended the control links, too: only this connection has lost its packets.
+            self._replace_stalled(self.every(), self._heartbeat_timeout_s)
+        for node in self._routes.failing():
+            self._try_direct(node)
+        return self._routes.report(link for link in self.every() if self.is_member(link.peer))
+
+    def queued(self) -> int:
+        """Messages that wait to leave on any link, whether it is open yet or not."""
+        return sum(
+            link.held + (0 if link.connection is None else link.connection.stats().queued_messages)
+            for link in self.every()
+        )
+
+    def to(self, node: str) -> Iterator[Link]:
+        """All on which this node may have been sent something."""
+        for channel in DATA_CHANNELS:
+            first = self.first.get((node, channel))
+            if first is not None:
+                yield from (first, *first.siblings)
+        yield from (link for link in self._asides.values() if link.peer == node)
+
+    def aside(self, session: Session) -> Link:
+        """A link for answers only, to where a member says that it is while membership knows it elsewhere."""
+        link = self._asides.get(session)
+        if link is None:
+            endpoint = session.hello.identity.endpoints[session.channel.value]
+            link = self._new_link(session.peer, session.channel, endpoint, 0, self._transport)
+            self._asides[session] = link
+        return link
+
+    def make(self, node: str, channel: Channel, endpoint: str, lane: int = 0) -> Link:
+        """A link to wherever somebody listens, on the way that is in use to it."""
+        link = self._new_link(node, channel, endpoint, lane, self._transport_to(node))
+        if not lane:
+            self.first[node, channel] = link
+        return link
+
+    def _transport_to(self, node: str) -> Transport:
+        relays = self._routes.of(node)
+        return self.relaying.transport(node, relays) if relays else self._transport
+
+    def _new_link(
+        self,
+        node: str,
+        channel: Channel,
+        endpoint: str,
+        lane: int,
+        transport: Transport,
+        owner: LinkOwner | None = None,
+    ) -> Link:
+        link = Link(
+            transport=transport,
+            channel=channel,
+            endpoint=endpoint,
+            peer=node,
+            kept=False,
+            greeter=self._greeter,
+            owner=self if owner is None else owner,
+            settings=self._settings.links,
+            loop=self._loop,
+            rng=self._rng,
+            lane=lane,
+            compresses=self._compresses.get(channel, False),
+        )
+        link.patience = lambda: CROWD_PATIENCE if self.is_starved() else 1
+        return link
+
+    def _lanes_behind(self, first: Link) -> Lanes:
+        def make(lane: int) -> Link:
+            link = self.make(first.peer, first.channel, first.endpoint, lane)
+            first.siblings = (*first.siblings, link)
+            link.first = first
+            return link
+
+        lanes = self._lanes[first.peer, first.channel] = Lanes(
+            first,
+            make,
+            self._parallelism[first.channel],
+            lambda node, envelope, error: self.on_refused(node, envelope, error),
+        )
+        return lanes
+
+    def every(self) -> Iterator[Link]:
+        """All of the ways in use, each lane."""
+        for link in self.first.values():
+            yield link
+            yield from link.siblings
+
+    def _adopt(self, node: str, relays: Relays) -> None:
+        """A member has reached us over relays: it is answered over them."""
+        if self._routes.adopt(node, relays):
+            self._take_way(node, at_once=True)
+        self.on_reached(node, relays)
+
+    def choose_way(self, node: str, relays: Relays) -> None:
+        """The control plane has chosen: over these relays from now on, or directly."""
+        self._routes.confirmed(node)
+        if self._routes.set(node, relays):
+            self._take_way(node)
+
+    def on_reachable(self, node: str) -> None:
+        """A member answers again: forget the dials that failed meanwhile, and wait for no long back-off of TCP."""
+        if node not in self._routes:
+            self._routes.attempted(node, True)
+            for link in self.to(node):
+                if link.connection is None and link.losses:
+                    link.reroute(self._transport)
+        self._replace_stalled(self.to(node), self._settings.links.handshake_timeout_s)
+
+    def _replace_stalled(self, links: Iterator[Link], backoff_s_max: float) -> None:
+        for link in list(links):
+            member = self.view.members.get(link.peer)
+            if member and member.reachable and link.connection and link.connection.backoff_s > backoff_s_max:
+                link.reconnect("the member answers, but this connection does not")
+
+    def _take_way(self, node: str, *, at_once: bool = False) -> None:
+        """Move all links to a member to its current route."""
+        if node not in self._routes:
+            self._end_trial(node)
+        for channel in DATA_CHANNELS:
+            self.relaying.on_hop_lost(node, channel)  # only direct links carry relayed connections
+            first = self.first.get((node, channel))
+            for link in () if first is None else (first, *first.siblings):
+                link.reroute(self._transport_to(node), at_once=at_once)
+
+    def _end_trial(self, node: str) -> None:
+        trial = self._trials.pop(node, None)
+        if trial is not None:
+            trial.close("not needed")
+
+    def _try_direct(self, node: str) -> None:
+        """See whether a direct connection can be had again."""
+        link = self._trials.get(node)
+        if link is None:
+            member = self.view.members.get(node)
+            endpoint = "" if member is None else member.endpoints.get(Channel.DATA.value, "")
+            if not endpoint:
+                return
+            link = self._trials[node] = self._new_link(node, Channel.DATA, endpoint, 0, self._transport)
+        link.open()
+
+    def _close_idle(self) -> None:
+        self._on_sweep()
+        for link in list(self.every()):
+            if link.connection is None:
+                # Made to answer somebody who never became a member: those have no end.
+                if link.state is LinkState.IDLE and link.peer not in self.view.members and not link.lane:
+                    del self.first[link.peer, link.channel]
+                    self._lanes.pop((link.peer, link.channel), None)
+                    for each in (link, *link.siblings):
+                        self._sent_before.pop(each, None)
+                        each.close()
+                continue
+            stats = link.connection.stats()
+            sent = stats.messages_sent
+            if self._sent_before.get(link) == sent and not stats.queued_messages and not link.users:
+                link.hang_up("idle")
+            self._sent_before[link] = sent
+        self._sweep = self._loop.call_later(self._settings.links.idle_close_s / 2, self._close_idle)
+        self._hurry()
+
+    def _hurry(self) -> None:
+        """Look for idle links soon, if too many are open."""
+        soon = self._loop.time() + _HURRY_S
+        if self._sweep is None or self._sweep.when() <= soon:
+            return
+        if sum(link.connection is not None for link in self.every()) > self._settings.links.open_max:
+            self._sweep.cancel()
+            self._sweep = self._loop.call_at(soon, self._close_idle)
+
+    def on_link_open(self, link: Link, welcome: Welcome) -> None:
+        self._hurry()
+        self.on_opened()
+        if SHARED_MEMORY in welcome.features and link.connection is not None:
+            lender = self.lender(link.peer)
+            if lender is not None:
+                link.connection.lend_by(lender)
+        if DETOURS in welcome.features and link.connection is not None:
+            staging = self.staging if SHARED_MEMORY in welcome.features else None
+            link.connection.use_detour(staging, self._settings.data.stripes)
+        if link.channel is Channel.DATA and (self._trials.get(link.peer) is link or link.peer not in self._routes):
+            self._routes.attempted(link.peer, True)
+        self._publish(LinkUp(self._loop.time(), link.peer, link.channel.value, link.endpoint))
+
+    def on_link_refused(self, link: Link, refused: Refused) -> None:
+        self._publish(HandshakeRefused(self._loop.time(), link.endpoint, refused.code, refused.reason, inbound=False))
+
+    def on_link_lost(self, link: Link, event: ConnectionEvent, was_open: bool, dropped: int) -> None:
+        reason = f"{event.kind.value}{': ' if event.detail else ''}{event.detail}"
+        lanes = self._lanes.get((link.peer, link.channel))
+        if lanes is not None:
+            lanes.on_lost(link.lane)
+        if self._trials.get(link.peer) is link or link in self._asides.values():
+            return  # it was a trial, or says nothing of the member whose name it goes by
+        self._publish(LinkDown(self._loop.time(), link.peer, link.channel.value, link.endpoint, reason, dropped))
+        if link.peer not in self._routes:
+            if link.channel is Channel.DATA and not was_open and self.is_member(link.peer):
+                self._routes.attempted(link.peer, False)
+            self.relaying.on_hop_lost(link.peer, link.channel)
+        if link.channel is not Channel.DATA:  # calls and their answers travel on `data`
+            return
+        if link.state is LinkState.DIALING:  # `reconnect`: a call that did arrive is still answered
+            self.on_rerouted(link.peer)
+        elif was_open or event.kind is EventKind.REFUSED:
+            self.on_peer_lost(link.peer, f"the {link.channel} link to it was lost ({reason})")
+
+    def on_link_batch(self, link: Link, batch: Batch) -> None:
+        self.strays += len(batch.envelopes)  # nodes answer on their own links, so nothing should come here

@@ -1,0 +1,122 @@
+"""Drives the core that chooses between a direct route to a member and a route over relays."""
+
+import logging
+import random
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, assert_never
+
+from fdn.runtime.control.control_links import ControlLinks
+from fdn.runtime.diagnostics import facts
+from fdn.runtime.loops.pump import CorePump
+from fdn.runtime.membership.member_claims import is_live
+from fdn.settings import RelaySettings
+from fdn.topologies import relay, swim
+from fdn.topologies.identity import NodeId
+from fdn.topologies.sizes import LARGE_MEMBERS
+
+__all__ = ("RELAY", "RELAY_FEATURE", "RouteDriver")
+
+_log = logging.getLogger("fdn.runtime.control_plane")
+RELAY = "fdn.relay"
+RELAY_FEATURE = "relay"  # in HELLO and WELCOME: messages may go over it, and to it over others
+
+
+class RouteDriver:
+    """The routes of one control plane. Until `start` has enabled relaying, all routes are direct.
+
+    Args:
+        claims: The control plane's live table of the other members.
+        send: Sends a protocol's message to a member.
+        changed: Receives each change of a route.
+    """
+
+    def __init__(
+        self,
+        claims: Mapping[NodeId, swim.MemberClaim],
+        pump: CorePump,
+        send: Callable[[NodeId, str, bytes], None],
+        changed: Callable[[facts.RouteChanged], None],
+    ) -> None:
+        self._claims = claims
+        self._pump = pump
+        self._send = send
+        self._changed = changed
+        self.core: relay.RelayRoutes | None = None
+        self.feed: Callable[[Any], None] = lambda message: None
+
+    def start(self, node: NodeId, settings: RelaySettings, rng: random.Random, is_patient: Callable[[], bool]) -> None:
+        """Start the core, if the settings enable relaying."""
+        if settings.enabled:
+            self.core = relay.RelayRoutes(
+                node, _relay_settings(settings), rng, lambda: len(self._claims) >= LARGE_MEMBERS, is_patient
+            )
+            self.feed = self._pump.drive(self.core, self._carry_out).feed
+
+    def explain(self) -> list[dict[str, Any]]:
+        """For each living member which way messages to it take, and why: maps of `node`, `name`, `via`, `why`."""
+        core, names = self.core, self._names()
+        return [
+            {
+                "node": node,
+                "name": claim.name,
+                "via": [] if core is None else [names(via) for via in core.routes().get(node, ())],
+                "why": "direct: relaying is off" if core is None else core.explain(node),
+            }
+            for node, claim in self._claims.items()
+            if is_live(claim)
+        ]
+
+    def on_in_use(self, targets: Mapping[str, bool]) -> None:
+        """To whom messages are sent, and whether a direct connection for them can be had."""
+        self.feed(relay.InUse({NodeId(node): connects for node, connects in targets.items()}))
+
+    def on_reached(self, node: str, relays: Sequence[str]) -> None:
+        """A member has reached us over relays."""
+        self.feed(relay.Adopt(NodeId(node), tuple(map(NodeId, relays))))
+
+    def on_undeliverable(self, node: str, relays: Sequence[str]) -> None:
+        """These relays do not pass on to a member."""
+        self.feed(relay.Undeliverable(NodeId(node), tuple(map(NodeId, relays))))
+
+    def on_links(self, links: ControlLinks) -> None:
+        """Tell the core which direct links are up and which are down."""
+        if self.core is not None:
+            # By the links, which are few, not by the members: this is done with each link that comes or goes.
+            up, down = (self._claims.keys() & nodes for nodes in (links.open_to(RELAY_FEATURE), links.down()))
+            self.feed(relay.LinksUp(frozenset(up), frozenset(down)))
+
+    def _carry_out(self, effect: relay.RelayEffect) -> None:
+        match effect:
+            case relay.RelaySend(peer, message):
+                self._send(peer, RELAY, relay.encode(message))
+            case relay.RouteChanged():
+                self._on_route_changed(effect)
+            case _:
+                assert_never(effect)
+
+    def _on_route_changed(self, change: relay.RouteChanged) -> None:
+        names = self._names()
+        name, via = names(change.target), tuple(map(names, change.after))
+        _log.info(
+            "messages to %s go %s: %s",
+            name,
+            f"over {', '.join(via)}" if via else "directly",
+            change.why,
+            extra={"member": change.target, "via": via},
+        )
+        self._changed(facts.RouteChanged(self._pump.loop.time(), change.target, name, via, change.why))
+
+    def _names(self) -> Callable[[str], str]:
+        claims = self._claims
+        return lambda node: claims[NodeId(node)].name if node in claims else node
+
+
+def _relay_settings(settings: RelaySettings) -> relay.RouteSettings:
+    return relay.RouteSettings(
+        candidates=settings.candidates,
+        ttl=settings.ttl,
+        interval_s=settings.interval_s,
+        factor=settings.factor,
+        gain_s=settings.gain_s,
+        hold_s=settings.hold_s,
+    )

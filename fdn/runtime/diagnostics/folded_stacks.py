@@ -1,0 +1,90 @@
+"""The stacks of this process's threads and of the user's tasks, with equal stacks counted once."""
+
+import asyncio
+import collections
+import itertools
+import os
+import threading
+import types
+from collections.abc import Iterable
+from typing import Final, TypeAlias
+
+import msgspec
+
+import fdn
+from fdn.metrics.frames import current_frames
+from fdn.runtime.diagnostics.inspection import FRAMES_MAX, await_chain, outward
+from fdn.runtime.diagnostics.log_ring import clipped
+
+__all__ = ("FoldedStack", "Places", "StackFrame", "folded_stacks", "is_idle", "is_users", "places_of")
+
+Places: TypeAlias = tuple[tuple[str, str, int], ...]  # function, file and line; the innermost last
+
+_PACKAGE: Final = os.path.dirname(fdn.__file__) + os.sep
+_STANDARD_LIBRARY: Final = os.path.dirname(os.__file__) + os.sep
+
+
+class StackFrame(msgspec.Struct, frozen=True):
+    """One frame, with its line of source where that was read."""
+
+    function: str
+    file: str
+    line: int
+    code: str = ""
+
+
+class FoldedStack(msgspec.Struct):
+    """A stack that `count` threads or tasks share. An `idle` one waits for work, or runs only the library's code."""
+
+    kind: str
+    count: int
+    idle: bool
+    frames: list[StackFrame]
+    nodes: dict[str, int] = {}
+
+
+def places_of(frame: types.FrameType) -> Places:
+    """Return the stack of a thread that runs `frame`."""
+    return _places(each for each, _ in outward(frame))[::-1]
+
+
+def is_users(file: str) -> bool:
+    """Return whether a file belongs to neither fdn nor the standard library."""
+    if file.startswith((_PACKAGE, "<frozen ")):
+        return False
+    return "-packages" in file or not file.startswith(_STANDARD_LIBRARY)
+
+
+def is_idle(places: Places) -> bool:
+    """Return whether a thread is an event loop without work, or a background thread that waits."""
+    function, file, _ = places[-1]
+    if file.endswith("selectors.py"):
+        return any(function.endswith("._run_once") for function, _, _ in places[-3:])
+    if file.endswith("asyncio/runners.py"):  # uvloop waits in C
+        return True
+    is_background = not any(is_users(file) or function == "Handle._run" for function, file, _ in places)
+    return is_background and (function == "_worker" or file.startswith(_PACKAGE) or function.endswith(".wait"))
+
+
+def folded_stacks(loop: asyncio.AbstractEventLoop, tasks_max: int, asking_thread: int = 0) -> list[FoldedStack]:
+    """Fold the other threads and at most `tasks_max` tasks of `loop`. Busy stacks come first."""
+    counts: collections.Counter[tuple[str, Places]] = collections.Counter()
+    own = threading.get_ident(), asking_thread
+    counts.update(("thread", places_of(frame)) for ident, frame in current_frames().items() if ident not in own)
+    for task in itertools.islice(asyncio.all_tasks(loop), tasks_max):
+        counts["task", _places(frame for frame, _ in await_chain(task.get_coro()) if frame)[-FRAMES_MAX:]] += 1
+    stacks = [
+        FoldedStack(
+            kind,
+            count,
+            is_idle(places) if kind == "thread" else not any(is_users(file) for _, file, _ in places),
+            [StackFrame(function, clipped(file, 300), line) for function, file, line in places],
+        )
+        for (kind, places), count in sorted(counts.items())
+        if places
+    ]
+    return sorted(stacks, key=lambda stack: (stack.idle, stack.kind != "thread", -stack.count))
+
+
+def _places(frames: Iterable[types.FrameType]) -> Places:
+    return tuple((frame.f_code.co_qualname, frame.f_code.co_filename, frame.f_lineno or 0) for frame in frames)

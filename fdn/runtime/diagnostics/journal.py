@@ -1,0 +1,140 @@
+"""One node's record of what changed. The part `journal` stores it, and merges the records of all members."""
+
+import collections
+import itertools
+import threading
+from collections.abc import Callable, Iterable
+from typing import Annotated, Final
+
+import msgspec
+
+from fdn.runtime.clocks.hybrid_clock import HybridClock
+from fdn.runtime.diagnostics.redaction import redacted
+
+__all__ = ("AFTER_CRASH", "AFTER_SILENCE", "ORDERED_TO_RESTART", "Journal", "JournalEntry")
+
+# The causes of a member's return. The list of problems counts them.
+AFTER_CRASH: Final = "it restarted without having left"
+AFTER_SILENCE: Final = "it had been declared dead"
+ORDERED_TO_RESTART: Final = "is ordered to restart"  # ends the text of the healer's entry, which explains a return
+
+_TEXT_MAX: Final = 300
+
+
+class JournalEntry(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
+    """One change. `at` is in seconds since 1970, and `hlc` is the hybrid logical time. See `Journal.write`."""
+
+    at: Annotated[float, msgspec.Meta(ge=-1e9, le=1e11)]
+    hlc: int
+    kind: str
+    subject: str
+    text: str
+    cause: str = ""
+    actor: str = ""
+    level: str = "info"
+    key: str = ""
+
+
+class Journal:
+    """A ring of entries for each kind, so that a flood of one kind displaces no other. Any thread may use it.
+
+    Attributes:
+        on_written: Called after each new entry, on the writer's thread.
+    """
+
+    def __init__(self, entries_per_kind: int, wall: Callable[[], float]) -> None:
+        self._wall = wall
+        self._clock = HybridClock()
+        self._lock = threading.Lock()
+        self._rings: dict[str, collections.deque[JournalEntry]] = collections.defaultdict(
+            lambda: collections.deque(maxlen=entries_per_kind)
+        )
+        self._last: dict[tuple[str, str], JournalEntry] = {}
+        self.on_written: Callable[[], object] = lambda: None
+
+    def write(
+        self,
+        kind: str,
+        subject: str,
+        text: str,
+        *,
+        cause: str = "",
+        actor: str = "",
+        key: str = "",
+        level: str = "info",
+        age_s: float = 0.0,
+    ) -> None:
+        """Record a change without waiting.
+
+        Args:
+            kind: One constant word, such as `member` or `config`.
+            subject: The name of the node, service or release that changed.
+            text: One short sentence.
+            cause: Why the change happened.
+            actor: The node or client that made or declared the change.
+            key: Equal on all nodes that record this change. A repeat of the subject's last key is ignored.
+            level: `info`, `warning` or `error`.
+            age_s: How long ago the change happened.
+        """
+        at, texts = (
+            self._wall() - age_s,
+            map(_fitted, (subject, *map(redacted, (text, cause)), actor, level, redacted(key))),
+        )
+        with self._lock:
+            entry = JournalEntry(at, self._clock.tick(int(at * 1000)), kind, *texts)
+            last = self._last.get((kind, entry.subject))
+            if key and last is not None and last.key == entry.key:
+                return
+            self._append(entry)
+        self.on_written()
+
+    def forget_key(self, kind: str, subject: str) -> None:
+        """Record the subject's next entry even if it repeats the last key."""
+        with self._lock:
+            if (last := self._last.get((kind, subject))) is not None:
+                self._last[kind, subject] = msgspec.structs.replace(last, key="")
+
+    def entries(self, after_hlc: int = 0) -> list[JournalEntry]:
+        """Return the entries after a hybrid logical time, oldest first."""
+        found: list[JournalEntry] = []
+        with self._lock:
+            for ring in self._rings.values():
+                found += itertools.takewhile(lambda entry: entry.hlc > after_hlc, reversed(ring))
+        return sorted(found, key=lambda entry: entry.hlc)
+
+    def recent(self, kinds: Iterable[str], since: float) -> list[JournalEntry]:
+        """Return the entries of some kinds from a wall time on, oldest first."""
+        with self._lock:
+            found = [entry for kind in kinds for entry in self._rings.get(kind, ()) if entry.at >= since]
+        return sorted(found, key=lambda entry: entry.hlc)
+
+    def restore(self, stored: Iterable[JournalEntry]) -> None:
+        """Put the entries of earlier runs before those of this run, even if the wall clock went back."""
+        with self._lock:
+            recent = sorted(itertools.chain(*self._rings.values()), key=lambda entry: entry.hlc)
+            self._rings.clear()
+            self._last.clear()
+            for entry in stored:
+                self._clock.heard(entry.hlc)
+                self._append(entry)
+            for entry in recent:
+                self._append(msgspec.structs.replace(entry, hlc=self._clock.tick(0)))
+
+    def synchronise(self, hlc: int = 0) -> int:
+        """Take another member's hybrid logical time, and return a later time."""
+        with self._lock:
+            self._clock.heard(hlc)
+            return self._clock.tick(int(self._wall() * 1000))
+
+    def _append(self, entry: JournalEntry) -> None:
+        ring = self._rings[entry.kind]
+        self._last[entry.kind, entry.subject] = entry
+        if len(ring) == ring.maxlen:
+            oldest = ring[0] if ring else entry
+            if self._last[oldest.kind, oldest.subject].hlc == oldest.hlc:
+                del self._last[oldest.kind, oldest.subject]
+        ring.append(entry)
+
+
+def _fitted(text: str) -> str:
+    return text[:_TEXT_MAX] if text.isascii() else text[:_TEXT_MAX].encode(errors="replace").decode()

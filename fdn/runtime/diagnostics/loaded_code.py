@@ -1,0 +1,138 @@
+"""The source of this process's modules as it was when a node started. A later deployment may replace the files."""
+
+import os
+import sys
+import time
+import zlib
+from collections.abc import Collection
+from typing import Any, Final
+
+import msgspec
+
+import fdn
+
+__all__ = ("LOADED", "LoadedCode", "ModuleSource", "module_name", "read_source")
+
+_FDN: Final = os.path.dirname(fdn.__file__) + os.sep
+_STANDARD_LIBRARY: Final = os.path.dirname(os.__file__) + os.sep
+_ALIASES: Final = ("fdn", "transports", "topologies", "consensus")
+_MODULES_MAX: Final = 2000  # kept from the start; further modules are read at their first use
+
+
+class ModuleSource(msgspec.Struct, frozen=True, eq=False):
+    """One file of Python. `is_exact` is false if the file may have changed since the process imported it."""
+
+    name: str
+    path: str
+    compressed: bytes
+    checksum: int
+    is_exact: bool = True
+
+    @property
+    def content(self) -> bytes:
+        """The bytes of the file."""
+        return zlib.decompress(self.compressed)
+
+    @property
+    def digest(self) -> str:
+        """The first 12 digits of the file's SHA-256."""
+        import hashlib
+
+        return hashlib.sha256(self.content).hexdigest()[:12]
+
+    @property
+    def text(self) -> str:
+        """The source, decoded as Python decodes it."""
+        import importlib.util
+
+        try:
+            return importlib.util.decode_source(self.content)
+        except (SyntaxError, ValueError, LookupError):
+            return self.content.decode(errors="replace")
+
+
+def read_source(name: str, path: str, unchanged_since: float = float("inf")) -> ModuleSource | None:
+    """Read a file, or return None if it cannot be read."""
+    try:
+        with open(path, "rb") as file:
+            content, is_exact = file.read(), os.fstat(file.fileno()).st_ctime <= unchanged_since
+            return ModuleSource(name, path, zlib.compress(content, 1), zlib.crc32(content), is_exact)
+    except OSError:
+        return None
+
+
+class LoadedCode:
+    """Keeps each module's source from its first reading. Any thread may use it."""
+
+    def __init__(self) -> None:
+        self._kept: dict[str, tuple[object, ModuleSource]] = {}  # by path; a reload gives a module a new spec
+        self._started_at = float("inf")
+        # Further nodes of this process skip the scan while no module was imported or reloaded.
+        self._checksums: dict[tuple[frozenset[str], int], tuple[list[tuple[str, object]], int]] = {}
+
+    def remember(self, packages: Collection[str]) -> int:
+        """Read the application's modules at a node's start, and return their checksum."""
+        self._started_at = min(self._started_at, time.time())
+        key = frozenset(packages), len(sys.modules)
+        specs, checksum = self._checksums.get(key, (None, 0))
+        if specs is None or any(getattr(sys.modules.get(name), "__spec__", None) is not it for name, it in specs):
+            modules, checksum = self._application(packages)[:_MODULES_MAX], 0
+            for source in filter(None, (self._source(*each, float("inf")) for each in modules)):
+                checksum = zlib.crc32(source.checksum.to_bytes(4), checksum)
+            self._checksums = {known: it for known, it in self._checksums.copy().items() if known[1] == key[1]}
+            self._checksums[key] = [(names["__name__"], names.get("__spec__")) for _, names in modules], checksum
+        return checksum
+
+    def application(self, packages: Collection[str]) -> list[ModuleSource]:
+        """Return the loaded modules of `packages`, and those that are neither installed nor part of Python or fdn."""
+        return [it for each in self._application(packages) if (it := self._source(*each, self._started_at))]
+
+    def named(self, name: str) -> list[ModuleSource]:
+        """Return the loaded module of this name and its submodules, wherever they are installed."""
+        chosen = (each for each in _modules() if f"{each[0]}.".startswith(f"{name}."))
+        return [it for each in chosen if (it := self._source(*each, self._started_at))]
+
+    def at(self, path: str) -> ModuleSource | None:
+        """Return the module that was loaded from a file."""
+        chosen = (each for each in _modules() if each[1]["__file__"] == path)
+        return next((self._source(*each, self._started_at) for each in chosen), None)
+
+    def _application(self, packages: Collection[str]) -> list[tuple[str, dict[str, Any]]]:
+        return [each for each in _modules() if each[0].partition(".")[0] in packages or _is_own(*each)]
+
+    def _source(self, name: str, module: dict[str, Any], unchanged_since: float) -> ModuleSource | None:
+        path, spec = module["__file__"], module.get("__spec__")
+        if (kept := self._kept.get(path)) is not None and kept[0] is spec:
+            return kept[1]
+        if (source := read_source(name, path, unchanged_since)) is not None:
+            self._kept[path] = spec, source
+        return source
+
+
+def module_name(name: str) -> str:
+    """Return the name under which a module can be imported. It differs from `name` only for the main program."""
+    if name not in ("__main__", "__mp_main__"):
+        return name
+    main = sys.modules.get(name)
+    stem = os.path.splitext(os.path.basename(getattr(main, "__file__", None) or name))[0]
+    return str(getattr(getattr(main, "__spec__", None), "name", stem))
+
+
+def _modules() -> list[tuple[str, dict[str, Any]]]:
+    """Return the name and the globals of each module with a source file, without waking a lazy module."""
+    found = {}
+    for name, module in sys.modules.copy().items():
+        if issubclass(type(module), type(sys)):
+            names = object.__getattribute__(module, "__dict__")
+            if type(path := names.get("__file__")) is str and path.endswith(".py") and names.get("__name__") == name:
+                found[module_name(name)] = names
+    return sorted(found.items())
+
+
+def _is_own(name: str, module: dict[str, Any]) -> bool:
+    path = module["__file__"]
+    is_installed = "site-packages" in path or "dist-packages" in path or path.startswith((_FDN, _STANDARD_LIBRARY))
+    return not is_installed and name not in _ALIASES
+
+
+LOADED: Final = LoadedCode()

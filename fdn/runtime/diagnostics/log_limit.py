@@ -1,0 +1,60 @@
+"""Nobody fills a disk by what he makes a node write, however he does it: each place in our code has its share."""
+
+import atexit
+import logging
+import threading
+import time
+from typing import Final
+
+__all__ = ("LINES_MAX", "ROOMS", "LogLimit")
+
+ROOMS: Final = ("fdn", "transports", "topologies", "consensus")
+LINES_MAX: Final = 2000  # of one place within a minute: a thousand members may come, or go, at once
+_MINUTE_S: Final = 60.0
+
+
+class LogLimit(logging.Filter):
+    """For a handler of a process that is ours. What user code writes is not limited."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._ends = 0.0
+        self._lines: dict[tuple[str, int], int] = {}  # in this minute, by place
+        self._timer: threading.Timer | None = None
+        self._unwritten: dict[tuple[str, int], int] = {}
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        """Whether it is written. Called with the handler's lock held."""
+        if record.name.partition(".")[0] not in ROOMS:
+            return True
+        if time.monotonic() >= self._ends:
+            self._ends = time.monotonic() + _MINUTE_S
+            self._lines.clear()
+        place = record.pathname, record.lineno
+        count = self._lines[place] = self._lines.get(place, 0) + 1
+        if count > LINES_MAX:
+            self._unwritten[place] = self._unwritten.get(place, 0) + 1
+            if self._timer is None:
+                self._timer = threading.Timer(self._ends - time.monotonic(), self.flush)
+                self._timer.daemon = True
+                self._timer.start()
+                atexit.register(self.flush)
+            return False
+        if count == LINES_MAX:
+            _add(record, "no more like this for up to a minute")
+        elif place in self._unwritten:
+            _add(record, f"{self._unwritten.pop(place)} like this were not written")
+        return True
+
+    def flush(self) -> None:
+        """Log how many lines were held back, at the end of the minute and when the process exits."""
+        if self._timer is not None:
+            self._timer.cancel()
+            atexit.unregister(self.flush)
+        self._timer, unwritten, self._unwritten = None, self._unwritten, {}
+        for (path, line), count in list(unwritten.items()):
+            logging.getLogger("fdn.log_limit").warning("%d log lines of %s:%d were not written", count, path, line)
+
+
+def _add(record: logging.LogRecord, what: str) -> None:
+    record.msg, record.args = f"{record.getMessage()} ({what})", ()

@@ -1,0 +1,147 @@
+"""How each who has said HELLO is answered: a node on our own link to it, a client on its own connection."""
+
+import asyncio
+from collections.abc import Callable
+
+import msgspec
+
+from fdn.errors import BadRequest, Overloaded, Unreachable, may_have_run, to_wire
+from fdn.runtime.data.data_links import DataLinks
+from fdn.runtime.data.outlets import ClientOutlet, LinkOutlet, Outlet, send_to_client
+from fdn.runtime.links.link import Link
+from fdn.runtime.links.sessions import Session
+from fdn.transports.channel import Channel
+from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.handshake import Identity
+
+__all__ = ("Answering",)
+
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class Answering:
+    """See the module. All methods belong to the user's loop.
+
+    Args:
+        node: Our node id.
+        links: Ours to other nodes.
+        close: Ends the session of a client that is gone.
+
+    Attributes:
+        unanswerable: Answers dropped because the requester cannot be reached.
+    """
+
+    def __init__(
+        self, node: str, links: DataLinks, loop: asyncio.AbstractEventLoop, close: Callable[[Session], None]
+    ) -> None:
+        self._node = node
+        self._links = links
+        self._loop = loop
+        self._close = close
+        self.unanswerable = 0
+
+    def introduce(self, session: Session) -> None:
+        """Somebody has said HELLO: from now on the session knows how to answer."""
+        if session.is_client:
+            session.answer = lambda envelope: self._answer_client(session, envelope)
+            session.outlet = lambda: ClientOutlet(
+                session.listener,
+                session.source,
+                session.hello.features,
+                self._loop,
+                lambda _: self._close(session),
+            )
+        else:
+            session.answer = self._answerer(session)
+            if session.lane:
+                session.answer = lambda envelope: self._answer_over_lane(session, envelope)
+            session.outlet = lambda: self._outlet(session)
+            if self._is_said_elsewhere(session):
+                session.answer = lambda envelope: self._answer_aside(session, envelope)
+                session.outlet = lambda: LinkOutlet(self._links.aside(session))
+            session.withdraw = lambda call_id: self._withdraw(session.peer, call_id)
+
+    def _outlet(self, session: Session) -> Outlet:
+        link = self._lane_back(session) if session.lane else self._link_back(session)
+        if link is None:
+            raise Unreachable(f"node {session.peer} cannot be answered", hint="the node advertises no address")
+        return LinkOutlet(link)
+
+    def _link_back(self, session: Session) -> Link | None:
+        """Our own link to a node that has said HELLO; made if there is none."""
+        node, channel = session.peer, session.channel
+        link = self._links.first.get((node, channel))
+        if link is None:
+            endpoint = self._endpoint_of(session.hello.identity, channel)
+            if endpoint and not self._links.closed:
+                link = self._links.make(node, channel, endpoint)
+        return link
+
+    def _lane_back(self, session: Session) -> Link | None:
+        """The link back of the same number, if we have so many: what came side by side goes back side by side."""
+        first = self._links.first.get((session.peer, session.channel)) or self._link_back(session)
+        if first is None:
+            return None
+        lanes = self._links.lanes(session.peer, session.channel)
+        return lanes.link(session.lane % max(1, lanes.active))
+
+    def _answer_over_lane(self, session: Session, envelope: Envelope) -> None:
+        link = self._lane_back(session)
+        if link is None or not link.send_exempt(envelope):
+            self.unanswerable += 1
+
+    def _answerer(self, session: Session) -> Callable[[Envelope], None]:
+        """Return the function that answers a node on our own link to it, and opens that link if necessary."""
+        links, key = self._links.first, (session.peer, session.channel)
+
+        def answer(envelope: Envelope) -> None:
+            link = links.get(key) or self._link_back(session)
+            if link is not None and (connection := link.connection) is not None:
+                connection.send_exempt(envelope)
+            elif link is None or not link.send_exempt(envelope):
+                self.unanswerable += 1
+
+        return answer
+
+    def _answer_client(self, session: Session, envelope: Envelope) -> None:
+        try:
+            sent = send_to_client(session.listener, session.source, session.hello.features, envelope)
+        except BadRequest as error:
+            refusal = msgspec.Raw(_encode(to_wire(error, node=self._node)))
+            sent = session.listener.send(session.source, Envelope(Kind.ERROR, "", envelope.id, body=refusal))
+        if not sent and session.listener.gone:
+            self._close(session)  # nobody tells us that a client has died; this does
+        elif not sent and envelope.kind == Kind.REPLY:
+            full = Overloaded("too much waits to be read by this client", hint="read it, and ask for less at once")
+            refusal = msgspec.Raw(_encode(to_wire(may_have_run(full), node=self._node)))
+            session.listener.send(session.source, Envelope(Kind.ERROR, "", envelope.id, body=refusal))
+
+    def _endpoint_of(self, identity: Identity, channel: Channel) -> str:
+        """Where a node listens that has said HELLO. Its own word counts only where membership does not know it: or
+        whoever borrows a member's identity would be sent its answers.
+        """
+        member = self._links.view.members.get(identity.node)
+        return (identity if member is None else member).endpoints.get(channel.value, "")
+
+    def _is_said_elsewhere(self, session: Session) -> bool:
+        """Whether a member claims a newer life at another address, of which membership has not heard.
+
+        It was started again a moment ago, or somebody has borrowed its name. So it is answered where it says, and
+        nothing else goes there.
+        """
+        identity, channel = session.hello.identity, session.channel.value
+        member = self._links.view.members.get(identity.node)
+        return (
+            member is not None
+            and identity.incarnation > member.incarnation
+            and identity.endpoints.get(channel, "") not in ("", member.endpoints.get(channel, ""))
+        )
+
+    def _answer_aside(self, session: Session, envelope: Envelope) -> None:
+        if self._links.closed or not self._links.aside(session).send_exempt(envelope):
+            self.unanswerable += 1
+
+    def _withdraw(self, node: str, call_id: int) -> None:
+        for link in self._links.to(node):
+            if link.connection is not None:
+                link.connection.withdraw((Kind.REPLY, Kind.ITEM), call_id)

@@ -1,0 +1,85 @@
+"""Sends a batch of joiners the records of all members, and tells the other members about the batch."""
+
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from typing import Final
+
+from fdn.runtime.membership.member_claims import is_live
+from fdn.topologies import records, swim
+from fdn.topologies.anti_entropy import Entries, Message
+from fdn.topologies.identity import NodeId
+from fdn.topologies.swim.messages import Gossip
+
+__all__ = ("RECORDS", "SWIM", "Admitting")
+
+SWIM: Final = "fdn.swim"
+RECORDS: Final = "fdn.records"
+_RECORD_BYTES_MAX: Final = records.RecordsSettings().record_bytes_max
+_DIRECT_MAX: Final = 32  # members that hear directly; their tree may not exist yet if the batch has ended a full mesh
+_RECENT_S: Final = 15.0  # for which a joiner may still lack the neighbours that pass broadcasts on
+_BODY_BYTES_MAX: Final = 48 * 1024  # fits into a broadcast
+
+
+class Admitting:
+    """The seed's side of a batch. Each message is encoded once, whatever the number of its receivers.
+
+    Args:
+        claims: The control plane's live table of the other members.
+        send: Sends a protocol's message to one member.
+        broadcast: Sends a protocol's message along the tree; returns False in a full mesh, which has none.
+    """
+
+    def __init__(
+        self,
+        claims: Mapping[NodeId, swim.MemberClaim],
+        held: records.Records,
+        send: Callable[[NodeId, str, bytes], None],
+        broadcast: Callable[[str, bytes], bool],
+    ) -> None:
+        self._claims = claims
+        self._held = held
+        self._send = send
+        self._broadcast = broadcast
+        self._waiting: dict[NodeId, Entries] = {}
+        self._recent: dict[NodeId, float] = {}  # when each joiner was admitted
+
+    def hold(self, joiner: NodeId, message: Message, waiting: Collection[NodeId]) -> None:
+        """Keep a waiting joiner's own record for `release`. It gets all other records with its batch."""
+        if len(self._waiting) > 2 * len(waiting):
+            self._waiting = {node: held for node, held in self._waiting.items() if node in waiting}
+        for entry in message.entries if isinstance(message, Entries) else ():
+            if entry.key == joiner.encode() and len(entry.value) <= _RECORD_BYTES_MAX:
+                self._waiting[joiner] = Entries((entry,))
+
+    def release(self, joiners: Sequence[NodeId]) -> list[records.RecordReceived]:
+        """Remove and return the records of these joiners."""
+        return [records.RecordReceived(node, self._waiting.pop(node)) for node in joiners if node in self._waiting]
+
+    def is_recent(self, node: NodeId, now: float) -> bool:
+        """Whether this member has just joined in one of this node's batches."""
+        return node in self._recent and now - self._recent[node] < _RECENT_S
+
+    def on_admitted(self, joiners: Sequence[NodeId], now: float) -> None:
+        """Send the records first, so that a receiver knows what a member serves when it learns of the member."""
+        snapshot = [records.encode(message) for message in self._held.snapshot(None, _BODY_BYTES_MAX)]
+        for joiner in joiners:
+            for body in snapshot:
+                self._send(joiner, RECORDS, body)
+        news = [(RECORDS, records.encode(message)) for message in self._held.snapshot(joiners, _BODY_BYTES_MAX)]
+        news += [(SWIM, body) for body in _told([self._claims[joiner] for joiner in joiners])]
+        self._recent = {node: at for node, at in self._recent.items() if now - at < _RECENT_S}
+        earlier = {node for node, claim in self._claims.items() if is_live(claim)} - set(joiners)
+        for protocol, body in news:
+            is_many = len(earlier - self._recent.keys()) > _DIRECT_MAX
+            has_tree = is_many and self._broadcast(protocol, body)
+            for node in sorted(earlier & self._recent.keys() if has_tree else earlier):
+                self._send(node, protocol, body)
+        self._recent |= dict.fromkeys(joiners, now)
+
+
+def _told(claims: Sequence[swim.MemberClaim]) -> Iterator[bytes]:
+    body = swim.encode(Gossip(tuple(claims), is_told=True))
+    if len(body) <= _BODY_BYTES_MAX or len(claims) == 1:
+        yield body
+    else:
+        yield from _told(claims[: len(claims) // 2])
+        yield from _told(claims[len(claims) // 2 :])

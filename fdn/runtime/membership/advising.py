@@ -1,0 +1,112 @@
+"""The advisor's driver: what it sees of the cluster, and what is done when it recommends another overlay."""
+
+import dataclasses
+import logging
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from fdn.errors import Conflict
+from fdn.runtime.diagnostics.facts import Fact, TopologyRecommended
+from fdn.runtime.loops.pump import CorePump
+from fdn.runtime.membership.overlays import Overlays
+from fdn.settings import OverlaySettings
+from fdn.topologies.advisor import (
+    Advisor,
+    AdvisorSettings,
+    BroadcastHeard,
+    Looked,
+    Recommend,
+    Seen,
+    Survey,
+    TopologyInstalled,
+    costs,
+)
+from fdn.topologies.identity import NodeId
+from fdn.topologies.relay.measure import median
+from fdn.topologies.switching import Shape
+
+__all__ = ("Advising",)
+
+_log = logging.getLogger("fdn.runtime.advising")
+
+
+class Advising:
+    """See the module. All methods belong to the control plane's loop.
+
+    Args:
+        overlays: Whose overlay is judged, and changed if `overlay.automatic` says so.
+        rtt_s: The shortest measured round trip to a member, if there is one.
+        publish: Takes the fact that another overlay is recommended.
+        is_slow: Returns whether all members are slow just now. Round trips then say nothing of the overlay.
+    """
+
+    def __init__(
+        self,
+        overlays: Overlays,
+        pump: CorePump,
+        settings: OverlaySettings,
+        rtt_s: Callable[[NodeId], float | None],
+        publish: Callable[[Fact], None],
+        is_slow: Callable[[], bool] = bool,
+    ) -> None:
+        self._is_slow = is_slow
+        self._overlays = overlays
+        self._shape = overlays.shape
+        self._told: Shape | None = None  # what was recommended in its place: said once, not every minute
+        self._loop = pump.loop
+        self._is_automatic = settings.automatic
+        self._prices = AdvisorSettings(active_max=settings.active_max, homes=settings.homes)
+        self._server_tag = settings.server_tag
+        self._rtt_s = rtt_s
+        self._publish = publish
+        self._core = Advisor(self._prices, self._loop.time())
+        self._driven = pump.drive(self._core, self._carry_out, slack_s=1.0)
+
+    def on_news(self) -> None:
+        """All members hear of something."""
+        self._driven.feed(BroadcastHeard())
+
+    def plan(self) -> dict[str, Any]:
+        """What the advisor makes of the cluster now: what it `saw`, the `costs` of each overlay, the cheapest first,
+        and which of them is `recommended`. It changes nothing unless it is `automatic`.
+        """
+        seen = msgspec.structs.replace(self._seen(), news_per_s=self._core.news_per_s(self._loop.time()))
+        ranked = costs(seen, self._prices)
+        return {
+            "topology": self._overlays.shape.value,
+            "recommended": ranked[0].shape.value,
+            "automatic": self._is_automatic,
+            "saw": msgspec.structs.asdict(seen),
+            "costs": [msgspec.structs.asdict(cost) for cost in ranked],
+            "prices": dataclasses.asdict(self._prices),
+        }
+
+    def _seen(self) -> Seen:
+        members = self._overlays.members
+        round_trips = [rtt_s for node in members if (rtt_s := self._rtt_s(node)) is not None]
+        servers = sum(self._server_tag in claim.tags for claim in members.values()) + self._overlays.is_server
+        return Seen(len(members) + 1, servers, median(round_trips) if round_trips else 0.0, 0.0)
+
+    def _carry_out(self, effect: Survey | Recommend) -> None:
+        match effect:
+            case Survey():
+                if self._overlays.shape is not self._shape:
+                    self._shape, self._told = self._overlays.shape, None
+                    self._driven.feed_now(TopologyInstalled())
+                if not self._is_slow():
+                    self._driven.feed_now(Looked(self._overlays.shape, self._seen()))
+            case Recommend(shape, why):
+                if shape is not self._told:
+                    self._told = shape
+                    _log.info("topology %s is recommended: %s", shape, why, extra={"automatic": self._is_automatic})
+                    self._publish(TopologyRecommended(self._loop.time(), shape.value, why))
+                if self._is_automatic and self._overlays.leads:
+                    self._switch(shape)
+
+    def _switch(self, shape: Shape) -> None:
+        try:
+            self._overlays.begin(shape)
+        except Conflict as conflict:
+            _log.info("the topology is not changed: %s", conflict)

@@ -1,0 +1,131 @@
+"""How the view of the cluster is made of what the cores know."""
+
+import types
+from collections.abc import Callable, Iterable, Mapping
+
+import msgspec
+
+from fdn.runtime.membership.view import EMPTY_VIEW, FIRST_VERSION, Member, NodeRecord, NodeState, View
+from fdn.topologies import swim
+from fdn.topologies.identity import NodeId
+from fdn.topologies.records import Record
+
+__all__ = ("DecodedRecords", "make_view")
+
+_LIVE = (swim.Status.ALIVE, swim.Status.SUSPECT)
+_record_decoder = msgspec.msgpack.Decoder(NodeRecord)
+_NOTHING_SAID = NodeRecord(), bytes(NodeRecord().offers)
+
+
+class DecodedRecords:
+    """Each member's present record, decoded once: a view is made with each change, and most records are unchanged."""
+
+    def __init__(self, record: Callable[[NodeId], Record | None]) -> None:
+        self._record = record
+        self._held: dict[NodeId, tuple[bytes, tuple[NodeRecord, bytes]]] = {}
+
+    def get(self, node: NodeId) -> tuple[NodeRecord, bytes] | None:
+        """Return the record and its encoded offers, or None if no record has arrived."""
+        if (record := self._record(node)) is None:
+            return None
+        held = self._held.get(node)
+        if held is None or held[0] != record.payload:
+            held = self._held[node] = record.payload, _decoded(record.payload)
+        return held[1]
+
+    def adapts(self, node: NodeId) -> bool | None:
+        """Return whether the member lets the cluster choose its topology, or None without a record."""
+        return None if (said := self.get(node)) is None else said[0].adapts
+
+    def forget(self, node: NodeId) -> None:
+        """Drop the record of a member that membership has forgotten."""
+        self._held.pop(node, None)
+
+
+def make_view(
+    me: swim.MemberClaim,
+    others: Iterable[swim.MemberClaim],
+    *,
+    records: DecodedRecords,
+    rtt_s: Callable[[NodeId], float | None],
+    is_linked: Callable[[str], bool],
+    neighbours: frozenset[NodeId] | None,
+    broadcast_peers: frozenset[NodeId],
+    routes: Mapping[NodeId, tuple[NodeId, ...]],
+    former: View = EMPTY_VIEW,
+    direct_max: int = EMPTY_VIEW.direct_max,
+    changed: Iterable[swim.MemberClaim] | None = None,
+) -> View:
+    """The cluster as of now.
+
+    Args:
+        me: What we say of ourselves.
+        others: What we believe of the others.
+        records: What each node says of itself.
+        rtt_s: The measured round trip to it.
+        is_linked: Whether our coordination link to it is open.
+        neighbours: To whom links are wanted; None: to all.
+        broadcast_peers: With whom broadcasts are exchanged.
+        routes: Relays to those that are not talked to directly.
+        former: The view before: members and offers that are as they were stay the same objects, so that whoever gets
+            both sees at a glance what has changed.
+        changed: The claims of all members that may differ from `former`. It counts while a neighbour is linked.
+    """
+    members: dict[str, Member] = {}
+    offers: dict[str, bytes] = {}
+    parts: dict[str, Mapping[str, bytes]] = {}
+    # Where links are few, that there is none says nothing of a member; that we have none at all says it of all.
+    in_touch = neighbours is not None and any(map(is_linked, neighbours))
+    if in_touch and changed is not None:
+        members, offers, parts, others = dict(former.members), dict(former.offers), dict(former.parts), changed
+    for claim in (me, *others):
+        node, is_me, is_live = claim.subject, claim is me, claim.status in _LIVE
+        kept = records.get(node)
+        said, offered = kept or _NOTHING_SAID
+        rtt = None if is_me else rtt_s(node)
+        is_well = claim.status is swim.Status.ALIVE and said.state is not NodeState.WEDGED
+        member = Member(
+            node=node,
+            name=claim.name,
+            status=claim.status.value,
+            incarnation=claim.incarnation,
+            endpoints=claim.endpoints,
+            tags=claim.tags,
+            state=said.state,
+            lag_ms=said.lag_ms,
+            reachable=is_me or (is_well and (in_touch or is_linked(node))),
+            reason=claim.reason,
+            rtt_us=None if rtt is None else rtt * 1e6,
+            me=is_me,
+            neighbour=not is_me and is_live and (neighbours is None or node in neighbours),
+            via=routes.get(node, ()),
+            standing=said.standing,
+            pid=said.pid,
+            version=said.version or ("" if kept is None else FIRST_VERSION),
+        )
+        before = former.members.get(node)
+        members[node] = before if before is not None and before == member else member
+        if is_live:
+            offers[node] = offered
+        else:
+            offers.pop(node, None)
+        if is_live and said.parts:
+            parts[node] = said.parts
+        else:
+            parts.pop(node, None)
+    return View(
+        types.MappingProxyType(members),
+        types.MappingProxyType(offers),
+        neighbours is not None,
+        broadcast_peers,
+        parts,
+        direct_max,
+    )
+
+
+def _decoded(payload: bytes) -> tuple[NodeRecord, bytes]:
+    try:
+        said = _record_decoder.decode(payload)
+    except (ValueError, RecursionError):
+        return _NOTHING_SAID  # a peer of another version; its services cannot be known
+    return said, bytes(said.offers)

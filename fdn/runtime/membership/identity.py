@@ -1,0 +1,272 @@
+"""Who a node is: its id, and how often it has booted.
+
+The name is for people; the node id is the name and 64 random bits. With a data directory both the bits and a boot
+counter survive a restart, so that the restarted node is the same member with a newer incarnation. Without one every
+start is a new node.
+"""
+
+import contextlib
+import dataclasses
+import fcntl
+import json
+import os
+import socket
+from pathlib import Path
+from typing import Any
+
+from fdn import __version__
+from fdn._dataclass import dataclass
+from fdn.consensus.storage.files import replace_file, verified, with_checksum
+from fdn.errors import ConfigError, Conflict
+from fdn.runtime.membership.view import FIRST_VERSION, rank
+
+__all__ = (
+    "ACKNOWLEDGED_FILE",
+    "COPIES_FILE",
+    "LOG_FOLDER",
+    "NodeIdentity",
+    "default_name",
+    "establish",
+    "kept_name",
+    "visit",
+)
+
+LOG_FOLDER = "consensus"  # in the data directory
+COPIES_FILE = "copies.sqlite"  # beside it: what needs no leader
+ACKNOWLEDGED_FILE = f"{LOG_FOLDER}/acknowledged.json"  # see `fdn.coordination.raft_group.rollback`
+_FILE = "identity.json"
+_LOCK = "lock"
+
+
+@dataclass(slots=True)
+class NodeIdentity:
+    """A node's identity for the time that it runs.
+
+    Attributes:
+        node: The node id.
+        name: The name for people.
+        generation: Boots of this data directory, from 1; always 1 without one.
+        lock_fd: Descriptor that holds the data directory's lock, or -1.
+        cluster_id: Of the cluster that it belongs to; empty while that is not known.
+        has_log: Whether it holds, or has held, a log of the cluster's consensus in `LOG_FOLDER`.
+        aside: Whether it was told not to hold one.
+        folder: The data directory, or None.
+        endpoint: The coordination endpoint of the last start; empty if unknown.
+        confirmed: The oldest version of fdn that must be able to read the stores; empty while that is unknown.
+        backs: The candidacy that this node backs; see `fdn.coordination.founding.candidacy`.
+    """
+
+    node: str
+    name: str
+    generation: int
+    lock_fd: int = -1
+    cluster_id: str = ""
+    has_log: bool = False
+    aside: bool = False
+    folder: Path | None = None
+    endpoint: str = ""
+    backs: str = ""
+    confirmed: str = ""
+
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether the upgrade to the running version is confirmed."""
+        return self.confirmed == __version__
+
+    def may_write(self, version: str) -> bool:
+        """Return whether this node may write formats that `version` has added. It never becomes false again."""
+        return rank(self.confirmed) >= rank(version)
+
+    @property
+    def has_copies(self) -> bool:
+        """Whether the data directory holds leaderless data."""
+        return self.folder is not None and (self.folder / COPIES_FILE).exists()
+
+    def belong(self, cluster_id: str, has_log: bool) -> None:
+        """Keep to which cluster this node belongs, and whether it has a log of it.
+
+        Raises:
+            OSError: It cannot be kept.
+        """
+        if (cluster_id, has_log) != (self.cluster_id, self.has_log):
+            dataclasses.replace(self, cluster_id=cluster_id, has_log=has_log).keep()
+            self.cluster_id, self.has_log = cluster_id, has_log
+
+    def back(self, candidacy: str) -> None:
+        """Store which candidacy this node backs, before any member hears of it.
+
+        Raises:
+            OSError: It cannot be stored.
+        """
+        dataclasses.replace(self, backs=candidacy).keep()
+        self.backs = candidacy
+
+    def confirm(self, version: str) -> None:
+        """Store the oldest version that must be able to read the stores.
+
+        Raises:
+            OSError: It cannot be stored.
+        """
+        dataclasses.replace(self, confirmed=version).keep()
+        self.confirmed = version
+
+    def runs_at(self, endpoint: str) -> None:
+        """Store where this node runs, so that a copy of its data directory can look for it there."""
+        if endpoint != self.endpoint:
+            self.endpoint = endpoint
+            with contextlib.suppress(OSError):  # the members still refuse such a copy
+                self.keep()
+
+    def keep(self) -> None:
+        """Write it to the data directory, if there is one.
+
+        Raises:
+            OSError: It cannot be written.
+        """
+        if self.folder is not None:
+            kept = ("node", "name", "generation", "cluster_id", "has_log", "aside", "endpoint", "backs", "confirmed")
+            content = json.dumps({key: getattr(self, key) for key in kept}).encode()
+            replace_file(self.folder / _FILE, with_checksum(content))
+
+    def release(self) -> None:
+        """Give the data directory free for another process. Idempotent."""
+        if self.lock_fd >= 0:
+            os.close(self.lock_fd)
+            self.lock_fd = -1
+
+
+def default_name() -> str:
+    """A name for a node that was given none: the host's, made fit, and 32 random bits."""
+    host = "".join(c if (c.isascii() and c.isalnum()) or c == "-" else "-" for c in socket.gethostname().lower()).strip(
+        "-"
+    )
+    return f"{host[:40] or 'node'}-{os.urandom(4).hex()}"
+
+
+def kept_name(data_dir: str) -> str:
+    """Return the name of the node that owns a data directory, or "" if none can be read."""
+    try:
+        kept = _read(Path(data_dir) / _FILE) if data_dir else None
+    except OSError:  # `establish` names the cause
+        return ""
+    return "" if kept is None else str(kept["name"])
+
+
+def establish(name: str, data_dir: str) -> NodeIdentity:
+    """Take the identity kept in `data_dir`, or make one.
+
+    Args:
+        name: The configured name; empty takes the kept one, or makes one.
+        data_dir: A directory, made if missing; empty keeps nothing.
+
+    Raises:
+        ConfigError: The directory or its file cannot be used, or belongs to another name.
+        Conflict: Another process uses the directory.
+    """
+    if not data_dir:
+        name = name or default_name()
+        return NodeIdentity(f"{name}-{os.urandom(8).hex()}", name, generation=1)
+    directory = Path(data_dir)
+    try:
+        directory.mkdir(parents=True, exist_ok=True, mode=0o700)
+        lock_fd = _lock(directory)
+    except OSError as error:
+        raise ConfigError(
+            f"data_dir {data_dir!r} cannot be used: {error.strerror or error}",
+            hint="name a directory that this user may write to",
+        ) from error
+    try:
+        return _renew(directory, name, lock_fd)
+    except BaseException as error:
+        os.close(lock_fd)
+        if isinstance(error, OSError):
+            raise ConfigError(
+                f"the identity in data_dir {data_dir!r} cannot be kept: {error.strerror or error}",
+                hint="make the directory and its files readable and writable for this user",
+            ) from error
+        raise
+
+
+def _lock(directory: Path) -> int:
+    descriptor = os.open(directory / _LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        os.close(descriptor)
+        raise Conflict(
+            f"data_dir {str(directory)!r} is in use by another process",
+            hint="every node needs a data directory of its own; stop the other node, or name another directory",
+        ) from None
+    return descriptor
+
+
+def visit(data_dir: str) -> NodeIdentity:
+    """The identity kept in a data directory, without a new life of it. It stays locked until `release`.
+
+    Raises:
+        ConfigError: There is none, or it cannot be read.
+        Conflict: Another process uses the directory.
+    """
+    directory = Path(data_dir)
+    kept = _read(directory / _FILE)
+    if kept is None:
+        raise ConfigError(
+            f"{data_dir!r} is not the data directory of a node", hint=f"a data directory has a file {_FILE}"
+        )
+    return _identity(directory, kept, _lock(directory))
+
+
+def _renew(directory: Path, name: str, lock_fd: int) -> NodeIdentity:
+    kept = _read(directory / _FILE)
+    if kept is None:
+        name = name or default_name()
+        identity = NodeIdentity(f"{name}-{os.urandom(8).hex()}", name, 1, lock_fd, folder=directory)
+    else:
+        if name and name != kept["name"]:
+            raise ConfigError(
+                f"data_dir {str(directory)!r} belongs to node {kept['name']!r}, not to {name!r}",
+                hint="name another data_dir, or delete this one to forget that node",
+            )
+        identity = _identity(directory, kept, lock_fd)
+        identity.generation += 1
+        if identity.has_log and not (directory / LOG_FOLDER).exists():
+            # It has voted, and does not remember how: only as somebody else it may vote again.
+            identity.node, identity.generation = f"{identity.name}-{os.urandom(8).hex()}", 1
+            identity.has_log = False
+    identity.keep()
+    return identity
+
+
+def _identity(directory: Path, kept: dict[str, Any], lock_fd: int) -> NodeIdentity:
+    return NodeIdentity(
+        kept["node"],
+        kept["name"],
+        kept["generation"],
+        lock_fd,
+        cluster_id=str(kept.get("cluster_id", "")),
+        has_log=bool(kept.get("has_log", False)),
+        aside=bool(kept.get("aside", False)),
+        folder=directory,
+        endpoint=str(kept.get("endpoint", "")),
+        backs=str(kept.get("backs", "")),
+        confirmed=str(kept.get("confirmed", FIRST_VERSION if kept["generation"] else "")),
+    )
+
+
+def _read(file: Path) -> dict[str, Any] | None:
+    try:
+        kept = json.loads(verified(file.read_bytes()))
+        if (
+            not isinstance(kept["node"], str)
+            or not isinstance(kept["name"], str)
+            or not isinstance(kept["generation"], int)
+        ):
+            raise TypeError("node and name must be strings, generation an integer")
+    except FileNotFoundError:
+        return None
+    except (ValueError, KeyError, TypeError) as error:
+        raise ConfigError(
+            f"{file} is damaged: {error}",
+            hint="delete the directory to start as a new node; restore a backup only if no other voter is left",
+        ) from error
+    return dict(kept)

@@ -1,0 +1,217 @@
+"""Dials seeds and lost members, and tracks the attempts to join a cluster that are under way."""
+
+import asyncio
+import logging
+import random
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from fdn.runtime.loops.pump import CorePump
+from fdn.runtime.membership.joining import VACANT, Joining, coordination_endpoint
+from fdn.runtime.membership.member_claims import is_live
+from fdn.settings import Settings
+from fdn.topologies import swim
+from fdn.topologies.healer import Healer, HealerSettings, SeedAnswered, SeedsAdded, SeedsFound
+from fdn.topologies.identity import NodeId
+from fdn.transports.channel import Channel
+from fdn.transports.transport import ConnectionEvent, EventKind
+from fdn.transports.wire.handshake import Identity, Refused
+
+__all__ = ("Joiner",)
+
+_log = logging.getLogger("fdn.runtime.control_plane")
+_SLOW_SEED_S_MAX = 120.0  # longer than a starved seed holds a batch
+
+
+class Joiner:
+    """Drives the healer of one control plane, on that plane's loop.
+
+    Args:
+        claims: The control plane's live table of the other members.
+        dial: Dials an endpoint once.
+        record_version: Returns None for a member whose record has not arrived.
+        is_seed_slow: Returns whether this machine has lacked processors recently, or a seed has asked for patience.
+
+    Attributes:
+        driven: The healer with its driver, from `start` on.
+    """
+
+    def __init__(
+        self,
+        node: str,
+        settings: Settings,
+        claims: Mapping[NodeId, swim.MemberClaim],
+        pump: CorePump,
+        dial: Callable[[str], None],
+        record_version: Callable[[str], object],
+        is_seed_slow: Callable[[], bool] = bool,
+    ) -> None:
+        self._is_seed_slow = is_seed_slow
+        self._node = NodeId(node)
+        self._settings = settings
+        self._claims = claims
+        self._pump = pump
+        self._loop = pump.loop
+        self._dial = dial
+        self._record_version = record_version
+        self._settled: asyncio.Future[None] | None = None
+        self._feed: Callable[[Any], None] = lambda message: None
+        self._joinings: list[Joining] = []
+        self._told: set[NodeId] = set()  # the living that have told us who is in the cluster
+        self._found: tuple[str, ...] | None = None if settings.discovery.looks else ()
+        self._answered: dict[str, str] = {}  # the node id behind each seed
+
+    def seeds(self) -> dict[str, str] | None:
+        """Return the node that answered last, or `VACANT`, for each listed address; None before the first look."""
+        if self._found is None:
+            return None
+        listed = (*map(coordination_endpoint, self._settings.join), *self._found)
+        return {endpoint: self._answered.get(endpoint, "") for endpoint in listed}
+
+    def start(self, rng: random.Random) -> None:
+        """Start the healer."""
+        healer = Healer(self._node, (), Channel.COORDINATION.value, HealerSettings(), rng)
+        self.driven = self._pump.drive(healer, lambda dial: self._dial(dial.endpoint))
+        self._feed = self.driven.feed
+
+    def close(self) -> None:
+        """Fail the attempts that are under way."""
+        for joining in self._joinings:
+            joining.give_up()
+
+    @property
+    def is_newcomer(self) -> bool:
+        """Whether this node is joining, and no living member has sent its member list yet."""
+        return bool(self._joinings) and not self._told
+
+    async def join(self, seeds: Sequence[str], *, found: bool = False) -> None:
+        """Find the cluster through any of `seeds`, and learn who is in it.
+
+        A list that names somebody whom we know already is fulfilled at once. So is one that names ourselves, when
+        nobody listens at the others: it is everybody's list, and somebody has to be the first. The others are dialled
+        on all the same.
+
+        Args:
+            seeds: Base addresses.
+            found: They are to be dialled only until `found` names others.
+
+        Raises:
+            Unreachable: None answered within `join_timeout_s`; says of each why.
+            ConfigError: A seed belongs to another cluster.
+            VersionMismatch: A seed speaks no common version.
+            Conflict: Our name is taken.
+        """
+        seeds = tuple(coordination_endpoint(seed) for seed in seeds)
+        known = {
+            endpoint for claim in self._claims.values() if self._knows(claim) for endpoint in claim.endpoints.values()
+        }
+        if found:
+            self._note_found(seeds)
+        if known.intersection(seeds):
+            # A seed that leaves and returns has no seeds of its own. A founder also learns who answers at each address.
+            self._feed(SeedsFound(seeds) if found else SeedsAdded(seeds))
+            return
+        joining = Joining(seeds, self._loop.create_future(), self._loop.time(), has_key=bool(self._settings.key_file))
+        self._joinings.append(joining)
+        self._feed(SeedsFound(seeds) if found else SeedsAdded(seeds))
+        try:
+            await self._wait(joining)
+        except TimeoutError:
+            if not joining.names_us or joining.is_duplicate:
+                raise joining.failure(self._settings.join_timeout_s) from None
+            _log.warning("alone for now: %s", joining.heard_so_far)
+        finally:
+            self._joinings.remove(joining)
+
+    async def _wait(self, joining: Joining) -> None:
+        """Wait `join_timeout_s`, and longer for a seed that has answered and is slow."""
+        began, timeout_s = self._loop.time(), self._settings.join_timeout_s
+        try:
+            await asyncio.wait([joining.done], timeout=timeout_s)
+            while not joining.done.done() and joining.answered and self._is_seed_slow():
+                if self._loop.time() - began >= _SLOW_SEED_S_MAX:
+                    break
+                await asyncio.wait([joining.done], timeout=1.0)
+            if not joining.done.done():
+                raise TimeoutError
+            joining.done.result()
+        finally:
+            joining.done.cancel()
+
+    def found(self, seeds: Sequence[str]) -> None:
+        """These nodes should be in the cluster, by their base addresses, and no others that were found before.
+
+        Each is dialled until a living member is known there.
+        """
+        endpoints = tuple(coordination_endpoint(seed) for seed in seeds)
+        self._note_found(endpoints)
+        self._feed(SeedsFound(endpoints))
+
+    def _note_found(self, endpoints: tuple[str, ...]) -> None:
+        self._found = endpoints
+        self._answered = {endpoint: node for endpoint, node in (self.seeds() or {}).items() if node}
+
+    def on_seed(self, endpoint: str, outcome: Identity | Refused | ConnectionEvent) -> None:
+        if isinstance(outcome, Identity):
+            self._feed(SeedAnswered(endpoint, NodeId(outcome.node)))
+        if self._settings.expect and endpoint in (self.seeds() or map(coordination_endpoint, self._settings.join)):
+            if isinstance(outcome, Identity):
+                self._answered[endpoint] = outcome.node
+            elif isinstance(outcome, ConnectionEvent) and outcome.kind is EventKind.REFUSED:
+                self._answered[endpoint] = VACANT
+            elif self._answered.get(endpoint) == VACANT:
+                del self._answered[endpoint]
+        for joining in self._joinings:
+            joining.heard(endpoint, outcome, self._node, self._loop.time())
+            if isinstance(outcome, Identity) and self._knows(self._claims.get(NodeId(outcome.node))):
+                joining.learned(outcome.node)
+
+    def on_member_changed(self, change: swim.MemberChanged) -> None:
+        """Keep dialling a member that died."""
+        self._feed(change)
+        if not is_live(change.after):
+            self._told.discard(change.subject)
+        self._look_for_seed(change.after)
+
+    def on_member_list(self, by: NodeId, members: Sequence[NodeId]) -> None:
+        """A member has sent its member list. A list that names a seed is as good as that seed's own."""
+        claim = self._claims.get(by)
+        if claim is not None and is_live(claim):
+            self._told.add(by)
+            for joining in self._joinings:
+                joining.learned(by, claim.endpoints.values())
+                for seed in joining.answered.intersection(members):  # its own list may have been lost
+                    joining.learned(seed)
+            for member in members if self._joinings else ():
+                self._look_for_seed(self._claims.get(member))
+
+    def _look_for_seed(self, claim: swim.MemberClaim | None) -> None:
+        """End a join whose seed is a living member already, because the healer dials no living member."""
+        if claim is None or claim.status is not swim.Status.ALIVE or not self._knows(claim):
+            return
+        for joining in self._joinings:
+            if claim.subject not in joining.answered:  # otherwise its list follows, and may name another cluster
+                joining.learned(claim.subject, claim.endpoints.values())
+
+    def _knows(self, claim: swim.MemberClaim | None) -> bool:
+        """Whether this member and we are in one cluster; one that has only shaken hands may know more than we do."""
+        return is_live(claim) and bool(self._told)
+
+    async def wait_settled(self, timeout_s: float) -> None:
+        """Return when every living member's record is here, or the time is up."""
+        self._settled = self._loop.create_future()
+        self.check_settled()
+        try:
+            async with asyncio.timeout(timeout_s):
+                await self._settled
+        except TimeoutError:
+            pass  # a member that is slow to tell what it serves is no reason not to start
+        finally:
+            self._settled = None
+
+    def check_settled(self) -> None:
+        """End `wait_settled` if all records have arrived."""
+        if self._settled is None or self._settled.done():
+            return
+        if all(self._record_version(node) is not None for node, claim in self._claims.items() if is_live(claim)):
+            self._settled.set_result(None)

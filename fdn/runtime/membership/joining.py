@@ -1,0 +1,139 @@
+"""One attempt to join a cluster: what was heard of each seed, and whether it is done."""
+
+import asyncio
+from collections.abc import Collection, Sequence
+
+from fdn.errors import ConfigError, Conflict, Denied, Error, Unreachable, VersionMismatch
+from fdn.runtime.membership.duplicates import DUPLICATE_HINT
+from fdn.transports.channel import Channel
+from fdn.transports.endpoint import Endpoint
+from fdn.transports.keys import PEER_LACKS_KEYS
+from fdn.transports.transport import ConnectionEvent, EventKind
+from fdn.transports.wire.handshake import Identity, Refused, RefusedCode
+
+__all__ = ("VACANT", "Joining", "coordination_endpoint")
+
+VACANT = "-"  # in place of a node id: nothing listens at the address
+
+# The former holder of our name may have died a moment ago, and our key may have been authorised a moment ago.
+_PATIENCE_S = 2.0
+_PASSING = (RefusedCode.NAME_TAKEN, RefusedCode.DENIED)
+_KEY_HINT = "issue a key with `fdn keys issue NAME`, and name it with key_file (--key-file)"
+
+
+class Joining:
+    """See the module.
+
+    Args:
+        seeds: Endpoints that are dialled.
+        done: Set when a member has told us who is in the cluster, or to the reason why none can.
+        now: Seconds.
+        has_key: Whether this node has a `key_file`.
+    """
+
+    def __init__(self, seeds: Sequence[str], done: asyncio.Future[None], now: float, has_key: bool = True) -> None:
+        self.done = done
+        self._has_key = has_key
+        self._outcomes: dict[str, Identity | Refused | ConnectionEvent] = {}  # the latest, by seed
+        self._heard: dict[str, str] = dict.fromkeys(seeds, "no answer yet")
+        self._nobody_else: set[str] = set()  # seeds where nobody listens, and our own
+        self.names_us = False
+        self.answered: set[str] = set()  # node ids
+        self._started = now
+
+    def heard(self, endpoint: str, outcome: Identity | Refused | ConnectionEvent, me: str, now: float) -> None:
+        if endpoint not in self._heard or self.done.done():
+            return
+        self._outcomes[endpoint] = outcome
+        match outcome:
+            case Identity():
+                if outcome.node != me:
+                    self.answered.add(outcome.node)
+                    self._heard[endpoint] = f"{outcome.name} answered, but sent no member list"
+                    return
+                self._heard[endpoint] = "that is this node itself"
+                self.names_us = True
+                self._nobody_else.add(endpoint)
+                self._look_for_company()
+            case Refused(code, reason, retry):
+                self._heard[endpoint] = f"refused: {reason}"
+                patient = code in _PASSING and now - self._started < _PATIENCE_S
+                patient = patient or code == RefusedCode.ID_TAKEN  # `DuplicateWatch` decides which process stops
+                if not (patient or (retry and code not in _PASSING)):
+                    self.done.set_exception(_refusal(endpoint, outcome, self._has_key))
+            case ConnectionEvent(kind, _, detail):
+                self._heard[endpoint] = f"{kind.value}{f' ({detail})' if detail else ''}"
+                if kind is EventKind.FAILED and not self._has_key:
+                    self._heard[endpoint] = f"it probably wants a key, and this node has no key_file ({detail})"
+                if kind is EventKind.REFUSED:
+                    self._nobody_else.add(endpoint)
+                    self._look_for_company()
+                else:
+                    self._nobody_else.discard(endpoint)
+
+    def learned(self, by: str, endpoints: Collection[str] = ()) -> None:
+        """A member has told us who is in the cluster; it counts if it is one of those that were asked.
+
+        It may have found us before our dial found it: then its endpoints tell which seed it is.
+        """
+        if not self.done.done() and (by in self.answered or not self._heard.keys().isdisjoint(endpoints)):
+            self.done.set_result(None)
+
+    @property
+    def heard_so_far(self) -> str:
+        """What was heard of each seed, for people."""
+        return "; ".join(f"{seed}: {heard}" for seed, heard in self._heard.items())
+
+    @property
+    def is_duplicate(self) -> bool:
+        """Whether a seed last said that this node's id is in use at another address."""
+        return any(isinstance(it, Refused) and it.code == RefusedCode.ID_TAKEN for it in self._outcomes.values())
+
+    def _look_for_company(self) -> None:
+        if self.names_us and len(self._nobody_else) == len(self._heard) and not self.done.done():
+            self.done.set_result(None)
+
+    def give_up(self) -> None:
+        if not self.done.done():
+            self.done.set_exception(Unreachable("this node was stopped while it joined"))
+
+    def failure(self, waited_s: float) -> Error:
+        """The error for an attempt that has timed out."""
+        if self.is_duplicate:
+            return Conflict(f"this node cannot join: {self.heard_so_far}", hint=DUPLICATE_HINT)
+        hung_up = any(isinstance(it, ConnectionEvent) and it.kind is EventKind.FAILED for it in self._outcomes.values())
+        if hung_up and not self._has_key:
+            return Unreachable(f"this node cannot join: {self.heard_so_far}", hint=_KEY_HINT)
+        return Unreachable(
+            f"none of the nodes to join answered within {waited_s:g} s: {self.heard_so_far}",
+            hint="start one of them first, or correct `join`; the first node is started without it",
+        )
+
+
+def _refusal(endpoint: str, refused: Refused, has_key: bool) -> Error:
+    message = f"the node at {endpoint} refused this node: {refused.reason}"
+    match refused.code:
+        case RefusedCode.WRONG_CLUSTER:
+            return ConfigError(message, hint="correct `cluster`, or join nodes of this cluster")
+        case RefusedCode.NO_COMMON_VERSION:
+            return VersionMismatch(message, hint="upgrade the older side")
+        case RefusedCode.NAME_TAKEN:
+            return Conflict(message, hint="give this node another name, or stop the other one")
+        case RefusedCode.DENIED if not has_key:
+            return Denied(message, hint=_KEY_HINT)
+        case RefusedCode.DENIED if PEER_LACKS_KEYS in refused.reason:
+            hint = "nodes with and without keys cannot share a cluster: stop all nodes, and start each with its key"
+            return Denied(message, hint=hint)
+        case RefusedCode.DENIED:
+            return Denied(message, hint="`fdn keys ls` lists the authorised keys; both sides need the same set")
+        case RefusedCode.WRONG_CHANNEL:
+            return ConfigError(message, hint="join the base port of a node: its coordination endpoint")
+    return Unreachable(message, hint="try another node")
+
+
+def coordination_endpoint(seed: str) -> str:
+    """A base address as an endpoint to dial: a path or name for the whole node gets that of its channel."""
+    base = Endpoint.parse(seed)
+    if base.scheme == "tcp" or base.host.endswith(f".{Channel.COORDINATION.value}"):
+        return seed
+    return str(base.for_channel(Channel.COORDINATION))

@@ -1,0 +1,414 @@
+"""The overlay's driver: which members we hold links to, and how that is changed while the cluster runs.
+
+The cores are `fdn.topologies.switching` and the overlays that it runs; their links are those of `ControlLinks`, what
+they say travels on `gossip`.
+"""
+
+import asyncio
+import collections
+import logging
+import math
+import random
+import sys
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, Protocol
+
+from fdn.errors import BadRequest, Conflict
+from fdn.runtime.control.control_links import ControlLinks
+from fdn.runtime.diagnostics import facts
+from fdn.runtime.loops.pump import CorePump
+from fdn.settings import Settings
+from fdn.topologies import overlay, switching
+from fdn.topologies.client_server import ClientServer, ClientServerSettings
+from fdn.topologies.full_mesh import FullMesh
+from fdn.topologies.hyparview import HyParView, HyParViewSettings, Peer
+from fdn.topologies.identity import NodeId
+from fdn.topologies.sizes import LARGE_MEMBERS
+from fdn.topologies.static import StaticOverlay
+from fdn.topologies.swim import MemberChanged, MemberClaim, Status
+from fdn.topologies.switching import Shape
+from fdn.topologies.switching.messages import Settle
+
+__all__ = ("OVERLAY", "OVERLAY_FEATURE", "Overlays", "OverlaysOwner", "shape_named")
+
+OVERLAY = "fdn.overlay"
+OVERLAY_FEATURE = "overlay"  # in HELLO and WELCOME: speaks of overlays, and passes broadcasts on
+_SHUFFLE_INTERVAL_S = 120.0  # rarer than in the paper: membership already removes the dead from passive views
+_GROWN_DIRECT_MIN = 100  # a program that chose no topology keeps the full mesh's guarantees at a full mesh's sizes
+_HISTORY_MAX = 32
+_KEY = "fdn/topology"  # of what consensus has decided
+_log = logging.getLogger("fdn.runtime.overlays")
+
+
+Decided = Callable[[int, str], None]  # is given the revision, or why it was not decided
+
+
+class OverlaysOwner(Protocol):
+    """Who is told; the control plane."""
+
+    def on_neighbours(self) -> None:
+        """The neighbours are others, or whether everybody is one."""
+
+    def fact(self, fact: facts.Fact) -> None: ...
+
+    def send_core(self, peer: NodeId, protocol: str, body: bytes, endpoints: Mapping[str, str]) -> None:
+        """Send a message of a core; the endpoints are for one that membership does not know."""
+
+    def name_of(self, node: str) -> str:
+        """A member's name."""
+
+    def is_crowded(self) -> bool:
+        """Whether many members have arrived recently."""
+
+    def decide(self, key: str, value: str, timeout_s: float, done: Decided) -> None:
+        """Have a majority agree on a value; see `fdn.runtime.control.control_interface.TopologyDecider`."""
+
+
+class Overlays:
+    """See the module. All methods belong to the control plane's loop.
+
+    Args:
+        me: What we say of ourselves.
+
+    Attributes:
+        members: The others that live.
+    """
+
+    def __init__(
+        self,
+        *,
+        me: MemberClaim,
+        settings: Settings,
+        links: ControlLinks,
+        pump: CorePump,
+        rng: random.Random,
+        owner: OverlaysOwner,
+    ) -> None:
+        self._me = me
+        self._settings = settings
+        self._links = links
+        self._owner = owner
+        self._rng = rng
+        self.members: dict[NodeId, MemberClaim] = {}
+        self._pinned: frozenset[NodeId] = frozenset()
+        self._core = switching.Switcher(
+            me.subject,
+            Shape.FULL_MESH if settings.topology == "auto" else Shape(settings.topology),
+            self._make,
+            switching.SwitchingSettings(timeout_s=settings.overlay.switch_timeout_s),
+            joins=settings.joins,
+            name=me.name,
+            paces=True,
+        )
+        self._driven = pump.drive(self._core, self._carry_out, self._look_around)
+        self._loop = pump.loop
+        self._has_known_all = False  # whether every member's record was here at one time
+        self._held_back: list[MemberChanged] = []
+        self._known: tuple[Any, ...] = ()
+        self._waiting: list[asyncio.Future[switching.SwitchEnded]] = []
+        self._history: collections.deque[tuple[float, int, str, str]] = collections.deque(maxlen=_HISTORY_MAX)
+
+    # -- what others ask
+
+    @property
+    def shape(self) -> Shape:
+        """The overlay that runs."""
+        return self._core.shape
+
+    @property
+    def neighbours(self) -> frozenset[NodeId] | None:
+        """To whom links are wanted; None: to all members."""
+        return self._core.neighbours() if self._core.shape.is_partial else None
+
+    @property
+    def direct_max(self) -> int:
+        """The largest number of nodes that a publisher or a new subscriber contacts directly."""
+        if not self._core.shape.is_partial:
+            return sys.maxsize
+        return max(self._settings.events.direct_max, _GROWN_DIRECT_MIN if self._core.has_grown else 0)
+
+    @property
+    def broadcast_peers(self) -> frozenset[NodeId]:
+        """Where broadcasts go; nowhere while everybody is linked to everybody."""
+        return self._core.broadcast_peers()
+
+    @property
+    def coordinator(self) -> NodeId:
+        """Who leads a switch."""
+        return self._core.coordinator
+
+    @property
+    def leads(self) -> bool:
+        """Whether that is this node."""
+        return self._core.coordinator == self._me.subject
+
+    @property
+    def is_server(self) -> bool:
+        """Whether this node carries the server tag."""
+        return self._is_server(self._me)
+
+    def pin(self, nodes: Collection[str]) -> None:
+        """Keep direct links to exactly these beside what the overlay chooses, whatever it is. All that are pinned are
+        given the same; that we are among them means nothing.
+        """
+        pinned = frozenset(map(NodeId, nodes))
+        if pinned != self._pinned:
+            self._pinned = pinned
+            living = self.members
+            pins = {node: living[node].endpoints if node in living else None for node in sorted(pinned)}
+            self._driven.feed(overlay.Pinned(pins))
+            for node in sorted(pinned & living.keys()):
+                if self._links.is_wanted(node) and not self._links.is_open(node):
+                    self._links.connect(node, living[node].endpoints)
+
+    async def switch(self, name: str) -> dict[str, Any]:
+        """Change the cluster's overlay; only where `coordinator` is this node. Returns when all have followed.
+
+        Returns:
+            A map of `topology`, `epoch`, `why_not`, `late` and `took_s`, as the fact `TopologySwitchEnded`.
+
+        Raises:
+            BadRequest: There is no such overlay.
+            Conflict: It runs already, or another switch is under way.
+        """
+        shape = shape_named(name)
+        ended: asyncio.Future[switching.SwitchEnded] = self._loop.create_future()
+        self._waiting.append(ended)
+        try:
+            self.begin(shape)
+            return self._told(await ended)
+        finally:
+            if ended in self._waiting:
+                self._waiting.remove(ended)
+
+    def begin(self, shape: Shape) -> None:
+        """The same, without waiting for the end.
+
+        Raises:
+            Conflict: As `switch`.
+        """
+        try:
+            self._driven.feed(switching.Switch(shape))
+        except ValueError as error:
+            raise Conflict(
+                str(error), hint="`fdn topology show` shows the current topology and any switch in progress"
+            ) from error
+
+    def grow(self, adapts: Callable[[NodeId], bool | None]) -> None:
+        """Replace a full mesh that has outgrown `overlay.mesh_members_max`, if no member and no operator chose it.
+
+        Args:
+            adapts: Returns None for a member whose record has not arrived. In a crowd there always is one, so such a
+                member does not count once this node has known its whole cluster.
+        """
+        layer = self._core.settled.layer
+        if not self._settings.adapts_topology or layer.epoch or layer.shape != Shape.FULL_MESH:
+            return
+        answers = collections.Counter(map(adapts, self.members))
+        self._has_known_all |= not answers[None] and bool(self.members or not self._settings.joins)
+        is_large = answers[True] + 1 > self._settings.overlay.mesh_members_max
+        if is_large and self._has_known_all and not answers[False] and self._core.planned is None:
+            why = f"the cluster has grown to {len(self.members) + 1} members"
+            self._driven.feed_now(switching.Grow(Shape.HYPARVIEW, why))
+
+    def describe(self) -> dict[str, Any]:
+        """For people: what runs, what is being built, and each link with why it is there."""
+        settled, planned = self._core.settled, self._core.planned
+        return {
+            "topology": self._core.shape.value,
+            "epoch": settled.epoch,
+            "preparing": "" if planned is None else planned.shape,
+            "coordinator": self._owner.name_of(self._core.coordinator),
+            "members": len(self.members) + 1,
+            "neighbours": len(self._core.neighbours()),
+            "links": [self._link(node, claim) for node, claim in self.members.items() if self._links.has(node)],
+        }
+
+    def history(self) -> list[dict[str, Any]]:
+        """What has become of this node's overlay, oldest first: maps of `age_s`, `epoch`, `topology` and `said`."""
+        now = self._loop.time()
+        return [
+            {"age_s": round(now - at, 3), "epoch": epoch, "topology": shape, "said": said}
+            for at, epoch, shape, said in self._history
+        ]
+
+    def stats(self) -> switching.SwitcherStats:
+        return self._core.stats()
+
+    # -- inputs
+
+    def on_member_changed(self, change: MemberChanged, *, waits: bool = False) -> None:
+        """In the midst of the effects of SWIM: a link must be wanted before messages for it are sent.
+
+        Args:
+            waits: The overlay hears of it with `on_joined` or `on_admitted`. Otherwise every joiner of a crowd would
+                ask the same seed, and the seed would dial a batch that ends its full mesh.
+        """
+        peer, before, after = change.subject, change.before, change.after
+        if after is not None and after.status in (Status.ALIVE, Status.SUSPECT):
+            self.members[peer] = after
+            if before is not None and before.endpoints != after.endpoints:
+                self._links.moved(peer, after.endpoints)
+        elif self.members.pop(peer, None) is not None:
+            self._links.disconnect(peer)
+        if self._held_back or (waits and (self._settings.adapts_topology or self.shape is Shape.HYPARVIEW)):
+            self._held_back.append(change)
+        else:
+            self._driven.feed_now(change)
+
+    def on_joined(self) -> None:
+        """The first member list has arrived, or the attempt to join has ended."""
+        changes, self._held_back = self._held_back, []
+        for change in changes:
+            self._driven.feed_now(change)
+
+    def on_admitted(self, joiners: Collection[NodeId], adapts: Callable[[NodeId], bool | None]) -> None:
+        """Say that the full mesh is over, if it is, before the news of a batch makes anybody extend it."""
+        told = joiners if self._core.has_grown else tuple(self.members)
+        self.grow(adapts)
+        self.on_joined()
+        if self._core.has_grown:
+            body = switching.encode(Settle(self._core.settled))
+            for node in told:
+                self._owner.send_core(node, OVERLAY, body, {})
+
+    def on_link(self, node: str, is_up: bool, why: str = "") -> None:
+        """The links to a neighbour are open, or one of them was lost."""
+        peer = NodeId(node)
+        took_s = self._links.handshake_s(node)
+        self._driven.feed(overlay.LinkUp(peer, took_s) if is_up else overlay.LinkDown(peer, why))
+
+    def on_message(self, sender: NodeId, message: switching.Message) -> None:
+        self._driven.feed(overlay.OverlayReceived(sender, message))
+
+    # -- what follows
+
+    def _make(self, shape: Shape) -> overlay.Overlay:
+        me, chosen = self._me, self._settings.overlay
+        match shape:
+            case Shape.FULL_MESH:
+                return FullMesh()
+            case Shape.HYPARVIEW:
+                views = HyParViewSettings(
+                    active_max=chosen.active_max,
+                    passive_max=chosen.passive_max,
+                    shuffle_interval_s=_SHUFFLE_INTERVAL_S,
+                    optimise_interval_s=chosen.optimise_interval_s or math.inf,
+                    large_members=LARGE_MEMBERS,
+                )
+                return HyParView(
+                    Peer(me.subject, me.incarnation, me.endpoints), views, self._rng, self._owner.is_crowded
+                )
+            case Shape.CLIENT_SERVER:
+                if self.members and not (self.is_server or any(map(self._is_server, self.members.values()))):
+                    raise ValueError(f"no member carries the tag {chosen.server_tag!r}")
+                parts = ClientServerSettings(
+                    server_tag=chosen.server_tag, homes=chosen.homes, clients_max=chosen.clients_max
+                )
+                return ClientServer(me.subject, me.endpoints, self.is_server, parts, self._rng)
+            case Shape.STATIC:
+                if not chosen.links:
+                    raise ValueError("overlay.links is empty in its settings")
+                return StaticOverlay(me.subject, me.name, chosen.pairs)
+
+    def _is_server(self, claim: MemberClaim) -> bool:
+        return self._settings.overlay.server_tag in claim.tags
+
+    def _carry_out(self, effect: switching.SwitcherEffect) -> None:
+        match effect:
+            case overlay.Connect(peer, endpoints):
+                self._connect(peer, endpoints)
+                if self._links.are_open(peer):  # they were opened for messages, and are kept from now on
+                    self._driven.feed(overlay.LinkUp(peer, self._links.handshake_s(peer)))
+            case overlay.DropLink(peer):
+                self._links.release(peer, "no neighbour any more")
+            case overlay.OverlaySend(peer, message, endpoints):
+                if self._links.lacks(peer, OVERLAY_FEATURE):
+                    return  # an older version: it holds links to all, and is asked for nothing
+                self._owner.send_core(peer, OVERLAY, switching.encode(message), endpoints)
+            case switching.Decide(layer):
+                self._owner.decide(
+                    _KEY,
+                    layer.shape,
+                    self._settings.overlay.switch_timeout_s / 2,
+                    lambda revision, why_not: self._driven.feed(switching.Decided(layer, revision, why_not)),
+                )
+            case switching.Switched():
+                self._on_switched(effect)
+            case switching.SwitchEnded():
+                self._on_ended(effect)
+
+    def _connect(self, peer: NodeId, endpoints: Mapping[str, str]) -> None:
+        shape = self._core.settled.layer.shape if self._core.planned is None else ""
+        is_lean = shape == Shape.HYPARVIEW and len(self.members) >= LARGE_MEMBERS and peer not in self._pinned
+        paced = shape == Shape.FULL_MESH and self._owner.is_crowded()
+        self._links.connect(peer, endpoints, paced=paced, gossip_only=is_lean)
+
+    def _look_around(self) -> None:
+        # A full mesh has no set of neighbours to follow, and comparing one would cost each change a step per member.
+        known = (self._core.shape, self.neighbours, self._core.broadcast_peers())
+        if known != self._known:
+            self._known = known
+            self._owner.on_neighbours()
+
+    def _on_switched(self, effect: switching.Switched) -> None:
+        before, after, epoch = effect.before.shape, effect.after.shape, self._core.settled.epoch
+        _log.info("topology %s instead of %s: %s", after, before, effect.why, extra={"epoch": epoch})
+        self._history.append((self._loop.time(), epoch, after, f"instead of {before}: {effect.why}"))
+        self._owner.fact(facts.TopologyChanged(self._loop.time(), before, after, epoch, effect.why))
+
+    def _on_ended(self, effect: switching.SwitchEnded) -> None:
+        told = self._told(effect)
+        now, shape, epoch, why_not = self._loop.time(), told["topology"], told["epoch"], effect.why_not
+        if why_not:
+            _log.warning("the topology stays %s: %s", shape, why_not, extra={"epoch": epoch})
+        late = f"; not confirmed by {', '.join(told['late'])}" if told["late"] else ""
+        said = f"it stays: {why_not}" if why_not else f"all have followed in {effect.took_s:.2f} s"
+        self._history.append((now, epoch, shape, said + late))
+        self._owner.fact(
+            facts.TopologySwitchEnded(now, shape, epoch, why_not, tuple(told["late"]), round(effect.took_s, 3))
+        )
+        waiting, self._waiting = self._waiting, []
+        for waiter in waiting:
+            if not waiter.done():
+                waiter.set_result(effect)
+
+    def _told(self, effect: switching.SwitchEnded) -> dict[str, Any]:
+        return {
+            "topology": effect.settled.layer.shape,
+            "epoch": effect.settled.epoch,
+            "why_not": effect.why_not,
+            "late": sorted(map(self._owner.name_of, effect.late)),
+            "took_s": round(effect.took_s, 3),
+        }
+
+    def _link(self, node: NodeId, claim: MemberClaim) -> dict[str, Any]:
+        is_neighbour = node in self._core.neighbours()
+        if node in self._pinned:
+            why = "pinned"
+        elif is_neighbour:
+            why = "neighbour"
+        elif self._links.is_wanted(node):
+            why = "it is being asked, or drains"
+        else:
+            why = "for a request or a probe; closed when idle"
+        return {
+            "node": node,
+            "name": claim.name,
+            "neighbour": is_neighbour,
+            "open": self._links.are_open(node),
+            "why": why,
+        }
+
+
+def shape_named(name: str) -> Shape:
+    """The overlay that a user means.
+
+    Raises:
+        BadRequest: There is none of that name.
+    """
+    try:
+        return Shape({"mesh": "full-mesh"}.get(name, name))
+    except ValueError:
+        known = ", ".join(Shape)
+        raise BadRequest(f"there is no topology {name!r}", hint=f"expected one of {known}") from None

@@ -1,0 +1,190 @@
+"""What this node says of itself to all: what it serves, its part in consensus, and whether its user's loop turns."""
+
+import asyncio
+import logging
+import os
+from collections.abc import Callable
+
+import msgspec
+
+from fdn import __version__
+from fdn.runtime.control.control_interface import DataPlaneSide
+from fdn.runtime.diagnostics import facts
+from fdn.runtime.diagnostics.stall_watch import StallAction, StallWatch
+from fdn.runtime.membership.view import NodeRecord, NodeState, Standing
+from fdn.settings import DataSettings
+from fdn.topologies.records import RecordsSettings
+from fdn.topologies.swim import Tick
+
+__all__ = ("OwnRecord",)
+
+_log = logging.getLogger("fdn.runtime.own_record")
+_PAUSE_MIN_S = 0.001
+_IDLE_AFTER = 8  # beats in a row that found the user's loop asleep
+_IDLE_INTERVALS = 4  # beat intervals by which the next beat of an idle member may wait for another timer
+_TICK = Tick()
+
+
+class OwnRecord:
+    """See the module. All methods belong to the control plane's loop.
+
+    Args:
+        settings: How long the user's loop may stand still.
+        loop: The control plane's.
+        data_side: Beats its loop, and is told when that stands still.
+        publish: Is handed the record whenever it may have changed.
+        adapts: Whether this node's `topology` is unset or "auto".
+
+    Attributes:
+        watch: Times the user's loop. It has its own timer, because a beat concerns no other core.
+    """
+
+    def __init__(
+        self,
+        settings: DataSettings,
+        loop: asyncio.AbstractEventLoop,
+        data_side: DataPlaneSide,
+        publish: Callable[[NodeRecord], None],
+        *,
+        adapts: bool = False,
+    ) -> None:
+        self._adapts = adapts
+        self._rest_s = _IDLE_INTERVALS * settings.beat_interval_s
+        self.watch = StallWatch(settings.beat_interval_s, settings.stall_warn_s, settings.stall_max_s)
+        self._loop = loop
+        self._data_side = data_side
+        self._publish = publish
+        self._offers: msgspec.Raw = msgspec.Raw(b"\xc0")
+        self._draining = False
+        self._standing: Standing | None = None
+        self._parts: dict[str, bytes] = {}
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_watching = False
+        self._asleep_count = 0
+        self._is_starved: Callable[[], bool] = bool
+
+    def start(
+        self,
+        on_timer: Callable[[float], None],
+        may_rest: Callable[[], bool] = bool,
+        is_starved: Callable[[], bool] = bool,
+    ) -> None:
+        """Begin to watch the user's loop.
+
+        Args:
+            on_timer: Gets the due time of each beat, which shows this loop's lag.
+            may_rest: Returns whether a sleeping loop may get its beats with `on_wake` only.
+            is_starved: Returns whether the machine lacks processors. All its loops then stall, which is no news.
+        """
+        self._is_starved = is_starved
+        self._may_rest = may_rest
+        self._report_timer = on_timer
+        self._is_watching = True
+        self._set_timer()
+
+    def close(self) -> None:
+        """Stop watching. Idempotent."""
+        self._is_watching = False
+        self._set_timer()
+
+    @property
+    def is_well(self) -> bool:
+        """Whether the user's loop turns, or has not stood for long."""
+        return self.watch.state is not NodeState.WEDGED
+
+    @property
+    def lag_s(self) -> float:
+        """Of the last beat that was answered, or of the one that waits."""
+        return max(self.watch.last_lag_s, self.watch.lag_s(self._loop.time()))
+
+    def offer(self, offers: bytes, draining: bool) -> None:
+        """Serve this from now on; encoded."""
+        self._offers = msgspec.Raw(offers)
+        self._draining = draining
+        self.publish()
+
+    def stand(self, standing: Standing) -> None:
+        """Have this part in consensus from now on."""
+        self._standing = standing
+        self.publish()
+
+    def set_part(self, name: str, data: bytes) -> None:
+        """Replace a part's bytes. Empty bytes remove the entry."""
+        if data != self._parts.get(name, b""):
+            self._parts = {part: held for part, held in {**self._parts, name: data}.items() if held}
+            self.publish()
+
+    def publish(self) -> None:
+        """Say it all again."""
+        state = NodeState.DRAINING if self._draining else self.watch.state
+        if state is NodeState.STALLED and self._is_starved():
+            state = NodeState.SERVING
+        lag_ms = int(self.watch.lag_s(self._loop.time()) * 1000) if state is not NodeState.SERVING else 0
+        record = NodeRecord(
+            state, lag_ms, self._offers, self._standing, self._parts, os.getpid(), __version__, self._adapts
+        )
+        if self._standing is not None and self._standing.problems:
+            # Offers may fill the record: then the texts of problems give way, and last of all their kinds.
+            for problems in (dict.fromkeys(self._standing.problems, "see its log"), {}):
+                if len(msgspec.msgpack.encode(record)) > RecordsSettings().record_bytes_max:
+                    standing = msgspec.structs.replace(self._standing, problems=problems)
+                    record = msgspec.structs.replace(record, standing=standing)
+        self._publish(record)
+
+    def on_wake(self) -> None:
+        """Another timer has woken this loop: send a beat that has waited for that."""
+        if self._timer is not None and self._asleep_count >= _IDLE_AFTER:
+            self._tick()
+
+    def on_beat(self) -> None:
+        """The user's loop has answered."""
+        now = self._loop.time()
+        if self.watch.answered(now):
+            self._data_side.fact(facts.DataPlaneRecovered(now, self.watch.last_lag_s))
+            self.publish()
+        self._set_timer()
+
+    def carry_out(self, effect: StallAction) -> None:
+        """What the watch wants."""
+        if effect is StallAction.BEAT:
+            if self._data_side.beat():
+                self.watch.answered(self._loop.time())
+                self._asleep_count += self._may_rest()
+            else:
+                self._asleep_count = 0
+            return
+        now = self._loop.time()
+        lag, where = self.watch.lag_s(now), self._data_side.where()
+        self.watch.note_stall(where, now)
+        _log.warning(
+            "the event loop has been blocked for %.1f s: %s",
+            lag,
+            where,
+            extra={"lag_s": lag, "state": self.watch.state},
+        )
+        self._data_side.fact(facts.DataPlaneLagging(now, lag, self.watch.state, where))
+        self.publish()
+
+    def _set_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        if self._is_watching and (due := self.watch.next_deadline()) is not None:
+            due = max(due, self._loop.time() + _PAUSE_MIN_S)
+            if self._asleep_count >= _IDLE_AFTER:
+                due += self._rest_s
+            self._timer = self._loop.call_at(due, self._on_timer, due)
+
+    def _on_timer(self, due: float) -> None:
+        self._timer = None
+        try:
+            self._report_timer(due)
+        finally:
+            self._tick()
+
+    def _tick(self) -> None:
+        try:
+            for effect in self.watch.handle(_TICK, self._loop.time()):
+                self.carry_out(effect)
+        finally:
+            self._set_timer()

@@ -1,0 +1,195 @@
+"""What one node knows of the cluster, as immutable snapshots that are swapped by reference.
+
+The control plane makes them; the data plane, the user and the command line read them without a lock.
+"""
+
+import enum
+import sys
+import types
+from collections.abc import Mapping
+from typing import Final
+
+import msgspec
+
+__all__ = ("EMPTY_VIEW", "FIRST_VERSION", "Member", "NodeRecord", "NodeState", "Standing", "View", "rank")
+
+FIRST_VERSION: Final = "0.1.0"  # its records name no version
+
+
+class NodeState(enum.StrEnum):
+    """The state that a node reports about itself.
+
+    Attributes:
+        SERVING: The node accepts work.
+        STALLED: The event loop has been blocked for `data.stall_warn_s`. Callers avoid the node.
+        WEDGED: The event loop has been blocked for `data.stall_max_s`. The node counts as unreachable.
+        DRAINING: The node is about to leave, and accepts no new work.
+    """
+
+    SERVING = "serving"
+    STALLED = "stalled"
+    WEDGED = "wedged"
+    DRAINING = "draining"
+
+
+class Standing(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A node's role in consensus, as the node reports it.
+
+    Attributes:
+        cluster_id: The id created when consensus was bootstrapped; empty while unknown.
+        role: `leader`, `voter`, `witness` or `learner`; empty if it holds no log.
+        term: The Raft term in which the node leads.
+        voters: The node ids of the voters. Only the leader reports them.
+        founds: The node may found consensus alone, because it joins no other node.
+        expect: The number of nodes that bootstrapping waits for.
+        storage: `disk` or `memory`. A node with memory storage restarts as a new member.
+        aside: Whether the node is configured to hold no log.
+        witness: Whether the node votes without storing data.
+        copies: Whether the node follows commits to keep a local copy of the keys.
+        confirmed: The oldest version that must be able to read the node's stores; empty while unknown.
+        backs: The candidacy that the node backs, while nodes with `expect` choose their founder.
+        retiring: Whether the node hands its votes and copies over, or has done so.
+        stateless: Whether the node takes no vote and no copy, because of its setting `stateless`.
+        problems: Faults that need an operator's attention, by kind. Each text states the cause and the remedy.
+    """
+
+    cluster_id: str = ""
+    role: str = ""
+    term: int = 0
+    voters: tuple[str, ...] = ()
+    founds: bool = False
+    expect: int = 0
+    storage: str = "disk"
+    aside: bool = False
+    witness: bool = False
+    copies: bool = False
+    problems: dict[str, str] = {}
+    retiring: bool = False
+    backs: str = ""
+    confirmed: str = ""
+    stateless: bool = False
+
+
+class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The gossiped record of one node: versioned, newest wins.
+
+    Attributes:
+        state: How it is.
+        lag_ms: How far its user loop is behind, when it is.
+        offers: What it serves, encoded; messaging knows what is in there.
+        standing: Its part in consensus; None from a version that knows none.
+        parts: The bytes that its parts gossip, by part name.
+        pid: Process id of the node on its host.
+        version: The version of fdn; empty for 0.1.0.
+        adapts: Whether the node's `topology` is unset or "auto".
+    """
+
+    state: NodeState = NodeState.SERVING
+    lag_ms: int = 0
+    offers: msgspec.Raw = msgspec.Raw(b"\xc0")
+    standing: Standing | None = None
+    parts: dict[str, bytes] = {}
+    pid: int | None = None
+    version: str = ""
+    adapts: bool = False
+
+
+class Member(msgspec.Struct, frozen=True):
+    """A cluster member, as one node sees it.
+
+    Attributes:
+        node: The unique node id.
+        name: The human-readable node name.
+        status: `alive`, `suspect`, `dead` or `left`, by SWIM.
+        incarnation: SWIM's incarnation: the boot generation and a counter.
+        endpoints: Channel name to endpoint.
+        tags: The member's own labels.
+        state: The state that the member reports; `serving` until its record arrives.
+        lag_ms: The lag of the member's event loop, in milliseconds.
+        reachable: Whether the member is alive, not wedged, and connected. In a partial mesh, a link to any neighbour
+            suffices. A node always reaches itself.
+        reason: The evidence for `status`.
+        rtt_us: Smoothed probe round trip in microseconds, or None.
+        me: Whether this is the node that answers.
+        neighbour: Whether this node has direct links to the member.
+        via: The node ids of the relays on the route, in order; empty for a direct route.
+        standing: The member's role in consensus; None while unknown.
+        pid: Process id of the member on its host; None until its record has come, and for older versions.
+        version: The member's version of fdn; empty until its record has come.
+    """
+
+    node: str
+    name: str
+    status: str
+    incarnation: tuple[int, int]
+    endpoints: Mapping[str, str]
+    tags: Mapping[str, str]
+    state: NodeState = NodeState.SERVING
+    lag_ms: int = 0
+    reachable: bool = False
+    reason: str = ""
+    rtt_us: float | None = None
+    me: bool = False
+    neighbour: bool = False
+    via: tuple[str, ...] = ()
+    standing: Standing | None = None
+    pid: int | None = None
+    version: str = ""
+
+    _columns = ("name", "status", "state", "reachable", "rtt_us", "node_id", "reason")
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the member runs fdn 0.1.0."""
+        return self.version == FIRST_VERSION
+
+    @property
+    def is_stateless(self) -> bool:
+        """Whether the member has the setting `stateless`."""
+        return self.standing is not None and self.standing.stateless
+
+    @property
+    def node_id(self) -> str:
+        """The unique id of the node. Alias of `node`."""
+        return self.node
+
+    @property
+    def node_name(self) -> str:
+        """The name of the node. Alias of `name`."""
+        return self.name
+
+
+class View(msgspec.Struct, frozen=True):
+    """All members, dead and left ones included while they are remembered, and their offers.
+
+    Attributes:
+        members: By node id.
+        offers: Encoded offers of the members that are alive or suspect, by node id.
+        few_links: Whether this node holds links to some of them only.
+        broadcast_peers: Node ids of those that pass broadcasts on to us, and ours on to others.
+        parts: The bytes that parts gossip on living members, by node id and part name.
+        direct_max: The largest number of nodes that a publisher or a new subscriber contacts directly.
+    """
+
+    members: Mapping[str, Member]
+    offers: Mapping[str, bytes]
+    few_links: bool = False
+    broadcast_peers: frozenset[str] = frozenset()
+    parts: Mapping[str, Mapping[str, bytes]] = {}
+    direct_max: int = sys.maxsize
+
+    def named(self, name: str) -> Member | None:
+        """The member with this node id or, failing that, this name; the living before the dead."""
+        found = self.members.get(name)
+        if found is not None:
+            return found
+        matches = [member for member in self.members.values() if member.name == name]
+        return min(matches, key=lambda member: member.status not in ("alive", "suspect"), default=None)
+
+
+EMPTY_VIEW = View(types.MappingProxyType({}), types.MappingProxyType({}))
+
+
+def rank(version: str) -> tuple[int, ...]:
+    """Return a key that sorts versions. An empty version sorts first."""
+    return tuple(int(number) for number in version.split(".") if number.isdecimal() and len(number) < 9)

@@ -1,0 +1,3 @@
+"""The base class of parts, their host, and the hooks that parts implement."""
+
+__all__ = ()

@@ -1,0 +1,76 @@
+"""The values of a hand-over: what a retiring node still holds, what a stop would cost, and which members inherit."""
+
+from collections.abc import Mapping
+
+import msgspec
+
+from fdn.runtime.membership.view import Member, NodeState
+
+__all__ = ("PendingMove", "RetireReport", "StopSafety", "heirs", "is_retiring", "no_heir")
+
+
+class PendingMove(msgspec.Struct, frozen=True):
+    """A vote, a copy or a leadership that a retiring node still holds.
+
+    Attributes:
+        what: The thing that moves, such as `the copy of stream orders`.
+        obstacle: Why the move cannot go on; empty while it does.
+        progress: How far the move has come, for people.
+    """
+
+    what: str
+    obstacle: str = ""
+    progress: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.what}: {detail}" if (detail := self.obstacle or self.progress) else self.what
+
+
+class RetireReport(msgspec.Struct, frozen=True):
+    """The result of `fdn.Node.retire`.
+
+    Attributes:
+        name: The node's name.
+        moved: The votes, copies and leaderships that other members have taken over.
+        seconds: The duration of the retirement.
+    """
+
+    name: str
+    moved: tuple[str, ...]
+    seconds: float
+
+
+class StopSafety(msgspec.Struct, frozen=True):
+    """The cluster's losses if a node stops now, one sentence for each. It is true if there is none."""
+
+    risks: tuple[str, ...] = ()
+
+    def __bool__(self) -> bool:
+        return not self.risks
+
+
+def is_retiring(member: Member) -> bool:
+    """Return whether a member hands its votes and copies over."""
+    return member.standing is not None and member.standing.retiring
+
+
+def heirs(members: Mapping[str, Member]) -> list[Member]:
+    """Return the members that may inherit this node's data, those with a `data_dir` first.
+
+    Stored data passes only to members with a `data_dir`.
+    """
+    own = next(it.standing for it in members.values() if it.me)
+    able = [
+        (it.standing.storage != "disk", it.node, it)
+        for it in members.values()
+        if not it.me and it.status == "alive" and it.state is not NodeState.DRAINING and not it.is_stateless
+        if it.standing is not None and own is not None and not (it.standing.retiring or it.standing.witness)
+        if it.standing.cluster_id in ("", own.cluster_id) and it.standing.storage in ("disk", own.storage)
+    ]
+    return [member for *_, member in sorted(able)]
+
+
+def no_heir(members: Mapping[str, Member]) -> str:
+    """Return the obstacle of a move for which no member qualifies."""
+    is_stored = any(it.me and it.standing is not None and it.standing.storage == "disk" for it in members.values())
+    return f"no other member{' with a data_dir' * is_stored} can take it"

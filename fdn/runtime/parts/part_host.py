@@ -1,0 +1,340 @@
+"""Runs the parts of one node: loads each at its first use, and passes it requests, messages and views.
+
+Loading happens on the control plane's loop. The user's loop reads only `_started`, which is replaced whole.
+"""
+
+import asyncio
+import contextvars
+import functools
+import logging
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import msgspec
+
+from fdn.errors import Unreachable
+from fdn.parts import PartOf, Requests, resolve, typed_request
+from fdn.runtime.control.control_requests import Answer
+from fdn.runtime.membership.view import NodeState, View
+from fdn.runtime.parts.hand_over import PendingMove
+from fdn.runtime.parts.part import Part
+from fdn.topologies.errors import RemoteProtocolError
+from fdn.transports.offload import offload
+
+if TYPE_CHECKING:
+    from fdn.kernel import Kernel
+    from fdn.port import Request
+    from fdn.problems import Problem
+
+__all__ = ("PartHost",)
+
+_log = logging.getLogger("fdn.runtime.part_host")
+_EARLY_MAX: Final = 256  # messages kept for a part while it loads; protocols on this plane repeat lost messages
+_T = TypeVar("_T")
+
+
+class PartHost:
+    """The parts of one node, and their `ControlLayer` on the control plane.
+
+    Attributes:
+        declared: Every declaration by name, in the order of the list.
+    """
+
+    _kernel: "Kernel"
+
+    def __init__(self, parts: Iterable[PartOf]) -> None:
+        self.declared = {each.name: each for each in parts}
+        self._by_class = {each.module: name for name, each in self.declared.items()}
+        self._by_protocol = {protocol: name for name, each in self.declared.items() for protocol in each.protocols}
+        self._started: Mapping[str, Part] = {}
+        self._loading: dict[str, asyncio.Task[Part]] = {}
+        self._to_close: dict[str, Part] = {}
+        self._early: dict[str, list[tuple[str, str, bytes]]] = {}
+        self._closed: set[str] = set()
+        self._importing = asyncio.Lock()
+        self._told_ready: set[str] | None = None  # None until the node is ready; belongs to the user's loop
+        self._problems_since: dict[str, dict[str, float]] = {"data": {}, "control": {}}
+
+    def attach(self, kernel: "Kernel") -> None:
+        """Take the kernel, before any part is used."""
+        self._kernel = kernel
+
+    def answers(self) -> dict[str, Answer]:
+        """Return a handler for each untyped request."""
+        return {
+            request: functools.partial(self._answer, name, request)
+            for name, each in self.declared.items()
+            if not isinstance(each.requests, Requests)
+            for request in each.requests
+        }
+
+    def find_answer(self, request: str) -> Answer | None:
+        """Return the handler of a typed request."""
+        if (found := typed_request(request)) is None:
+            return None
+        part, kind = found
+        return lambda payload: self._read_and_respond(part.name, kind, payload)
+
+    def closers(self) -> list[Callable[[], Awaitable[object]]]:
+        """Return one closer for each part, so that a part which hangs does not keep the others open."""
+        return [functools.partial(self._close, name) for name in self.declared]
+
+    # -- on either loop
+
+    def get(self, name: str) -> Any:
+        """Return a part that has started, or None."""
+        return self._started.get(name)
+
+    async def load(self, part: "str | type[Part]", /) -> Any:
+        """Return a part by name or class. Its first use imports and starts it.
+
+        Raises:
+            Unreachable: The node stops.
+            Error: The part's start failed. Every later use raises the same error.
+        """
+        name = part if isinstance(part, str) else self._by_class[f"{part.__module__}:{part.__name__}"]
+        if name in self._started:
+            return self._started[name]
+        if name in self._closed:
+            raise _stopping(name)
+        declared = self.declared[name]
+        is_here = declared.plane == "data" and asyncio.get_running_loop() is self._kernel.loop
+        return await self._run("control", self._load(name, resolve(declared.module) if is_here else None))
+
+    async def respond(self, name: str, request: "Request[_T]", timeout_s: float | None = None) -> _T:
+        """Let a part answer a typed request, on the loop of its plane."""
+        part: Part = self._started.get(name) or await self.load(name)
+        return await self._run(part.declared.plane, part.respond(request, timeout_s))
+
+    async def problems(self, plane: str) -> "list[Problem]":
+        """Return the problems of the started parts of one plane. The call waits for that plane's loop."""
+        return await self._run(plane, self._read_problems(plane))
+
+    async def _read_problems(self, plane: str) -> "list[Problem]":
+        found: list[Problem] = []
+        for name, part in self._started.items():
+            if part.declared.plane == plane and name not in self._closed:
+                try:
+                    found += part.problems()
+                except Exception as error:
+                    _report(part, error)
+        known, now = self._problems_since[plane], self._kernel.wall()
+        since = self._problems_since[plane] = {it.id: it.since or known.get(it.id, now) for it in found}
+        return [msgspec.structs.replace(it, since=since[it.id]) for it in found]
+
+    # -- on the user's loop
+
+    async def start(self, plane: str) -> None:
+        """Start the parts of one plane that the settings or the data directory call for."""
+        for name, each in self.declared.items():
+            if each.plane == plane and each.needed(self._kernel):
+                await self.load(name)
+
+    async def on_declared(self) -> None:
+        """Tell the parts on the user's loop that all declarations have arrived."""
+        for part in self._started.values():
+            if part.declared.plane == "data":
+                await part.on_declared()
+
+    def on_ready(self) -> None:
+        """Tell the parts that the node is ready. A part that starts later is told after its start."""
+        self._told_ready = set()
+        for part in self._started.values():
+            self._tell_ready(part)
+
+    def on_data_view(self, view: View) -> None:
+        """Pass a view to the parts on the user's loop."""
+        self._tell_view("data", view)
+
+    async def drain(self, name: str) -> None:
+        """Drain a part, if it has started."""
+        if (part := self._started.get(name)) is not None:
+            await self._run(part.declared.plane, part.drain())
+
+    def unfinished(self, name: str) -> int:
+        """Return the number of jobs that a part's drain waits for."""
+        return self._started[name].unfinished() if name in self._started else 0
+
+    async def hand_over(self, name: str) -> Sequence[PendingMove]:
+        """Let a part take the next step of a retirement, if it has started. Returns its pending moves."""
+        part = self._started.get(name)
+        return () if part is None else await self._run(part.declared.plane, part.hand_over())
+
+    async def risks_of_stop(self, plane: str = "") -> list[str]:
+        """Return what the cluster loses if this node stops now and never returns. `plane` selects the parts."""
+        risks: list[str] = []
+
+        async def ask(part: Part) -> None:
+            risks.extend(part.is_safe_to_stop().risks)
+
+        for part in self._started.values():
+            if part.declared.stores and plane in ("", part.declared.plane):
+                await self._finish(part, ask(part))
+        return risks
+
+    async def leave(self) -> None:
+        """Let each part hand its responsibilities over, the last in the list first. Warn of what stays behind."""
+        for name in reversed(self.declared):
+            if (part := self._started.get(name)) is not None:
+                await self._finish(part, part.leave())
+        if risks := await self.risks_of_stop():
+            name, others = self._kernel.identity.name, [it for it in self._kernel.view().members.values() if not it.me]
+            is_missed = any(it.status in ("alive", "suspect") and it.state is not NodeState.DRAINING for it in others)
+            _log.log(
+                logging.WARNING if is_missed else logging.INFO,
+                "node %s stops with %s; keep its data_dir and start it again, and use `fdn retire %s` to remove it",
+                name,
+                "; ".join(risks),
+                name,
+            )
+
+    async def stats(self) -> dict[str, Any]:
+        """Return the counters of the parts that have started, by name."""
+        found = {}
+        for name, part in self._started.items():
+            counted = part.stats() if part.declared.plane == "data" else await self._kernel.host.call(part.stats)
+            if counted is not None:
+                found[name] = counted
+        return found
+
+    async def _close(self, name: str) -> None:
+        self._closed.add(name)
+        if (part := await self._run("control", self._stop_loading(name))) is not None:
+            await self._finish(part, part.close())
+
+    def _catch_up(self, part: Part) -> None:
+        if part.declared.plane == "data":
+            self._notify(part, part.on_view, self._kernel.view())
+        self._tell_ready(part)
+
+    def _tell_ready(self, part: Part) -> None:
+        if self._told_ready is None or part.declared.name in self._told_ready:
+            return
+        self._told_ready.add(part.declared.name)
+        if part.declared.plane == "data":
+            self._notify(part, part.on_ready)
+        else:
+            self._kernel.host.post(self._notify, part, part.on_ready)
+
+    # -- on the control plane's loop
+
+    def begin_loading(self, name: str) -> None:
+        """Load a part in the background, unless the node stops."""
+        if not self._closed:
+            self._begin(name, None)
+
+    def on_message(self, sender: str, protocol: str, body: msgspec.Raw | bytearray) -> bool:
+        """Pass a member's message to the part that declares its protocol. Returns False if no part does."""
+        name = self._by_protocol.get(protocol)
+        if name is None:
+            return False
+        if name in self._started:
+            self._started[name].on_message(sender, protocol, body)
+        elif name not in self._closed and not self._begin(name, None).done():
+            early = self._early.setdefault(name, [])
+            if len(early) < _EARLY_MAX:
+                early.append((sender, protocol, bytes(body)))
+        return True
+
+    def on_lost(self, node: str, detail: str) -> None:
+        """Tell the parts that a connection to a member has ended, or that the member is dead."""
+        for part in self._started.values():
+            self._notify(part, part.on_lost, node, detail)
+
+    def on_view(self, view: View) -> None:
+        """Pass a view to the parts on the control plane."""
+        self._tell_view("control", view)
+        for name, each in self.declared.items():
+            if each.follows_members and name not in self._loading and any(name in it for it in view.parts.values()):
+                self.begin_loading(name)
+
+    async def _answer(self, name: str, request: str, payload: Any) -> Any:
+        part = self._started.get(name) or await self.load(name)
+        return await part.answer(request, payload)
+
+    async def _read_and_respond(self, name: str, kind: "type[Request[_T]]", payload: Any) -> _T:
+        return await self.respond(name, kind.from_payload(payload))
+
+    async def _load(self, name: str, kind: type[Part] | None) -> Part:
+        if name not in self._closed:
+            loading = self._begin(name, kind)
+            await asyncio.wait([loading])  # a caller that is cancelled does not cancel the loading
+            if not loading.cancelled():
+                return loading.result()
+        raise _stopping(name)
+
+    def _begin(self, name: str, kind: type[Part] | None) -> "asyncio.Task[Part]":
+        if name not in self._loading:
+            # An empty context: the part must not inherit the deadline or the identity of its first user.
+            task = asyncio.create_task(self._make(name, kind), name=f"fdn-part-{name}", context=contextvars.Context())
+            task.add_done_callback(functools.partial(self._on_loaded, name))
+            self._loading[name] = task
+        return self._loading[name]
+
+    async def _make(self, name: str, kind: type[Part] | None) -> Part:
+        kernel, declared = self._kernel, self.declared[name]
+        if kind is None:
+            # A thread imports, so that heartbeats go on. Two threads at once could get half-initialised modules.
+            async with self._importing:
+                kind = await offload(resolve, declared.module)
+            assert kind is not None
+        part = self._to_close[name] = kind(kernel, declared)
+        if kind.start is not Part.start:  # otherwise a request need not wait for the user's loop
+            await self._run(declared.plane, part.start())
+        self._started = {**self._started, name: part}
+        if declared.plane == "control":
+            self._notify(part, part.on_view, kernel.control.view())
+        kernel.loop.call_soon_threadsafe(self._catch_up, part)
+        for sender, protocol, body in self._early.pop(name, ()):
+            self._notify(part, part.on_message, sender, protocol, msgspec.Raw(body))
+        return part
+
+    def _on_loaded(self, name: str, task: "asyncio.Task[Part]") -> None:
+        error = None if task.cancelled() else task.exception()
+        if self._early.pop(name, None) and error is not None:  # a message has no caller that the error could reach
+            _log.error("part %s did not start: %s", name, error, extra={"part": name})
+
+    async def _stop_loading(self, name: str) -> Part | None:
+        loading = self._loading.get(name)
+        if loading is not None and loading.cancel():
+            await asyncio.wait([loading])
+        return self._to_close.pop(name, None)
+
+    # -- calling a part
+
+    def _tell_view(self, plane: str, view: View) -> None:
+        for part in self._started.values():
+            if part.declared.plane == plane:
+                self._notify(part, part.on_view, view)
+
+    def _notify(self, part: Part, method: Callable[..., None], *arguments: Any) -> None:
+        if part.declared.name in self._closed:
+            return
+        try:
+            method(*arguments)
+        except RemoteProtocolError as error:
+            _log.warning("part %s dropped a message: %s", part.declared.name, error)
+        except Exception as error:
+            _report(part, error)
+
+    async def _finish(self, part: Part, step: Coroutine[Any, Any, None]) -> None:
+        try:
+            await self._run(part.declared.plane, step)
+        except Exception as error:
+            _report(part, error)
+
+    async def _run(self, plane: str, work: Coroutine[Any, Any, _T]) -> _T:
+        loop = self._kernel.loop if plane == "data" else self._kernel.host.loop
+        if loop is asyncio.get_running_loop():
+            return await work
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, loop))
+
+
+def _report(part: Part, error: Exception) -> None:
+    """Report a part's bug like a failed callback. The node and the other parts go on."""
+    context = {"message": f"part {part.declared.name} failed", "exception": error}
+    asyncio.get_running_loop().call_exception_handler(context)
+
+
+def _stopping(name: str) -> Unreachable:
+    return Unreachable(f"this node stops, and does not start its part {name}", hint="use another node")

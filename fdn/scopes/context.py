@@ -1,0 +1,355 @@
+"""What travels with a call: the trace it belongs to, the moment by which it must be done, and the user's headers.
+
+They live in one context variable, so that they follow the work through `await`, tasks and threads started with
+`asyncio.to_thread`, and over the wire to the next node.
+"""
+
+import asyncio
+import contextlib
+import contextvars
+import itertools
+import math
+import os
+import random
+import struct
+import time
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Final
+
+import msgspec
+
+from fdn.errors import BadRequest
+from fdn.scopes.scope_blocks import ScopeBlock
+from fdn.transports.wire.envelope import MetaKey
+from fdn.values.durations import NO_LIMIT_S, Duration, to_seconds
+
+__all__ = (
+    "DEADLINE_S_MAX",
+    "HEADERS_BYTES_MAX",
+    "Context",
+    "NestedScope",
+    "Scope",
+    "callees_var",
+    "client_scope",
+    "clock_var",
+    "current_meta",
+    "current_scope",
+    "deadline",
+    "end_deadline",
+    "forwarded_scope",
+    "get_callees",
+    "get_scope",
+    "headers",
+    "inherited_meta",
+    "lifted_with",
+    "loop_time",
+    "nested",
+    "new_span",
+    "new_trace",
+    "received_scope",
+    "scope_var",
+    "set_scope",
+    "unpack_headers",
+    "unpack_trace",
+    "unpack_tracestate",
+)
+
+DEADLINE_S_MAX = NO_LIMIT_S
+_TRACE_BYTES, _SPAN_BYTES = 16, 8  # W3C Trace Context, section 3.2
+_TRACE, _TRACESTATE, _HEADERS = int(MetaKey.TRACE), int(MetaKey.TRACESTATE), int(MetaKey.HEADERS)
+HEADERS_BYTES_MAX: Final = 8192  # of names and values together, as UTF-8: they travel with every message
+_NONE: Final[Mapping[str, str]] = {}
+_force_setattr = msgspec.structs.force_setattr
+_ids = random.Random(random.SystemRandom().getrandbits(128))  # ids need to be unique, not secret
+_IDS_PER_BLOCK: Final = 32
+
+
+class Scope(msgspec.Struct, frozen=True):  # made for every call: a frozen dataclass costs five times as much
+    """The trace, the deadline and the headers that the running code inherits.
+
+    Attributes:
+        trace_id: 16 bytes; empty when there is no trace.
+        span_id: 8 bytes, this piece of work; empty when there is no trace.
+        deadline_at: Loop time in seconds, or 0.0 for none.
+        headers: None for none; never changed.
+        expires_at: Loop time at which at-least-once messages expire, or 0.0. Only `deadline` sets it.
+        parent_id: 8 bytes, the span of the sender; empty at the root.
+        flags: The W3C trace flags.
+        tracestate: The W3C `tracestate` header, or empty.
+        call_id: The id of the message that is being handled, or 0.
+        arrived_at: Loop time at which a message with a deadline entered the mailbox, or None.
+    """
+
+    trace_id: bytes = b""
+    span_id: bytes = b""
+    deadline_at: float = 0.0
+    headers: Mapping[str, str] | None = None
+    expires_at: float = 0.0
+    parent_id: bytes = b""
+    flags: int = 0
+    tracestate: str = ""
+    call_id: int = 0
+    arrived_at: float | None = None
+
+
+class NestedScope(Scope, frozen=True):
+    """The scope of a block such as `headers`. It reads the deadline of its call anew each time, so an answer lifts it.
+
+    Attributes:
+        until: The deadline that `deadline` blocks have set, or 0.0.
+        call: The scope of the call, or anything else with its `deadline_at`; None outside a call.
+    """
+
+    until: float = 0.0
+    call: Any = None
+
+
+def _nested_deadline(scope: NestedScope) -> float:
+    inherited: float = 0.0 if scope.call is None else scope.call.deadline_at
+    return min(inherited, scope.until) if inherited and scope.until else inherited or scope.until
+
+
+NestedScope.deadline_at = property(_nested_deadline)  # type: ignore[assignment]  # a Struct's body cannot hide a field
+lifted_with: Final[dict[int, Callable[[], None]]] = {}  # by the id of a scope: what `end_deadline` also calls
+scope_var: contextvars.ContextVar[Scope | None] = contextvars.ContextVar("fdn_scope", default=None)
+# Set in the context of every service and worker: see `fdn.handlers.callees`.
+callees_var: contextvars.ContextVar[set[str] | None] = contextvars.ContextVar("fdn_callees", default=None)
+# The event loop's clock, for threads. Only a loop in virtual time sets it.
+clock_var: contextvars.ContextVar[Callable[[], float]] = contextvars.ContextVar("fdn_clock", default=time.monotonic)
+# For hot paths: CPython 3.11 makes a bound method for each call of a method on an imported name.
+get_scope: Final = scope_var.get
+set_scope: Final = scope_var.set
+get_callees: Final = callees_var.get
+
+
+def loop_time() -> float:
+    """Read the clock of deadlines, on the event loop or on any thread."""
+    try:
+        return asyncio.get_running_loop().time()
+    except RuntimeError:
+        return clock_var.get()()
+
+
+def current_scope() -> Scope | None:
+    """The scope of the running code, or None outside of any."""
+    return scope_var.get()
+
+
+def end_deadline(scope: Scope | None) -> None:
+    """Lift the deadline of a call that has its reply, for the tasks and threads that its handler leaves running."""
+    if scope is not None:
+        if type(scope) is NestedScope:
+            end_deadline(scope.call if type(scope.call) is Scope else None)
+            return
+        _force_setattr(scope, "deadline_at", 0.0)
+        if lifted_with and (lift := lifted_with.get(id(scope))) is not None:
+            lift()
+
+
+def nested(outer: Scope | None, **changes: Any) -> NestedScope:
+    """Return a changed copy of a scope, whose inherited deadline ends with that of `outer`."""
+    if type(outer) is not NestedScope:
+        fields: tuple[Any, ...] = () if outer is None else (*msgspec.structs.astuple(outer), 0.0, outer)
+        outer = NestedScope(*fields)
+    return msgspec.structs.replace(outer, **changes)
+
+
+class Context(msgspec.Struct, frozen=True):
+    """The context of the message that a handler serves. Annotate a parameter with this class to receive it.
+
+    Attributes:
+        node: The name of the node that runs the handler.
+        caller: The id of the calling node or client.
+        target: The name that was called, `service.method`.
+        trace_id: The trace id as 32 hex digits, or empty.
+        span_id: The handler's span id as 16 hex digits, or empty.
+        deadline_at: Loop time in seconds by which the caller needs the answer.
+        headers: The sender's headers, including inherited baggage.
+        missed: The number of events that a dropping policy discarded just before this event.
+        redelivered: Whether the message was delivered before. A handler may already have processed it.
+        attempt: 1 for the first run; each retransmission, redelivery and retry adds 1.
+        parent_id: The `span_id` of the sender; empty at the root of a trace.
+        node_id: The unique id of the node that runs the handler.
+        stream: The stream of a durable subscription's event, or empty.
+        sequence: The event's number in `stream`, or 0. Use it to recognise a redelivery.
+        key: The `key` of a call or cast, or None.
+    """
+
+    node: str
+    caller: str
+    target: str
+    trace_id: str
+    span_id: str
+    deadline_at: float
+    headers: Mapping[str, str] = _NONE
+    missed: int = 0
+    redelivered: bool = False
+    attempt: int = 1
+    parent_id: str = ""
+    node_id: str = ""
+    stream: str = ""
+    sequence: int = 0
+    key: str | bytes | None = None
+
+    @property
+    def node_name(self) -> str:
+        """The name of the node that runs the handler. Alias of `node`."""
+        return self.node
+
+    def remaining_s(self) -> float:
+        """Seconds left before the deadline; negative when it has passed, `math.inf` without one. Thread-safe."""
+        return self.deadline_at - loop_time() if self.deadline_at else math.inf
+
+
+@contextlib.contextmanager
+def deadline(seconds: Duration) -> Iterator[None]:
+    """Set a deadline for all calls inside the block, including the calls that their handlers make.
+
+    A nested deadline can only shorten the outer deadline. On expiry, the waiting call raises `DeadlineExceeded`, and
+    its handler is cancelled. Deadlines work on any thread.
+
+    Raises:
+        ValueError: `seconds` is not a duration above 0.
+    """
+    seconds = to_seconds("deadline", seconds, error=ValueError, required=True)
+    if seconds <= 0:
+        raise ValueError(f"deadline of {seconds!r} s; expected seconds above 0")
+    outer, at = nested(scope_var.get()), loop_time() + seconds
+    inner = nested(outer, until=min(at, outer.until or at), expires_at=min(at, outer.expires_at or at))
+    with ScopeBlock(scope_var, outer, inner):
+        yield
+
+
+@contextlib.contextmanager
+def headers(added: Mapping[str, str]) -> Iterator[None]:
+    """Add headers to every message that a node sends inside the block. Handlers pass them on as baggage.
+
+    The headers extend and override the inherited headers. A handler reads them from `Context.headers`.
+
+    Raises:
+        BadRequest: A name or value is not a string, or the headers exceed 8 KiB.
+    """
+    outer = nested(scope_var.get())
+    merged: dict[Any, Any] = {**(outer.headers or _NONE), **added}
+    for name, value in merged.items():
+        if not isinstance(name, str) or not isinstance(value, str):
+            raise BadRequest(f"header {name!r}: {value!r}", hint="names and values of headers are str")
+    try:
+        size = sum(len(name.encode()) + len(value.encode()) for name, value in merged.items())
+    except UnicodeEncodeError as lone:
+        raise BadRequest(f"a header holds {lone.object!r}", hint="lone surrogates cannot be sent") from lone
+    if size > HEADERS_BYTES_MAX:
+        raise BadRequest(
+            f"headers of {size} bytes; at most {HEADERS_BYTES_MAX}", hint="they travel with every message: send less"
+        )
+    with ScopeBlock(scope_var, outer, nested(outer, headers=merged)):
+        yield
+
+
+def current_meta() -> dict[int, Any]:
+    """Return the trace and headers of the running code as meta."""
+    scope = scope_var.get()
+    return (None if scope is None else inherited_meta(scope)) or {}
+
+
+def inherited_meta(scope: Scope) -> dict[int, Any] | None:
+    """Return the meta of a message sent in `scope`, whose span becomes the parent of the receiver's."""
+    meta: dict[int, Any] = {}
+    if scope.trace_id:
+        meta[_TRACE] = scope.trace_id, scope.span_id, scope.flags
+        if scope.tracestate:
+            meta[_TRACESTATE] = scope.tracestate
+    if scope.headers:
+        meta[_HEADERS] = scope.headers
+    return meta or None
+
+
+def received_scope(
+    meta: Mapping[int, Any],
+    deadline_at: float,
+    starts_trace: bool = False,
+    call_id: int = 0,
+    arrived_at: float | None = None,
+) -> Scope:
+    """Return the scope of a message's handler: a new span whose parent is the sender's.
+
+    Args:
+        starts_trace: Whether a message without a trace starts one.
+    """
+    baggage = unpack_headers(meta[_HEADERS]) if _HEADERS in meta else None
+    trace_id, parent_id = unpack_trace(meta.get(_TRACE))
+    if trace_id:
+        state = unpack_tracestate(meta[_TRACESTATE]) if _TRACESTATE in meta else ""
+        flags = meta[_TRACE][2] & 0xFF
+        return Scope(trace_id, new_span(), deadline_at, baggage, 0.0, parent_id, flags, state, call_id, arrived_at)
+    if starts_trace:
+        return Scope(new_trace(), new_span(), deadline_at, baggage, 0.0, b"", 0, "", call_id, arrived_at)
+    return Scope(b"", b"", deadline_at, baggage)
+
+
+def forwarded_scope(meta: Mapping[int, Any] | None, deadline_at: float) -> Scope:
+    """Return the scope of a gateway that forwards a message. The sender's span stays the parent."""
+    scope = received_scope(meta or {}, deadline_at)
+    return msgspec.structs.replace(scope, span_id=scope.parent_id, parent_id=b"")
+
+
+def client_scope(meta: Mapping[int, Any], deadline_at: float) -> Scope:
+    """Return the scope of a client's handler, which shares the span that its node made for the message, if any."""
+    scope, parent_id = received_scope(meta, deadline_at), meta.get(MetaKey.PARENT_SPAN)
+    if type(parent_id) is not bytes:
+        return scope
+    return msgspec.structs.replace(scope, span_id=scope.parent_id, parent_id=parent_id)
+
+
+def unpack_tracestate(packed: object) -> str:
+    """Return `packed` if it is fit for an HTTP header and within the limit, else an empty string."""
+    if not isinstance(packed, str) or len(packed) > HEADERS_BYTES_MAX:
+        return ""
+    return packed if packed.isascii() and packed.replace("\t", " ").isprintable() else ""
+
+
+def unpack_headers(packed: object) -> Mapping[str, str] | None:
+    """The headers in `meta`; None if there are none, or they are not what the specification says."""
+    if not isinstance(packed, dict) or not packed:
+        return None
+    size = 0
+    for name, value in packed.items():
+        if not isinstance(name, str) or not isinstance(value, str):
+            return None
+        size += len(name) + len(value)
+    return packed if size <= HEADERS_BYTES_MAX else None
+
+
+def _id_source(size: int) -> Callable[[], bytes]:
+    """Return a function that gives fresh ids. It cuts them from random blocks in C code, so it is fast and atomic."""
+    numbers = map(_ids.getrandbits, itertools.repeat(8 * size * _IDS_PER_BLOCK))
+    blocks = map(int.to_bytes, numbers, itertools.repeat(size * _IDS_PER_BLOCK))
+    return itertools.chain.from_iterable(map(struct.Struct(f"{size}s" * _IDS_PER_BLOCK).unpack, blocks)).__next__
+
+
+new_trace: Final = _id_source(_TRACE_BYTES)
+new_span: Final = _id_source(_SPAN_BYTES)
+
+
+def unpack_trace(packed: Any) -> tuple[bytes, bytes]:
+    """(trace id, span id) from `MetaKey.TRACE`; empty when it is not what the specification says."""
+    if type(packed) not in (list, tuple) or len(packed) != 3:
+        return b"", b""
+    trace_id, span_id, flags = packed
+    # Not a pattern of `match`, which costs twice as much, for every call.
+    if type(trace_id) is not bytes or type(span_id) is not bytes or type(flags) is not int:
+        return b"", b""
+    if len(trace_id) != _TRACE_BYTES or len(span_id) != _SPAN_BYTES:
+        return b"", b""
+    return trace_id, span_id
+
+
+def _after_fork() -> None:
+    _ids.seed(random.SystemRandom().getrandbits(128))  # parent and child must not make the same ids
+    for _ in range(_IDS_PER_BLOCK):  # use up the parent's blocks
+        new_trace()
+        new_span()
+    scope_var.set(None)  # a pool's worker outlives the deadline of the call that forked it
+
+
+os.register_at_fork(after_in_child=_after_fork)

@@ -1,0 +1,96 @@
+"""Keeps OpenTelemetry's current span and fdn's scope equal. Imported only in a program that has imported the SDK.
+
+OpenTelemetry has no hook for a change of the current span, so this module wraps its runtime context. Sending a message
+needs no work of its own then, and no context token is held across a handler's `yield`.
+"""
+
+import functools
+import logging
+from typing import Any, Final
+
+import msgspec
+from opentelemetry import context, trace
+
+from fdn.scopes.context import Scope, nested, scope_var
+from fdn.scopes.tracing import NOT_SAMPLED
+
+__all__ = ("is_decided", "join_contexts", "span_context", "with_decision")
+
+_TRACE_FIELDS: Final = ("trace_id", "span_id", "parent_id", "flags", "tracestate")
+_NO_SCOPE: Final = Scope()
+
+
+def is_decided(scope: Scope) -> bool:
+    """Return whether a sampler has decided about the scope's trace."""
+    return bool(scope.flags & 1) or NOT_SAMPLED in scope.tracestate
+
+
+def with_decision(scope: Scope, flags: int, state: str) -> Scope:
+    """Return `scope` with a sampler's flags and trace state."""
+    if not flags & 1 and NOT_SAMPLED not in state:
+        state = ",".join(
+            [NOT_SAMPLED, *filter(str.strip, state.split(","))][:32]
+        )  # W3C Trace Context allows 32 members
+    return msgspec.structs.replace(scope, flags=int(flags), tracestate=state)
+
+
+def span_context(scope: Scope, span_id: bytes, *, is_remote: bool = False) -> trace.SpanContext:
+    """Describe one span of the scope's trace to OpenTelemetry."""
+    state = trace.TraceState.from_header([scope.tracestate.replace(NOT_SAMPLED, "").strip(",")])
+    ids = int.from_bytes(scope.trace_id), int.from_bytes(span_id)
+    return trace.SpanContext(*ids, is_remote, trace.TraceFlags(scope.flags), state)
+
+
+@functools.cache
+def join_contexts() -> None:
+    """Wrap the runtime context, once in a process, and adopt the span that is current."""
+    runtime: Any = getattr(context, "_RUNTIME_CONTEXT", None)
+    if not all(hasattr(runtime, name) for name in ("get_current", "attach", "detach", "__dict__")):
+        logging.getLogger("fdn.otel").warning("this version of OpenTelemetry cannot share its context with fdn")
+        return
+    inner_get, inner_attach, inner_detach = runtime.get_current, runtime.attach, runtime.detach
+
+    def get_current() -> Any:
+        current, scope = inner_get(), scope_var.get()
+        if scope is None or not is_decided(scope) or _span_id(current) == scope.span_id:
+            return current
+        return trace.set_span_in_context(trace.NonRecordingSpan(span_context(scope, scope.span_id)), current)
+
+    def attach(new: Any) -> Any:
+        outer = scope_var.get() or _NO_SCOPE
+        is_nested = _span_id(inner_get()) == outer.span_id
+        _follow(new, outer.parent_id if is_nested else outer.span_id)
+        return inner_attach(new), outer
+
+    def detach(token: Any) -> None:
+        if type(token) is tuple:
+            inner_detach(token[0])
+            _set_trace(token[1])
+        else:  # attached before the contexts were joined
+            inner_detach(token)
+            _follow(inner_get(), b"")
+
+    runtime.get_current, runtime.attach, runtime.detach = get_current, attach, detach
+    _follow(inner_get(), b"")
+
+
+def _span_id(of: Any) -> bytes:
+    return trace.get_current_span(of).get_span_context().span_id.to_bytes(8)
+
+
+def _follow(new: Any, handler_id: bytes) -> None:
+    """Make the span of `new` the parent of what is sent. `handler_id` keeps the calls in fdn's own tree."""
+    span, scope = trace.get_current_span(new).get_span_context(), scope_var.get() or _NO_SCOPE
+    if not span.is_valid:
+        if is_decided(scope):
+            _set_trace(_NO_SCOPE)
+    elif span.span_id.to_bytes(8) != scope.span_id:
+        ids = Scope(span.trace_id.to_bytes(16), span.span_id.to_bytes(8), parent_id=handler_id)
+        _set_trace(with_decision(ids, span.trace_flags, span.trace_state.to_header()))
+
+
+def _set_trace(source: Scope) -> None:
+    fields = {name: getattr(source, name) for name in _TRACE_FIELDS}
+    outer = scope_var.get() or _NO_SCOPE
+    scope = nested(outer, **fields) if outer.deadline_at else msgspec.structs.replace(outer, **fields)
+    scope_var.set(None if scope == _NO_SCOPE else scope)  # only casts without a scope are batched

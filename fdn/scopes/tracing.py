@@ -1,0 +1,186 @@
+"""Read the current span, join a W3C trace, and carry trace and deadline to threads and worker processes.
+
+Each run of a handler or timer is one span, and is the parent of whatever it sends. The text forms are those of W3C
+Trace Context. `fdn.scopes.context` holds the values and their wire format.
+"""
+
+import asyncio
+import concurrent.futures
+import contextlib
+import functools
+import os
+import re
+import sys
+from collections.abc import Callable, Iterator
+from typing import Any, Final, NamedTuple, ParamSpec, TypeVar
+
+from fdn.scopes.context import Scope, nested, new_span, new_trace, scope_var, unpack_tracestate
+from fdn.scopes.scope_blocks import ScopeBlock
+
+__all__ = (
+    "NOT_SAMPLED",
+    "Span",
+    "carry",
+    "carry_through_executors",
+    "current_span",
+    "parse_trace",
+    "trace",
+    "traceparent_of",
+)
+
+# In `tracestate`. Flags of 0 do not say whether a sampler has seen the trace: fdn begins its own traces with 0.
+NOT_SAMPLED: Final = "fdn=drop"
+
+P = ParamSpec("P")
+T = TypeVar("T")
+_TRACEPARENT: Final = r"(?!ff)([0-9a-f]{2})-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})(-.*)?"
+_TRACESTATE_MEMBER: Final = r"[a-z0-9][a-z0-9_*/@-]{0,255}=[^,=\t]{1,256}"
+
+
+class Span(NamedTuple):
+    """The place of the running code in its trace.
+
+    Attributes:
+        trace_id: 32 hex digits.
+        span_id: 16 hex digits.
+        parent_id: The `span_id` of the sender; empty at the root of a trace.
+        flags: The W3C trace flags; bit 0 means sampled.
+        tracestate: The W3C `tracestate` header, or empty.
+    """
+
+    trace_id: str
+    span_id: str
+    parent_id: str
+    flags: int
+    tracestate: str
+
+    @property
+    def traceparent(self) -> str:
+        """The W3C `traceparent` header for a request that this span makes."""
+        return traceparent_of(self.trace_id, self.span_id, self.flags)
+
+
+def current_span() -> Span | None:
+    """Return the span of the running code, or None outside any trace."""
+    scope = scope_var.get()
+    return _span_of(scope) if scope is not None and scope.trace_id else None
+
+
+@contextlib.contextmanager
+def trace(traceparent: str | None = None, tracestate: str | None = None) -> Iterator[Span]:
+    """Make everything sent inside the block part of one trace. The deadline and headers stay unchanged.
+
+    Args:
+        traceparent: The W3C header of a span that becomes the parent. A missing or invalid header starts a new trace.
+            If its sampled flag is off, OpenTelemetry exports no span of the block.
+        tracestate: The W3C header that came with `traceparent`.
+    """
+    outer = nested(scope_var.get())
+    joined = parse_trace(traceparent, tracestate)
+    if joined is None:
+        joined = Scope(new_trace(), new_span())
+    elif not joined.flags & 1 and NOT_SAMPLED not in joined.tracestate:
+        marked = unpack_tracestate(f"{NOT_SAMPLED},{joined.tracestate}".rstrip(","))
+        joined = Scope(joined.trace_id, joined.span_id, flags=joined.flags, tracestate=marked or NOT_SAMPLED)
+    inner = nested(outer, **{name: getattr(joined, name) for name in Span._fields})
+    with ScopeBlock(scope_var, outer, inner):
+        yield _span_of(joined)
+
+
+def traceparent_of(trace_id: str, span_id: str, flags: int) -> str:
+    """Format a W3C `traceparent` header."""
+    return f"00-{trace_id}-{span_id}-{flags:02x}"
+
+
+def parse_trace(traceparent: str | None, tracestate: str | None) -> Scope | None:
+    """Return the scope that two W3C headers describe, or None if `traceparent` is missing or invalid."""
+    found = re.fullmatch(_TRACEPARENT, traceparent.strip()) if traceparent else None
+    if found is None or (found[1] == "00" and found[5]):  # only later versions may append fields
+        return None
+    trace_id, span_id, flags = map(bytes.fromhex, found.group(2, 3, 4))
+    return Scope(trace_id, span_id, flags=flags[0], tracestate=_valid_tracestate(tracestate))
+
+
+def _valid_tracestate(header: str | None) -> str:
+    """Return the header, or an empty string if it breaks the grammar of W3C Trace Context, section 3.3.1."""
+    text = unpack_tracestate(header)
+    members = [member for each in text.split(",") if (member := each.strip(" \t"))]
+    return text if len(members) <= 32 and all(re.fullmatch(_TRACESTATE_MEMBER, it) for it in members) else ""
+
+
+def carry(function: Callable[P, T]) -> Callable[P, T]:
+    """Bind the current trace, deadline and headers to `function`, for a thread or a process on this machine.
+
+    Use it with `threading.Thread`, `Executor.submit` and `multiprocessing`. The result can be pickled if `function`
+    can. `loop.run_in_executor` and `asyncio.to_thread` do not need it.
+    """
+    return functools.partial(_run_in, _CarriedScope(scope_var.get()), function)
+
+
+def carry_through_executors(loop: asyncio.AbstractEventLoop) -> None:
+    """Make `loop.run_in_executor` apply `carry` for the standard thread and process pools. Idempotent.
+
+    A default executor of our own would not cover the pools that a program passes explicitly.
+    """
+    submit = loop.run_in_executor
+    if getattr(submit, "__module__", "") == __name__:
+        return
+
+    def run_in_executor(executor: Any, func: Callable[..., T], *args: Any) -> "asyncio.Future[T]":
+        if scope_var.get() is not None and _is_local(executor):
+            return submit(executor, _run_for_future, carry(func), *args)
+        return submit(executor, func, *args)
+
+    with contextlib.suppress(AttributeError):  # a loop written in C may take no attributes
+        loop.run_in_executor = run_in_executor  # type: ignore[method-assign,assignment]
+
+
+def _is_local(executor: object) -> bool:
+    """Other executors may run on another machine, where a deadline's clock means nothing."""
+    if executor is None or isinstance(executor, concurrent.futures.ThreadPoolExecutor):
+        return True
+    return "concurrent.futures.process" in sys.modules and isinstance(executor, concurrent.futures.ProcessPoolExecutor)
+
+
+class _CarriedScope:
+    """A scope on its way to a thread, or to a process by pickle or fork."""
+
+    def __init__(self, scope: Scope | None) -> None:
+        self._scope, self._pid = scope, os.getpid()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _CarriedScope, (self._exported(),)
+
+    def get(self) -> Scope | None:
+        return self._scope if self._pid == os.getpid() else self._exported()
+
+    def _exported(self) -> Scope | None:
+        if self._scope is None or not self._scope.deadline_at:
+            return self._scope
+        from fdn.scopes.carried_deadlines import for_another_process
+
+        return for_another_process(self._scope)
+
+
+def _run_in(scope: _CarriedScope, function: Callable[..., T], /, *arguments: Any, **keywords: Any) -> T:
+    token = scope_var.set(scope.get())
+    try:
+        return function(*arguments, **keywords)
+    finally:
+        scope_var.reset(token)
+
+
+def _run_for_future(function: Callable[..., T], *arguments: Any) -> T:
+    try:
+        return function(*arguments)
+    except StopIteration as error:  # on Python 3.11 the future would never complete
+        raise RuntimeError("function raised StopIteration") from error
+
+
+def _span_of(scope: Scope) -> Span:
+    state = scope.tracestate.removeprefix(NOT_SAMPLED).lstrip(",")  # the flags tell the next service
+    return Span(scope.trace_id.hex(), scope.span_id.hex(), scope.parent_id.hex(), scope.flags, state)
+
+
+# The child of a fork finds the mark of the call's deadline in its memory.
+os.register_at_fork(before=lambda: _CarriedScope(scope_var.get())._exported())

@@ -1,0 +1,3 @@
+"""The commands `fdn dashboard` and `fdn top`."""
+
+__all__ = ()

@@ -1,0 +1,3 @@
+"""`fdn doctor` and its checks."""
+
+__all__ = ()

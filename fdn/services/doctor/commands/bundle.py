@@ -1,0 +1,80 @@
+"""`fdn doctor --bundle`: one zip file that describes a cluster to a maintainer.
+
+Each file lists the fields that it may hold. Payloads, values, labels, keys and the texts of exceptions are in no list.
+"""
+
+import json
+import os
+import tempfile
+import zipfile
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from fdn import __version__
+from fdn.cli.cluster_problems import cluster_problems
+from fdn.cli.connection import ask, members_of
+from fdn.cli.output import jsonable
+from fdn.errors import BadRequest, Error
+from fdn.services.doctor.commands.machine_checks import CheckResult
+from fdn.services.doctor.commands.node_checks import checkup_of
+
+if TYPE_CHECKING:
+    from fdn.sync import Client
+
+__all__ = ("check_writable", "cluster_files", "write_bundle")
+
+_FIELDS: Final = {
+    "members": "name node status state reachable incarnation version lag_ms rtt_us endpoints via",
+    "services": "service node version health ready state",
+    "problems": "kind level since numbers node service",
+    "raft": "name role match_index behind state contact_ms",
+    "streams": "name copies leader holders epoch first last events bytes behind",
+    "partitions": "number leader holders epoch storage behind",
+}
+_STREAMS_MAX: Final = 1000
+
+
+def check_writable(path: Path) -> None:
+    """Raise `BadRequest` before the work, if the bundle cannot be written."""
+    if path.is_dir() or not os.access(path.parent, os.W_OK | os.X_OK):
+        raise BadRequest(f"{path} cannot be written", hint="name a file in a folder that exists and is writable")
+
+
+def cluster_files(client: "Client") -> dict[str, Any]:
+    """Return the contents of the files about the cluster, by name. A request that fails leaves its error's code."""
+    members = members_of(client)
+    sources: dict[str, Callable[[], Iterable[Mapping[str, Any]]]] = {
+        "members": lambda: members,
+        "services": lambda: ask(client, "fdn.node.services"),
+        "problems": lambda: msgspec.to_builtins(cluster_problems(client).problems),
+    }
+    if any((it.get("standing") or {}).get("cluster_id") for it in members):  # or the requests would found consensus
+        sources["raft"] = lambda: ask(client, "fdn.raft.peers", {})
+        sources["streams"] = lambda: ask(client, "fdn.stream.ls", {"limit": _STREAMS_MAX})
+        sources["partitions"] = lambda: ask(client, "fdn.partition.ls", {})
+    files: dict[str, Any] = {}
+    for name, read in sources.items():
+        try:
+            files[name] = [{key: row[key] for key in _FIELDS[name].split() if key in row} for row in read()]
+        except Error as error:
+            files[name] = {"error": error.wire_code}
+    try:
+        found = checkup_of(client, with_history=True)
+    except Error as error:
+        return files | {"nodes": {"error": error.wire_code}}
+    return files | {"nodes": found}
+
+
+def write_bundle(path: Path, checks: Sequence[CheckResult], files: Mapping[str, Any]) -> None:
+    """Write the bundle, readable by this user only. An interruption leaves no partial file."""
+    contents = {"doctor": {"fdn": __version__, "checks": checks}, **files}
+    with tempfile.TemporaryDirectory(dir=path.parent, prefix=".fdn-") as folder:
+        fresh = Path(folder, "bundle.zip")
+        with zipfile.ZipFile(fresh, "w", zipfile.ZIP_DEFLATED) as bundle:
+            for name, content in contents.items():
+                bundle.writestr(f"{name}.json", json.dumps(jsonable(msgspec.to_builtins(content)), indent=1))
+        fresh.chmod(0o600)
+        fresh.replace(path)

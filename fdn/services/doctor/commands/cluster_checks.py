@@ -1,0 +1,59 @@
+"""The checks of `fdn doctor` that ask a running cluster: its problems, and an unfinished upgrade."""
+
+from typing import Final
+
+from fdn.cli.cluster_problems import cluster_problems, problems_of
+from fdn.cli.connection import connected, members_of, versioned_members
+from fdn.cli.options import Invocation
+from fdn.cli.versions import listed_versions, upgrade_status
+from fdn.errors import Error
+from fdn.problems import Problem
+from fdn.services.doctor.commands.machine_checks import CheckResult, Verdict
+
+__all__ = ("examine_cluster", "examine_versions")
+
+# A cluster is built to outlive these, and they say nothing against its machines, settings or stored data.
+_SURVIVED: Final = ("node_gone", "partition", "crash_loop", "service_gone", "error_budget", "resource_full")
+
+
+def examine_versions(invocation: Invocation) -> list[CheckResult]:
+    """Return a warning for an upgrade that has not ended."""
+    try:
+        with connected(invocation) as client:
+            found = upgrade_status(versioned_members(client))
+    except Error:
+        return []  # other checks report that no node answers
+    if found["state"] == "confirmed":
+        return []
+    if found["state"] == "mixed":
+        return [CheckResult("versions", Verdict.WARN, listed_versions(found), "upgrade the remaining members")]
+    detail = f"the upgrade from {found['confirmed']} is not confirmed, so the stores keep their former formats"
+    return [CheckResult("versions", Verdict.WARN, detail, "run `fdn upgrade confirm` when you will not go back")]
+
+
+def examine_cluster(invocation: Invocation) -> list[CheckResult]:
+    """Return one check for each problem of the cluster, if a node answers."""
+    try:
+        with connected(invocation) as client:
+            members = members_of(client)
+            checks = [
+                CheckResult(f"member {it['name']}", Verdict.FAIL, why) for it in members for why in problems_of(it)
+            ]
+            try:
+                found = cluster_problems(client)
+            except Error as error:
+                return [*checks, CheckResult("problems", Verdict.WARN, f"unknown: {error.message}", error.hint)]
+    except Error:
+        return []  # other checks report that no node answers
+    checks += [_check_of(each) for each in found if not (each.kind == "consensus" and each.node)]
+    if silent := [name for name, why in found.missing.items() if why != "dead"]:
+        checks.append(CheckResult("problems", Verdict.WARN, f"unknown on {', '.join(silent[:10])}: no answer"))
+    if found.omitted:
+        checks.append(CheckResult("problems", Verdict.WARN, f"{found.omitted} more are not listed"))
+    return checks or [CheckResult("problems", Verdict.OK, "the members report none")]
+
+
+def _check_of(problem: Problem) -> CheckResult:
+    fails = problem.level == "critical" and problem.kind not in _SURVIVED and not problem.of_rule
+    hint = "; ".join(filter(None, (problem.reason, problem.look and f"see `{problem.look}`")))
+    return CheckResult(problem.id, Verdict.FAIL if fails else Verdict.WARN, problem.sentence, hint)

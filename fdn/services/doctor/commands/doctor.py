@@ -1,0 +1,104 @@
+"""`fdn doctor`: checks this machine, its settings and keys, and on request every member of the cluster."""
+
+import contextlib
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+import click
+
+from fdn.cli.connection import connected
+from fdn.cli.examples import examples
+from fdn.cli.exit_codes import ExitCode
+from fdn.cli.options import Invocation, UserPath, output_options, target_options
+from fdn.cli.output import Column, note, printable
+from fdn.errors import Error
+from fdn.services.doctor.commands.cluster_checks import examine_cluster, examine_versions
+from fdn.services.doctor.commands.machine_checks import CheckResult, Verdict, examine
+from fdn.services.doctor.commands.node_checks import checkup_of, examine_drift, judge
+from fdn.services.doctor.commands.security_checks import examine_security
+from fdn.services.doctor.commands.service_checks import examine_services
+from fdn.services.doctor.commands.source_checks import examine_sources
+
+__all__ = ("command",)
+
+# The details of the other local checks may quote settings, so a bundle gets only their verdicts.
+_OF_MACHINE: Final = ("python", "libzmq", "sqlite", "packages", "file ", "clock", "shared memory", "loopback", "ports")
+
+
+@examples("fdn doctor", "fdn doctor --all", "fdn doctor --bundle report.zip", "fdn doctor --json")
+@click.command("doctor")
+@output_options
+@target_options
+@click.option("--all", "everywhere", is_flag=True, help="Also check every member, and end with what to do.")
+@click.option(
+    "--bundle",
+    type=UserPath(dir_okay=False),
+    is_flag=False,
+    flag_value="fdn-bundle.zip",
+    metavar="[FILE]",
+    help="As --all, and write a zip file without secrets for a maintainer (default: fdn-bundle.zip).",
+)
+@click.pass_obj
+def command(invocation: Invocation, /, everywhere: bool, bundle: str | None) -> int:
+    """Check this machine, its settings and keys for what fdn needs.
+
+    The command queries each source in `discovery.sources` once. With keys or a running node, it also checks for
+    security mistakes, and shows the cluster's list of problems. With --all, it checks the clocks, versions, limits,
+    disks, keys and settings of every member.
+
+    Exit status 9 when a check fails, as for a damaged store, or a stream or consensus without a majority. A warning
+    alone does not count.
+    """
+    if bundle is not None:
+        from fdn.services.doctor.commands.bundle import check_writable
+
+        check_writable(Path(bundle))
+    everywhere = everywhere or bundle is not None
+    own = [*examine(invocation), *examine_sources(invocation), *examine_security(invocation)]
+    versions = examine_versions(invocation)
+    of_nodes = _examine_nodes(invocation) if everywhere else []
+    checks = [*own, *versions, *examine_cluster(invocation), *examine_services(invocation), *of_nodes]
+    invocation.emit(checks, Column("verdict"), Column("name", "CHECK"), Column("detail", "FOUND"))
+    if bundle is not None:
+        _write_bundle(invocation, Path(bundle), own, [*versions, *of_nodes])
+    if not invocation.is_json:
+        (_print_steps if everywhere else _print_hints)(checks)
+    failed = any(check.verdict is Verdict.FAIL for check in checks)
+    return ExitCode.DEGRADED if failed else ExitCode.OK
+
+
+def _examine_nodes(invocation: Invocation) -> list[CheckResult]:
+    try:
+        with connected(invocation) as client:
+            return [*judge(checkup_of(client), time.time()), *examine_drift(client)]
+    except Error as error:
+        return [CheckResult("all: answers", Verdict.FAIL, f"no member was examined: {error.message}", error.hint)]
+
+
+def _write_bundle(
+    invocation: Invocation, path: Path, own: Sequence[CheckResult], of_cluster: Sequence[CheckResult]
+) -> None:
+    from fdn.services.doctor.commands.bundle import cluster_files, write_bundle
+
+    files = {}
+    with contextlib.suppress(Error), connected(invocation) as client:  # a failed check says that no node answers
+        files = cluster_files(client)
+    shown = [it if it.name.startswith(_OF_MACHINE) else CheckResult(it.name.split()[0], it.verdict, "") for it in own]
+    write_bundle(path, [*shown, *of_cluster], files)
+    note(printable(f"wrote {path}"))
+
+
+def _print_hints(checks: Sequence[CheckResult]) -> None:
+    for check in checks:
+        if check.hint:
+            click.echo(printable(f"{check.name}: {check.hint}"), err=True)
+
+
+def _print_steps(checks: Sequence[CheckResult]) -> None:
+    faults = sorted((it for it in checks if it.verdict is not Verdict.OK), key=lambda it: it.verdict is Verdict.WARN)
+    steps = dict.fromkeys(f"{it.name.removeprefix('all: ')}: {it.hint or it.detail}" for it in faults)
+    click.echo("\nWhat to do, the most urgent first:" if steps else "\nNothing to do.")
+    for number, step in enumerate(steps, 1):
+        click.echo(printable(f"{number}. {step}"))

@@ -1,0 +1,221 @@
+"""What `fdn doctor` looks at in keys and who may use them: mistakes that let strangers in, or keep members out.
+
+Like its other checks each answers one question and never raises. What cannot be asked is left out: the rest of the
+keys, if the secret cannot be read, and the cluster, if none runs.
+"""
+
+import stat
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from fdn.cli.connection import ask, connected
+from fdn.cli.options import Invocation
+from fdn.errors import Denied, Error, Unreachable
+from fdn.keys.audit import check as verify
+from fdn.keys.authorized import Authorized, AuthorizedKey, utc
+from fdn.keys.files import read_authorized, read_key
+from fdn.keys.rules import EVERYTHING
+from fdn.services.doctor.commands.machine_checks import CheckResult, Verdict
+from fdn.settings import Settings
+
+__all__ = ("examine_security",)
+
+_SOON_S: Final = 14 * 86_400.0  # before an authorisation ends
+_SKEW_S: Final = 5.0
+_SHOWN_MAX: Final = 5  # names in one line
+
+
+def examine_security(invocation: Invocation) -> list[CheckResult]:
+    """Run every check that there is something for."""
+    try:
+        settings = invocation.load().settings
+    except Error:
+        return []  # which the check of the configuration says
+    return [*_of_files(settings, time.time()), *_of_cluster(invocation, settings)]
+
+
+def _of_files(settings: Settings, now: float) -> Iterator[CheckResult]:
+    if settings.data_dir:
+        yield _data_folder(Path(settings.data_dir))
+    if not settings.key_file:
+        yield _without_keys(settings)
+        return
+    try:
+        own = read_key(settings.key_file)
+    except Error as error:
+        yield CheckResult("secret key", Verdict.FAIL, error.message, error.hint)
+        return
+    yield _name(settings, own.entry)
+    yield _secrets(own.folder, Path(settings.key_file))
+    if settings.audit_file:
+        yield _audit(Path(settings.audit_file))
+    try:
+        held = read_authorized(own.folder)
+    except Error as error:
+        yield CheckResult("authorised set", Verdict.FAIL, error.message, error.hint)
+        return
+    for message in held.refused:
+        yield CheckResult("authorised set", Verdict.FAIL, message, f"correct the line in {own.folder / 'authorized'}")
+    yield _own_key(held, own.entry, now)
+    yield _ends(held, now)
+    yield _rotation(held)
+    yield _rules(held)
+
+
+def _without_keys(settings: Settings) -> CheckResult:
+    if settings.insecure:
+        return CheckResult(
+            "secret key",
+            Verdict.WARN,
+            "none, and insecure = true: any program that reaches a node's ports has all rights of a member",
+            "`fdn keys init`, then `fdn keys issue` for each node, and key_file in its settings",
+        )
+    return CheckResult("secret key", Verdict.OK, "none, which is enough on loopback")
+
+
+def _data_folder(folder: Path) -> CheckResult:
+    name = "data folder"
+    try:
+        mode = stat.S_IMODE(folder.stat().st_mode)
+    except OSError:
+        return CheckResult(name, Verdict.OK, f"{folder} is not there yet")
+    if mode & 0o077:
+        what = "can be read by others, and with it all that the cluster has agreed on"
+        return CheckResult(name, Verdict.WARN, f"{folder} {what}", f"chmod 700 {folder}")
+    return CheckResult(name, Verdict.OK, f"{folder} is for its user only")
+
+
+def _name(settings: Settings, own: AuthorizedKey) -> CheckResult:
+    if settings.name not in ("", own.name):
+        return CheckResult(
+            "secret key",
+            Verdict.FAIL,
+            f"{settings.key_file} is the key of {own.name}, and this node is to be {settings.name}",
+            f"copy {settings.name}.key here, or leave name out: the key says it",
+        )
+    return CheckResult("secret key", Verdict.OK, f"{settings.key_file}, of {own.name}, is for its user only")
+
+
+def _secrets(folder: Path, own: Path) -> CheckResult:
+    name = "secrets of others"
+    others = sorted(path.stem for path in folder.glob("*.key") if path.name != own.name)
+    if others:
+        return CheckResult(
+            name,
+            Verdict.WARN,
+            f"{folder} also holds the secret keys of {_some(others)}: an intruder here can impersonate them",
+            "move each to the machine of its owner, and keep none where nodes run",
+        )
+    return CheckResult(name, Verdict.OK, "none here")
+
+
+def _audit(path: Path) -> CheckResult:
+    name = "audit log"
+    if not path.exists():
+        return CheckResult(name, Verdict.OK, f"{path} is not there yet")
+    try:
+        good, damaged, _ = verify(path)
+    except Error as error:
+        return CheckResult(name, Verdict.FAIL, error.message, error.hint)
+    if damaged:
+        hint = f"keep {path} as evidence, check its write permissions, and name a new file in audit_file"
+        return CheckResult(name, Verdict.FAIL, f"line {damaged} of {path} is not as it was written", hint)
+    return CheckResult(name, Verdict.OK, f"{path}: {good} entries, as they were written")
+
+
+def _own_key(held: Authorized, own: AuthorizedKey, now: float) -> CheckResult:
+    name = "authorisation"
+    entry = held.owner(own.key)
+    if entry is None:
+        hint = f"fetch the newest set (`fdn keys pull`); if it was revoked, `fdn keys rotate {own.name}`"
+        return CheckResult(
+            name, Verdict.FAIL, f"nodes refuse the key of {own.name}: `authorized` does not name it", hint
+        )
+    if entry.ended(now):
+        hint = f"`fdn keys rotate {own.name}` where the keys are made, and `fdn keys push`"
+        return CheckResult(name, Verdict.FAIL, f"the authorisation of {own.name} ended at {entry.until}", hint)
+    return CheckResult(name, Verdict.OK, f"{own.name} is a {entry.role}")
+
+
+def _ends(held: Authorized, now: float) -> CheckResult:
+    """Of a name with several keys the last counts."""
+    name = "ends of authorisations"
+    last = {entry.name: max((each.until or "forever") for each in held.of(entry.name)) for entry in held.limited}
+    over = sorted(f"{who} at {until}" for who, until in last.items() if until <= utc(now + _SOON_S))
+    if over:
+        hint = "renew keys with `fdn keys rotate NAME --days N`, or remove them with `fdn keys revoke NAME`"
+        return CheckResult(name, Verdict.WARN, f"expiring or expired: {_some(over)}", hint)
+    return CheckResult(name, Verdict.OK, "none within two weeks")
+
+
+def _rotation(held: Authorized) -> CheckResult:
+    name = "rotated keys"
+    several = sorted({entry.name for entry in held.entries if len(held.of(entry.name)) > 1})
+    if several:
+        hint = "once each owner runs with its new key, revoke the old key: `fdn keys ls NAME`, `fdn keys revoke KEY`"
+        return CheckResult(name, Verdict.WARN, f"more than one key is good for {_some(several)}", hint)
+    return CheckResult(name, Verdict.OK, f"{len(held.entries)} keys, one for each name")
+
+
+def _rules(held: Authorized) -> CheckResult:
+    name = "permissions"
+    if any((rule.effect, rule.who, rule.act) == ("allow", "@client", EVERYTHING) for rule in held.rules.all):
+        hint = "allow what they need, then `fdn acl set default @client all '>'`"
+        return CheckResult(name, Verdict.WARN, "every client may do everything", hint)
+    clients = {entry.name for entry in held.entries if entry.role == "client"}
+    idle = sorted(who for who in clients if all(rule.effect == "deny" for rule in held.rules.about("client", who)))
+    if idle:
+        hint = f"`fdn acl set allow {idle[0]} call 'SERVICE.*'`, or revoke unused keys"
+        return CheckResult(name, Verdict.WARN, f"no rule allows anything to {_some(idle)}", hint)
+    return CheckResult(name, Verdict.OK, f"{len(held.rules.all)} rules")
+
+
+def _of_cluster(invocation: Invocation, settings: Settings) -> Iterator[CheckResult]:
+    """What a running node says to it; nothing if none runs."""
+    name = "keys of the cluster"
+    try:
+        with connected(invocation) as client:
+            asked = time.time()
+            theirs = ask(client, "fdn.node.info").get("time")
+            if isinstance(theirs, float):
+                yield _clocks(theirs, asked, time.time())
+            if settings.key_file:
+                yield _revision(settings, ask(client, "fdn.keys.get"))
+    except Denied as error:
+        if "act" not in error.facts:  # else we got in, and may not ask for the set
+            yield CheckResult(name, Verdict.FAIL, error.message, "`fdn keys push` where this key was issued lets it in")
+    except Unreachable as error:
+        if "key" in error.hint:
+            mend = "name its key in key_file" if not settings.key_file else "give every node a key, or none"
+            yield CheckResult(name, Verdict.FAIL, f"{error.message}: only one side uses keys, or the keys differ", mend)
+    except Error:
+        pass  # another cluster, or too slow: not about keys
+
+
+def _clocks(theirs: float, asked: float, answered: float) -> CheckResult:
+    name, ahead_s = "clock of the cluster", theirs - (asked + answered) / 2
+    if not asked - _SKEW_S < theirs < answered + _SKEW_S:
+        told = f"{abs(ahead_s):.0f} s {'ahead of' if ahead_s > 0 else 'behind'} this machine"
+        hint = "have both machines take the time from the network (chrony, systemd-timesyncd)"
+        return CheckResult(name, Verdict.WARN, f"{told}: authorisations end at the wrong time, and logs mislead", hint)
+    return CheckResult(name, Verdict.OK, "in step with this machine")
+
+
+def _revision(settings: Settings, text: str) -> CheckResult:
+    name = "set of the cluster"
+    ours, theirs = read_authorized(Path(settings.key_file).parent), Authorized.parse(text)
+    if ours.lines == theirs.lines:
+        return CheckResult(name, Verdict.OK, f"the same as the local set, revision {theirs.revision}")
+    newer = theirs.revision > ours.revision
+    hint = (
+        "`fdn keys pull` fetches the cluster's set" if newer else "`fdn keys push` applies the local set to the cluster"
+    )
+    detail = f"revision {theirs.revision} differs from the local revision {ours.revision}"
+    return CheckResult(name, Verdict.WARN, detail, hint)
+
+
+def _some(names: list[str]) -> str:
+    more = len(names) - _SHOWN_MAX
+    return ", ".join(names[:_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")

@@ -1,0 +1,28 @@
+"""What `fdn doctor` asks a node that runs: whether the services of its cluster are well."""
+
+from typing import Final
+
+from fdn.cli.connection import ask, connected
+from fdn.cli.options import Invocation
+from fdn.errors import Error
+from fdn.services.doctor.commands.machine_checks import CheckResult, Verdict
+
+__all__ = ("examine_services",)
+
+_SHOWN_MAX: Final = 5
+
+
+def examine_services(invocation: Invocation) -> list[CheckResult]:
+    """One line, if a node answers and there are services."""
+    try:
+        with connected(invocation) as client:
+            rows = ask(client, "fdn.node.services")
+    except Error:
+        return []  # none runs, or it has none of our business: other checks say so
+    if not rows:
+        return []
+    ill = sorted(f"{row['service']} on {row['node']}" for row in rows if row.get("health") == "critical")
+    if not ill:
+        return [CheckResult("services", Verdict.OK, f"{len(rows)} instances, none of them critical")]
+    named = ", ".join(ill[:_SHOWN_MAX]) + (f" and {len(ill) - _SHOWN_MAX} more" if len(ill) > _SHOWN_MAX else "")
+    return [CheckResult("services", Verdict.WARN, f"critical: {named}", "`fdn service health` says why")]

@@ -1,0 +1,42 @@
+"""Does each source of `discovery.sources` answer, and if not, what is missing? Asked once, as a node would."""
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+from fdn.cli.options import Invocation
+from fdn.errors import Error
+from fdn.services.doctor.commands.machine_checks import CheckResult, Verdict
+
+if TYPE_CHECKING:
+    from fdn.discovery.looking import Look
+
+__all__ = ("examine_sources",)
+
+_PATIENCE_S: Final = 3.0
+_HINT: Final = "a node runs alone until the source answers; `fdn discover --explain` shows more"
+
+
+def examine_sources(invocation: Invocation) -> list[CheckResult]:
+    """One check for each source in the settings; none if there are none, or the settings are not in order."""
+    try:
+        settings = invocation.load().settings
+        if not settings.discovery.looks:
+            return []
+        from fdn.discovery.looking import look_once
+        from fdn.discovery.strategies import sources_of
+
+        sources, _ = sources_of(settings.discovery)
+        looks = asyncio.run(look_once(sources, settings.cluster, _PATIENCE_S))
+    except Error as error:
+        return [CheckResult("discovery", Verdict.FAIL, error.message, error.hint or "correct the value that is named")]
+    return [_checked(look) for look in looks]
+
+
+def _checked(look: "Look") -> CheckResult:
+    name, found = f"source {look.source}", look.found
+    if look.failure:
+        return CheckResult(name, Verdict.FAIL, look.failure, _HINT)
+    if found.notes and not found.nodes:
+        hint = "this is expected only before the first node has started"
+        return CheckResult(name, Verdict.WARN, f"names no node: {found.notes[0]}", hint)
+    return CheckResult(name, Verdict.OK, f"names {len(found.nodes)} nodes")

@@ -1,0 +1,167 @@
+"""What the backups of streams and of partitions share: the leader's side of their requests, and the hold at the cut."""
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any, Final, TypeVar
+
+import msgspec
+
+from fdn.errors import BadRequest, Conflict, Error, NotLeader
+from fdn.runtime.parts.backup_hooks import BackupRun, PartBackup
+from fdn.services.log.holder import CopyHolder
+from fdn.services.log.logs import LogsPart
+from fdn.services.log.records import StreamRow
+
+__all__ = ("LogAsk", "LogBackupServer", "LogsBackup", "each_of")
+
+_T = TypeVar("_T")
+_U = TypeVar("_U")
+_HOLD_S_MAX: Final = 3.0  # after which a leader commits again, although no release has come
+_CUT_S: Final = 2.0
+_ASK_S: Final = 30.0  # longer than a failover
+_POLL_S: Final = 0.002
+_UNDER_WAY_MAX: Final = 128
+_DECLARED_MAX: Final = 32  # rows in one transaction
+
+
+class LogAsk(msgspec.Struct, frozen=True):
+    """The leader request `backup`, for a leadership of the log `uid` in `epoch` or later."""
+
+    verb: str
+    uid: str
+    epoch: int
+    cut: str
+    body: msgspec.Raw
+
+
+async def each_of(things: Iterable[_T], work: Callable[[_T], Awaitable[_U]]) -> list[_U]:
+    """Return `work` for each thing, with a bounded number under way. The first error is raised when all have ended."""
+    turns = asyncio.Semaphore(_UNDER_WAY_MAX)
+
+    async def one(thing: _T) -> _U:
+        async with turns:
+            return await work(thing)
+
+    results = await asyncio.gather(*map(one, things), return_exceptions=True)
+    for result in results:
+        if isinstance(result, BaseException):
+            raise result
+    return [result for result in results if not isinstance(result, BaseException)]
+
+
+class LogBackupServer:
+    """Answers the request `backup` for the logs that this node leads."""
+
+    def __init__(self) -> None:
+        self._holds: dict[Any, dict[str, asyncio.TimerHandle]] = {}  # by leadership and cut
+
+    async def answer(self, holder: CopyHolder[Any] | None, name: str, body: msgspec.Raw) -> Any:
+        """Answer a member that may store copies."""
+        led = holder.led.get(name) if holder else None
+        try:
+            asked = msgspec.msgpack.decode(body, type=LogAsk)
+            if holder is None or led is None or not led.is_ready or led.epoch < asked.epoch:
+                raise NotLeader(f"this node does not lead {name}")
+            if led.copy.row.uid != asked.uid:
+                raise Conflict(f"{name} was replaced", hint="run the command again")
+            if asked.verb == "hold":
+                return await self._hold(led, asked.cut)
+            if asked.verb == "release":
+                return self._release(led, asked.cut)
+            try:
+                return await self._answer(holder, led, asked)
+            except Error:
+                if led.ended:
+                    raise NotLeader(f"this node has stopped leading {name}") from None
+                raise
+        except (ValueError, RecursionError) as error:
+            raise BadRequest(f"the request for {name} cannot be read: {error}") from None
+
+    async def _answer(self, holder: CopyHolder[Any], led: Any, asked: LogAsk) -> Any:
+        raise NotImplementedError
+
+    def _position(self, led: Any, cut: str) -> Any:
+        """Return where a held log stands."""
+        raise NotImplementedError
+
+    async def _hold(self, led: Any, cut: str) -> tuple[int, Any]:
+        holds, copy = self._holds.setdefault(led, {}), led.copy
+        if cut not in holds:
+            holds[cut] = asyncio.get_running_loop().call_later(_HOLD_S_MAX, self._release, led, cut)
+        copy.is_held = True
+        while copy.commit < copy.last and cut in holds and not led.ended:  # noqa: ASYNC110  # one batch is under way
+            await asyncio.sleep(_POLL_S)
+        if led.ended or cut not in holds:
+            raise NotLeader(f"this node has not committed the last batch of {copy.row.name}")
+        return led.epoch, self._position(led, cut)
+
+    def _release(self, led: Any, cut: str) -> bool:
+        holds = self._holds.get(led, {})
+        if (timer := holds.pop(cut, None)) is None:
+            return False
+        timer.cancel()
+        if not holds:
+            del self._holds[led]
+            led.copy.is_held = False
+            if not led.ended:
+                led.on_progress()
+        return not led.ended
+
+
+class LogsBackup(PartBackup):
+    """The hooks of a `LogsPart`.
+
+    Attributes:
+        held: The row and the position of each log at the cut, by name.
+    """
+
+    def __init__(self, run: BackupRun, part: str) -> None:
+        super().__init__(run, part)
+        self.held: dict[str, tuple[StreamRow, Any]] = {}
+        self._asked: list[StreamRow] = []
+
+    @property
+    def logs(self) -> LogsPart[Any]:
+        """The part, after the first call of `rows`."""
+        part: LogsPart[Any] = self.kernel.started(self.part)
+        return part
+
+    async def rows(self) -> list[StreamRow]:
+        """Return the present row of each log."""
+        await self.kernel.load(self.part)
+        await self.logs.catalog.read_all()
+        return [row for _, row in sorted(self.logs.catalog.rows.items()) if row.uid]
+
+    async def ask_log(
+        self, row: StreamRow, verb: str, body: Any = None, reply: Any = Any, timeout_s: float = _ASK_S
+    ) -> Any:
+        """Ask a log's leader, at least once."""
+        asked = LogAsk(verb, row.uid, row.epoch, self.run.cut, msgspec.Raw(msgspec.msgpack.encode(body)))
+        return await self.logs.ask_leader(row.name, "backup", asked, reply, timeout_s)
+
+    async def declare(self, names: list[str], decide: Callable[[StreamRow], StreamRow]) -> None:
+        """Replace rows with `decide(row)`."""
+        for start in range(0, len(names), _DECLARED_MAX):
+            await self.logs.catalog.declare_each(names[start : start + _DECLARED_MAX], decide)
+
+    async def hold(self) -> None:
+        async def hold(row: StreamRow) -> None:
+            epoch, position = await self.ask_log(row, "hold", timeout_s=_CUT_S)
+            self.held[row.name] = msgspec.structs.replace(row, epoch=epoch), position
+
+        self.held, self._asked = {}, []
+        self._asked = await self.rows()
+        await each_of(self._asked, hold)
+
+    async def release(self) -> bool:
+        async def release(row: StreamRow) -> bool:
+            with contextlib.suppress(Error):
+                return bool(await self.ask_log(row, "release", timeout_s=_CUT_S))
+            return False
+
+        if not all(await each_of(self._asked, release)):
+            return False
+        # A leader that was deposed without knowing it has held nothing, and a new log was never held.
+        now = {(row.name, row.uid, row.epoch) for row in await self.rows()}
+        return now <= {(row.name, row.uid, row.epoch) for row, _ in self.held.values()}

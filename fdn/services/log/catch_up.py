@@ -1,0 +1,110 @@
+"""Brings a node's catalog up to date from other members, which works without a consensus majority.
+
+Members also pass on the streams that their settings declare and that do not exist yet. Events of those streams wait.
+"""
+
+import asyncio
+import contextlib
+import random
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, Final
+
+import msgspec
+
+from fdn.errors import Error
+from fdn.services.log.catalog import StreamCatalog
+from fdn.services.log.records import StreamRow
+
+__all__ = ("CatalogCatchUp",)
+
+_PAGE_ROWS: Final = 200
+_RETRY_S: Final = 0.1
+_RETRY_S_MAX: Final = 1.0
+_Planned = dict[str, tuple[str, ...]]  # subjects by stream
+
+
+class CatalogCatchUp:
+    """Compares the members' gossip with the catalog, and fetches what is missing.
+
+    Args:
+        ask: Sends `fdn.stream.rows` with a payload to a member.
+        on_planned: Called with the name of a stream for which `planned` has changed.
+
+    Attributes:
+        wanted: The highest serial that any member has gossiped. The death of that member does not lower it.
+    """
+
+    def __init__(
+        self,
+        catalog: StreamCatalog,
+        rng: random.Random,
+        ask: Callable[[str, Any], Awaitable[Any]],
+        on_planned: Callable[[str], None],
+    ) -> None:
+        self._catalog = catalog
+        self._rng = rng
+        self._ask = ask
+        self._on_planned = on_planned
+        self.wanted = 0
+        self._serials: Mapping[str, int] = {}
+        self._digests: Mapping[str, int] = {}
+        self._plans: dict[int, _Planned] = {}  # by digest
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether a member knows a declaration that this node does not."""
+        return self.wanted > self._catalog.serial or bool(self._unread())
+
+    def planned(self, name: str) -> set[str]:
+        """Return the subjects that other members are about to give a stream."""
+        return {subject for plan in self._plans.values() for subject in plan.get(name, ())}
+
+    def on_gossip(self, serials: Mapping[str, int], digests: Mapping[str, int]) -> None:
+        """Take each other member's serial, and the digest of its planned streams if it has any."""
+        self._serials, self._digests = serials, digests
+        self.wanted = max([self.wanted, *serials.values()])
+        if not self.is_behind:
+            for digest in self._plans.keys() - set(digests.values()):
+                for name in self._plans.pop(digest):
+                    self._on_planned(name)
+
+    def page(self, after: str, planned: _Planned) -> tuple[int, list[StreamRow], _Planned]:
+        """Answer `fdn.stream.rows`."""
+        rows = self._catalog.rows
+        names = sorted(name for name in rows if name > after)[:_PAGE_ROWS]
+        return self._catalog.serial, [rows[name] for name in names], {} if after else planned
+
+    async def run(self) -> None:
+        """Fetch until this node is not behind."""
+        if not self._catalog.serial or self._unread():  # otherwise the watch usually brings the change
+            await self.pull()
+        pause_s = _RETRY_S
+        while self.is_behind:
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, _RETRY_S_MAX)
+            if self.is_behind:
+                await self.pull()
+
+    async def pull(self) -> None:
+        """Try once to copy the catalog from one of the members that know the most."""
+        if not self._serials:
+            return
+        newest = max(self._serials.values())
+        node = self._rng.choice(self._unread() or [node for node, it in self._serials.items() if it == newest])
+        digest = self._digests.get(node)
+        with contextlib.suppress(Error, ValueError):
+            serial, rows, planned = await self._page_of(node, "")
+            while len(rows) == _PAGE_ROWS:
+                self._catalog.learn(rows)
+                _, rows, _ = await self._page_of(node, rows[-1].name)
+            self._catalog.learn(rows, serial)
+            if digest is not None:
+                self._plans.setdefault(digest, {}).update(planned)
+                for name in planned:
+                    self._on_planned(name)
+
+    async def _page_of(self, node: str, after: str) -> tuple[int, list[StreamRow], _Planned]:
+        return msgspec.convert(await self._ask(node, {"after": after}), tuple[int, list[StreamRow], _Planned])
+
+    def _unread(self) -> list[str]:
+        return [node for node, digest in self._digests.items() if digest not in self._plans]

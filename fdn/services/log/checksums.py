@@ -1,0 +1,142 @@
+"""The checksums in `streams.db`. Each one lies inside a value, at a place that earlier versions of fdn ignore.
+
+An earlier version that rewrites a value therefore drops its checksum, and never leaves a wrong one.
+"""
+
+import zlib
+from collections.abc import Iterable
+from typing import Any, Final
+
+import msgspec
+
+from fdn.errors import Corrupt
+from fdn.services.log.records import FOLDED, EventBatch, StreamRow
+
+__all__ = (
+    "LogRecord",
+    "batch_crc",
+    "decode_checked",
+    "decode_log",
+    "decode_row",
+    "encode_checked",
+    "encode_log",
+    "encode_row",
+    "state_digest",
+    "verified_changes",
+    "with_header_crc",
+)
+
+_CRC_KEY: Final = b"\xa5fdn.c\xc4\x04"  # the last key of a stored map of changes, and the start of a bin of 4 bytes
+_HEADER_FIELDS: Final = 7
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder().decode
+
+
+class LogRecord(msgspec.Struct, frozen=True):
+    """A row of the table `logs`.
+
+    Attributes:
+        base: The header of the newest removed batch.
+        applied: The index up to which the changes are folded into the table `state`.
+        digest: The `state_digest` of the log's rows in the table `state`.
+        compacted: The index up to which batches may lack their changes, and batches without events may be missing.
+        loose_bytes: The size of the folded changes after `compacted`.
+    """
+
+    slot: int = 0
+    name: str = ""
+    uid: str = ""
+    base: EventBatch = EventBatch()
+    applied: int = 0
+    digest: int = 0
+    compacted: int = 0
+    loose_bytes: int = 0
+
+
+def encode_checked(*values: Any) -> bytes:
+    """Encode an array of values and their checksum."""
+    return _encode([*values, zlib.crc32(_encode(values))])
+
+
+def decode_checked(data: bytes, what: str) -> list[Any]:
+    """Return the values of `encode_checked`."""
+    *values, _ = _decode(data)
+    if encode_checked(*values) != data:
+        raise Corrupt(f"{what} fails its checksum")
+    return list(values)
+
+
+def encode_log(log: LogRecord) -> bytes:
+    """Encode the column `base`: a header, followed by the log's other fields."""
+    slot, name, uid, base, *rest = msgspec.structs.astuple(log)
+    return encode_checked(*msgspec.structs.astuple(base), slot, name, uid, *rest)
+
+
+def decode_log(slot: int, name: str, uid: str, base: bytes, applied: int) -> tuple[LogRecord, bool]:
+    """Return a row of the table `logs`, and whether it has a checksum."""
+    header = msgspec.msgpack.decode(base, type=EventBatch)
+    if len(_decode(base)) == _HEADER_FIELDS:
+        return LogRecord(slot, name, uid, header, applied), False
+    log = LogRecord(slot, name, uid, header, applied, *_decode(base)[_HEADER_FIELDS + 4 : -1])
+    if encode_log(log) != base:
+        raise Corrupt(f"the description of log {slot} fails its checksum")
+    return log, True
+
+
+def encode_row(row: StreamRow) -> bytes:
+    """Encode a stream's row as a map with the further key `crc`."""
+    fields = msgspec.to_builtins(row)
+    return _encode({**fields, "crc": zlib.crc32(_encode(fields))})
+
+
+def decode_row(name: str, data: bytes) -> tuple[StreamRow, bool]:
+    """Return a stream's row, and whether it has a checksum."""
+    fields = _decode(data)
+    crc = fields.pop("crc", None)
+    if crc not in (None, zlib.crc32(_encode(fields))) or fields.get("name") != name:
+        raise Corrupt(f"the row of stream {name} fails its checksum")
+    return msgspec.convert(fields, StreamRow), crc is not None
+
+
+def state_digest(items: Iterable[tuple[str, bytes]]) -> int:
+    """Return the XOR of the items' checksums, which a change of one item can update."""
+    digest = 0
+    for key, value in items:
+        digest ^= zlib.crc32(value, zlib.crc32(b"%d %s" % (len(key), key.encode())))
+    return digest
+
+
+def batch_crc(batch: EventBatch, changes: bytes) -> int:
+    """Return the column `crc` for a batch with the stored `changes`."""
+    header = b"%d %d %d" % (batch.index, batch.epoch, batch.last)
+    return zlib.crc32(batch.events, zlib.crc32(changes, zlib.crc32(header)))
+
+
+def with_header_crc(batch: EventBatch) -> bytes:
+    """Return the column `changes`. Its last key holds a checksum of the changes and the whole header."""
+    changes = _recounted(batch.changes or FOLDED, 1) + _CRC_KEY
+    return changes + _header_crc(batch, changes)
+
+
+def verified_changes(header: EventBatch, stored: bytes) -> bytes | None:
+    """Undo `with_header_crc`. Returns None for a batch that an earlier version has stored."""
+    if stored[-4 - len(_CRC_KEY) : -4] != _CRC_KEY:
+        return None
+    if stored[-4:] != _header_crc(header, stored[:-4]):
+        raise Corrupt(f"batch {header.index} fails its checksum")
+    changes = _recounted(stored[: -4 - len(_CRC_KEY)], -1)
+    return b"" if changes == FOLDED else changes
+
+
+def _header_crc(it: EventBatch, changes: bytes) -> bytes:
+    header = b"%d %d %d %d %a" % (it.index, it.epoch, it.last, it.total_bytes, float(it.time))
+    return zlib.crc32(changes, zlib.crc32(header)).to_bytes(4)
+
+
+def _recounted(encoded: bytes, by: int) -> bytes:
+    """Change the number of keys in the head of a MessagePack map."""
+    size = {0xDE: 3, 0xDF: 5}.get(encoded[0], 1)
+    count = (int.from_bytes(encoded[1:size]) if size > 1 else encoded[0] & 0x0F) + by
+    if count < 16:
+        return bytes((0x80 | count,)) + encoded[size:]
+    return (b"\xde" + count.to_bytes(2) if count < 2**16 else b"\xdf" + count.to_bytes(4)) + encoded[size:]

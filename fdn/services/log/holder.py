@@ -1,0 +1,342 @@
+"""Runs the copies that one node stores: carries out their effects, and applies retention.
+
+One timer serves all copies that have work. An idle copy has no timer and sends nothing.
+"""
+
+import asyncio
+import contextlib
+import logging
+import math
+import secrets
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, Final, Generic, Protocol, TypeVar
+
+import msgspec
+
+from fdn.consensus.storage.mark import Trust
+from fdn.errors import Error
+from fdn.services.log.disk import StreamDisk
+from fdn.services.log.messages import CopyMessage
+from fdn.services.log.placement import CopyHealth, is_majority
+from fdn.services.log.records import EventBatch, StreamRow, node_of
+from fdn.services.log.replication import LogWrite, StreamCopy
+
+__all__ = ("CopyHolder", "Led", "LedLog")
+
+_log = logging.getLogger("fdn.services.streams.holder")
+_TEND_S: Final = 0.1
+_SWEEP_S: Final = 1.0
+_SWEEP_S_MAX: Final = 60.0  # the wall clock may jump, and other programs may fill the disk
+_SWEEP_LOGS_MAX: Final = 128  # in one transaction, during which appends wait
+_FETCHES_MAX: Final = 4
+_SCRUB_EVERY_S: Final = 86_400.0
+_COPIED_WAIT_S: Final = 15.0  # for the other copies or a leader, before a copied store counts as current
+_NOTES_PER_S: Final = 20  # rows with a new `committed` that this node writes to consensus
+
+
+class LedLog(Protocol):
+    """A log on its leader, as the holder drives it. `LedStream` describes the members."""
+
+    is_ready: bool
+
+    def refuse(self, reason: str) -> None: ...
+    def on_progress(self) -> None: ...
+    def on_swept(self, base: EventBatch, /) -> None: ...
+    def end(self) -> None: ...
+
+
+Led = TypeVar("Led", bound=LedLog)
+
+
+class CopyHolder(Generic[Led]):
+    """The `CopyHost` of a node, on the user's loop.
+
+    Attributes:
+        copies: This node's copies by stream name.
+        led: The streams that this node leads.
+        on_leading: Called when a leadership is ready for requests.
+        on_verdict: Called when `trust` has changed.
+        on_unanswered: Called with a stream whose follower leaves this node without an answer.
+        is_upgraded: Returns whether no member will run an earlier version again.
+        has_current_rows: Whether this node has every row that it has ever stored.
+        trust: Whether every copy holds all that it has acknowledged.
+    """
+
+    def __init__(
+        self,
+        disk: StreamDisk,
+        wall: Callable[[], float],
+        lead: Callable[[StreamCopy, Any, "CopyHolder[Led]"], Led],
+        send: Callable[[str, CopyMessage], None],
+        propose: Callable[[StreamRow], None],
+        spawn: Callable[[Coroutine[Any, Any, None]], object],
+        name_of: Callable[[str], str],
+        ask: Callable[[str, str, Any], Awaitable[Any]],
+    ) -> None:
+        self.disk = disk
+        self.me = disk.store.me
+        self._make_led = lead
+        self._wall = wall
+        self._send = send
+        self._propose = propose
+        self._spawn = spawn
+        self._name_of = name_of
+        self._ask = ask
+        self._loop = asyncio.get_running_loop()
+        self.copies: dict[str, StreamCopy] = {}
+        self.led: dict[str, Led] = {}
+        self.on_leading: Callable[[Led], object] = lambda led: None
+        self.on_verdict: Callable[[], object] = lambda: None
+        self.on_unanswered: Callable[[str], object] = lambda stream: None
+        self.is_upgraded: Callable[[], bool] = lambda: False
+        self.trust = disk.store.trust
+        self.has_current_rows = not self.trust
+        self._doubted: set[str] = set()  # the names of the copies that have not caught up
+        self._health = CopyHealth()
+        self._busy: dict[str, StreamCopy] = {}
+        self._timer: asyncio.TimerHandle | None = None
+        self._sweeps_at: dict[str, float] = {}  # wall time by stream name
+        self._swept: dict[str, tuple[StreamRow, int]] = {}  # the inputs of the last sweep
+        self._has_work = asyncio.Event()
+        self._fetches = asyncio.Semaphore(_FETCHES_MAX)
+        spawn(self._sweep_forever())
+        if self.trust is Trust.ROLLED_BACK:
+            _log.error("%s is older than it was; its copies count again when they have caught up", disk.store.path)
+
+    def restore(self, row: StreamRow, ends: dict[int, int], commit: int) -> None:
+        """Add a copy with the log that the disk holds."""
+        self._add(row, ends, commit).on_restart(self.trust)
+
+    def on_current_rows(self) -> None:
+        """Note that the rows are no older than this process, so the copies have every promise that they made."""
+        self.has_current_rows = True
+        for name in self._doubted:
+            self.copies[name].has_current_row = True
+            self.touch(self.copies[name])
+        self._settle_trust()
+        if self.trust is Trust.COPIED:
+            self._spawn(self._end_patience())
+
+    def close(self) -> None:
+        """End all leaderships."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self.has_current_rows = False  # a copy that is dropped now has not caught up
+        for name in list(self.copies):
+            self._drop(name)
+
+    def on_row(self, row: StreamRow) -> None:
+        """Store a newer row, and add or remove this node's copy as the row says."""
+        copy = self.copies.get(row.name)
+        if copy is not None and (copy.row.uid != row.uid or self.me not in row.holders):
+            self._drop(row.name)
+        elif copy is not None and self.me in copy.row.copies and self.me not in row.copies:
+            # This node has missed its removal. After `recover`, even its committed batches may differ.
+            self._drop(row.name)
+            self.disk.write(msgspec.structs.replace(row, version=row.version - 1, moving_to=()))
+        if self.me in row.holders:
+            if (copy := self.copies.get(row.name)) is None:
+                copy = self._add(row, {0: 0}, 0)
+                if self.trust and not self.has_current_rows:  # the store may have lost the whole log
+                    copy.on_restart(self.trust)
+            copy.on_row(row)
+            copy.tend(self._health, self._loop.time())
+            self._review(copy)
+        else:
+            self.disk.write(row)
+
+    def on_health(self, health: CopyHealth) -> None:
+        """Let every copy react to a change of the members or their disks."""
+        self._health = health
+        for copy in self.copies.values():
+            self._review(copy)
+
+    def on_message(self, message: CopyMessage) -> None:
+        """Pass a message to its copy."""
+        if (copy := self.copies.get(message.stream)) is not None:
+            self.touch(copy)
+            copy.on_message(message, self._loop.time())
+
+    def refusal(self, row: StreamRow) -> str:
+        """Return why disks keep a stream that this node leads from taking events, or an empty string."""
+        health = self._health
+        refusing = health.full - health.hanging  # publishers wait for a disk that hangs
+        full = [self._name_of(copy) for copy in row.copies if copy in refusing]
+        if not full or is_majority(health.up - refusing, row.copies):
+            return ""
+        return f"the disk is full or failing on {', '.join(full)}" + (self.disk.problem and f": {self.disk.problem}")
+
+    # -- the effects of a copy
+
+    def send(self, to: str, message: CopyMessage) -> None:
+        self._send(node_of(to), message)
+
+    def propose(self, row: StreamRow) -> None:
+        self._propose(row)
+
+    def write(self, copy: StreamCopy, write: LogWrite | StreamRow) -> None:
+        if isinstance(write, LogWrite) and write.incident is not None:
+            incident = self.disk.store.worded(write.incident)
+            write = msgspec.structs.replace(write, incident=incident)
+            _log.error("%s", incident.text, extra={"stream": copy.row.name})
+            self._has_work.set()
+        self.disk.write(write, copy.on_synced)
+
+    def fetch(self, copy: StreamCopy, to: str, round: int, after: int, applied: int) -> None:
+        self._spawn(self._fetch(copy, to, round, after, applied))
+
+    def audit(self, copy: StreamCopy, index: int) -> None:
+        self._spawn(self._audit(copy, copy.row, index))
+
+    def on_trust(self, copy: StreamCopy) -> None:
+        if copy.trust:
+            self._doubted.add(copy.row.name)
+            self._set_trust(max(self.trust, copy.trust))
+        else:
+            self._doubted.discard(copy.row.name)
+            self._settle_trust()
+
+    def on_lagging(self, copy: StreamCopy, follower: str, has_lost: bool) -> None:
+        if has_lost:
+            text = "the copy of %s %s on %s has lost batches that it had acknowledged, and is being refilled"
+            name = copy.row.name
+            _log.error(text, self.disk.store.NOUN, name, self._name_of(follower), extra={"stream": name})
+        else:
+            self.on_unanswered(copy.row.name)
+
+    def on_role(self, copy: StreamCopy) -> None:
+        if copy.leads:
+            self._spawn(self._lead(copy, copy.row))
+        elif (led := self.led.pop(copy.row.name, None)) is not None:
+            led.end()
+
+    def on_commit(self, copy: StreamCopy) -> None:
+        if (led := self.led.get(copy.row.name)) is not None:
+            was_ready = led.is_ready
+            led.on_progress()
+            if led.is_ready and not was_ready:
+                self.on_leading(led)
+
+    async def _fetch(self, copy: StreamCopy, to: str, round: int, after: int, applied: int) -> None:
+        with contextlib.suppress(Error):  # the copy asks again
+            async with self._fetches:
+                if copy.awaits(to, round):
+                    base, batches = await self.disk.run(self.disk.store.fetch, copy.row.uid, after, applied)
+                    copy.on_fetched(to, round, base, batches, self._loop.time())
+
+    async def _audit(self, copy: StreamCopy, row: StreamRow, index: int) -> None:
+        """Compare one batch with the leader's. If consensus went back in time, two leaders may share an epoch."""
+        with contextlib.suppress(Error):  # an earlier version has no fingerprints
+            theirs = await self._ask(row.name, "fingerprint", index)
+            mine = await self.disk.run(self.disk.store.fingerprint, row.uid, index)
+            is_current = self.copies.get(row.name) is copy and copy.row.epoch == row.epoch and not copy.leads
+            if theirs and mine and is_current and not self.disk.problem:
+                size = 3 if theirs[2] and mine[2] else 2
+                if tuple(theirs[:size]) != mine[:size]:
+                    copy.on_contradiction(index)
+                    self.touch(copy)
+
+    async def _lead(self, copy: StreamCopy, row: StreamRow) -> None:
+        loaded = None
+        while self.copies.get(row.name) is copy and copy.row.epoch == row.epoch:
+            if loaded is not None:
+                self.led[row.name] = self._make_led(copy, loaded, self)
+                self._review(copy)
+                return
+            try:
+                loaded = await self.disk.run(self.disk.store.load, row.uid)
+            except Error:
+                await asyncio.sleep(_SWEEP_S)
+
+    def _add(self, row: StreamRow, ends: dict[int, int], commit: int) -> StreamCopy:
+        copy = self.copies[row.name] = StreamCopy(self, self.me, secrets.randbits(53), row, ends, commit)
+        return copy
+
+    def _set_trust(self, trust: Trust) -> None:
+        if trust != self.trust:
+            if not trust and self.trust is Trust.ROLLED_BACK:
+                _log.info("the copies in %s have caught up", self.disk.store.path)
+            self.trust = trust
+            self.disk.write(trust)
+            self._loop.call_soon(self.on_verdict)
+
+    def _settle_trust(self) -> None:
+        if self.has_current_rows and not self._doubted:
+            self._set_trust(Trust.CURRENT)
+
+    async def _end_patience(self) -> None:
+        await asyncio.sleep(_COPIED_WAIT_S)
+        for copy in [self.copies[name] for name in self._doubted]:
+            if copy.trust is Trust.COPIED:
+                copy.set_trust(Trust.CURRENT)
+
+    def _drop(self, name: str) -> None:
+        del self.copies[name]
+        if name in self._doubted:
+            self._doubted.remove(name)
+            self._loop.call_soon(self._settle_trust)
+        self._busy.pop(name, None)
+        self._sweeps_at.pop(name, None)
+        self._swept.pop(name, None)
+        self._has_work.set()
+        if (led := self.led.pop(name, None)) is not None:
+            led.end()
+
+    # -- timers
+
+    def _review(self, copy: StreamCopy) -> None:
+        self.touch(copy)
+        if (led := self.led.get(copy.row.name)) is not None:
+            led.refuse(self.refusal(copy.row))
+
+    def touch(self, copy: StreamCopy) -> None:
+        """Tend a copy at the next tick."""
+        self._busy[copy.row.name] = copy
+        if self._timer is None:
+            self._timer = self._loop.call_later(_TEND_S, self._tend)
+
+    def _tend(self) -> None:
+        busy, self._busy, self._timer = self._busy, {}, None
+        now, note_every_s = self._loop.time(), max(1.0, len(busy) / _NOTES_PER_S)
+        for name, copy in busy.items():
+            if copy.tend(self._health, now, note_every_s) or copy.synced < copy.last:
+                self.touch(copy)
+            if self._swept.get(name) != (copy.row, copy.settled):
+                self._sweeps_at[name] = 0.0
+                self._has_work.set()
+
+    async def _sweep_forever(self) -> None:
+        disk, scrubs_at, is_scrubbing = self.disk, 0.0, False
+        while True:
+            await asyncio.sleep(_SWEEP_S)
+            self._has_work.clear()
+            wall, is_shrinking = self._wall(), False
+            due = [name for name, at in self._sweeps_at.items() if at <= wall]
+            with contextlib.suppress(Error):  # the streams stay due
+                for start in range(0, len(due), _SWEEP_LOGS_MAX):
+                    await self.sweep(due[start : start + _SWEEP_LOGS_MAX])
+                is_shrinking = await disk.run(disk.store.shrink)
+            with contextlib.suppress(Error):
+                await disk.run(disk.measure)
+            if (is_due := wall >= scrubs_at) or is_scrubbing:
+                scrubs_at, is_scrubbing = wall + _SCRUB_EVERY_S, False
+                with contextlib.suppress(Error):
+                    is_scrubbing = await disk.run(disk.store.scrub, is_due)
+            pause_s = min(self._sweeps_at.values(), default=math.inf) - self._wall() - _SWEEP_S
+            if pause_s > 0 and not (disk.problem or disk.incidents or is_shrinking or is_scrubbing):
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(min(pause_s, _SWEEP_S_MAX)):
+                        await self._has_work.wait()
+
+    async def sweep(self, names: list[str]) -> None:
+        """Fold and trim these logs now."""
+        copies = [self.copies[name] for name in names if name in self.copies]
+        logs = [(copy.row, copy.settled) for copy in copies]
+        self.disk.store.may_compact = self.is_upgraded()
+        swept = await self.disk.run(self.disk.store.sweep, logs, self._wall())
+        for copy, log, (base, due_at) in zip(copies, logs, swept, strict=True):
+            if self.copies.get(name := copy.row.name) is copy:
+                self._swept[name] = log
+                self._sweeps_at[name] = due_at if log == (copy.row, copy.settled) else 0.0
+                if name in self.led:
+                    self.led[name].on_swept(base)

@@ -1,0 +1,482 @@
+"""The driver of a node's replicated logs: their catalog, store, copies and messages, and the health of all stores.
+
+Streams and partitions each derive a part from it, with their own file, rows and protocol.
+"""
+
+import asyncio
+import contextlib
+import contextvars
+import logging
+import math
+import secrets
+from collections.abc import Coroutine, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic
+
+import msgspec
+
+from fdn.coordination.key_value.desired import DesiredRows
+from fdn.errors import BadRequest, Corrupt, DeadlineExceeded, Denied, Error, Unreachable, to_wire
+from fdn.messages.payloads import decode
+from fdn.messages.reporting import FailureLog
+from fdn.parts import PartOf, resolve
+from fdn.runtime.data.data_plane import Origin, Ticket
+from fdn.runtime.membership.view import NodeState, View
+from fdn.runtime.parts.hand_over import PendingMove, StopSafety, is_retiring
+from fdn.runtime.parts.part import Part
+from fdn.services.log.catalog import StreamCatalog
+from fdn.services.log.catch_up import CatalogCatchUp
+from fdn.services.log.disk import StoreFault, StreamDisk
+from fdn.services.log.hand_over import pending_moves, safety_of_stop
+from fdn.services.log.holder import CopyHolder, Led
+from fdn.services.log.leader_requests import LeaderRequests
+from fdn.services.log.messages import (
+    CopyMessage,
+    LeaderAnswer,
+    LeaderRequest,
+    MessagePiece,
+    Replicate,
+    SealLog,
+)
+from fdn.services.log.pieces import PieceJoiner, pieces_of, stored_body
+from fdn.services.log.placement import CopyHealth, renamed
+from fdn.services.log.problems import outage, store_fault
+from fdn.services.log.progress import DOUBT, ProgressWatch
+from fdn.services.log.records import StreamRow, node_of
+from fdn.services.log.replication import StreamCopy
+from fdn.services.log.settings import StreamingSettings
+from fdn.services.log.store import StreamStore
+from fdn.transports.channel import Channel
+from fdn.transports.errors import OversizedEnvelope
+from fdn.transports.wire.envelope import NIL, Envelope, Kind
+
+if TYPE_CHECKING:
+    from fdn.kernel import Kernel
+
+__all__ = ("LogsPart",)
+
+_log = logging.getLogger("fdn.services.streams.logs")
+_CORE: Final = int(Kind.CORE)
+_RETRY_S: Final = 0.5
+_POLL_S: Final = 0.02
+_PULL_S: Final = 2.0
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class _StoreRecord(msgspec.Struct, array_like=True, frozen=True):
+    serial: int  # of the member's catalog
+    store: str  # the id of its store; empty without a data directory
+    is_full: bool
+    stores: bool  # its setting `streaming.stores`
+    planned: int  # a digest of the streams that its settings are about to create, or 0
+    fault: int = 0  # a `StoreFault`
+
+
+class LogsPart(Part, Generic[Led]):
+    """Connects a catalog and this node's copies, on the user's loop. `Led` is a log on its leader.
+
+    Attributes:
+        NOUN: What messages call one log. It also names the protocol, the rows and the request for the catalog.
+        MESSAGES: Decodes the protocol's messages.
+        BACKUP_SERVER: The subclass of `LogBackupServer`, as `module:Class`.
+        is_behind: Whether a member knows a newer declaration.
+        health: The state of the members' stores.
+        faults: The `StoreFault` of each member that has one, by node id.
+        watch: Knows the members that answer no message of the protocol.
+    """
+
+    NOUN: ClassVar[str]
+    BACKUP_SERVER: ClassVar[str]
+    MESSAGES: ClassVar["msgspec.msgpack.Decoder[Any]"]
+
+    def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
+        super().__init__(kernel, declared)
+        self.settings: StreamingSettings = kernel.settings.parts.get("streaming") or StreamingSettings()
+        self._protocol, self._prefix = f"fdn.{self.NOUN}", f"fdn.{declared.rows}/"
+        rows = DesiredRows(self._ask_store, timeout_s=kernel.settings.calls.timeout_s)
+        self.catalog = StreamCatalog(rows, self._on_row, self._on_serial, self._prefix)
+        self.is_behind = False
+        self._loop, self._node = kernel.loop, kernel.identity.node
+        self.watch = ProgressWatch(
+            self._loop, self._node, self.settings.silent_after_s, self.catalog.row, self._send, self._review
+        )
+        self._requests = LeaderRequests(
+            self._loop,
+            self.leader_of,
+            lambda node, message, size: self._send(node, message),
+            self.watch.doubt,
+            self._late,
+        )
+        self._boot = secrets.randbits(53)
+        self._disk: StreamDisk | None = None
+        self._holder: CopyHolder[Led] | None = None
+        self._open_failure = ""
+        self.health = CopyHealth()
+        self.faults: dict[str, int] = {}
+        self._unfit_since: dict[str, float] = {}
+        self._repair_timer: asyncio.TimerHandle | None = None
+        self._catch_up = CatalogCatchUp(self.catalog, kernel.rng, self._ask_for_rows, self.route)
+        self._planned = 0
+        self._serial_changed = asyncio.Event()
+        self._has_logs = asyncio.Event()
+        self._pulling: asyncio.Task[None] | None = None
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._dropped = FailureLog(self._loop, f"%d {self.NOUN} message(s) were dropped, the last with %s: %s")
+        self._pieces = PieceJoiner()
+        self._backup_server: Any = None
+        self._backup_requests: set[tuple[str, int]] = set()
+        self._messages_sent = 0
+        self._is_started = self._is_closed = False
+
+    # -- for subclasses
+
+    def _lead(self, copy: StreamCopy, loaded: Any, holder: CopyHolder[Led]) -> Led:
+        """Begin a leadership with the result of the store's `load`."""
+        raise NotImplementedError
+
+    def _on_leading(self, led: Led) -> None:
+        """Note that a leadership is ready for requests."""
+
+    def _on_request(self, sender: str, request: LeaderRequest) -> None:
+        """Answer a member's request, whether or not this node leads the log."""
+        raise NotImplementedError
+
+    def _on_behind(self) -> None:
+        """Note that `is_behind` has changed."""
+
+    def _adjusted(self, health: CopyHealth, view: View) -> CopyHealth:
+        """Return the health that placement uses."""
+        return health
+
+    def route(self, name: str) -> None:
+        """Note that a log's row, or a member's plan for that log, has changed."""
+
+    def _may_store(self, path: Path) -> bool:
+        """Return whether to open a store. A stateless node opens only an existing one, so that its copies can move."""
+        return not self.kernel.settings.stateless or path.exists()
+
+    async def _begin(self, store: StreamStore | None) -> None:
+        """Open the store, and begin to take messages and to follow the catalog."""
+        if store is not None:
+            is_virtual = self.kernel.host.loop is self._loop
+            self._disk = StreamDisk(store, self.settings, self._loop, self._gossip, is_virtual)
+            try:
+                await self._open(self._disk)
+            except (Corrupt, Unreachable) as error:
+                self._open_failure = error.message
+                _log.error("this node stores no %ss until its next start: %s", self.NOUN, error)
+        self.kernel.data.protocols[self._protocol] = self._on_envelope
+        self._is_started = True
+        self._spawn(self._run())
+
+    async def _await_serial(self, serial: int) -> str:
+        """Wait a moment for a declaration. Returns this node's store if that can take a copy."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_PULL_S):
+                while self.catalog.serial < serial:
+                    await self._serial_changed.wait()
+        return self._holder.me if self._holder and self._holder.me in self.health.fit else ""
+
+    def _stopped(self) -> Unreachable:
+        text = f"this node stopped before the {self.NOUN} answered"
+        return Unreachable(text, hint="use another node", maybe_carried_out=True)
+
+    # -- for the host and for other parts
+
+    async def hand_over(self) -> Sequence[PendingMove]:
+        return await pending_moves(self)
+
+    def is_safe_to_stop(self) -> StopSafety:
+        return safety_of_stop(self)
+
+    def give_up(self, node: str) -> None:
+        """End the wait of `streaming.repair_after_s` for the copies on a node that are unfit now."""
+        self._unfit_since |= {copy: -math.inf for copy in self._unfit_since if node_of(copy) == node}
+        self._review()
+
+    async def close(self) -> None:
+        self._is_closed = True
+        self._requests.close(self._stopped)
+        self.watch.close()
+        if self._repair_timer is not None:
+            self._repair_timer.cancel()
+        if self._holder is not None:
+            self._holder.close()
+            self._holder = None
+        for task in self._tasks:
+            task.cancel()
+        if self._disk is not None:
+            await self._disk.close()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    async def ask_leader(
+        self, name: str, request: str, payload: Any, reply: Any = Any, timeout_s: float | None = None
+    ) -> Any:
+        """Ask a log's leader, at least once.
+
+        Raises:
+            DeadlineExceeded: No leader answered in time.
+        """
+        if self._is_closed:
+            raise self._stopped()
+        message = self._requests.request(name, request, payload)
+        timeout_s = timeout_s or self.kernel.settings.calls.timeout_s
+        return msgspec.msgpack.decode(await self._requests.ask(name, message, len(message.body), timeout_s), type=reply)
+
+    def _late(self, name: str, hint: str = "see `fdn members`") -> DeadlineExceeded:
+        return DeadlineExceeded(f"{self.NOUN} {name} did not answer in time: {self.why_late(name)}", hint=hint)
+
+    def leader_of(self, name: str) -> str:
+        """Return the node id of a log's leader, or an empty string."""
+        return node_of(self.catalog.row(name).leader)
+
+    def name_of(self, copy: str) -> str:
+        """Return the name of the node that holds a copy."""
+        return node_of(copy).rpartition("-")[0]
+
+    def why_late(self, name: str) -> str:
+        """Describe why a log does not answer."""
+        row, up = self.catalog.row(name), self.health.up
+        if reason := outage(self, row):
+            return reason
+        if row.restoring:
+            return "its restore is unfinished; see `fdn backup status`"
+        if row.leader in up:
+            return f"its leader {self.name_of(row.leader)} is slow, cut off or restarting"
+        return "it has no leader, and a failover needs a majority of the consensus voters"
+
+    def is_seal_blocked(self, name: str) -> bool:
+        """Return whether this node's copy has found that the running copies may lack a committed batch."""
+        copy = self._holder and self._holder.copies.get(name)
+        return bool(copy and copy.is_seal_blocked)
+
+    # -- the catalog
+
+    async def _open(self, disk: StreamDisk) -> None:
+        # The generation keeps a seeded test from giving an emptied store its former id.
+        new_id = f"{(self.kernel.rng.getrandbits(48) + self.kernel.identity.generation):012x}"
+        serial, rows = await disk.run(disk.store.open, new_id)
+        shapes = await disk.run(disk.store.shapes)
+        await disk.run(disk.measure)
+        self.catalog.learn(rows, serial)
+        effects = self._send, self.catalog.propose, self._spawn, self.name_of, self.ask_leader
+        holder = self._holder = CopyHolder(disk, self.kernel.wall, self._lead, *effects)
+        holder.on_leading = self._on_leading
+        holder.on_verdict, holder.on_unanswered = self._gossip, self.watch.on_doubt
+        holder.is_upgraded = lambda: self.kernel.identity.may_write("0.2.0")
+        for row in (renamed(row, [holder.me]) for row in rows):
+            if holder.me in row.holders:
+                holder.restore(row, *shapes[row.uid])
+
+    async def _until_ready(self) -> None:
+        """Poll, because `on_ready` comes after the lifespans, which may publish. A long join is polled rarely."""
+        began = self._loop.time()
+        while not self.kernel.is_ready():  # noqa: ASYNC110
+            await asyncio.sleep(min(max(_POLL_S, (self._loop.time() - began) / 4), _PULL_S))
+
+    async def _run(self) -> None:
+        await self._until_ready()
+        self._spawn(self.catalog.propose_forever())
+        await self._has_logs.wait()  # a cluster without logs needs no consensus
+        while True:
+            with contextlib.suppress(Error):
+                if (holder := self._holder) is not None and not holder.has_current_rows:
+                    await self.catalog.read_all()
+                    holder.on_current_rows()
+                await self.catalog.follow()
+            await self._catch_up.pull()  # consensus has no majority, or this member may not read its keys
+            await asyncio.sleep(_RETRY_S)
+
+    async def _ask_store(self, request: str, payload: Any) -> Any:
+        return await self.kernel.host.run(self.kernel.consensus.ask_store(request, payload))
+
+    async def _ask_for_rows(self, node: str, payload: Any) -> Any:
+        return await self.kernel.host.run(self.kernel.control.ask(node, f"{self._protocol}.rows", payload, _PULL_S))
+
+    def _on_row(self, former: StreamRow, row: StreamRow) -> None:
+        self.route(row.name)
+        self._has_logs.set()
+        if self._holder is not None:
+            if row.leader == self._holder.me:
+                self._note(former, row)
+            row = renamed(row, [self._holder.me])
+            self._holder.on_row(row)
+            if self._holder.me in row.holders and not self.health.fit.union(self._unfit_since).issuperset(row.copies):
+                self._review()
+        if row.uid and (row.uid, row.epoch, row.leader) != (former.uid, former.epoch, former.leader):
+            self._requests.on_leader(row.name)
+
+    def _note(self, former: StreamRow, row: StreamRow) -> None:
+        """Write a leader's failovers and repairs to the journal."""
+        write, names = self.kernel.journal.write, ", ".join(sorted(map(self.name_of, row.copies)))
+        what = f"{self.NOUN} {row.name}"
+        if row.leader != former.leader and row.epoch > 1:
+            write(self.NOUN, row.name, f"{self.name_of(row.leader)} leads {what} in epoch {row.epoch}")
+        elif row.uid == former.uid and row.copies != former.copies:
+            write(self.NOUN, row.name, f"{what} has its copies on {names}")
+
+    def _on_serial(self) -> None:
+        if self._holder is not None:
+            self._holder.disk.write(self.catalog.serial)
+        self._serial_changed.set()
+        self._serial_changed.clear()
+        self._gossip()
+
+    # -- the members
+
+    def _record(self) -> _StoreRecord:
+        holder = self._holder
+        store, is_full = (holder.me.partition("/")[2], bool(holder.disk.problem)) if holder else ("", False)
+        stores = self.settings.stores and not self.kernel.settings.stateless
+        return _StoreRecord(self.catalog.serial, store, is_full, stores, self._planned, store_fault(self._disk, holder))
+
+    def _gossip(self) -> None:
+        if self._is_started and not self._is_closed:
+            record = self._record()
+            self.publish_record(_encode(record) if record.serial or record.planned or record.fault else b"")
+            self._review()
+
+    def _review(self) -> None:
+        if not self._is_closed:
+            self.on_view(self.kernel.view())
+
+    def on_view(self, view: View) -> None:
+        self._pieces.keep(view.members)
+        records = {}
+        for node, data in {**self.records(view), self._node: _encode(self._record())}.items():
+            with contextlib.suppress(ValueError):
+                if node in view.members and self._is_trusted(node):
+                    records[node] = msgspec.msgpack.decode(data, type=_StoreRecord)
+        serving = {node for node in records if view.members[node].status == "alive"}
+        retiring = {node for node, member in view.members.items() if is_retiring(member)}
+        serving = {node for node in serving - retiring if view.members[node].state is NodeState.SERVING}
+        self.watch.keep(serving)
+        serving -= self.watch.shunned
+        self.faults = {
+            node: record.fault or StoreFault.FULL for node, record in records.items() if record.fault or record.is_full
+        }
+        others = {node: record for node, record in records.items() if node != self._node}
+        self._catch_up.on_gossip(
+            {node: record.serial for node, record in others.items()},
+            {node: record.planned for node, record in others.items() if record.planned},
+        )
+        if self._catch_up.wanted:
+            self._has_logs.set()
+        if self.is_behind != self._catch_up.is_behind:
+            self.is_behind = not self.is_behind
+            self._on_behind()
+        if self.is_behind and (self._pulling is None or self._pulling.done()):
+            self._pulling = self._spawn(self._catch_up.run())
+            self._pulling.add_done_callback(lambda _: self._review())
+        stores = {f"{node}/{record.store}": record for node, record in records.items() if record.store}
+        full = frozenset(copy for copy, record in stores.items() if record.is_full)
+        fit = frozenset(copy for copy, record in stores.items() if record.stores and node_of(copy) in serving) - full
+        lost = self._lost(fit)
+        left = {node for node, member in view.members.items() if member.status == "left"}
+        lost |= {copy for copy in self._unfit_since if node_of(copy) in left or node_of(copy) in retiring}
+        health = CopyHealth(
+            frozenset(stores),
+            fit,
+            full,
+            lost,
+            retiring=frozenset(it for it in lost if node_of(it) in retiring),
+            damaged=frozenset(it for it in full if stores[it].fault == StoreFault.DAMAGED),
+            hanging=frozenset(it for it in full if stores[it].fault == StoreFault.HANGING),
+        )
+        if (health := self._adjusted(health, view)) != self.health:
+            self.health = health
+            if self._holder is not None:
+                self._holder.on_health(health)
+
+    def _lost(self, fit: frozenset[str]) -> frozenset[str]:
+        """Return the copies that have been unfit for too long, and set a timer for the next one."""
+        now, after_s = self._loop.time(), self.settings.repair_after_s
+        listed = set().union(*{copy.row.copies for copy in self._holder.copies.values()}) if self._holder else set()
+        self._unfit_since = {copy: self._unfit_since.get(copy, now) for copy in listed - fit}
+        if self._repair_timer is not None:
+            self._repair_timer.cancel()
+        if coming := [since + after_s for since in self._unfit_since.values() if since + after_s > now]:
+            self._repair_timer = self._loop.call_at(min(coming) + _POLL_S, self._review)
+        return frozenset(copy for copy, since in self._unfit_since.items() if since + after_s <= now)
+
+    def _is_trusted(self, node: str) -> bool:
+        """Return whether a member may store copies and pass rows on, because it may change every row anyway."""
+        allows = self.kernel.allows
+        return allows is None or allows(node, "write", self._prefix + ">")
+
+    # -- messages
+
+    def _send(self, node: str, message: msgspec.Struct) -> None:
+        self._messages_sent += 1
+        if node == self._node:
+            self._loop.call_soon(self._on_message, node, message)
+            return
+        encoded = _encode(message)
+        envelope = Envelope(_CORE, self._protocol, 0, 0, None, msgspec.Raw(encoded))
+        try:
+            self.kernel.data.links.link(node, Channel.EVENTS).send_exempt(envelope)
+        except Unreachable:
+            pass  # the sender of each request repeats it
+        except OversizedEnvelope:
+            try:
+                for piece in pieces_of(self._boot + self._messages_sent, encoded):
+                    self._send(node, piece)
+            except ValueError as error:
+                self._dropped.report(node, BadRequest(str(error), hint="raise data.body_bytes_max on every node"))
+
+    def _on_envelope(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
+        if origin.is_client:
+            return
+        try:
+            message = decode(stored_body(envelope.body).copy(), self.MESSAGES)
+            if isinstance(message, MessagePiece) and (whole := self._pieces.add(origin.peer, message)):
+                message = decode(msgspec.Raw(whole), self.MESSAGES)
+        except BadRequest as error:
+            self._dropped.report(origin.peer, error)
+        else:
+            self._on_message(origin.peer, message)
+
+    def _on_message(self, sender: str, message: msgspec.Struct) -> None:
+        holder = self._holder
+        if isinstance(message, LeaderAnswer):
+            if message.number:
+                self._requests.on_answer(sender, message.number, message.body, message.error)
+            else:
+                self.watch.on_answer(sender)
+        elif isinstance(message, LeaderRequest) and message.request == DOUBT:
+            self.watch.on_doubt(message.stream)
+        elif isinstance(message, LeaderRequest) and message.request == "backup":
+            if (sender, message.number) not in self._backup_requests:
+                self._backup_requests.add((sender, message.number))
+                self._spawn(self._answer_backup(sender, message))
+        elif isinstance(message, LeaderRequest):
+            self._on_request(sender, message)
+        elif holder is None or not isinstance(message, CopyMessage):
+            return
+        elif node_of(message.sender) == sender and self._is_trusted(sender):
+            if isinstance(message, Replicate | SealLog) and message.row is not None:
+                self.catalog.learn([message.row])
+            self._on_copy_message(holder, message)
+
+    async def _answer_backup(self, sender: str, request: LeaderRequest) -> None:
+        try:
+            if not self._is_trusted(sender):
+                raise Denied(f"node {sender} may not write {self._prefix}>", hint="lead the backup from another node")
+            self._backup_server = self._backup_server or resolve(self.BACKUP_SERVER)()
+            result = await self._backup_server.answer(self._holder, request.stream, request.body)
+        except Error as error:
+            self._send(sender, LeaderAnswer(request.number, NIL, to_wire(error, node=self._node)))
+        else:
+            self._send(sender, LeaderAnswer(request.number, msgspec.Raw(_encode(result))))
+        finally:
+            self._backup_requests.discard((sender, request.number))
+
+    def _on_copy_message(self, holder: CopyHolder[Led], message: CopyMessage) -> None:
+        holder.on_message(message)
+
+    def _spawn(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
+        # An empty context: the task must not inherit a publisher's deadline.
+        task = self._loop.create_task(work, name=f"fdn-{self.NOUN}s", context=contextvars.Context())
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task

@@ -1,0 +1,111 @@
+"""The messages of the protocol `fdn.stream`. `docs/spec/0003-streams.md` specifies them."""
+
+from typing import Any
+
+import msgspec
+
+from fdn.services.log.records import EventBatch, LogBase, NewEvent, StreamRow
+
+__all__ = (
+    "CopyMessage",
+    "LeaderAnswer",
+    "LeaderRequest",
+    "MessagePiece",
+    "ReadRange",
+    "Replicate",
+    "Replicated",
+    "SealLog",
+    "SealedLog",
+    "StreamMessage",
+    "Submission",
+)
+
+
+class _BetweenCopies(msgspec.Struct, array_like=True, frozen=True):
+    stream: str
+    uid: str
+    epoch: int
+    sender: str  # a copy
+
+
+class SealLog(_BetweenCopies, tag=1, frozen=True):
+    """Asks a copy to store `row`, after which the copy takes no batch from an earlier leader."""
+
+    row: StreamRow
+    weighs_trust: bool = False  # an earlier version would count a copy that has gone back in time
+
+
+class SealedLog(_BetweenCopies, tag=2, frozen=True):
+    """Reports the epoch and the index of a sealed copy's last batch."""
+
+    end: tuple[int, int]
+    boot: int
+    trust: int = 0  # a `fdn.consensus.storage.mark.Trust`
+
+
+class Replicate(_BetweenCopies, tag=3, frozen=True):
+    """Carries the batches that follow the epoch and index `after`. Without batches it probes the copy."""
+
+    round: int
+    after: tuple[int, int]
+    commit: int
+    batches: list[EventBatch]
+    base: LogBase | None = None  # for a copy that needs removed batches or folded changes
+    row: StreamRow | None = None  # until the copy has confirmed this version
+
+
+class Replicated(_BetweenCopies, tag=4, frozen=True):
+    """Acknowledges everything on a copy's disk. `ends` maps each epoch to the index of its last batch there."""
+
+    round: int
+    version: int
+    ends: dict[int, int]
+    applied: int = 0  # the index of the newest state that the copy has taken from a base
+
+
+class LeaderRequest(msgspec.Struct, array_like=True, frozen=True, tag=5):
+    """A member's request to a stream's leader. A repetition has the same `number`."""
+
+    stream: str
+    number: int
+    request: str
+    body: msgspec.Raw
+
+
+class LeaderAnswer(msgspec.Struct, array_like=True, frozen=True, tag=6):
+    """The result of a `LeaderRequest`, or its error."""
+
+    number: int
+    body: msgspec.Raw
+    error: dict[str, Any] | None = None
+
+
+class MessagePiece(msgspec.Struct, array_like=True, frozen=True, tag=7):
+    """One of `count` pieces of an encoded message. The pieces of one message share `number`."""
+
+    number: int
+    index: int
+    count: int
+    data: bytes
+
+
+class Submission(msgspec.Struct, array_like=True, frozen=True):
+    """The request `submit`: events of the process `boot`. The result lists the positions of duplicates."""
+
+    boot: int
+    number: int
+    events: list[NewEvent]
+
+
+class ReadRange(msgspec.Struct, frozen=True):
+    """The request `read`. `LedStream.read` describes the fields."""
+
+    start: int
+    since: float
+    pattern: str
+    limit: int
+    wait_s: float
+
+
+CopyMessage = SealLog | SealedLog | Replicate | Replicated
+StreamMessage = CopyMessage | LeaderRequest | LeaderAnswer | MessagePiece

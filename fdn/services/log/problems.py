@@ -1,0 +1,125 @@
+"""Puts the state of stores and copies into words, for `fdn stream ls`, for errors, and for the list of problems."""
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, Final
+
+from fdn.consensus.storage.mark import Trust
+from fdn.problems import Problem
+from fdn.services.log.disk import StoreFault, StreamDisk
+from fdn.services.log.holder import CopyHolder
+from fdn.services.log.placement import is_majority
+from fdn.services.log.records import StreamRow, node_of
+
+if TYPE_CHECKING:
+    from fdn.services.log.logs import LogsPart
+
+__all__ = ("outage", "shortfall", "store_fault", "store_problems", "stream_problems")
+
+_STREAMS_MAX: Final = 100  # with a problem of each level, in one node's report
+_HOLD_S: Final = 10.0  # longer than a restart or a failover
+_TEXTS: Final[dict[int, str]] = {
+    StoreFault.FULL: "the disk of {} is full or failing",
+    StoreFault.DAMAGED: "the store of {} is damaged",
+    StoreFault.HANGING: "the disk of {} hangs",
+    StoreFault.ROLLED_BACK: "the store of {} has gone back in time",
+    StoreFault.INCIDENT: "{} reports diverged or lost events (see `fdn doctor`)",
+}
+
+
+def store_fault(disk: StreamDisk | None, holder: CopyHolder[Any] | None) -> StoreFault:
+    """Return the worst condition of this node's store."""
+    if disk is None or holder is None:
+        return StoreFault.NONE if disk is None else disk.fault or StoreFault.FULL
+    if holder.trust is Trust.ROLLED_BACK:
+        return disk.fault or StoreFault.ROLLED_BACK
+    return disk.fault or StoreFault(StoreFault.INCIDENT * bool(disk.incidents))
+
+
+def shortfall(part: "LogsPart[Any]", row: StreamRow) -> str:
+    """Describe what is wrong with a stream's copies; an empty string if nothing is."""
+    texts = []
+    for copy in row.copies:
+        name, fault = part.name_of(copy), part.faults.get(node_of(copy), StoreFault.NONE)
+        if fault in _TEXTS and (copy in part.health.up or fault == StoreFault.DAMAGED):
+            texts.append(_TEXTS[fault].format(name))
+        elif copy not in part.health.up:
+            texts.append(f"the copy on {name} is unavailable")
+        elif node_of(copy) in part.watch.silent:
+            texts.append(f"{name} does not answer on its events port")
+    if len(row.copies) < row.policy.copies:
+        texts.append(f"only {len(row.copies)} of {row.policy.copies} copies exist")
+    return ", ".join(texts)
+
+
+def outage(part: "LogsPart[Any]", row: StreamRow) -> str:
+    """Describe why a stream's copies can commit nothing; an empty string if they can."""
+    health = part.health
+    working = [it for it in row.copies if it in health.up and it not in health.full]
+    if not is_majority([it for it in working if node_of(it) not in part.watch.silent], row.copies):
+        needed = f"a majority of its {len(row.copies)} copies" if len(row.copies) > 1 else "its only copy"
+        return f"it needs {needed}, and {shortfall(part, row)}"
+    absent = ", ".join(part.name_of(it) for it in row.copies if it not in health.up)
+    is_doubted = any(part.faults.get(node_of(it)) == StoreFault.ROLLED_BACK for it in row.copies)
+    if absent and not row.leader and (is_doubted or part.is_seal_blocked(row.name)):
+        return f"it waits for {absent}, because a running copy may have gone back in time: {shortfall(part, row)}"
+    return ""
+
+
+def store_problems(node: str, disk: StreamDisk, holder: CopyHolder[Any] | None, failure: str) -> Iterator[Problem]:
+    """Yield the problems of the store of the node named `node`. `failure` says why the store is not open."""
+    noun, work = disk.store.NOUN, disk.store.WORK
+
+    def problem(kind: str, sentence: str, reason: str, subject: str = f"{noun}s") -> Problem:
+        subject, look = f"{subject}@{node}", f"fdn {noun} ls"
+        return Problem(
+            kind=kind, subject=subject, level="critical", sentence=sentence, reason=reason, look=look, node=node
+        )
+
+    if disk.fault is StoreFault.DAMAGED:
+        yield problem("store_damaged", f"The {noun} store of {node} is damaged", f"{disk.problem}; {disk.repair_hint}")
+    elif disk.fault is StoreFault.HANGING:
+        yield problem("store_hanging", f"The disk of {node} hangs", f"{disk.problem}; check the disk")
+    elif disk.problem or failure:
+        yield problem("store_full", f"The {noun} store of {node} takes no {work}", disk.problem or failure)
+    if holder is not None and holder.trust is Trust.ROLLED_BACK:
+        reason = "its copies count again when they have caught up; start the nodes with the other copies"
+        yield problem("store_rolled_back", f"The {noun} store of {node} has gone back in time", reason)
+    for path, incident in disk.incidents.items():
+        what = "had diverged" if incident.kind == "diverged" else "may have lost " + work
+        sentence, reason = f"{noun.title()} {incident.stream} {what}", f"{incident.text}; read {path}, then remove it"
+        yield problem(f"{noun}_{incident.kind}", sentence, reason, incident.stream)
+
+
+def stream_problems(part: "LogsPart[Any]") -> Iterator[Problem]:
+    """Yield the problems of the streams that this node holds, cannot reach, or knows without a running copy."""
+    me, health, left = part.kernel.identity.node, part.health, {"critical": _STREAMS_MAX, "warning": _STREAMS_MAX}
+    for row in part.catalog.rows.values():
+        if health.fit.issuperset(row.copies) and len(row.copies) >= row.policy.copies and not part.watch.silent:
+            continue
+        nodes = [node_of(it) for it in row.copies]
+        is_mine = me in nodes or health.up.isdisjoint(row.copies) or not part.watch.silent.isdisjoint(nodes)
+        if not row.uid or not is_mine or not (reason := shortfall(part, row)):
+            continue
+        stopped = outage(part, row)
+        left[level := "critical" if stopped else "warning"] -= 1
+        if left[level] < 0:
+            continue
+        names, working = [part.name_of(it) for it in row.copies], len(health.fit.intersection(row.copies))
+        wanted = max(len(row.copies), row.policy.copies)
+        causes = [f"node_gone:{name}" for name, it in zip(names, row.copies, strict=True) if it not in health.up]
+        causes += [f"store_{kind}:streams@{name}" for name in names for kind in ("damaged", "hanging", "full")]
+        yield Problem(
+            kind="stream_majority" if stopped else "stream_copies",
+            subject=row.name,
+            level="critical" if stopped else "warning",
+            sentence=f"Stream {row.name} has no working majority of its copies"
+            if stopped
+            else f"Stream {row.name} has {working} of {wanted} copies in working order",
+            reason=f"{stopped}; if copies are gone for good, run `fdn stream recover {row.name}`"
+            if stopped
+            else reason,
+            look=f"fdn stream info {row.name}",
+            numbers={"working_copies": working, "wanted_copies": wanted},
+            causes=tuple(causes),
+            hold_s=_HOLD_S,
+        )

@@ -1,0 +1,106 @@
+"""Finds members that are alive and yet answer no stream message, as behind a blocked events port.
+
+A doubt begins with an unanswered request, so an idle cluster sends nothing. A ping is a request for no stream, which
+every version refuses at once.
+"""
+
+import asyncio
+from collections.abc import Callable, Container
+from typing import Final
+
+from fdn.services.log.messages import LeaderRequest
+from fdn.services.log.records import StreamRow, node_of
+from fdn.transports.wire.envelope import NIL
+
+__all__ = ("DOUBT", "ProgressWatch")
+
+DOUBT: Final = "doubt"  # asks a copy to check the stream's leader
+_PING: Final = LeaderRequest("", 0, "ping", NIL)
+_TICK_S: Final = 0.5
+_TELL_AFTER_S: Final = 1.0
+
+
+class ProgressWatch:
+    """One node's doubts. It counts ticks and not time, so that its own pause accuses nobody.
+
+    Attributes:
+        silent: The nodes that have answered no ping for `silent_after_s`.
+        shunned: The silent nodes during whose silence another node has answered. A node whose own port is blocked
+            hears no answer at all, and therefore deposes no leader.
+    """
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        me: str,
+        silent_after_s: float,
+        row_of: Callable[[str], StreamRow],
+        send: Callable[[str, LeaderRequest], None],
+        on_change: Callable[[], None],
+    ) -> None:
+        self._loop = loop
+        self._me = me
+        self._silent_after_s = silent_after_s
+        self._row_of = row_of
+        self._send = send
+        self._on_change = on_change
+        self.silent: set[str] = set()
+        self.shunned: set[str] = set()
+        self._witnessed: set[str] = set()
+        self._waited_s: dict[str, float] = {}  # by pinged node
+        self._stalled: dict[str, set[str]] = {}  # the streams that wait for each node as their leader
+        self._timer: asyncio.TimerHandle | None = None
+
+    def doubt(self, node: str, stream: str = "") -> None:
+        """Ping a node until it answers. If it leads `stream` and stays silent, tell that stream's other copies."""
+        if node == self._me:
+            return
+        self._waited_s.setdefault(node, 0.0)
+        if stream:
+            self._stalled.setdefault(node, set()).add(stream)
+        if self._timer is None:
+            self._timer = self._loop.call_later(0.0, self._tick)
+
+    def on_doubt(self, stream: str) -> None:
+        """Ping all copies of a stream."""
+        for copy in self._row_of(stream).copies:
+            self.doubt(node_of(copy))
+
+    def on_answer(self, node: str) -> None:
+        """Take the answer to a ping."""
+        self._forget(node)
+        self._witnessed = set(self._waited_s)
+
+    def keep(self, nodes: Container[str]) -> None:
+        """Forget all nodes except `nodes`."""
+        for node in [node for node in self._waited_s if node not in nodes]:
+            self._forget(node)
+
+    def close(self) -> None:
+        """Stop the pings."""
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _forget(self, node: str) -> None:
+        self._waited_s.pop(node, None)
+        self._stalled.pop(node, None)
+        self._witnessed.discard(node)
+        self.silent.discard(node)
+        if node in self.shunned:
+            self.shunned.remove(node)
+            self._loop.call_soon(self._on_change)
+
+    def _tick(self) -> None:
+        self._timer = self._loop.call_later(_TICK_S, self._tick) if self._waited_s else None
+        for node, waited_s in list(self._waited_s.items()):
+            self._waited_s[node] = waited_s + _TICK_S
+            self._send(node, _PING)
+            if waited_s >= _TELL_AFTER_S:
+                for row in map(self._row_of, self._stalled.pop(node, ())):
+                    for other in {node_of(copy) for copy in row.copies} - {node}:
+                        self._send(other, LeaderRequest(row.name, 0, DOUBT, NIL))
+            if waited_s >= self._silent_after_s:
+                self.silent.add(node)
+                if node in self._witnessed and node not in self.shunned:
+                    self.shunned.add(node)
+                    self._loop.call_soon(self._on_change)

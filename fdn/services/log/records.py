@@ -1,0 +1,216 @@
+"""The values that streams store: events, batches, and each stream's row in consensus."""
+
+from collections.abc import Mapping
+from typing import Any, Final, Literal
+
+import msgspec
+
+__all__ = (
+    "FOLDED",
+    "EventBatch",
+    "EventPage",
+    "Incident",
+    "LogBase",
+    "NewEvent",
+    "StoredEvent",
+    "StreamPolicy",
+    "StreamRow",
+    "apply_changes",
+    "events_of",
+    "node_of",
+    "overlap",
+)
+
+FOLDED: Final = b"\x80"  # the `changes` of a batch whose changes only the state holds: an empty map
+
+
+class NewEvent(msgspec.Struct, array_like=True, gc=False):
+    """An event as its publisher sends it. `body` is the payload in MessagePack, and `meta` the envelope's meta."""
+
+    subject: str
+    body: msgspec.Raw
+    meta: dict[int, Any] | None = None
+    id: str = ""
+
+
+class StoredEvent(msgspec.Struct, array_like=True, gc=False):
+    """An event with its sequence number, the leader's wall time, and the id of the node that published it."""
+
+    sequence: int
+    time: float
+    subject: str
+    body: msgspec.Raw
+    meta: dict[int, Any] | None
+    id: str
+    origin: str
+
+
+class EventPage(msgspec.Struct):
+    """The result of a read, with the sequence to read `next`, the `first` retained one and the `last` committed one."""
+
+    events: list[StoredEvent]
+    next: int
+    first: int
+    last: int
+
+
+class EventBatch(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """One entry of a log, and one row of the store.
+
+    Attributes:
+        index: The position in the log, from 1.
+        epoch: The epoch of the leader that made the batch.
+        last: The sequence number of the newest event in the log up to here.
+        time: The leader's wall time. It never falls within a log.
+        total_bytes: The size of all events in the log up to here.
+        events: Encoded pairs of a publisher's node id and its events; empty without events.
+        changes: An encoded map of changes to the stream's state, in which nil deletes a key; empty without changes.
+    """
+
+    index: int = 0
+    epoch: int = 0
+    last: int = 0
+    time: float = 0.0
+    total_bytes: int = 0
+    events: bytes = b""
+    changes: bytes = b""
+
+
+class LogBase(msgspec.Struct, frozen=True):
+    """What replaces removed batches: the header of the newest one, and the state as of the index `applied`."""
+
+    header: EventBatch
+    applied: int
+    state: dict[str, bytes]
+
+
+class Incident(msgspec.Struct, frozen=True):
+    """A finding that a stream has lost acknowledged events, or may have.
+
+    Attributes:
+        kind: `diverged` if a leader contradicts a committed batch; `rolled_back` if no majority of copies was intact.
+        after: The index up to which the copy's batches are not in question.
+    """
+
+    stream: str
+    kind: Literal["diverged", "rolled_back"]
+    epoch: int
+    after: int
+    text: str
+
+
+class StreamPolicy(msgspec.Struct, frozen=True):
+    """The stored form of `fdn.StreamSettings`."""
+
+    subjects: tuple[str, ...] = ()
+    copies: int = 0
+    keep: float = 0.0
+    events_max: int = 0
+    bytes_max: int = 0
+    dedup_window: float = 120.0
+
+
+class StreamRow(msgspec.Struct, frozen=True, omit_defaults=True):
+    """All that consensus holds of a stream. A copy is named `NODE_ID/STORE_ID`, so an emptied disk is a new copy.
+
+    Attributes:
+        uid: Distinguishes the stream from earlier streams with its name. Empty after deletion.
+        version: Rises by one with each change of the row.
+        epoch: Rises by one with each seal.
+        leader: The leading copy; empty while the log is being sealed.
+        boot: Names the leader's process. A restarted leader has lost unsynced batches, and must not continue its epoch.
+        sealed: The index at which the previous epoch ended.
+        copies: The copies whose majority commits and seals.
+        moving_to: The copies that will replace `copies`; empty outside a repair.
+        purged: The sequence number up to which an operator has removed the events.
+        committed: The epoch and the index of a batch that was committed while a copy lacked it. A shorter log must
+            not lead, because the copies that held the batch may have gone back in time.
+        heir: The copy that should lead next. Only partitions have one.
+        restoring: Whether `fdn restore` is filling the log, which serves nobody meanwhile.
+        gaps: The sequence numbers that restores have skipped, in rising order. A pair `(a, b)` covers `a + 1` to `b`.
+    """
+
+    name: str
+    uid: str = ""
+    version: int = 0
+    policy: StreamPolicy = StreamPolicy()
+    epoch: int = 0
+    leader: str = ""
+    boot: int = 0
+    sealed: int = 0
+    copies: tuple[str, ...] = ()
+    moving_to: tuple[str, ...] = ()
+    purged: int = 0
+    committed: tuple[int, int] = (0, 0)
+    heir: str = ""
+    restoring: bool = False
+    gaps: tuple[tuple[int, int], ...] = ()
+
+    @property
+    def holders(self) -> tuple[str, ...]:
+        """Every copy that stores batches."""
+        return tuple(dict.fromkeys(self.copies + self.moving_to))
+
+    def count(self, after: int, last: int) -> int:
+        """Return the number of events after one sequence number, up to another."""
+        if not self.gaps:
+            return last - after
+        return last - after - sum(max(0, min(high, last) - max(low, after)) for low, high in self.gaps)
+
+    def before(self, last: int, count: int) -> int:
+        """Return the sequence number that `count` events follow, up to `last`."""
+        after = last - count
+        for low, high in reversed(self.gaps):
+            if after < high <= last:
+                after -= high - low
+        return after
+
+    def outside_gaps(self, sequence: int) -> int:
+        """Return the first sequence number from `sequence` on that an event can have."""
+        for low, high in self.gaps:
+            if low < sequence <= high:
+                sequence = high + 1
+        return sequence
+
+    def changed(self, **fields: Any) -> "StreamRow":
+        """Return the next version of this row."""
+        return msgspec.structs.replace(self, version=self.version + 1, **fields)
+
+
+_decode_events = msgspec.msgpack.Decoder(list[tuple[str, list[NewEvent]]]).decode
+
+
+def events_of(batch: EventBatch) -> list[StoredEvent]:
+    """Return a batch's events in order."""
+    groups = _decode_events(batch.events) if batch.events else []
+    sequence, time = batch.last - sum(len(events) for _, events in groups), batch.time
+    return [
+        StoredEvent(sequence := sequence + 1, time, event.subject, event.body, event.meta, event.id, origin)
+        for origin, events in groups
+        for event in events
+    ]
+
+
+def node_of(copy: str) -> str:
+    """Return the id of the node that holds a copy."""
+    return copy.partition("/")[0]
+
+
+def overlap(one: str, other: str) -> bool:
+    """Return whether some subject matches both patterns."""
+    ones, others = one.split("."), other.split(".")
+    for left, right in zip(ones, others, strict=False):
+        if left == ">" or right == ">":
+            return True
+        if left != right and left != "*" and right != "*":
+            return False
+    return len(ones) == len(others)
+
+
+def apply_changes(state: dict[str, bytes], changes: Mapping[str, bytes | None]) -> None:
+    """Change `state` in place. None deletes a key."""
+    for key, value in changes.items():
+        if value is None:
+            state.pop(key, None)
+        else:
+            state[key] = value

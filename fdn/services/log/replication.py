@@ -1,0 +1,545 @@
+"""One copy of one stream: replication, sealing and repair, without sockets, files or clocks.
+
+Consensus orders the versions of the stream's row, and the log itself needs no election (virtual consensus, as in
+Delos). A node and the simulator run this same code through `CopyHost`.
+
+A disk may go back in time. A copy that knows so counts for no seal until it has caught up. For a copy that cannot know,
+the leader notes in the row how far a bare majority has committed, and no shorter log may lead.
+"""
+
+from typing import Final, Protocol
+
+import msgspec
+
+from fdn._dataclass import dataclass
+from fdn.consensus.storage.mark import Trust
+from fdn.services.log.messages import CopyMessage, Replicate, Replicated, SealedLog, SealLog
+from fdn.services.log.placement import CopyHealth, is_majority, switched, wanted_copies, without_lost_half
+from fdn.services.log.records import FOLDED, EventBatch, Incident, LogBase, StreamRow
+
+__all__ = ("CopyHost", "LogWrite", "StreamCopy")
+
+_RESEND_S: Final = 0.3
+_RESEND_S_MAX: Final = 2.0
+_SLOW_BYTES_PER_S: Final = 1024 * 1024  # a large message gets this much more time before a probe
+_TURN_S: Final = 1.0  # between the attempts of one copy and the next to seal a log
+_TAIL_MAX: Final = 8  # batches that a leader holds in memory
+_SMALL_TAIL_MAX: Final = 64  # replaces `_TAIL_MAX` while the batches are small
+_SMALL_BYTES: Final = 4096
+
+
+class LogWrite(msgspec.Struct, frozen=True):
+    """An atomic change of a log.
+
+    Attributes:
+        truncates: Whether the stored batches are removed from the first of `batches` on.
+        base: Replaces the whole log.
+        state: Replaces only the state.
+        incident: Is recorded first. With `base`, the record holds the events that the log loses.
+    """
+
+    uid: str
+    batches: list[EventBatch]
+    truncates: bool = False
+    base: LogBase | None = None
+    state: LogBase | None = None
+    incident: Incident | None = None
+
+
+class CopyHost(Protocol):
+    """The effects of a copy. Each method returns at once."""
+
+    def send(self, to: str, message: CopyMessage) -> None:
+        """Send a message, which may be lost, repeated or overtaken."""
+
+    def write(self, copy: "StreamCopy", write: LogWrite | StreamRow) -> None:
+        """Write in order, and call `on_synced` later, once for each write."""
+
+    def fetch(self, copy: "StreamCopy", to: str, round: int, after: int, applied: int) -> None:
+        """Read the batches that follow the index `after`, and call `on_fetched` later."""
+
+    def audit(self, copy: "StreamCopy", index: int) -> None:
+        """Compare a batch with the leader's, and call `on_contradiction` later if they differ."""
+
+    def on_trust(self, copy: "StreamCopy") -> None:
+        """Note that `trust` has changed. Store a lower trust before the copy's next write."""
+
+    def on_lagging(self, copy: "StreamCopy", follower: str, has_lost: bool) -> None:
+        """Note that a follower does not answer, or has lost batches that it had acknowledged."""
+
+    def propose(self, row: StreamRow) -> None:
+        """Store `row` in consensus if the previous version is still there."""
+
+    def on_role(self, copy: "StreamCopy") -> None:
+        """Note that `leads` has changed. A new leader must `append` a batch before anything commits."""
+
+    def on_commit(self, copy: "StreamCopy") -> None:
+        """Note that a leader's `commit` or `may_append` has changed."""
+
+
+@dataclass(slots=True)
+class _Follower:
+    goal: int  # the index at which a new copy has caught up
+    match: int = -1  # the index up to which its disk equals the leader's log
+    peak: int = -1  # `match` as of its last answer to a round
+    applied: int = 0  # the index of the state that it has taken
+    version: int = 0  # of its row; 0 until its first answer
+    told: int = -1  # the commit index that it was sent
+    round: int = 0  # of the unanswered message, or 0
+    due_at: float = 0.0
+    pause_s: float = _RESEND_S
+
+
+class StreamCopy:
+    """The protocol state of one copy. Call `on_row` with each newer row, and `tend` until it returns False.
+
+    Args:
+        me: This copy's name.
+        boot: A number that no earlier object of this copy had.
+        row: The row on this disk.
+        ends: The index of each epoch's last batch on this disk, in rising order; `{0: 0}` for an empty log.
+        commit: An index that is known to be committed.
+
+    Attributes:
+        trust: Whether this copy holds every batch that it has ever acknowledged.
+        has_current_row: Whether `row` is at least as new as every row that this copy has ever stored.
+        is_seal_blocked: Whether a majority is sealed, and yet may lack a committed batch.
+        is_held: Whether a backup keeps the leader from appending.
+    """
+
+    def __init__(self, host: CopyHost, me: str, boot: int, row: StreamRow, ends: dict[int, int], commit: int) -> None:
+        self._host = host
+        self.me = me
+        self._boot = boot
+        self.row = row
+        self._ends = ends
+        self.last = self.synced = max(ends.values())
+        self.commit = min(commit, self.last)
+        self.leads = self.is_held = False
+        self.trust = Trust.CURRENT
+        self.has_current_row = True
+        self.is_seal_blocked = False
+        self._greets_at: float | None = None
+        self._audited = (0, "")  # the epoch and the leader whose log was last compared with this one
+        self._applied = 0
+        self._reported_epoch = 0
+        self._lagged = 0  # the commit index at the previous look at the followers
+        self._notes_at = 0.0
+        self._led_epoch = 0
+        self._health = CopyHealth()
+        self._unsynced: list[int] = []  # for each write under way, the index that it makes durable
+        self._writes_done = 0
+        self._replies: dict[str, tuple[int, CopyMessage]] = {}  # each waits for a number of writes
+        self._seals: dict[str, SealedLog] = {}
+        self._acts_at: float | None = None
+        self._followers: dict[str, _Follower] = {}
+        self._tail: list[EventBatch] = []
+        self._eager: list[str] | None = None  # the followers that get the last batch at once; None means all
+        self._rounds = 0
+        self._is_joint = False  # whether a commit also needs a majority of `moving_to`
+
+    @property
+    def may_append(self) -> bool:
+        """Whether the leader's previous batch is committed, and its own disk keeps up."""
+        return self.commit == self.last and self.last - self.synced < _TAIL_MAX and not self.is_held
+
+    @property
+    def settled(self) -> int:
+        """The index up to which this disk holds committed batches. Retention must not pass it."""
+        return min(self.commit, self.synced)
+
+    def behind(self) -> dict[str, int]:
+        """Return the number of committed batches that each follower has not acknowledged."""
+        return {copy: max(0, self.commit - max(0, each.match)) for copy, each in self._followers.items()}
+
+    def on_restart(self, trust: Trust) -> None:
+        """Note that this copy had an earlier process, so the leader may believe that it holds more than it does."""
+        self._greets_at, self.has_current_row = 0.0, not trust
+        self.set_trust(trust)
+
+    def set_trust(self, trust: Trust) -> None:
+        """Change `trust`. A trusted copy needs no proof that its row is current."""
+        self.has_current_row |= not trust
+        if trust != self.trust:
+            self.trust = trust
+            self._host.on_trust(self)
+
+    def on_contradiction(self, index: int) -> None:
+        """Put this log aside and begin anew, because the leader has another committed batch at `index`."""
+        row, epoch = self.row, self._place(index)[0]
+        after = max((end for each, end in self._ends.items() if each < epoch), default=0)
+        text = (
+            f"the copies of stream {row.name} disagree on the committed batch {index}; "
+            "this copy has put its events aside, and takes those of the leader"
+        )
+        self._truncate(0)
+        self._ends, self.last, self.commit, self._applied, self._greets_at = {0: 0}, 0, 0, 0, 0.0
+        self._replies.clear()
+        self.set_trust(Trust.ROLLED_BACK)
+        incident = Incident(row.name, "diverged", row.epoch, after, text)
+        self._write(LogWrite(row.uid, [], base=LogBase(EventBatch(), 0, {}), incident=incident))
+
+    def on_row(self, row: StreamRow) -> None:
+        """Take a newer row that lists this copy. Storing the row is the promise to refuse earlier epochs."""
+        if row != msgspec.structs.replace(self.row, version=row.version, committed=row.committed):
+            self._acts_at = None  # a leader's notes must not put off its replacement
+        self.row, self._seals, self._is_joint, self.is_seal_blocked = row, {}, False, False
+        self._write(row)
+        if self.leads and (row.leader != self.me or row.epoch != self._led_epoch):
+            self.leads, self._followers, self._tail = False, {}, []
+            self._host.on_role(self)
+        if self._is_named(row):
+            known = self._followers
+            self._followers = {it: known.get(it) or _Follower(self.last) for it in row.holders if it != self.me}
+            if self.leads:
+                self._advance()
+            else:
+                self.leads, self._led_epoch = True, row.epoch
+                self._greets_at = None
+                self.set_trust(Trust.CURRENT)
+                self._host.on_role(self)
+
+    def append(self, batch: EventBatch, now: float) -> None:
+        """Add the leader's next batch. The followers write it while the leader does."""
+        self.last = self._ends[batch.epoch] = batch.index
+        is_small = len(batch.events) + len(batch.changes) < _SMALL_BYTES
+        self._tail = [*self._tail[1 - (_SMALL_TAIL_MAX if is_small else _TAIL_MAX) :], batch]
+        if not is_small:  # a batch that every follower has would only take memory
+            del self._tail[: -max([2, *(self.last - it.match for it in self._followers.values())])]
+        self._eager = self._fastest() if is_small else None
+        for copy, follower in self._followers.items():
+            if self._is_due(copy, follower):
+                self._feed(copy, follower, now)
+        self._write(LogWrite(self.row.uid, [batch]))
+
+    def on_message(self, message: CopyMessage, now: float) -> None:
+        """Take another copy's message. Pass a newer row in the message to `on_row` first."""
+        if not self._is_current(message):
+            if isinstance(message, Replicate) and self.row.leader and message.epoch < self.row.epoch:
+                self._host.send(message.sender, SealLog(*self._header(), self.row, True))  # tells a former leader
+            return
+        if isinstance(message, Replicate):
+            self._on_replicate(message, now)
+        elif isinstance(message, Replicated):
+            self._on_replicated(message, now)
+        elif isinstance(message, SealLog):
+            if message.weighs_trust or not self.trust:
+                self._reply(message.sender, SealedLog(*self._header(), self._place(self.last), self._boot, self.trust))
+        elif not self.row.leader and message.sender in self.row.copies:
+            self._seals[message.sender] = message
+            if best := self._longest_sealed():
+                self._name_leader(best)
+
+    def on_synced(self) -> None:
+        """Note that the oldest write under way is on the disk."""
+        self.synced = self._unsynced.pop(0)
+        self._writes_done += 1
+        for to, (writes, message) in list(self._replies.items()):
+            if writes <= self._writes_done:
+                del self._replies[to]
+                self._host.send(to, message)
+        if self.leads:
+            self._advance()
+
+    def on_fetched(self, to: str, round: int, base: LogBase | None, batches: list[EventBatch], now: float) -> None:
+        """Send a follower the batches that `CopyHost.fetch` has read."""
+        if self.awaits(to, round) and (base or batches):
+            self._send(to, self._followers[to], batches, now, base)
+
+    def awaits(self, follower: str, round: int) -> bool:
+        """Return whether a round with a follower is still open."""
+        return follower in self._followers and self._followers[follower].round == round
+
+    def tend(self, health: CopyHealth, now: float, note_every_s: float = 1.0) -> bool:
+        """Resend, seal and repair as needed. Returns False if nothing is to do until the next input."""
+        self._health = health
+        if not self.trust and (alone := without_lost_half(self.row, self.me, health)) is not None:
+            self._host.propose(alone)
+            return True
+        if not self.leads:
+            return self._greet(now) | self._tend_leadership(now)
+        is_busy = self._note_commit(now, note_every_s) | self._tend_copies(now)
+        for copy, follower in self._followers.items():
+            if not self._is_fed(copy):
+                follower.told, follower.pause_s, follower.due_at = -1, _RESEND_S, 0.0
+                continue
+            self._feed(copy, follower, now)
+            if follower.round and now >= follower.due_at:
+                if follower.pause_s > _RESEND_S:
+                    self._host.on_lagging(self, copy, False)
+                follower.pause_s = min(2 * follower.pause_s, _RESEND_S_MAX)
+                self._send(copy, follower, [], now)
+            elif not follower.round and follower.told < self.commit:
+                self._begin_round(follower, now)
+                self._send(copy, follower, [], now)
+            is_busy = is_busy or bool(follower.round)
+        if not is_busy and not self._unsynced:
+            self._tail = []
+        return is_busy or bool(self._unsynced)
+
+    # -- every copy
+
+    def _header(self) -> tuple[str, str, int, str]:
+        return self.row.name, self.row.uid, self.row.epoch, self.me
+
+    def _is_current(self, message: CopyMessage) -> bool:
+        return message.epoch == self.row.epoch and message.uid == self.row.uid
+
+    def _is_named(self, row: StreamRow) -> bool:
+        return row.leader == self.me and row.boot == self._boot
+
+    def _place(self, index: int) -> tuple[int, int]:
+        """Return the epoch and the index of a batch in this log."""
+        found = -1
+        for epoch, end in reversed(self._ends.items()):
+            if end < index:
+                break
+            found = epoch
+        return found, index
+
+    def _has(self, epoch: int, index: int) -> bool:
+        return index <= self.commit or index <= self._ends.get(epoch, -1)
+
+    def _contradicts(self, epoch: int, index: int) -> bool:
+        """Return whether this log has committed a batch of another epoch at `index`."""
+        if index > self.commit or epoch == (mine := self._place(index)[0]):
+            return False
+        oldest, end = next(iter(self._ends.items()))  # retention may have removed earlier epochs
+        return mine != oldest or epoch > mine or index == end
+
+    def _write(self, write: LogWrite | StreamRow) -> None:
+        self._unsynced.append(self.last)
+        self._host.write(self, write)
+
+    def _reply(self, to: str, message: CopyMessage) -> None:
+        """Send `message` once everything that it reports is on the disk."""
+        if self._unsynced:
+            self._replies[to] = (self._writes_done + len(self._unsynced), message)
+        else:
+            self._host.send(to, message)
+
+    # -- a follower
+
+    def _greet(self, now: float) -> bool:
+        """Make the leader forget what it knows of this log, until it asks and this copy has caught up."""
+        if self._greets_at is None or self.row.leader not in self._health.up or self.row.leader == self.me:
+            return False
+        if now >= self._greets_at and self.has_current_row:
+            self._greets_at = now + _RESEND_S_MAX
+            self._host.send(self.row.leader, Replicated(*self._header(), 0, 0, {}))
+        return True
+
+    def _on_replicate(self, message: Replicate, now: float) -> None:
+        row = self.row
+        if not self.has_current_row:  # this copy may have promised to refuse this leader
+            return
+        if row.leader and row.leader != message.sender:  # consensus has gone back in time, and named two leaders
+            self._host.propose(row.changed(epoch=row.epoch + 1, leader="", boot=0))
+            return
+        places = [message.after, *((batch.epoch, batch.index) for batch in message.batches)]
+        if message.after[1] <= self.commit and (found := next((it for it in places if self._contradicts(*it)), None)):
+            self.on_contradiction(found[1])
+        base = message.base
+        if base is not None and message.after[1] == base.header.index and not self._has(*message.after):
+            self._truncate(0)
+            self._ends, self._applied = {base.header.epoch: base.header.index}, base.applied
+            self.last = self.commit = base.header.index
+            self._audited = (row.epoch, message.sender)
+        else:
+            base = None
+        if self._has(*message.after):
+            if self._audited != (row.epoch, message.sender):
+                self._audited = (row.epoch, message.sender)
+                if shared := max(index for epoch, index in places if self._has(epoch, index)):
+                    self._host.audit(self, shared)
+            reached = self._take(message, base)
+            self.commit = max(self.commit, min(message.commit, reached))
+            if self.trust and row.leader and reached >= message.commit > row.sealed:
+                self.set_trust(Trust.CURRENT)
+        self._greets_at = now + _RESEND_S if self.trust else None
+        epoch = message.epoch
+        ends = {epoch: self._ends[epoch]} if epoch in self._ends else dict(self._ends)
+        self._reply(message.sender, Replicated(*self._header(), message.round, row.version, ends, self._applied))
+
+    def _take(self, message: Replicate, base: LogBase | None) -> int:
+        """Store the new batches of a message that continues this log. Returns up to where the logs are equal."""
+        new = [batch for batch in message.batches if not self._has(batch.epoch, batch.index)]
+        state = None
+        if new and new[0].changes == FOLDED and max(it.index for it in new if it.changes == FOLDED) > self._applied:
+            if (state := message.base) is None:
+                return message.after[1]
+            self._applied = state.applied
+        truncates = bool(new) and new[0].index <= self.last
+        if truncates:
+            self._truncate(new[0].index - 1)
+        for batch in new:
+            self.last = self._ends[batch.epoch] = batch.index
+        if new or base is not None:
+            self._write(LogWrite(self.row.uid, new, truncates, base, state))
+        return message.after[1] + len(message.batches)
+
+    def _truncate(self, last: int) -> None:
+        newest, _ = self._place(last)
+        self._ends = {epoch: min(end, last) for epoch, end in self._ends.items() if epoch <= newest}
+        self.synced = min(self.synced, last)
+        self._unsynced = [min(index, last) for index in self._unsynced]
+
+    # -- sealing
+
+    def _tend_leadership(self, now: float) -> bool:
+        row, health = self.row, self._health
+        if row.leader in health.up and row.leader != self.me:
+            can_relieve = row.leader in health.damaged and self.me in health.fit and is_majority(health.up, row.copies)
+            is_needed = row.leader not in health.fit and (can_relieve or is_majority(health.fit, row.copies))
+        else:
+            is_needed = is_majority(health.up, row.copies)
+        if not is_needed or self.me not in row.copies:
+            self._acts_at = None
+            return False
+        if self._acts_at is None:
+            order = sorted(row.copies, key=lambda it: (it not in health.up, it not in health.fit, it != row.heir))
+            turn = order.index(self.me)
+            # An unfit leader that had the longest log needs a moment to pass its batches on.
+            self._acts_at = now + (0.0 if row.leader == self.me else turn * _TURN_S + _RESEND_S * bool(row.leader))
+        if now >= self._acts_at:
+            self._acts_at = now + _RESEND_S
+            if row.leader:
+                self._host.propose(row.changed(epoch=row.epoch + 1, leader="", boot=0))
+            else:
+                for copy in row.copies:
+                    self._host.send(copy, SealLog(*self._header(), row, True))
+        return True
+
+    def _longest_sealed(self) -> SealedLog | None:
+        """Return the next leader, once a majority is sealed. Its log holds every committed batch."""
+        if not is_majority(self._seals, self.row.copies):
+            return None
+        best = max(self._seals.values(), key=lambda it: (it.end, it.sender in self._health.fit, it.sender == self.me))
+        is_safe = is_majority([it.sender for it in self._seals.values() if not it.trust], self.row.copies)
+        is_last_resort = len(self._seals) == len(self.row.copies)  # waiting cannot bring a longer log
+        self.is_seal_blocked = not (is_last_resort or (is_safe and best.end >= self.row.committed))
+        return None if self.is_seal_blocked else best
+
+    def _name_leader(self, best: SealedLog) -> None:
+        row = self.row
+        lost = sum(it.trust == Trust.ROLLED_BACK for it in self._seals.values())
+        if (best.end < row.committed or 2 * lost > len(row.copies)) and self._reported_epoch != row.epoch:
+            self._reported_epoch = row.epoch
+            text = (
+                f"most copies of stream {row.name} have gone back in time; it goes on from batch {best.end[1]}, "
+                "and later acknowledged events are lost"
+            )
+            self._write(LogWrite(row.uid, [], incident=Incident(row.name, "rolled_back", row.epoch, 0, text)))
+        committed = min(row.committed, best.end)
+        named = row.changed(leader=best.sender, boot=best.boot, sealed=best.end[1], committed=committed, heir="")
+        self._host.propose(named)
+
+    # -- the leader
+
+    def _is_fed(self, copy: str) -> bool:
+        """Spare a full disk while the other copies form a majority."""
+        health = self._health
+        return copy in health.up and not (copy in health.full and is_majority(health.fit, self.row.copies))
+
+    def _fastest(self) -> list[str] | None:
+        """Return just enough followers for a majority with the leader, or None if that majority is in doubt."""
+        previous, needed = self.last - 1, len(self.row.copies) // 2
+        if self.row.moving_to or self.synced < previous:
+            return None
+        fit = self._health.fit
+        ready = [copy for copy, it in self._followers.items() if it.match == previous and not it.round and copy in fit]
+        return ready[:needed] if len(ready) >= needed else None
+
+    def _is_due(self, copy: str, follower: _Follower) -> bool:
+        """Let small batches gather for the followers outside the majority, until the next `tend` at the latest."""
+        return self._eager is None or copy in self._eager or self.last - follower.match >= _SMALL_TAIL_MAX // 2
+
+    def _begin_round(self, follower: _Follower, now: float) -> None:
+        follower.round = self._rounds = self._rounds + 1
+        follower.due_at = now + _RESEND_S_MAX
+
+    def _feed(self, copy: str, follower: _Follower, now: float) -> None:
+        if follower.round or follower.match >= self.last or not self._is_fed(copy):
+            return
+        self._begin_round(follower, now)
+        missing = self.last - follower.match
+        if not follower.version or missing <= len(self._tail):
+            self._send(copy, follower, self._tail[-missing:], now)
+        else:
+            self._host.fetch(self, copy, follower.round, follower.match, follower.applied)
+
+    def _send(
+        self, copy: str, follower: _Follower, batches: list[EventBatch], now: float, base: LogBase | None = None
+    ) -> None:
+        after = self._place(batches[0].index - 1 if batches else base.header.index if base else self.last)
+        size = sum(len(it.events) + len(it.changes) for it in batches)
+        size += sum(map(len, base.state.values())) if base else 0
+        follower.due_at, follower.told = now + follower.pause_s + size / _SLOW_BYTES_PER_S, self.commit
+        row = self.row if follower.version < self.row.version else None
+        self._host.send(copy, Replicate(*self._header(), follower.round, after, self.commit, batches, base, row))
+
+    def _on_replicated(self, message: Replicated, now: float) -> None:
+        if not self.awaits(message.sender, message.round):
+            return
+        follower = self._followers[message.sender]
+        # One leader wrote each epoch, so two logs are equal up to the shorter end of an epoch that both have.
+        shared = (min(end, self._ends.get(epoch, -1)) for epoch, end in message.ends.items())
+        follower.match = max(shared, default=-1)
+        follower.round, follower.version, follower.pause_s = 0, message.version, _RESEND_S
+        follower.applied = message.applied
+        if message.round:
+            if follower.match < follower.peak:
+                self._host.on_lagging(self, message.sender, True)
+            follower.peak = follower.match
+        self._advance()
+        if self._is_due(message.sender, follower):
+            self._feed(message.sender, follower, now)
+
+    def _on_majority(self, copies: tuple[str, ...]) -> int:
+        """Return the highest index that a majority of `copies` has on disk."""
+        indexes = sorted([self.synced if copy == self.me else self._followers[copy].match for copy in copies])
+        return indexes[(len(copies) - 1) // 2]
+
+    def _advance(self) -> None:
+        index = self._on_majority(self.row.copies)
+        if self._is_joint:
+            index = min(index, self._on_majority(self.row.moving_to))
+        if index > self.row.sealed:  # an earlier epoch's batch is safe only below a committed batch of this epoch
+            self.commit = max(self.commit, index)
+        self._host.on_commit(self)
+
+    def _note_commit(self, now: float, every_s: float) -> bool:
+        """Write the commit index to the row while a copy lags. Returns whether a copy lacks a commit with no note."""
+        row = self.row
+        held = min((it.peak for copy, it in self._followers.items() if copy in row.copies), default=self.commit)
+        if self.commit <= max(held, row.sealed + 1, row.committed[1]):
+            self._lagged = 0
+            return False
+        if now >= self._notes_at:
+            is_lagging = (self._lagged and held < self._lagged) or not self._health.up.issuperset(row.copies)
+            self._lagged, self._notes_at = self.commit, now + (every_s if is_lagging else _RESEND_S_MAX / 4)
+            if is_lagging:
+                self._host.propose(row.changed(committed=self._place(self.commit)))
+        return True
+
+    def _tend_copies(self, now: float) -> bool:
+        """Move the stream to the wanted copies: name them, fill them, then let them replace the present ones."""
+        row = self.row
+        wanted = wanted_copies(row, self._health)
+        target = () if set(wanted) == set(row.copies) else wanted
+        if not target and not row.moving_to:
+            return False
+        if self.commit > row.sealed and now >= (self._acts_at or 0.0):
+            self._acts_at = now + _RESEND_S
+            if target != row.moving_to:
+                self._host.propose(row.changed(moving_to=target))
+            elif self._may_switch():
+                self._host.propose(switched(row))
+        return True
+
+    def _may_switch(self) -> bool:
+        """Return whether `moving_to` may replace the copies. The proposal may succeed unseen, so both sets commit."""
+        row = self.row
+        if all(each.match >= each.goal for copy, each in self._followers.items() if copy not in row.copies):
+            self._is_joint = True
+        return self._is_joint and self._on_majority(row.moving_to) >= self.commit

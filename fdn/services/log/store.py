@@ -1,0 +1,437 @@
+"""A node's stream store: one SQLite file for all streams, one row for each batch. One thread uses it at a time."""
+
+import contextlib
+import itertools
+import math
+import os
+import sqlite3
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from fdn.consensus.storage.database import IN_MEMORY, open_database, transaction
+from fdn.consensus.storage.mark import ProgressMark, Trust
+from fdn.errors import ConfigError, Corrupt
+from fdn.services.log import checksums
+from fdn.services.log.batch_table import ROW_BYTES, BatchTable
+from fdn.services.log.checksums import LogRecord, state_digest
+from fdn.services.log.incidents import write_incident
+from fdn.services.log.records import FOLDED, EventBatch, Incident, LogBase, StreamRow, apply_changes
+from fdn.services.log.replication import LogWrite
+
+__all__ = ("FILE", "FORMAT", "StoreWrite", "StreamStore")
+
+FILE: Final = "streams.db"
+FORMAT: Final = 2  # a file has format 1 until its first compaction
+_READ_BYTES: Final = 512 * 1024  # a read ends with the batch that passes this size
+_READ_BATCHES_MAX: Final = 4096
+_REMOVE_BYTES_MAX: Final = 256 * 1024 * 1024  # of one log in one sweep, during which appends wait
+_SCRUB_READS: Final = 8  # in one call
+_PAGE_BYTES: Final = 4096
+_SPARE_PAGES: Final = 4096  # free pages that stay in the file
+_PRAGMAS: Final = (f"page_size={_PAGE_BYTES}", "secure_delete=OFF", "journal_size_limit=16777216")
+_SETUP: Final = """
+BEGIN;
+CREATE TABLE facts (name TEXT PRIMARY KEY, value) WITHOUT ROWID;
+CREATE TABLE streams (name TEXT PRIMARY KEY, row BLOB) WITHOUT ROWID;
+CREATE TABLE logs (slot INTEGER PRIMARY KEY, name TEXT UNIQUE, uid TEXT UNIQUE, base BLOB, applied INTEGER);
+CREATE TABLE state (slot INTEGER, key TEXT, value BLOB, PRIMARY KEY (slot, key));
+CREATE TABLE batches (id INTEGER PRIMARY KEY, epoch INTEGER, last INTEGER, time REAL, total_bytes INTEGER,
+    crc INTEGER, changes BLOB, events BLOB);
+PRAGMA user_version=1;
+COMMIT;
+"""
+_NO_LOG: Final = LogRecord()  # a removed log reads as the empty slot 0
+_decode_changes = msgspec.msgpack.Decoder(dict[str, bytes | None]).decode
+
+StoreWrite = LogWrite | StreamRow | Trust | int  # a plain number is the catalog's serial
+
+
+class _Facts(msgspec.Struct, frozen=True):
+    id: str
+    serial: int
+    rewinds: int  # transactions that shortened a log
+    versions: int = 0  # the sum of the rows' versions; not stored
+
+
+class StreamStore:
+    """The store of the node `node`. Methods raise `sqlite3.Error` or `OSError` when the disk fails.
+
+    Damage raises `Corrupt`, or an error for which `fdn.consensus.storage.database.is_damage` holds.
+
+    Attributes:
+        NOUN: What messages call one log.
+        WORK: What messages call the content of the logs.
+        me: The name of this store's copies, after `open`.
+        trust: Whether `open` found that the store may lack acknowledged writes.
+        may_compact: Whether every member reads format 2, so that folded changes may leave their batches.
+    """
+
+    NOUN = "stream"
+    WORK = "events"
+    FORMAT = FORMAT
+
+    _db: sqlite3.Connection
+    _batches: BatchTable
+    _facts: _Facts
+
+    def __init__(self, path: Path, node: str) -> None:
+        self.path = path
+        self.me = ""
+        self.trust = Trust.CURRENT
+        self.may_compact = False
+        self._node = node
+        self._mark: ProgressMark | None = None
+        self._logs: dict[str, LogRecord] = {}  # by uid
+        self._tips: dict[str, int] = {}  # the index of each log's last batch, by uid
+        self._unscrubbed: list[tuple[str, int]] = []  # uid and index
+
+    @property
+    def progress(self) -> tuple[int, int]:
+        """A value that no transaction lowers, and that each stored row or batch raises."""
+        return self._facts.versions + self._facts.rewinds, sum(self._tips.values())
+
+    def open(self, new_id: str) -> tuple[int, list[StreamRow]]:
+        """Open or create the file, and return the catalog's serial and rows.
+
+        Raises:
+            ConfigError: A newer version of fdn wrote the file.
+        """
+        is_new = not self.path.exists() or not self.path.stat().st_size
+        db = self._db = self._connect(*_PRAGMAS, *["auto_vacuum=INCREMENTAL"] * is_new)
+        self._batches = BatchTable(db)
+        found = self._number("PRAGMA user_version")
+        if found > self.FORMAT:
+            text = f"{self.path} has format {found}; this fdn reads format {self.FORMAT}"
+            raise ConfigError(text, hint="upgrade fdn")
+        if not found:
+            db.executescript(_SETUP)
+        if not self._number("SELECT count(*) FROM facts"):
+            with transaction(db):
+                self._set_facts(_Facts(new_id, 0, 0))
+            self.checkpoint()  # the id outlives a damaged write-ahead log
+        rows = self._read_tables()
+        if self.path != IN_MEMORY:
+            self._mark = ProgressMark(self.path)
+            self.trust = self._mark.check(self._facts.id, self.progress)
+        return self._facts.serial, rows
+
+    def close(self) -> None:
+        """Close the file, if it is open."""
+        if self._mark is not None:
+            with contextlib.suppress(OSError):
+                self._mark.sync()
+            self._mark.close()
+        if hasattr(self, "_db"):
+            self._db.close()
+
+    def worded(self, incident: Incident) -> Incident:
+        """Return an incident in the terms of this store's logs."""
+        return incident
+
+    def shapes(self) -> dict[str, tuple[dict[int, int], int]]:
+        """Return the index of each epoch's last batch and a committed index, for each log by uid."""
+        return {uid: (self._ends(log), log.applied) for uid, log in self._logs.items()}
+
+    def write(self, writes: Sequence[StoreWrite]) -> None:
+        """Apply all writes or none, with one sync."""
+        mark, trusts = self._mark, []
+        match writes:
+            case [LogWrite(batches=[batch], truncates=False, base=None, state=None) as only] if batch.changes != FOLDED:
+                self._write_log(only)  # one statement is a transaction
+            case _:
+                trusts = [write for write in writes if isinstance(write, Trust)]
+                if mark is not None and trusts and max(trusts) > mark.trust:
+                    mark.set_trust(max(trusts))
+                with self._transaction():
+                    for write in writes:
+                        if isinstance(write, LogWrite):
+                            self._write_log(write)
+                        elif isinstance(write, StreamRow):
+                            self._write_row(write)
+                        elif not isinstance(write, Trust):
+                            self._set_facts(replace(self._facts, serial=write))
+        if mark is not None:
+            with contextlib.suppress(OSError):  # a mark that lags is never wrong
+                mark.note(self.progress)
+                if trusts:
+                    mark.set_trust(trusts[-1])
+
+    def load(self, uid: str) -> tuple[EventBatch, EventBatch, dict[str, bytes]]:
+        """Return the headers of a log's base and last batch, and the state after that batch."""
+        log, last = self._find(uid)
+        state, tip = self._state(log), self._batches.header(log, last)
+        apply_changes(state, self._changes(log, last)[0])
+        if log.applied > last:  # `recover` has chosen a copy that was still being filled
+            self._set_log(replace(log, applied=last))
+        return log.base, tip, state
+
+    def fetch(self, uid: str, after: int, applied: int = 0) -> tuple[LogBase | None, list[EventBatch]]:
+        """Return the next batches for a follower whose state is at the index `applied`.
+
+        The base comes too if retention has passed the index `after`, or if the follower needs changes that are folded.
+        """
+        log, last = self._find(uid)
+        index = max(after, log.base.index)
+        last = min(last, index + _READ_BATCHES_MAX)
+        stored = self._read(log, index, last, math.inf)
+        batches, by_index = [], {it.index: it for it in stored}
+        previous = self._batches.header(log, min(index, last))
+        for each in range(index + 1, (stored[-1].index if stored else last) + 1):
+            previous = by_index.get(each) or replace(previous, index=each, events=b"", changes=FOLDED)
+            batches.append(previous)
+        needs_base = after < log.base.index or max(index, applied) < min(log.compacted, previous.index)
+        return LogBase(log.base, log.applied, self._state(log)) if needs_base else None, batches
+
+    def read(self, uid: str, start: int, since: float, limit: int, commit: int) -> tuple[int, int, list[EventBatch]]:
+        """Read committed batches from the sequence `start` and the time `since`, for about `limit` events.
+
+        Returns:
+            The first stored sequence, the first sequence in the range, and the batches.
+        """
+        log, last = self._find(uid, commit)
+        before = self._batches.search(log, last, lambda it: it.last < start or it.time < since)
+        start = max(start, before.last + 1)
+        return log.base.last + 1, start, self._read(log, before.index, last, start + limit - 1)
+
+    def fingerprint(self, uid: str, index: int) -> tuple[int, int, float] | None:
+        """Return a batch's sequence, total size and time, or None if the log lacks it. Compaction makes the time 0."""
+        log, last = self._find(uid)
+        if not log.base.index <= index <= last:
+            return None
+        header = self._batches.header(log, index)
+        return header.last, header.total_bytes, header.time if index > max(log.compacted, log.base.index) else 0.0
+
+    def sweep(self, logs: Sequence[tuple[StreamRow, int]], wall: float) -> list[tuple[EventBatch, float]]:
+        """Fold state changes and apply retention, for each log up to a committed index.
+
+        Returns:
+            Each log's base, and the wall time at which the log needs its next sweep.
+        """
+        with self._transaction():
+            return [self._sweep(*log, wall) for log in logs]
+
+    def scrub(self, restart: bool) -> bool:
+        """Verify the next few megabytes of the store. Returns whether more is left."""
+        if restart:
+            self._unscrubbed = [(uid, -1) for uid in self._logs]
+        budget = _SCRUB_READS * _READ_BYTES
+        while self._unscrubbed and budget > 0:
+            uid, after = self._unscrubbed.pop()
+            log, last = self._find(uid)
+            if after < 0:
+                budget -= _PAGE_BYTES + sum(map(len, self._state(log).values()))
+            if batches := self._read(log, max(after, log.base.index), last, math.inf):
+                budget -= sum(len(it.events) + len(it.changes) + _READ_BYTES // _READ_BATCHES_MAX for it in batches)
+                if batches[-1].index < last:
+                    self._unscrubbed.append((uid, batches[-1].index))
+        return bool(self._unscrubbed)
+
+    def shrink(self) -> bool:
+        """Sync the mark, and return some free pages to the file system. Returns whether more can be returned."""
+        if self._mark is not None:
+            self._mark.sync()
+        spare = self._number("PRAGMA freelist_count") - _SPARE_PAGES - self._number("PRAGMA page_count") // 4
+        if spare > 0:
+            self._db.executescript(f"PRAGMA incremental_vacuum({_SPARE_PAGES}); PRAGMA wal_checkpoint")
+        return spare > 0
+
+    def checkpoint(self) -> None:
+        """Move the write-ahead log into the file, so that the next write reuses the log's space."""
+        self._db.executescript("PRAGMA wal_checkpoint(RESTART)")
+
+    def usage(self) -> tuple[int, int]:
+        """Return the bytes in use, and the bytes that are free in the file and on its disk."""
+        spare, disk = self._number("PRAGMA freelist_count"), os.statvfs(self.path.parent)
+        used = self._number("PRAGMA page_count") - spare
+        return used * _PAGE_BYTES, spare * _PAGE_BYTES + disk.f_bavail * disk.f_frsize
+
+    # -- opening
+
+    def _connect(self, *pragmas: str) -> sqlite3.Connection:
+        return open_database(self.path, *pragmas)
+
+    def _read_tables(self) -> list[StreamRow]:
+        """Verify the small tables, and add the checksums that an earlier version has left out."""
+        db = self._db
+        facts = dict(db.execute("SELECT * FROM facts"))
+        # An earlier version raises only `serial`. A lower serial costs one more look at the catalog.
+        checked = checksums.decode_checked(facts["checked"], "the store's id") if "checked" in facts else None
+        rows = dict(checksums.decode_row(*it) for it in db.execute("SELECT name, row FROM streams"))
+        logs = dict(checksums.decode_log(*it) for it in db.execute("SELECT * FROM logs"))
+        id, serial, rewinds = checked or (facts["id"], facts["serial"], 0)
+        self._facts = _Facts(id, serial, rewinds, sum(row.version for row in rows))
+        self.me = f"{self._node}/{self._facts.id}"
+        if facts["id"] != self._facts.id:
+            raise Corrupt("the store's id fails its checksum")
+        if not {(row.name, row.uid) for row in rows if self.me in row.holders} <= {(it.name, it.uid) for it in logs}:
+            raise Corrupt("the log of a stream is missing")
+        for log, is_checked in logs.items():
+            self._logs[log.uid] = log if is_checked else replace(log, digest=state_digest(self._items(log).items()))
+            self._tips[log.uid] = self._batches.tip(log).index
+        if checked is None or not all(rows.values()) or not all(logs.values()):
+            with contextlib.suppress(sqlite3.OperationalError), transaction(db):  # a full disk can still be read
+                self._set_facts(self._facts)
+                for row in rows:
+                    db.execute("REPLACE INTO streams VALUES (?, ?)", (row.name, checksums.encode_row(row)))
+                for log in list(self._logs.values()):
+                    self._set_log(log)
+        return list(rows)
+
+    def _ends(self, log: LogRecord) -> dict[int, int]:
+        end = self._batches.tip(log)
+        ends = {end.epoch: end.index}
+        while end.epoch > log.base.epoch:
+            end = self._batches.search(log, end.index, lambda it: it.epoch not in ends)
+            ends[end.epoch] = end.index
+        return dict(reversed(ends.items()))
+
+    # -- writing
+
+    @contextlib.contextmanager
+    def _transaction(self) -> Iterator[None]:
+        before = self._facts, self._logs.copy(), self._tips.copy()
+        try:
+            with transaction(self._db):
+                yield
+        except BaseException:
+            self._facts, self._logs, self._tips = before
+            raise
+
+    def _set_facts(self, facts: _Facts) -> None:
+        checked = checksums.encode_checked(facts.id, facts.serial, facts.rewinds)
+        values = (facts.id, facts.serial, checked)
+        self._db.execute("REPLACE INTO facts VALUES ('id', ?), ('serial', ?), ('checked', ?)", values)
+        self._facts = facts
+
+    def _set_log(self, log: LogRecord) -> None:
+        if log.compacted and not self._logs.get(log.uid, _NO_LOG).compacted:
+            self._db.execute(f"PRAGMA user_version={FORMAT}")
+        values = (log.slot, log.name, log.uid, checksums.encode_log(log), log.applied)
+        self._db.execute("REPLACE INTO logs VALUES (?, ?, ?, ?, ?)", values)
+        self._logs[log.uid] = log
+
+    def _write_row(self, row: StreamRow) -> None:
+        """Store a row, and create or remove this node's log as the row says."""
+        db, uid = self._db, row.uid if self.me in row.holders else ""
+        former = db.execute("SELECT name, row FROM streams WHERE name = ?", (row.name,)).fetchone()
+        was = checksums.decode_row(*former)[0] if former else StreamRow(row.name)
+        db.execute("REPLACE INTO streams VALUES (?, ?)", (row.name, checksums.encode_row(row)))
+        self._facts = replace(self._facts, versions=self._facts.versions + row.version - was.version)
+        if was.uid != uid and was.uid in self._logs:
+            db.execute("DELETE FROM logs WHERE slot = ?", (self._cleared(self._logs.pop(was.uid)).slot,))
+            del self._tips[was.uid]
+        if uid and uid not in self._logs:
+            self._set_log(LogRecord(self._number("SELECT coalesce(max(slot), 0) + 1 FROM logs"), row.name, uid))
+            self._tips[uid] = 0
+
+    def _write_log(self, write: LogWrite) -> None:
+        log, last = self._find(write.uid)
+        if write.incident is not None and self.path != IN_MEMORY:
+            after = max(write.incident.after, log.base.index) if write.base else last
+            write_incident(self.path, write.incident, self._batches.rows(log, after, last, events=True))
+        if log is _NO_LOG:
+            return
+        before, batches = log, write.batches
+        if write.base is not None:
+            log, last = replace(self._cleared(log), base=write.base.header), write.base.header.index
+        if (state := write.base or write.state) is not None:
+            self._db.execute("DELETE FROM state WHERE slot = ?", (log.slot,))
+            log = self._fold(replace(log, digest=0), state.applied, state.state)
+        if write.truncates:
+            self._batches.remove(log, batches[0].index - 1)
+            self._note_rewind()
+        if batches and batches[0].changes == FOLDED:
+            log = replace(log, compacted=max(it.index for it in batches if it.changes == FOLDED))
+        self._batches.put(log, batches)
+        self._tips[write.uid] = batches[-1].index if batches else last
+        if log is not before:
+            self._set_log(log)
+
+    def _cleared(self, log: LogRecord) -> LogRecord:
+        self._batches.remove(log)
+        self._db.execute("DELETE FROM state WHERE slot = ?", (log.slot,))
+        self._note_rewind()
+        return LogRecord(log.slot, log.name, log.uid)
+
+    def _note_rewind(self) -> None:
+        self._set_facts(replace(self._facts, rewinds=self._facts.rewinds + 1))
+
+    def _fold(self, log: LogRecord, applied: int, changes: Mapping[str, bytes | None]) -> LogRecord:
+        """Change the table `state`, and return the log with the new digest."""
+        db, digest = self._db, log.digest
+        for key, value in changes.items():
+            place = (log.slot, key)
+            digest ^= state_digest(db.execute("SELECT key, value FROM state WHERE slot = ? AND key = ?", place))
+            if value is None:
+                db.execute("DELETE FROM state WHERE slot = ? AND key = ?", place)
+            else:
+                db.execute("REPLACE INTO state VALUES (?, ?, ?)", (*place, value))
+                digest ^= state_digest([(key, value)])
+        return replace(log, applied=applied, digest=digest)
+
+    def _sweep(self, row: StreamRow, commit: int, wall: float) -> tuple[EventBatch, float]:
+        (log, last), policy, table = self._find(row.uid, commit), row.policy, self._batches
+        old, tip = log, table.header(log, last)
+        keep_s = policy.keep or math.inf
+        sequence = max(row.purged or -1, row.before(tip.last, policy.events_max) if policy.events_max else -1)
+        size = tip.total_bytes - (policy.bytes_max or math.inf)
+        base = table.search(
+            log, tip.index, lambda it: it.time <= wall - keep_s or it.last <= sequence or it.total_bytes <= size
+        )
+        due_at = table.header(log, base.index + 1).time + keep_s if base.index < tip.index else math.inf
+        if base.total_bytes > (most := log.base.total_bytes + _REMOVE_BYTES_MAX):
+            index = table.search(log, base.index, lambda it: it.total_bytes <= most).index
+            base, due_at = table.header(log, index + 1), wall
+        if tip.index > log.applied:
+            changes, size = self._changes(log, tip.index)
+            log = replace(self._fold(log, tip.index, changes), loose_bytes=log.loose_bytes + size)
+        if base != log.base:
+            table.remove(log, 0, base.index)
+            log = replace(log, base=base)
+        if self.may_compact and 0 < policy.bytes_max < 2 * log.loose_bytes and log.applied == tip.index:
+            log = table.compact(log, policy.bytes_max // 4)
+            due_at = wall if policy.bytes_max < 2 * log.loose_bytes else due_at
+        if log is not old:
+            self._set_log(log)
+        return base, due_at
+
+    # -- reading
+
+    def _number(self, query: str) -> int:
+        return int(self._db.execute(query).fetchone()[0])
+
+    def _find(self, uid: str, index_max: float = math.inf) -> tuple[LogRecord, int]:
+        """Return a log, and the index of its last batch up to `index_max`."""
+        return self._logs.get(uid, _NO_LOG), int(min(self._tips.get(uid, 0), index_max))
+
+    def _items(self, log: LogRecord) -> dict[str, bytes]:
+        return dict(self._db.execute("SELECT key, value FROM state WHERE slot = ?", (log.slot,)))
+
+    def _state(self, log: LogRecord) -> dict[str, bytes]:
+        state = self._items(log)
+        if state_digest(state.items()) != log.digest:
+            raise Corrupt(f"the state of stream {log.name} fails its checksum")
+        return state
+
+    def _changes(self, log: LogRecord, last: int) -> tuple[dict[str, bytes | None], int]:
+        """Return the changes that are not folded, up to the index `last`, and the size that their batches take."""
+        merged: dict[str, bytes | None] = {}
+        size = 0
+        for batch in self._batches.walk(log, log.applied, last, events=False):
+            merged.update(_decode_changes(batch.changes or FOLDED))
+            size += len(batch.changes) + ROW_BYTES
+        return merged, size
+
+    def _read(self, log: LogRecord, after: int, last: int, last_sequence: float) -> list[EventBatch]:
+        batches, size = [], 0
+        with contextlib.closing(self._batches.walk(log, after, last)) as walk:
+            for batch in itertools.islice(walk, _READ_BATCHES_MAX):
+                batches.append(batch)
+                size += len(batch.events) + len(batch.changes)
+                if size >= _READ_BYTES or batch.last >= last_sequence:
+                    break
+        return batches

@@ -1,0 +1,63 @@
+"""`@app.task`, a method of `fdn.App`. Its options and their defaults are the parameters of `define_task`."""
+
+from collections.abc import Callable
+from typing import Annotated, Any, TypeVar, overload
+
+from fdn.declarations import AppContents, is_rerun
+from fdn.errors import ConfigError
+from fdn.services.tasks.definition import TaskDefinition, define_task
+
+__all__ = (
+    "declare_with",
+    "task",
+)
+
+H = TypeVar("H", bound=Callable[..., Any])
+
+
+@overload
+def task(self: AppContents, function: H, /) -> H: ...
+@overload
+def task(self: AppContents, /, **options: Annotated[Any, define_task]) -> Callable[[H], H]: ...
+def task(self: AppContents, function: Any = None, /, **options: Any) -> Any:
+    """Declare a task: a function whose calls `submit` stores until some node with this app has run them.
+
+    A task runs at least once, and one result is stored. An `async def` runs on the event loop, and a plain `def` on
+    a thread. The function may take `fdn.TaskContext`, `fdn.Context` and `fdn.Node` by annotation. The decorator
+    returns the function, which stays callable.
+
+    Args:
+        function: The function, when the decorator has no parentheses.
+        **options: `name` is the cluster-wide name, by default the function's. `retries` is the number of further
+            runs after an exception. `backoff` is the first pause, which doubles up to `backoff_max`. `no_retry`
+            lists the exceptions that fail the task at once. `timeout` ends a run; a thread ends only when it next
+            runs Python code. `priority` is the default of `submit`. `concurrency` limits the running tasks in the
+            whole cluster, for each value of the parameter `per` if that is set. `rate` limits their starts, such
+            as `"50/s"`, and spaces them evenly. `keep` is the time for which a finished task is stored. `slots`,
+            `threads` or `processes` is the number of runs at once on one node; `processes` uses worker processes,
+            with the limits `memory` and `recycle_after`. `cron` with `timezone`, or `every`, submits the task on a
+            schedule. Scheduled runs never overlap, and missed runs are made up by one run.
+
+    Raises:
+        ConfigError: An option is invalid, or the app declares the name twice.
+    """
+    return declare_with(self, define_task, function, options)
+
+
+def declare_with(
+    app: AppContents, define: Callable[..., TaskDefinition], function: Any, options: dict[str, Any]
+) -> Any:
+    """Add the definition of `function` to an app. Without a function, return the decorator that does."""
+
+    def declare(function: H) -> H:
+        task = define(function, **options)
+        app._check_unused(f"the task {task.name}")
+        known = app.tasks.get(task.name)
+        if known is not None and not is_rerun(known.function, function):
+            raise ConfigError(
+                f"the app {app.name!r} declares the task {task.name!r} twice", hint="give one of them a name="
+            )
+        app.tasks[task.name] = task
+        return function
+
+    return declare if function is None else declare(function)

@@ -1,0 +1,296 @@
+"""The histories of one name's workflows, and the links of child tasks to their parents, on the leader. Pure.
+
+| key | value |
+|---|---|
+| `w/NAME ID` | a `FlowRow` |
+| `s/NAME ID KEY` | a `StepRow` |
+| `g/NAME ID SIGNAL SEQUENCE` | the arrival time and the value of an unread signal |
+| `d/NAME ID SIGNAL_ID` | the arrival time of a signal, so that a repeated signal is dropped |
+| `k/NAME KEY ID` | none; a workflow that keeps its `per` key while it waits |
+| `p/NAME ID`, `l/NAME ID` | none; a parked workflow, and a workflow near the limit of its history |
+
+A space stands for `SEPARATOR`. A plain task has none of these rows, except the `w/` row of a child.
+The rows belong to the store of tasks, because every node may lead it, also a node that runs no workflow.
+"""
+
+from collections.abc import Iterable
+from typing import Final
+
+import msgspec
+
+from fdn.errors import DeadlineExceeded, Overloaded, to_wire
+from fdn.services.tasks import messages
+from fdn.services.tasks.records import SEPARATOR, FlowRow, ParentLink, StepRow, end_of
+from fdn.services.tasks.rows import PendingRows
+from fdn.services.tasks.settings import TaskSettings
+
+__all__ = ("FlowHistories",)
+
+_ALL: Final = 2**31
+_PAGE_ROWS_MAX: Final = 500
+_PAGE_BYTES_MAX: Final = 256 * 1024
+_WARNING_SHARE: Final = 0.8
+_SIGNAL_IDS_KEEP_S: Final = 3600.0
+_encode = msgspec.msgpack.Encoder().encode
+_decode_head = msgspec.msgpack.Decoder(FlowRow).decode
+_decode_step = msgspec.msgpack.Decoder(StepRow).decode
+_decode_signal = msgspec.msgpack.Decoder(tuple[float, bytes]).decode
+
+
+class FlowHistories:
+    """Reads and changes the rows beside the records of one name.
+
+    Attributes:
+        outbox: The messages for other names. The driver commits them with the rows.
+    """
+
+    def __init__(self, name: str, rows: PendingRows, settings: TaskSettings) -> None:
+        self._name, self._rows, self._settings = name, rows, settings
+        self._is_used = bool(self._under("w", limit=1))  # spares plain tasks every read
+        self.outbox: list[messages.ToTaskLeader] = []
+
+    def find(self, task_id: str) -> FlowRow | None:
+        """Return a task's row, or None for a plain task."""
+        data = self._rows.get(self._key("w", task_id)) if self._is_used else None
+        return None if data is None else _decode_head(data)
+
+    def head(self, task_id: str) -> FlowRow:
+        """Return a task's row, or a new one."""
+        return self.find(task_id) or FlowRow()
+
+    def save(self, task_id: str, head: FlowRow) -> None:
+        """Store a task's row."""
+        self._is_used = True
+        self._rows.put(self._key("w", task_id), _encode(head))
+
+    def marked(self, mark: str, limit: int) -> list[str]:
+        """Return the ids of the parked workflows for `p`, and of those near their limit for `l`."""
+        return self._under(mark, limit=limit) if self._is_used else []
+
+    def is_parked(self, task_id: str) -> bool:
+        """Return whether a workflow is parked."""
+        return self._rows.get(self._key("p", task_id)) is not None
+
+    def has_signal(self, message: messages.DeliverSignal) -> bool:
+        """Return whether a signal is a repetition."""
+        return self._rows.get(self._key("d", message.id, message.signal_id)) is not None
+
+    def mark(self, mark: str, task_id: str, is_set: bool) -> None:
+        """Set or clear a mark that `marked` reads."""
+        if (self._rows.get(key := self._key(mark, task_id)) is not None) != is_set:
+            self._rows.put(key, b"" if is_set else None)
+
+    def owners(self, key: str, limit: int) -> list[str]:
+        """Return the ids of the workflows that keep a `per` key."""
+        return self._under("k", key, limit=limit) if self._is_used else []
+
+    def own(self, task_id: str, head: FlowRow, key: str) -> None:
+        """Let a workflow keep a `per` key. An empty key releases it."""
+        if head.key and head.key != key:
+            self._rows.put(self._key("k", head.key, task_id), None)
+        if key and head.key != key:
+            self._rows.put(self._key("k", key, task_id), b"")
+        head.key = key
+
+    def page(self, task_id: str, after: str) -> messages.StepPage:
+        """Return the steps that follow the key `after`."""
+        prefix = self._key("s", task_id, "")
+        keys = self._rows.scan(prefix + after + "\0", end_of(prefix), _PAGE_ROWS_MAX)
+        steps = _bounded(_decode_step(self._rows.get(key) or b"") for key in keys)
+        return messages.StepPage(self.head(task_id), steps, len(steps) == len(keys) < _PAGE_ROWS_MAX)
+
+    def record(self, task_id: str, message: messages.RecordSteps, now: float) -> list[StepRow]:
+        """Store a run's steps, and return them as stored, followed by the awaited steps that can go on."""
+        head, stored = self.head(task_id), []
+        for step in message.steps:
+            known = self._step(task_id, step.key)
+            if known is None or (known.state == "waiting" and step.attempts > known.attempts):
+                step.started_at = known.started_at if known else now - step.started_at
+                step.due_at = step.due_at and now + step.due_at
+                self._put(task_id, head, step, now, known)
+                if (child := message.children.get(step.key)) is not None:
+                    link = ParentLink(self._name, task_id, step.key, step.sequence)
+                    self.outbox.append(messages.AdoptChild(step.name, child, link))
+                if step.kind == "race":
+                    self._drop_losers(task_id, head, step.key)
+                known = step
+            stored.append(msgspec.structs.replace(known, packed=b""))
+        awaited = list(filter(None, (self._step(task_id, key) for key in message.awaited)))
+        if message.poll and head.poll[0] == message.token and message.poll <= head.poll[1]:
+            # A repeated request ends no wait, because the run may have gone on with the first answer.
+            stored += _bounded(sorted((it for it in awaited if not it.is_open), key=lambda it: it.sequence))
+        elif message.awaited:
+            ready = self._poll(task_id, head, awaited, now)
+            head.poll, head.is_woken = (message.token, message.poll), bool(ready)
+            stored += ready
+        head.causes = message.causes or head.causes
+        self.save(task_id, head)
+        return stored
+
+    def signal(self, message: messages.DeliverSignal, now: float) -> None:
+        """Store a signal, unless its id is known.
+
+        Raises:
+            Overloaded: The workflow has too many unread signals.
+        """
+        task_id, head = message.id, self.head(message.id)
+        if self.has_signal(message):
+            return
+        if head.unread >= self._settings.steps_max:
+            raise Overloaded(
+                f"workflow {self._name} {task_id} has {head.unread:,} unread signals, which is tasks.steps_max",
+                hint=f"`fdn task show {task_id}` shows what the workflow waits for",
+            )
+        self._rows.put(self._key("d", task_id, message.signal_id), _encode(now))
+        head.sequence += 1
+        self._post(task_id, head, message.signal, head.sequence, now, message.packed)
+        self.save(task_id, head)
+
+    def end_child(self, message: messages.EndChild, now: float) -> bool:
+        """Store the end of a child, and return whether its parent waited for it."""
+        link = message.link
+        known = self._step(link.id, link.key)
+        if known is None or known.state != "waiting" or known.sequence != link.sequence:
+            return False
+        head = self.head(link.id)
+        ended = msgspec.structs.replace(known, state=message.state, packed=message.packed, is_read=False)
+        self._put(link.id, head, ended, now, known)
+        self.save(link.id, head)
+        return True
+
+    def end(self, task_id: str, head: FlowRow) -> None:
+        """Release what an ended or restarted workflow holds, and cancel its unfinished children."""
+        for step in self._steps(task_id) if head.has_children else ():
+            if step.kind == "child" and step.state == "waiting":
+                self._remove(task_id, head, step)
+        self.own(task_id, head, "")
+        head.is_suspended = head.is_cancelling = False
+        for mark in "pl":
+            self.mark(mark, task_id, False)
+
+    def rewind(self, task_id: str, head: FlowRow, name: str, now: float) -> bool:
+        """Forget the steps that a retry must repeat. Return False, and change nothing, if no step has that name."""
+        steps = self._steps(task_id)
+        starts = [it.sequence for it in steps if it.name == name][:1]
+        if name and not starts:
+            return False
+        is_parked = self.is_parked(task_id)
+        if name or not is_parked:
+            undone = {it.key.removeprefix("undo/") for it in steps if it.kind == "undo" and it.state == "succeeded"}
+            starts += [it.sequence for it in steps if it.key in undone]
+            head.is_cancelling = False
+        head.round += bool(starts)
+        for step in steps:
+            is_cause = step.key in head.causes and not is_parked
+            is_stuck = step.kind == "undo" and step.state == "failed"
+            if is_cause or is_stuck or (starts and step.sequence >= min(starts)):
+                self._remove(task_id, head, step)
+                if step.kind == "signal" and step.state == "succeeded":
+                    self._post(task_id, head, step.name, step.attempts, now, step.packed)
+        self.mark("p", task_id, False)
+        return True
+
+    def restart(self, task_id: str, head: FlowRow, now: float) -> None:
+        """Empty a history. Unread signals and the `per` key stay."""
+        for step in self._steps(task_id):
+            self._remove(task_id, head, step)
+        for signal_id in self._under("d", task_id):
+            key = self._key("d", task_id, signal_id)
+            if msgspec.msgpack.decode(self._rows.get(key) or b"") < now - _SIGNAL_IDS_KEEP_S:
+                self._rows.put(key, None)
+        head.round += 1
+        self.mark("l", task_id, False)
+
+    def delete(self, task_id: str) -> None:
+        """Delete all rows of an ended task."""
+        if self.find(task_id) is not None:
+            for kind in "sgd":
+                for rest in self._under(kind, task_id):
+                    self._rows.put(self._key(kind, task_id, rest), None)
+            self._rows.put(self._key("w", task_id), None)
+
+    # -- how
+
+    def _key(self, kind: str, *parts: str) -> str:
+        return SEPARATOR.join((f"{kind}/{self._name}", *parts))
+
+    def _under(self, kind: str, *parts: str, limit: int = _ALL) -> list[str]:
+        prefix = self._key(kind, *parts, "")
+        return [key[len(prefix) :] for key in self._rows.scan(prefix, end_of(prefix), limit)]
+
+    def _step(self, task_id: str, key: str) -> StepRow | None:
+        data = self._rows.get(self._key("s", task_id, key))
+        return None if data is None else _decode_step(data)
+
+    def _steps(self, task_id: str) -> list[StepRow]:
+        steps = (self._step(task_id, key) for key in self._under("s", task_id))
+        return sorted(filter(None, steps), key=lambda it: it.sequence)
+
+    def _put(self, task_id: str, head: FlowRow, step: StepRow, now: float, known: StepRow | None) -> None:
+        head.sequence += 1
+        step.sequence, step.finished_at = head.sequence, 0.0 if step.state == "waiting" else now
+        head.steps += known is None
+        head.size += len(step.packed) - (len(known.packed) if known else 0)
+        head.has_undo |= step.has_undo
+        head.has_children |= step.kind == "child"
+        self._rows.put(self._key("s", task_id, step.key), _encode(step))
+        if max(head.steps / self._settings.steps_max, head.size / self._settings.history_bytes_max) >= _WARNING_SHARE:
+            self.mark("l", task_id, True)
+
+    def _remove(self, task_id: str, head: FlowRow, step: StepRow) -> None:
+        head.steps, head.size = head.steps - 1, head.size - len(step.packed)
+        self._rows.put(self._key("s", task_id, step.key), None)
+        if step.kind == "child" and step.state == "waiting":
+            self.outbox.append(messages.CancelChild(step.name, step.child_id, step.sequence))
+
+    def _drop_losers(self, task_id: str, head: FlowRow, race: str) -> None:
+        """Remove the waits inside a decided race, which also cancels their children."""
+        prefix = self._key("s", task_id, f"{race}/")
+        for key in self._rows.scan(prefix, end_of(prefix), _ALL):
+            if (step := _decode_step(self._rows.get(key) or b"")).state == "waiting":
+                self._remove(task_id, head, step)
+
+    def _post(self, task_id: str, head: FlowRow, signal: str, number: int, now: float, packed: bytes) -> None:
+        head.unread += 1
+        self._rows.put(self._key("g", task_id, signal, f"{number:012x}"), _encode((now, packed)))
+
+    def _poll(self, task_id: str, head: FlowRow, steps: list[StepRow], now: float) -> list[StepRow]:
+        """Return the awaited steps that have ended, or else end the one whose event came first."""
+        head.wake_at = min((it.due_at for it in steps if it.due_at), default=0.0)
+        if ended := [it for it in steps if it.state != "waiting"]:
+            ended = _bounded(sorted(ended, key=lambda it: it.sequence))
+            for child in (it for it in ended if it.is_open):  # a replay goes on where this run goes on
+                child.is_read = True
+                self._put(task_id, head, child, child.finished_at, child)
+            return ended
+        events = [(it.due_at, place, "") for place, it in enumerate(steps) if 0 < it.due_at <= now + 1e-6]
+        for place, it in enumerate(steps):
+            for number in self._under("g", task_id, it.name, limit=1) if it.kind == "signal" else ():
+                key = self._key("g", task_id, it.name, number)
+                events.append((_decode_signal(self._rows.get(key) or b"")[0], place, key))
+        if not events:
+            return []
+        _, place, key = min(events)
+        known = steps[place]
+        if known.kind in ("step", "undo"):  # the pause before a retry is over
+            return [known]
+        step = msgspec.structs.replace(known, state="succeeded")
+        if key:
+            step.packed, step.attempts = _decode_signal(self._rows.get(key) or b"")[1], int(key[-12:], 16)
+            self._rows.put(key, None)
+            head.unread -= 1
+        elif step.kind == "signal":
+            late = DeadlineExceeded(f"the signal {step.name} has not arrived within its timeout")
+            step.state, step.packed = "failed", _encode(to_wire(late))
+        self._put(task_id, head, step, now, known)
+        return [step]
+
+
+def _bounded(steps: Iterable[StepRow]) -> list[StepRow]:
+    """Return the first steps, as many as fit one message."""
+    found, size = [], 0
+    for step in steps:
+        found.append(step)
+        if (size := size + len(step.packed)) > _PAGE_BYTES_MAX:
+            break
+    return found

@@ -1,0 +1,3 @@
+"""The commands `fdn restart` and `fdn upgrade`."""
+
+__all__ = ()

@@ -1,0 +1,191 @@
+"""Reads the cluster's health while its nodes restart, through whichever member answers."""
+
+import contextlib
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+
+from fdn.cli.cluster_problems import cluster_problems
+from fdn.cli.connection import ask, connected, find_member, member_client, members_of, versioned_members
+from fdn.cli.options import Invocation
+from fdn.errors import DeadlineExceeded, Error, NoQuorum, NotFound, NotLeader, Unreachable
+from fdn.runtime.membership.view import FIRST_VERSION, rank
+from fdn.services.upgrade.commands.rolling.restart_order import ClusterHealth, MemberHealth, ReplicatedLog
+from fdn.transports.endpoint import Endpoint
+
+if TYPE_CHECKING:
+    from fdn.sync import Client
+
+__all__ = ("ClusterObserver",)
+
+_T = TypeVar("_T")
+_LIVING: Final = ("alive", "suspect")
+_DIALS_MAX: Final = 3  # behind forwarded ports, no member's own address answers
+_DIAL_S: Final = 2.0
+_ENTRIES_BEHIND_MAX: Final = 256  # a follower under load is always a little behind
+_BATCHES_BEHIND_MAX: Final = 16
+_CONTACT_MS_MAX: Final = 2000
+_PAGE: Final = 200
+
+
+class ClusterObserver:
+    """Keeps one connection, to a member with the newest version if it can. Use it in `with`.
+
+    Attributes:
+        cluster: The cluster's name.
+        has_consensus: Whether consensus had begun at the first look.
+    """
+
+    def __init__(self, invocation: Invocation) -> None:
+        self._invocation = invocation
+        self._held = contextlib.ExitStack()
+        self._client: Client | None = None
+        self._rows: list[dict[str, Any]] = []
+        self._avoided = ""
+        self.cluster, self.has_consensus = "", False
+
+    def __enter__(self) -> Self:
+        with connected(self._invocation) as client:
+            self._rows, self._key_file = versioned_members(client), client.key_file
+            self.cluster = ask(client, "fdn.node.info")["cluster"]
+        self.has_consensus = any(_standing(it).get("cluster_id") for it in self._rows)
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self._disconnect()
+
+    def avoid(self, name: str) -> None:
+        """Connect anew, to another member than `name` if there is one."""
+        self._avoided = name
+        self._disconnect()
+
+    def use(self, work: Callable[["Client"], _T]) -> _T:
+        """Call `work` with a client. After a failure, the next call connects anew."""
+        try:
+            if self._client is None:
+                self._client = self._connect()
+            return work(self._client)
+        except (Unreachable, DeadlineExceeded):
+            self._disconnect()
+            raise
+
+    def ask_member(self, name: str, request: str, payload: Any) -> Any:
+        """Send a system request to one member."""
+
+        def work(client: "Client") -> Any:
+            with member_client(client, find_member(members_of(client), name)) as own:
+                return ask(own, request, payload)
+
+        return self.use(work)
+
+    def members(self) -> dict[str, MemberHealth]:
+        """Return the members by name. A living member hides a dead namesake."""
+        known = {it["node"]: it.get("version") for it in self._rows}
+        rows = self.use(members_of)
+        if any(_boot(it) not in map(_boot, self._rows) for it in rows if "version" not in it):
+            rows = self.use(versioned_members)  # an old node lists no versions, and one may have changed
+        self._rows = [{"version": known.get(it["node"])} | it for it in rows]
+        return {it["name"]: _member(it) for it in sorted(self._rows, key=lambda it: it["status"] in _LIVING)}
+
+    def health(self) -> ClusterHealth:
+        """Take one look at the members, logs, services and problems."""
+        members = self.members()
+        logs = self.use(lambda it: [*_consensus(it), *_streams(it), *_partitions(it)]) if self.has_consensus else []
+        return ClusterHealth(members, logs, self.use(_services), self.use(_problems))
+
+    def _connect(self) -> "Client":
+        from fdn.sync import Client
+
+        rows = [it for it in self._rows if it["status"] == "alive" and it["endpoints"].get("coordination")]
+        rows.sort(key=lambda it: (it["name"] != self._avoided, rank(it["version"] or ""), not _is_stateless(it)))
+        for row in reversed(rows[-_DIALS_MAX:]):
+            endpoint = row["endpoints"]["coordination"]
+            client = Client(endpoint, cluster=self.cluster, timeout=_DIAL_S, reconnect=False, key_file=self._key_file)
+            with contextlib.suppress(Error):
+                client.connect()
+                client.timeout = self._invocation.timeout_s
+                return self._held.enter_context(client)
+        return self._held.enter_context(connected(self._invocation))
+
+    def _disconnect(self) -> None:
+        self._client = None
+        self._held.close()
+
+
+def _standing(row: dict[str, Any]) -> dict[str, Any]:
+    return row.get("standing") or {}
+
+
+def _is_stateless(row: dict[str, Any]) -> bool:
+    return bool(_standing(row).get("stateless"))
+
+
+def _boot(row: dict[str, Any]) -> str:
+    return f"{row['node']}/{row['incarnation'][0]}"
+
+
+def _member(row: dict[str, Any]) -> MemberHealth:
+    standing, endpoint = _standing(row), row["endpoints"].get("coordination")
+    faults = (
+        row["status"] != "alive" and f"its status is {row['status']}",
+        not row["reachable"] and "it is unreachable",
+        not standing and "its record has not arrived",
+        row["state"] != "serving" and f"it is {row['state']}",
+        standing.get("problems", {}).get("storage"),
+    )
+    return MemberHealth(
+        row["name"],
+        row["version"] or (FIRST_VERSION if standing else ""),
+        "stateless" if _is_stateless(row) else standing.get("role") or "member",
+        _boot(row),
+        Endpoint.parse(endpoint).host if endpoint else "",
+        is_running=row["status"] in _LIVING,
+        has_disk=standing.get("storage") != "memory",
+        fault=next(filter(None, faults), ""),
+    )
+
+
+def _consensus(client: "Client") -> Iterator[ReplicatedLog]:
+    try:
+        voters = [it for it in ask(client, "fdn.raft.peers", {}) if it["role"] != "learner"]
+    except (NoQuorum, NotLeader) as error:
+        yield ReplicatedLog("consensus", (), outage=error.message)
+    else:
+        late = [it["name"] for it in voters if it["behind"] > _ENTRIES_BEHIND_MAX or it["contact_ms"] > _CONTACT_MS_MAX]
+        yield ReplicatedLog("consensus", [it["name"] for it in voters], late)
+
+
+def _streams(client: "Client") -> Iterator[ReplicatedLog]:
+    after = ""
+    with contextlib.suppress(NotFound):  # the first release has no streams
+        if ask(client, "fdn.stream.subjects", {}):
+            while page := ask(client, "fdn.stream.ls", {"after": after, "limit": _PAGE}):
+                yield from (_log(f"stream {it['name']}", it) for it in page if it["holders"])
+                after = page[-1]["name"]
+
+
+def _partitions(client: "Client") -> Iterator[ReplicatedLog]:
+    with contextlib.suppress(NotFound):  # an earlier release has none
+        yield from (_log(f"partition {it['number']}", it) for it in ask(client, "fdn.partition.ls", {}))
+
+
+def _log(name: str, info: dict[str, Any]) -> ReplicatedLog:
+    """A leader that answers lists its followers in `behind`. `problem` names each copy that does not work."""
+    followers, words = [it for it in info["holders"] if it != info["leader"]], info["problem"].replace(",", " ").split()
+    lagging = [it for it in followers if info["behind"].get(it, 0) > _BATCHES_BEHIND_MAX or it in words]
+    is_out = not info["leader"] or (followers and not info["behind"])
+    return ReplicatedLog(name, info["holders"], lagging, (info["problem"] or "it has no leader") if is_out else "")
+
+
+def _services(client: "Client") -> dict[str, set[str]]:
+    found: dict[str, set[str]] = {}
+    for row in ask(client, "fdn.node.services"):
+        if row.get("health") != "critical" and row.get("ready", True) and not row.get("clusters"):
+            found.setdefault(row["service"], set()).add(row["node"])
+    return found
+
+
+def _problems(client: "Client") -> dict[str, tuple[str, str]] | None:
+    try:
+        return {it.id: (it.level, it.sentence) for it in cluster_problems(client) if not it.silenced}
+    except NotFound:
+        return None

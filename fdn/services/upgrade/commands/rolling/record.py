@@ -1,0 +1,115 @@
+"""The progress of a rolling restart. It lies in the key-value store, or in a file if the cluster has no consensus."""
+
+import contextlib
+import os
+import socket
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, Literal
+
+import msgspec
+
+from fdn.consensus.storage.files import replace_file
+from fdn.errors import Conflict, NoQuorum
+from fdn.services.upgrade.commands.rolling.restart_order import HealthBaseline
+
+if TYPE_CHECKING:
+    from fdn.services.upgrade.commands.rolling.observer import ClusterObserver
+    from fdn.sync import Client
+
+__all__ = ("KEY", "RestartRecord", "RestartRecordStore")
+
+KEY: Final = "fdn.upgrade/run"
+_ABANDONED_S: Final = 60.0  # a running command writes every few seconds
+
+
+class RestartRecord(msgspec.Struct):
+    """One rolling restart. It holds no command, so a writer of this row cannot make an operator run one.
+
+    Attributes:
+        nodes: The names of all nodes, in their order.
+        done: The nodes that have restarted and passed the comparison.
+        current: The node whose restart has begun.
+        boot: The current node's `MemberHealth.boot` before its restart.
+        to: The version that each node must return with; empty accepts any.
+        reason: Why the run has halted.
+        host: The machine of the command that drives the run.
+        pid: The process of that command.
+        at: The time of the last write, in seconds since 1970.
+    """
+
+    nodes: list[str]
+    baseline: HealthBaseline
+    state: Literal["running", "halted", "interrupted", "done"] = "running"
+    done: list[str] = []
+    current: str = ""
+    boot: str = ""
+    to: str = ""
+    reason: str = ""
+    host: str = ""
+    pid: int = 0
+    at: float = 0.0
+
+    @property
+    def is_driven(self) -> bool:
+        """Whether a command still works on this run."""
+        if self.state != "running" or time.time() - self.at > _ABANDONED_S:
+            return False
+        if self.host == socket.gethostname() and self.pid > 0:
+            with contextlib.suppress(PermissionError):
+                try:
+                    os.kill(self.pid, 0)
+                except (ProcessLookupError, OverflowError):
+                    return False
+        return True
+
+
+class RestartRecordStore:
+    """Reads and writes the record. A write fails if another command has taken the run over."""
+
+    def __init__(self, observer: "ClusterObserver", folder: Path) -> None:
+        self._observer = observer
+        self._file = folder / f"upgrade-{observer.cluster}.json"
+        self._me = socket.gethostname(), os.getpid()
+        self._has_written = False
+
+    def read(self) -> RestartRecord | None:
+        """Return the record of the last run."""
+        return self._observer.use(self._read)[0]
+
+    def write(self, record: RestartRecord) -> None:
+        """Store the record as this process's.
+
+        Raises:
+            Conflict: Another command drives a run.
+        """
+        (record.host, record.pid), record.at = self._me, time.time()
+        self._observer.use(lambda client: self._write(client, msgspec.json.encode(record)))
+
+    def _read(self, client: "Client") -> tuple[RestartRecord | None, int]:
+        data, revision = b"", 0
+        if not self._observer.has_consensus:
+            data = self._file.read_bytes() if self._file.exists() else b""
+        elif (row := client.kv.get(KEY)) is not None:
+            data, revision = row.value, row.modified
+        try:
+            return msgspec.json.decode(data, type=RestartRecord), revision
+        except msgspec.DecodeError:
+            return None, revision
+
+    def _write(self, client: "Client", data: bytes) -> None:
+        found, revision = self._read(client)
+        is_foreign = found is not None and (found.host, found.pid) != self._me
+        if found is not None and is_foreign and (self._has_written or found.is_driven):
+            raise Conflict(
+                f"process {found.pid} on {found.host} has taken the upgrade over", hint="see `fdn upgrade status`"
+            )
+        if self._observer.has_consensus:
+            try:
+                client.kv.cas(KEY, data, revision=revision)
+            except Conflict as error:  # an old leader that stops also answers so; the next write sees a rival
+                raise NoQuorum(error.message) from None
+        else:
+            self._file.parent.mkdir(parents=True, exist_ok=True)
+            replace_file(self._file, data)
+        self._has_written = True

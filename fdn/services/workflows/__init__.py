@@ -1,0 +1,3 @@
+"""Workflows: tasks whose steps, sleeps and signals are stored, and replayed after an interruption."""
+
+__all__ = ()

@@ -1,0 +1,52 @@
+"""`@app.workflow`, a method of `fdn.App`."""
+
+import dataclasses
+import inspect
+from collections.abc import Callable
+from typing import Annotated, Any, Final, TypeVar, overload
+
+from fdn.declarations import AppContents
+from fdn.errors import ConfigError
+from fdn.services.tasks.decorator import declare_with
+from fdn.services.tasks.definition import TaskDefinition, define_task
+
+__all__ = (
+    "define_workflow",
+    "workflow",
+)
+
+H = TypeVar("H", bound=Callable[..., Any])
+_OPTIONS: Final = ("name", "priority", "concurrency", "per", "keep", "slots", "cron", "timezone", "every")
+
+
+@overload
+def workflow(self: AppContents, function: H, /) -> H: ...
+@overload
+def workflow(self: AppContents, /, **options: Annotated[Any, define_task, _OPTIONS]) -> Callable[[H], H]: ...
+def workflow(self: AppContents, function: Any = None, /, **options: Any) -> Any:
+    """Declare a workflow: a task whose finished steps never run again. It is an `async def` that takes `fdn.Flow`.
+
+    Args:
+        function: The function, when the decorator has no parentheses.
+        **options: The options of `task` with these names. A waiting workflow frees its slot, and keeps its share of
+            `concurrency` only with `per`.
+
+    Raises:
+        ConfigError: An option is invalid, or the app declares the name twice.
+    """
+    return declare_with(self, define_workflow, function, options)
+
+
+def define_workflow(function: Callable[..., Any], **options: Any) -> TaskDefinition:
+    """Check the options of `App.workflow`, and mark the function as that workflow.
+
+    Raises:
+        ConfigError: The function cannot be a workflow, or an option is invalid.
+    """
+    if unknown := sorted(options.keys() - set(_OPTIONS)):
+        hint = f"it takes {', '.join(_OPTIONS)}; pass retries=, timeout= and processes= to flow.step"
+        raise ConfigError(f"@app.workflow has no option {unknown[0]}=", hint=hint)
+    definition = dataclasses.replace(define_task(function, **options), is_workflow=True)
+    if not inspect.iscoroutinefunction(function):
+        raise ConfigError(f"workflow {definition.name} is a plain def", hint="write async def; its steps may be plain")
+    return definition.marked()

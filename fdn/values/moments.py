@@ -1,0 +1,183 @@
+"""The one grammar of `since` and `until`: a time ago, a date, a time of day, seconds since 1970, or a journal entry.
+
+It reads every time that fdn prints. A date without a time zone is local. Pure.
+"""
+
+import contextlib
+import datetime
+import re
+from collections.abc import Generator, Mapping
+from typing import Any, Final, TypeAlias
+
+from fdn.errors import BadRequest, NotFound
+from fdn.values.durations import read_seconds
+from fdn.values.text import unquote
+from fdn.values.units import AmbiguousValue, format_duration, parse_long_duration
+
+__all__ = ("Moment", "read_moment", "search_journal")
+
+Moment: TypeAlias = float | str | datetime.timedelta | datetime.date | Mapping[str, Any]
+
+_HINT: Final = (
+    'expected a time ago such as "2h", a date such as "2030-01-31T12:00", a time such as "14:30", seconds since 1970, '
+    '"journal:ID", or 0 for no limit'
+)
+_EPOCH_MIN: Final = 1e9  # as a duration, this would be 31 years
+_EPOCH_MAX: Final = 1e12
+_YEAR_S: Final = 365 * 86_400.0
+_JOURNAL_ID: Final = re.compile(r"journal:(.+)|([0-9a-f]{16}-.+)")
+_MONTHS: Final = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
+_DATE: Final = re.compile(
+    r"(?P<year>\d{4})(?P<mark>[-/]?)(?P<month>\d\d)(?P=mark)(?P<day>\d\d)"
+    rf"|(?P<named_day>\d\d?) (?P<name>{'|'.join(_MONTHS)})[a-z]*(?: (?P<named_year>\d{{4}})\b)?"
+    r"|(?P<word>today|yesterday)"
+)
+_TIME: Final = re.compile(
+    r"(?:(?P<hour>\d\d?)(?:[:.]?(?P<minute>\d\d)(?:[:.]?(?P<second>\d\d)(?:[.,](?P<fraction>\d+))?)?)?"
+    r" ?(?P<half>[ap]m)?)? ?(?P<zone>z|utc|gmt|[+-]\d\d(?::?\d\d)?)?"
+)
+
+
+def read_moment(name: str, value: Any, now: float) -> float | str:
+    """Return seconds since 1970, or the id of a journal entry.
+
+    Args:
+        name: The parameter or option, for the message. `until` and `--until` end a period; any other name begins one.
+        value: The argument. 0 sets no limit: a period begins at the oldest record, or ends now.
+        now: The wall time.
+
+    Raises:
+        BadRequest: `value` names no moment, or has two readings.
+    """
+    is_end = name.endswith("until")
+    try:
+        moment = _read(value, now, is_end)
+    except AmbiguousValue as error:
+        raise BadRequest(f"{name}={value!r}: {error}") from None
+    except (ValueError, OverflowError, OSError):
+        raise BadRequest(f"{name}={value!r}", hint=_HINT) from None
+    if isinstance(moment, str):
+        return moment
+    if not is_end and moment > now + 100 * _YEAR_S:
+        raise BadRequest(f"{name}={value!r} lies more than a century ahead", hint=_HINT)
+    return max(0.0, moment)
+
+
+def search_journal(name: str, entry_id: str) -> Generator[dict[str, Any], Mapping[str, Any], float]:
+    """Yield `fdn.journal.read` requests, take their answers, and return the time of an entry.
+
+    Raises:
+        NotFound: No member has the entry.
+    """
+    query: dict[str, Any] = {"limit": 1000, "nodes": [entry_id.partition("-")[2]] if "-" in entry_id else None}
+    while entries := (yield query)["entries"]:
+        for entry in entries:
+            if entry["id"] == entry_id:
+                return float(entry["at"])
+        if entries[0]["at"] == query.get("until"):
+            break
+        query = query | {"until": entries[0]["at"]}
+    raise NotFound(f"{name}={entry_id!r}: no member has this journal entry", hint="`fdn journal -o wide` shows the ids")
+
+
+def _read(value: Any, now: float, is_end: bool) -> float | str:
+    if isinstance(value, Mapping):
+        value = value.get("at")
+    if isinstance(value, datetime.datetime):
+        return value.timestamp()
+    if isinstance(value, datetime.date):
+        return datetime.datetime.combine(value, datetime.time()).timestamp()
+    if isinstance(value, str):
+        return _read_text(" ".join(unquote(value).split()), now, is_end)
+    if type(value) is int and value > 0 and (at := _read_compact_date(str(value))) is not None:
+        return at
+    if isinstance(value, bool) or (seconds := read_seconds(value)) < 0:
+        raise ValueError(value)
+    return now - seconds if isinstance(value, datetime.timedelta) else _read_number(seconds, now, is_end)
+
+
+def _read_text(text: str, now: float, is_end: bool) -> float | str:
+    if found := _JOURNAL_ID.fullmatch(text):
+        return found[1] or found[2]
+    if text.lower() == "now":
+        return now
+    if text.lower().endswith(" ago"):
+        return now - parse_long_duration(text[:-4])
+    if re.fullmatch("[0-9]+", text):
+        if (at := _read_compact_date(text)) is not None:
+            return at
+        _refuse_partial_date(text, now)
+    elif (at := _read_date_and_time(text.lower(), now, is_end)) is not None:
+        return at
+    elif re.match(r"\d{4}-W", text):
+        return datetime.datetime.fromisoformat(text).timestamp()
+    seconds = parse_long_duration(text)
+    return now - seconds if text[-1].isalpha() else _read_number(seconds, now, is_end)
+
+
+def _read_number(seconds: float, now: float, is_end: bool) -> float:
+    if seconds == 0 and not is_end:
+        return 0.0
+    if seconds < _EPOCH_MIN:
+        return now - seconds
+    if seconds >= _EPOCH_MAX:  # probably milliseconds
+        raise ValueError(seconds)
+    return seconds
+
+
+def _read_compact_date(digits: str) -> float | None:
+    """Read 20261227, 202612271430 or 20261227143005."""
+    if re.fullmatch(r"(19[7-9]|2[01]\d)\d{5}(\d{4}|\d{6})?", digits):
+        with contextlib.suppress(ValueError):
+            return datetime.datetime.fromisoformat(f"{digits[:8]}T{digits[8:] or '00'}").timestamp()
+    return None
+
+
+def _refuse_partial_date(digits: str, now: float) -> None:
+    """Refuse a number that is as likely a year, a month, a mistyped date or a date with an hour."""
+    number = int(digits)
+    if re.fullmatch(r"20[1-9]\d(0[1-9]|1[0-2])?", digits) and number % 100:
+        date = f"{digits[:4]}-{digits[4:] or '01'}-01"
+    elif re.fullmatch(r"20[1-9]\d{5}", digits) and number % 3600:
+        date = f"{digits[:4]}-MM-DD"
+    elif len(digits) == 10 and _read_compact_date(f"{digits}00") and number > now + _YEAR_S:
+        date = f"{digits[:8]}T{digits[8:]}:00"
+        raise AmbiguousValue(f"it is ambiguous; write {date} for a date, or {digits}.0 for seconds since 1970")
+    else:
+        return
+    raise AmbiguousValue(f"it is ambiguous; write {date} for a date, or {format_duration(number)} for seconds ago")
+
+
+def _read_date_and_time(text: str, now: float, is_end: bool) -> float | None:
+    date = _DATE.match(text)
+    if date is None and not re.match(r"\d\d?(:\d\d| ?[ap]m)", text):
+        return None
+    rest = text[date.end() :] if date else text
+    if date and date["mark"] == "" and rest[:1] not in ("t", " ", "-"):  # 1800000000.5 is a number
+        return None
+    if re.fullmatch(r"-\d\d:\d\d", rest):
+        raise AmbiguousValue(f"it is ambiguous; write T{rest[1:]} for a time of day, or T00:00{rest} for a time zone")
+    if (time := _TIME.fullmatch(re.sub(r"^,?[t _-]", "", rest))) is None:
+        return None
+    hour, minute, second = (int(time[part] or 0) for part in ("hour", "minute", "second"))
+    if time["half"]:
+        if not 1 <= hour <= 12:
+            return None
+        hour = hour % 12 + 12 * (time["half"] == "pm")
+    offset = time["zone"] and ("+00" if time["zone"].isalpha() else time["zone"])
+    zone = datetime.time.fromisoformat(f"00{offset}").tzinfo if offset else None
+    day = _day(date, datetime.datetime.fromtimestamp(now, zone).date())
+    at = datetime.datetime.combine(day, datetime.time(hour, minute, second), zone).timestamp()
+    fraction = time["fraction"] or "0"
+    # fdn cuts a printed time to milliseconds. A period that ends at such a time includes the printed record.
+    return at + float(f"0.{fraction}{'999' * (is_end and len(fraction) == 3)}")
+
+
+def _day(date: re.Match[str] | None, today: datetime.date) -> datetime.date:
+    if date is None or date["word"]:
+        return today - datetime.timedelta(days=date is not None and date["word"] == "yesterday")
+    if date["year"]:
+        return datetime.date(int(date["year"]), int(date["month"]), int(date["day"]))
+    month, day = _MONTHS.index(date["name"]) + 1, int(date["named_day"])
+    latest_year = today.year - ((month, day) > (today.month, today.day))  # the dashboard prints no year
+    return datetime.date(int(date["named_year"] or latest_year), month, day)

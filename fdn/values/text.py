@@ -1,0 +1,99 @@
+"""The one way of reading text that people write: encodings, line ends, surrounding blanks and quotes.
+
+Pure, and light enough for the thin client. `fdn.values.text_files` applies it to files and paths.
+"""
+
+import codecs
+import re
+from typing import Final
+
+__all__ = ("check_encoding", "decode", "full_address", "split_list", "trim", "unprintable", "unquote")
+
+# UTF-32 comes first: its little-endian mark begins with that of UTF-16.
+_MARKS: Final = {
+    "utf-32": (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE),
+    "utf-16": (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE),
+}
+_INVISIBLE: Final = "\ufeff\u200b\u200e\u200f\u2060"  # left behind by copying from a web page
+_QUOTES: Final = {'"': '"', "'": "'", "\u201c": "\u201d", "\u2018": "\u2019", "\u201e": "\u201c"}
+
+
+def decode(content: bytes) -> str:
+    """The text of a file, without byte-order marks, and with a line feed for every kind of line end.
+
+    This never fails, so that one damaged line hides no other. `check_encoding` finds the bytes that are not UTF-8.
+    """
+    for encoding, marks in _MARKS.items():
+        if content.startswith(marks):
+            content = content.decode(encoding, "replace").encode()
+            break
+    lines = re.split(rb"\r\r\n|\r\n|\r|\n", content.removesuffix(b"\x1a"))  # DOS ends a file with Ctrl-Z
+    return "\n".join(_decode_line(line).lstrip("\ufeff") for line in lines)  # `cat` leaves marks in mid-file
+
+
+def check_encoding(line: str) -> None:
+    """Refuse a line of `decode` that was not text.
+
+    Raises:
+        ValueError: The line has a zero byte, or bytes that are not UTF-8.
+    """
+    if "\0" in line:
+        raise ValueError("not UTF-8: it has zero bytes, as UTF-16 has")
+    if not line.isascii() and any("\udc80" <= character <= "\udcff" for character in line):
+        raise ValueError("not UTF-8")
+
+
+def trim(text: str) -> str:
+    """`text` without the blanks, line ends and invisible characters around it."""
+    return text.strip().strip(_INVISIBLE).strip()
+
+
+def unquote(text: str) -> str:
+    """`text` trimmed, and without one pair of quotes that encloses all of it."""
+    text = trim(text)
+    closing = _QUOTES.get(text[:1])
+    return trim(text[1:-1]) if closing and text.find(closing, 1) == len(text) - 1 else text
+
+
+def split_list(text: str) -> list[str]:
+    """The entries of a list that commas or line ends separate. An entry in quotes may hold both."""
+    entries = []
+    while text := trim(text):
+        closing = _QUOTES.get(text[0])
+        quoted = closing and re.match(rf".[^{closing}]*{closing}(?=[ \t\r]*(,|\n|$))", text, re.DOTALL)
+        entry = quoted[0] if quoted else re.split("[,\n]", text, maxsplit=1)[0]
+        entries.append(unquote(entry))
+        text = text[len(entry) :].lstrip(" \t\r")[1:]
+    return [entry for entry in entries if entry]
+
+
+def full_address(text: str) -> str:
+    """An address in its one spelling: ` LocalHost:7400/` is `tcp://localhost:7400`. It is not checked."""
+    scheme, separator, rest = unquote(text).partition("://")
+    if not separator:
+        scheme, rest = "tcp", scheme
+    if scheme.lower() == "tcp":
+        host, percent, zone = rest.rstrip("/").partition("%")  # the name of an interface keeps its case
+        rest = host.lower() + percent + zone
+    return f"{scheme.lower()}://{rest}"
+
+
+def unprintable(text: str) -> str:
+    """The name of the first character that cannot be seen, such as `U+00A0 (no-break space)`; empty if none."""
+    found = next((character for character in text if not character.isprintable()), "")
+    if not found:
+        return ""
+    import unicodedata  # only error messages need it
+
+    name = "line end" if found in "\r\n" else unicodedata.name(found, "control character").lower()
+    return f"U+{ord(found):04X} ({name})"
+
+
+def _decode_line(line: bytes) -> str:
+    try:
+        return line.decode()
+    except UnicodeDecodeError as error:
+        before, mark, _ = line[: error.start].partition(b"#")
+        if mark and not before.count(b'"') % 2 and not before.count(b"'") % 2:  # a guess does no harm in a comment
+            return before.decode() + line[len(before) :].decode("cp1252", "replace")
+        return line.decode(errors="surrogateescape")

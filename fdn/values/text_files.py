@@ -1,0 +1,67 @@
+"""Paths and files that people write, read by the rules of `fdn.values.text`."""
+
+import os
+from pathlib import Path
+from typing import Final
+
+from fdn.errors import ConfigError
+from fdn.values.text import check_encoding, decode, unquote
+
+__all__ = ("read_text", "user_path")
+
+_BYTES_MAX: Final = 1024 * 1024
+
+
+def user_path(written: str | os.PathLike[str]) -> str:
+    """The path that was meant: without surrounding blanks and quotes, with a leading `~` or `$HOME` expanded.
+
+    A path that exists exactly as written is kept, so a node never abandons the data that it has stored there.
+
+    Raises:
+        ValueError: The path begins with something that only a shell could resolve, or has a control character.
+    """
+    literal = os.fspath(written)
+    if os.path.lexists(literal):
+        return literal
+    first, slash, rest = unquote(literal).partition("/")
+    path = os.path.expanduser(("~" if first in ("$HOME", "${HOME}") else first) + slash + rest)
+    if path.startswith(("~", "$")):
+        raise ValueError(f"{first} cannot be expanded; write the full path")
+    if " # " in path:
+        raise ValueError("a comment cannot follow a path; put it on a line of its own")
+    if path.startswith(("'", '"')) or path.endswith('"'):
+        raise ValueError("the quotes do not enclose the whole path; remove them")
+    if any(character < " " for character in path):
+        raise ValueError(f"{path!r} has a control character; check the line ends, and write folders with /")
+    return path
+
+
+def read_text(path: str | Path, *, strict: bool = True) -> str:
+    """The text of a file of at most 1 MiB.
+
+    Args:
+        path: The file.
+        strict: Whether a line that is not UTF-8 refuses the file. Otherwise call `check_encoding` on each line.
+
+    Raises:
+        ConfigError: The file cannot be read, is too large, or is not text.
+    """
+    try:
+        with open(user_path(path), "rb") as stream:
+            content = stream.read(_BYTES_MAX + 1)
+    except (OSError, ValueError) as error:
+        cause = getattr(error, "strerror", None) or error
+        raise ConfigError(
+            f"{path} cannot be read: {cause}", hint="check the path and its permissions", file=str(path)
+        ) from error
+    if len(content) > _BYTES_MAX:
+        raise ConfigError(f"{path} is larger than {_BYTES_MAX} bytes", hint="check the path", file=str(path))
+    text = decode(content)
+    for number, line in enumerate(text.split("\n") if strict else (), 1):
+        try:
+            check_encoding(line)
+        except ValueError as error:
+            raise ConfigError(
+                f"{path}:{number}: {error}", hint="save the file as UTF-8", file=str(path), line=number
+            ) from None
+    return text

@@ -1,0 +1,94 @@
+"""A cluster of three that loses two for good, on a virtual clock, with real data directories."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+from fdn.cli.root import run
+from fdn.coordination.raft_group.recovery import Remains, recover_from
+from fdn.errors import ConfigError, Conflict
+from fdn.testing import Cluster, until, virtual
+
+
+@virtual
+async def _one_of_three(path: Path) -> None:
+    async with Cluster(data_dir="") as cluster:
+        for name in ("n1", "n2", "n3"):
+            await cluster.start(name, data_dir=str(path / name))
+        await cluster[0].kv.put("kept", "yes")
+        await until(
+            lambda: sum(bool(it.standing and it.standing.role) for it in cluster[0].members()) == 3, "three vote"
+        )
+        await cluster[0].kv.put("kept", "still")
+        with pytest.raises(Conflict), Remains([path / "n3"]):
+            pass
+        for which in range(3):
+            cluster.kill(which)
+        await cluster.advance(1)
+        with Remains([path / "n1", path / "n3"]) as remains:
+            assert remains.best is None
+            assert "are a majority" in remains.why_none
+        with Remains([path / "n3"]) as remains:
+            assert remains.best is not None
+            former = remains.best.identity.cluster_id
+            assert recover_from(remains.best) != former
+            assert [row["chosen"] for row in remains.survey()] == [True]
+        survivor = await cluster.start("n3", join=())
+        row = await survivor.kv.get("kept")
+        assert row is not None
+        assert row.value == b"still"
+        with pytest.raises(ConfigError, match="do not merge"):  # what comes back of the dead is another cluster's
+            await cluster.start("n1")
+
+
+def test_one_of_three_is_left(tmp_path: Path) -> None:
+    _one_of_three(tmp_path)
+
+
+def test_what_is_no_data_directory(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="not the data directory"), Remains([tmp_path]):
+        pass
+
+
+@pytest.mark.parametrize("how", ["passed", "--into"])
+@virtual
+async def test_a_recovery_keeps_a_stream_whose_last_copy_is_on_another_survivor(how: str) -> None:
+    async with Cluster(4, expect=4) as cluster:
+        (holder,) = (await cluster[0].streams.create("orders", "orders.>", copies=1)).holders
+        await cluster[0].publish("orders.new", "tea")
+        chosen = next(node for node in cluster.nodes if node.name != holder)
+        cluster.kill(holder)
+        await chosen.kv.put("longer", "log")
+        for node in cluster.nodes:
+            if node.name != holder:
+                cluster.kill(node)
+        await cluster.advance(1)
+        folders = [chosen.settings.data_dir, cluster[holder].settings.data_dir]
+        if how == "passed":
+            assert run(["raft", "recover", *folders, "--yes"]) == 0
+        else:
+            assert run(["raft", "recover", folders[0], "--yes"]) == 0
+            cluster_id = json.loads(Path(folders[0], "identity.json").read_text())["cluster_id"]  # noqa: ASYNC240
+            assert run(["raft", "recover", folders[1], "--into", "orders", "--yes"]) == 2
+            assert run(["raft", "recover", folders[1], "--into", cluster_id, "--yes"]) == 0
+        first = await cluster.start(chosen.name, join=())
+        await cluster.start(holder, join=[first.endpoint])
+        await first.publish("orders.new", "milk")
+        assert [event.payload async for event in first.replay("orders.>")] == ["tea", "milk"]
+
+
+@pytest.mark.parametrize("copies", [1, 3])
+@virtual
+async def test_a_node_that_has_lost_its_consensus_log_keeps_its_streams(copies: int) -> None:
+    async with Cluster(3, expect=3) as cluster:
+        holder = (await cluster[0].streams.create("orders", "orders.>", copies=copies)).leader
+        await cluster[0].publish("orders.new", "tea")
+        await cluster[holder].stop()
+        shutil.rmtree(Path(cluster[holder].settings.data_dir, "consensus"))
+        node = await cluster.start(holder, join=None)
+        await node.publish("orders.new", "milk")
+        assert [event.payload async for event in node.replay("orders.>")] == ["tea", "milk"]
+        await cluster.advance(2)
+        assert (await node.streams.info("orders")).problem == ""

@@ -1,0 +1,215 @@
+"""The requester alone, against a cluster that a test plays."""
+
+import asyncio
+from collections.abc import Sequence
+
+import pytest
+
+from fdn.consensus.identity import LogIndex
+from fdn.consensus.machine import (
+    HANDLE_BITS,
+    Do,
+    Failure,
+    FailureCode,
+    OpenSession,
+    Put,
+    Txn,
+    TxnResult,
+    decode_command,
+)
+from fdn.coordination.requests.messages import Answer, Question, QuestionKind
+from fdn.coordination.requests.requester import Requester, new_handle
+from fdn.errors import Conflict, Error, NoQuorum, NotLeader, Overloaded, to_wire
+from fdn.testing import until, virtual
+
+SET = Txn(then=(Put("k", b"v"),))
+DONE = TxnResult(True, ((),), 9)
+
+
+class Played:
+    """Who leads, and what was asked of whom."""
+
+    def __init__(self, is_starved: bool = False) -> None:
+        self.leads = "a"
+        self.asked: list[tuple[str, Question]] = []
+        self.begun = 0
+        self.outcomes: list[Answer | Error] = []
+        self.requester = Requester(
+            "me",
+            self,
+            asyncio.get_running_loop(),
+            session_ttl_s=15.0,
+            unanswered_max=4,
+            is_well=lambda: True,
+            is_starved=lambda: is_starved,
+        )
+
+    def leader(self) -> str:
+        return self.leads
+
+    def holder(self, question: Question) -> str:
+        return "spare"
+
+    def ask(self, node: str, questions: Sequence[Question]) -> bool:
+        self.asked += [(node, question) for question in questions]
+        return True
+
+    def why_not(self) -> str:
+        return "" if self.leads else "a of a, b, c cannot be reached"
+
+    def begin(self) -> None:
+        self.begun += 1
+
+    async def next(self) -> tuple[str, Question]:
+        await until(lambda: self.asked, "a question")
+        return self.asked.pop(0)
+
+    def answer(self, question: Question, result: object) -> None:
+        if isinstance(result, Error):
+            self.requester.on_answers([Answer(question.id, error=to_wire(result))])
+        else:
+            self.requester.on_answers([Answer(question.id, result)])  # type: ignore[arg-type]
+
+    async def open(self, number: int = 3) -> None:
+        _, question = await self.next()
+        assert isinstance(decode_command(question.body), OpenSession)
+        self.answer(question, LogIndex(number))
+
+
+def do_of(question: Question) -> Do:
+    command = decode_command(question.body)
+    assert isinstance(command, Do)
+    return command
+
+
+@virtual
+async def test_what_changes_state_is_asked_again_with_the_same_number() -> None:
+    played = Played()
+    played.requester.do(SET, 5.0, played.outcomes.append)
+    await played.open()
+    node, first = await played.next()
+    assert (node, do_of(first).sequence) == ("a", 1)
+    played.leads = "b"
+    played.requester.on_leader()
+    node, second = await played.next()
+    assert (node, second) == ("b", first)
+    played.answer(second, DONE)
+    played.answer(first, DONE)  # too late
+    assert [outcome.result for outcome in played.outcomes if isinstance(outcome, Answer)] == [DONE]
+    played.leads = ""
+    await played.requester.close()
+
+
+@virtual
+async def test_one_that_does_not_lead_names_the_one_that_does() -> None:
+    played = Played()
+    played.requester.ask(QuestionKind.READ, b"", 5.0, played.outcomes.append)
+    _, question = await played.next()
+    played.answer(question, NotLeader("no", leader="c"))
+    node, again = await played.next()
+    assert (node, again) == ("c", question)
+    played.answer(again, DONE)
+    assert len(played.outcomes) == 1
+
+
+@virtual
+async def test_without_a_leader_it_says_who_is_missing() -> None:
+    played = Played()
+    played.leads = ""
+    played.requester.ask(QuestionKind.READ, b"", 2.0, played.outcomes.append)
+    await until(lambda: played.outcomes, "the end")
+    assert played.begun
+    assert not played.asked
+    (error,) = played.outcomes
+    assert isinstance(error, NoQuorum)
+    assert "a of a, b, c" in str(error)
+    assert error.retryable
+
+
+@virtual
+async def test_a_session_that_ended_is_replaced_for_what_it_never_did() -> None:
+    played = Played()
+    played.requester.do(SET, 5.0, played.outcomes.append)
+    await played.open(3)
+    _, question = await played.next()
+    played.answer(question, Failure(FailureCode.NO_SESSION, "ended"))
+    await played.open(4)
+    _, question = await played.next()
+    assert do_of(question).session == 4
+    # Sent twice, it may have been done in the session's time.
+    played.requester.on_lost("a")
+    _, question = await played.next()
+    played.answer(question, Failure(FailureCode.NO_SESSION, "ended"))
+    (error,) = played.outcomes
+    assert isinstance(error, Conflict)
+    assert error.facts["maybe_carried_out"]
+
+
+@virtual
+async def test_more_than_it_may_hold_is_refused() -> None:
+    played = Played()
+    for _ in range(5):
+        played.requester.ask(QuestionKind.READ, b"", 5.0, played.outcomes.append)
+    await until(lambda: played.outcomes, "a refusal")
+    assert isinstance(played.outcomes[0], Overloaded)
+    await played.requester.close()
+    assert len(played.outcomes) == 5
+
+
+@virtual
+async def test_anybody_who_holds_the_log_is_asked_for_what_he_holds() -> None:
+    played = Played()
+    played.requester.ask(QuestionKind.LOCAL_READ, b"", 5.0, played.outcomes.append)
+    assert (await played.next())[0] == "spare"
+
+
+@pytest.mark.parametrize(("is_starved", "pause_s"), [(False, 1.0), (True, 8.0)])
+@virtual
+async def test_a_starved_machine_repeats_a_question_later(is_starved, pause_s):
+    played, loop = Played(is_starved), asyncio.get_running_loop()
+    played.requester.ask(QuestionKind.READ, b"", 30.0, played.outcomes.append)
+    await played.next()
+    asked_at = loop.time()
+    await played.next()
+    assert loop.time() - asked_at == pytest.approx(pause_s, rel=0.1)
+    await played.requester.close()
+
+
+def test_a_handle_is_long_and_new_each_time() -> None:
+    drawn = {new_handle() for _ in range(100)}
+    assert len(drawn) == 100
+    assert {handle.bit_length() for handle in drawn} == {HANDLE_BITS}
+
+
+@virtual
+async def test_who_refuses_is_asked_again_after_a_pause() -> None:
+    played = Played()
+
+    async def refuse(errors: dict[str, Error]) -> int:
+        """How often a question is asked within a second; each who is asked answers after a moment."""
+        asked, ends_at = 0, asyncio.get_running_loop().time() + 1.0
+        played.requester.ask(QuestionKind.READ, b"", 1.0, played.outcomes.append)
+        while asyncio.get_running_loop().time() < ends_at:
+            await asyncio.sleep(0.0001)
+            while played.asked and asked < 1000:
+                node, question = played.asked.pop()
+                played.answer(question, errors[node])
+                asked += 1
+        return asked
+
+    full = Overloaded("no room")
+    assert await refuse({"a": NotLeader("no", leader="c"), "c": full}) < 30, "whoever is overloaded is left alone"
+    assert await refuse({"a": NotLeader("no", leader="c"), "c": NotLeader("no", leader="a")}) < 30, "each names another"
+
+
+@virtual
+async def test_a_waiting_watch_needs_no_timer_and_is_repeated_soon_after_a_lost_connection() -> None:
+    played, loop = Played(), asyncio.get_running_loop()
+    played.requester.ask(QuestionKind.WATCH, b"", 60.0, played.outcomes.append)
+    node, _ = await played.next()
+    await asyncio.sleep(1)
+    assert played.requester._timer is not None
+    assert played.requester._timer.when() > loop.time() + 50
+    played.requester.on_lost(node)
+    await until(lambda: played.asked, timeout_s=0.1)
+    await until(lambda: played.outcomes, timeout_s=59.1)

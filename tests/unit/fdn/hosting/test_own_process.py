@@ -1,0 +1,114 @@
+import subprocess
+import sys
+import types
+
+import pytest
+
+from fdn.hosting import own_process
+from fdn.hosting.own_process import SWITCH_INTERVAL_S
+
+# Large messages come in on a thread of libzmq: take and release memory on one, as it does, and count page faults.
+FAULTS = """
+import resource, sys, threading
+from fdn.hosting.own_process import settle_process
+if sys.argv[1] == "settled":
+    settle_process()
+def work():
+    for number in range(20):
+        if number == 10:
+            before = resource.getrusage(resource.RUSAGE_THREAD).ru_minflt
+        pieces = [b"x" * 1024 * 1024 for _ in range(8)]
+        del pieces
+    print(resource.getrusage(resource.RUSAGE_THREAD).ru_minflt - before, sys.getswitchinterval())
+thread = threading.Thread(target=work)
+thread.start()
+thread.join()
+"""
+
+
+def faults(how: str) -> tuple[int, float]:
+    run = subprocess.run([sys.executable, "-c", FAULTS, how], capture_output=True, text=True, check=True, timeout=60)
+    count, interval_s = run.stdout.split()
+    return int(count), float(interval_s)
+
+
+def test_threads_take_turns_sooner_and_memory_is_kept_for_the_next_large_message() -> None:
+    (usual, _), (settled, interval_s) = faults("usual"), faults("settled")
+    assert interval_s == pytest.approx(SWITCH_INTERVAL_S)
+    assert settled < 2048 < usual
+
+
+def test_as_many_files_may_be_open_as_the_system_allows() -> None:
+    code = """
+import resource
+from fdn.hosting.own_process import settle_process
+_, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+resource.setrlimit(resource.RLIMIT_NOFILE, (256, min(most, 4096)))
+settle_process()
+print(resource.getrlimit(resource.RLIMIT_NOFILE)[0] == min(most, 4096))
+"""
+    run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=60)
+    assert run.stdout == "True\n"
+
+
+def test_what_was_there_before_is_not_collected_again() -> None:
+    code = """
+import gc
+import fdn.node
+from fdn.hosting.own_process import settle_process
+before = len(gc.get_objects())
+settle_process()
+print(before, len(gc.get_objects()))
+"""
+    run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=60)
+    before, after = map(int, run.stdout.split())
+    assert after < before / 100
+
+
+def test_what_is_kept_is_given_back_by_all_threads() -> None:
+    code = """
+import threading, types
+from fdn import own_process
+def resident():
+    with open("/proc/self/statm") as file:
+        return int(file.read().split()[1]) * 4 // 1024
+def work():
+    pieces = [b"x" * 1024 * 1024 for _ in range(40)]
+    del pieces
+    full.set()
+    goes_on.wait()
+    bytes(100_000)
+    went_on.set()
+full, goes_on, went_on = threading.Event(), threading.Event(), threading.Event()
+own_process.settle_process()
+before = resident()
+threading.Thread(target=work).start()
+full.wait()
+kept = resident()
+own_process.time = types.SimpleNamespace(sleep=lambda _: (goes_on.set(), went_on.wait()))
+own_process.give_back()
+print(kept - before, resident() - before)
+"""
+    run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=60)
+    kept, left = map(int, run.stdout.split())
+    assert left < 8 < 32 < kept
+
+
+def test_a_process_that_is_never_calm_gives_back_all_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Done(Exception):
+        pass
+
+    def give_back() -> None:
+        raise Done
+
+    def is_calm() -> bool:
+        asked.append(None)
+        return False
+
+    asked: list[None] = []
+    monkeypatch.setattr(own_process, "time", types.SimpleNamespace(sleep=lambda _: None))
+    monkeypatch.setattr(own_process, "_is_calm", is_calm)
+    monkeypatch.setattr(own_process, "give_back", give_back)
+    with pytest.raises(Done):
+        own_process._give_back_now_and_then()
+    assert len(asked) == own_process._PATIENCE_S

@@ -1,0 +1,53 @@
+import asyncio
+from typing import Any
+
+import pytest
+
+from fdn.runtime.diagnostics import facts
+from fdn.topologies import swim
+from fdn.transports.memory import MemoryNetwork
+from tests.unit.fdn.harness import until, virtual
+from tests.unit.fdn.runtime.control.test_control_plane import (
+    GOSSIP,
+    LONG,
+    OFFERS,
+    Plane,
+    accuse,
+    pair,
+)
+from tests.unit.fdn.runtime.harness import Peer
+
+
+@pytest.mark.parametrize("endpoints", [{}, {"gossip": "memory://nowhere"}], ids=["no address", "a wrong one"])
+@pytest.mark.parametrize("status", [swim.Status.LEFT, swim.Status.DEAD])
+@virtual
+async def test_who_is_said_to_be_gone_hears_of_it_wherever_the_lie_puts_it(status: Any, endpoints: Any):
+    network = MemoryNetwork()
+    one, two = await pair(network)
+    await accuse(Peer(network, GOSSIP, name="liar"), one, two, incarnation=(7, 0), status=status, endpoints=endpoints)
+    await until(lambda: one.status(two) == status.value)
+    await until(lambda: one.sees(two) and one.last.offers.get(two.node) == OFFERS, timeout_s=1.0)
+    assert one.last.members[two.node].endpoints == two.identity.endpoints
+    await asyncio.sleep(10.0)
+    assert one.node not in {dead.node for dead in two.of(facts.MemberDead)}  # it had its answers all the time
+
+
+@virtual
+async def test_a_long_record_goes_in_pieces():
+    one, two = await pair(MemoryNetwork())
+    one.control.offer(LONG, draining=False)
+    await until(lambda: two.last.offers[one.node] == LONG)
+    assert one.control.stats().bulk.sent.delivered == 1
+    assert two.control.stats().bulk.received.delivered == 1
+    assert two.control.stats().malformed == 0
+
+
+@virtual
+async def test_who_does_not_speak_bulk_is_sent_everything_whole():
+    network = MemoryNetwork()
+    one, two = Plane(network, "one").start(), Plane(network, "two", speaks=()).start()
+    await two.control.join([one.endpoint])
+    await until(lambda: one.sees(two) and two.sees(one))
+    one.control.offer(LONG, draining=False)
+    await until(lambda: two.last.offers[one.node] == LONG)
+    assert one.control.stats().bulk.sent.pieces == 0

@@ -1,0 +1,62 @@
+import logging
+
+import pytest
+
+import fdn
+from fdn.runtime.diagnostics.redaction import redacted, redacted_source
+from fdn.testing import Cluster, virtual
+from tests.unit.fdn.services.traces.shop import ON, ask
+
+
+@pytest.mark.parametrize(
+    ("template", "secret"),
+    [
+        ("no db://me:%s@host/shop", "p@ss"),
+        ("shortened db://me:%s", "hun..."),
+        ("GET /?access_token=%s&page=2", "1234-abc"),
+        ("DB_PASSWORD=%s user=me", "1234"),
+        ('{"apiKey": "%s", "n": 1}', r"two \" words"),
+        ("Login(password='%s')", "two words"),
+        ("Authorization: %s\nHost: a", "Basic aHVudGVy"),
+        ("got %s twice", "eyJhbGciOiJIUzI1NiJ9.e30.abc"),
+    ],
+)
+def test_only_the_credential_is_replaced(template, secret):
+    assert redacted(template % secret) == template % "[redacted]"
+
+
+def test_harmless_text_stays():
+    for text in ("KeyError: 'rum'", "tcp://127.0.0.1:7400: refused", "lock a, token=17", "wrong password for me"):
+        assert redacted(text) == text
+    assert redacted_source("login(token=token, pwd='x')") == "login(token=token, pwd='[redacted]')"
+
+
+@pytest.mark.parametrize(
+    "line",
+    ['connect("host=db password=%s user=bob")', "run('pwd=%s', token=token)  # secret: %s", 'open("a?token=%s'],
+)
+def test_a_string_or_comment_in_a_source_line_is_redacted_like_a_log_line(line):
+    assert redacted_source(line.replace("%s", "hunter2")) == line.replace("%s", "[redacted]")
+
+
+@virtual
+async def test_logs_errors_and_traces_hold_no_credential():
+    app = fdn.App()
+
+    @app.service("connect")
+    def connect() -> None:
+        logging.getLogger("shop").warning("password=%s", "hunter2")
+        raise OSError("db://me:hunter2@host")
+
+    async with Cluster(**ON) as cluster:
+        node = await cluster.start("", app)
+        with fdn.trace() as span, pytest.raises(fdn.RemoteError) as raised:
+            await node.call("connect")
+        assert "hunter2" not in raised.value.remote_traceback
+        node._journal.write("config", "db", "changed", cause="dsn is db://me:hunter2@host")
+        node.metrics.gauge("pool", labels=["dsn"]).labels("db://me:hunter2@host").set(1)
+        await cluster.advance(1)
+        for request in ("debug.logs", "trace.errors", "trace.ls", "trace.get", "journal.read", "metrics.query"):
+            answer = str(await ask(node, request, trace_id=span.trace_id))
+            assert "[redacted]" in answer
+            assert "hunter2" not in answer

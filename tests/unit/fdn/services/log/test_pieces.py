@@ -1,0 +1,27 @@
+import asyncio
+
+from fdn.services.log.pieces import PieceJoiner, pieces_of
+from fdn.settings.messages import DataSettings
+from fdn.testing import Cluster, virtual
+from tests.unit.fdn.services.streams.consumers.orders import ask
+
+
+def test_a_message_with_a_lost_piece_is_dropped_and_never_mixed_with_another():
+    joiner = PieceJoiner()
+    a, b = list(pieces_of(1, b"a" * 70_000)), list(pieces_of(2, b"b" * 70_000))
+    assert not any(joiner.add("n1", piece) for piece in (a[0], a[2], a[0], b[1], b[2], a[0]))
+    assert [joiner.add("n1", piece) for piece in b] == [None, None, b"b" * 70_000]
+
+
+@virtual
+async def test_batches_above_the_body_limit_are_replicated_and_read_in_pages_that_fit():
+    async with Cluster(2, data=DataSettings(body_bytes_max=100_000)) as cluster:
+        await cluster[0].streams.create("orders", "orders.>")
+        await asyncio.gather(*(node.publish("orders.new", bytes(60_000)) for node in [*cluster.nodes] * 3))
+        for node in cluster.nodes:
+            assert [event.sequence async for event in node.replay()] == [1, 2, 3, 4, 5, 6]
+        known = {"pattern": ">", "group": "billing"}
+        known["id"] = await ask(node, "join", **known)
+        pulled = await ask(node, "pull", **known, consumer="a", number=1, count=6, holding=[])
+        for answer in (pulled, await ask(node, "read", pattern=">")):
+            assert 60_000 < len(answer["events"]) < 100_000

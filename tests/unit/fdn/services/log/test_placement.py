@@ -1,0 +1,27 @@
+import collections
+
+import pytest
+
+from fdn.services.log.placement import CopyHealth, ranked, wanted_copies
+from fdn.services.log.records import StreamPolicy, StreamRow
+
+
+@pytest.mark.parametrize(
+    ("count", "copies", "fit", "lost", "wanted"),
+    [
+        (3, "abc", "abd", "", "abc"),
+        (3, "abc", "abd", "c", "abd"),
+        (3, "abc", "ab", "c", "abc"),
+        (0, "a", "ab", "", "ab"),
+        (2, "abc", "ac", "", "ac"),
+        (1, "abc", "abc", "", "a"),
+    ],
+)
+def test_only_a_lost_copy_is_replaced_and_the_leader_stays(count, copies, fit, lost, wanted):
+    row = StreamRow("s", policy=StreamPolicy(copies=count), leader="a", copies=tuple(copies))
+    assert set(wanted_copies(row, CopyHealth(fit=frozenset(fit), lost=frozenset(lost)))) == set(wanted)
+
+
+def test_streams_spread_evenly():
+    firsts = collections.Counter(ranked(f"s{number}", "abc")[0] for number in range(300))
+    assert all(75 < firsts[copy] < 125 for copy in "abc")

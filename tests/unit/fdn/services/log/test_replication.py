@@ -1,0 +1,39 @@
+"""Single steps of the protocol. The scenario `streams` of the simulator tests whole histories."""
+
+from unittest.mock import Mock
+
+from fdn.services.log.messages import Replicate, Replicated, SealedLog, SealLog
+from fdn.services.log.placement import CopyHealth
+from fdn.services.log.records import EventBatch, StreamRow
+from fdn.services.log.replication import StreamCopy
+
+ROW = StreamRow("s", "u", 1, epoch=3, copies=("a", "b", "c"))
+
+
+def test_a_copy_reports_its_seal_after_the_sync_and_refuses_the_former_leader():
+    copy = StreamCopy(host := Mock(), "a", 7, ROW, {0: 0, 3: 5}, 0)
+    copy.on_row(sealed := ROW.changed(epoch=4))
+    copy.on_message(SealLog("s", "u", 4, "b", sealed), 0.0)
+    copy.on_message(Replicate("s", "u", 3, "c", 1, (3, 5), 5, [EventBatch(6, 3)]), 0.0)
+    assert (copy.last, host.send.called) == (5, False)
+    copy.on_synced()
+    host.send.assert_called_once_with("b", SealedLog("s", "u", 4, "a", (3, 5), 7))
+
+
+def test_the_newest_epoch_beats_a_longer_log_of_an_older_epoch():
+    copy = StreamCopy(host := Mock(), "a", 7, ROW, {0: 0}, 0)
+    copy.on_message(SealedLog("s", "u", 3, "b", (1, 9), 8), 0.0)
+    copy.on_message(SealedLog("s", "u", 3, "c", (2, 4), 9), 0.0)
+    host.propose.assert_called_once_with(ROW.changed(leader="c", boot=9, sealed=4))
+
+
+def test_batches_of_an_earlier_epoch_commit_only_with_one_of_this_epoch():
+    copy = StreamCopy(Mock(), "a", 7, ROW, {0: 0, 1: 5}, 0)
+    copy.on_row(ROW.changed(leader="a", boot=7, sealed=5))
+    copy.append(EventBatch(6, 3), 0.0)
+    copy.on_synced()
+    copy.on_synced()
+    copy.tend(CopyHealth(up=frozenset("ab")), 0.0)
+    for round, ends, commit in ((1, {1: 5}, 0), (2, {3: 6}, 6)):
+        copy.on_message(Replicated("s", "u", 3, "b", round, 2, ends), 0.0)
+        assert copy.commit == commit

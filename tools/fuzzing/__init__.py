@@ -1,0 +1,1 @@
+"""`python3 -m tools fuzz`: a hostile peer against real nodes."""

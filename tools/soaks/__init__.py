@@ -1,0 +1,1 @@
+"""`python3 -m tools soak`: real nodes under faults, each soak with its verdict."""

@@ -1,0 +1,73 @@
+"""`soak cuts`: real nodes whose connections are cut, and how long after the cut they all see each other again.
+
+Each node is a process, with a proxy between them that lets nothing pass and tells nobody (as a pulled cable), or closes
+connections and refuses new ones (as a firewall).
+"""
+
+import argparse
+import json
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+from fdn.hosting.processes.views import is_whole
+from fdn.testing import ProcessCluster, eventually
+
+__all__ = ("cut", "run")
+
+_LASTS_S: Final = (5.0, 20.0)
+_GIVES_UP_S: Final = 60.0
+
+
+def run(arguments: Sequence[str]) -> int:
+    """Cut and mend, and print how long it took; 1 if it took longer than promised."""
+    parser = argparse.ArgumentParser(prog="python3 -m tools soak cuts", description=__doc__)
+    parser.add_argument("--nodes", type=int, default=6, metavar="N", help="how many (6)")
+    parser.add_argument("--topology", default="full-mesh", metavar="NAME", help="of the cluster (full-mesh)")
+    parser.add_argument("--json", action="store_true", help="for programs")
+    options = parser.parse_args(arguments)
+    with ProcessCluster(faults=True, environment={"FDN_TOPOLOGY": options.topology}) as cluster:
+        result = cut(cluster, options.nodes, _LASTS_S) | {"topology": options.topology}
+    print(json.dumps(result, indent=2) if options.json else "\n".join(table(result)))
+    return 0 if result["recovered_in_time"] else 1
+
+
+def cut(cluster: ProcessCluster, count: int, lasts_s: Sequence[float]) -> dict[str, Any]:
+    """Part the nodes in every way, for so many seconds each."""
+    nodes = cluster(count)
+    names = [node.name for node in nodes]
+    wanted = [node.id for node in nodes]
+    rows: list[dict[str, Any]] = []
+    for split, side in (("1|n-1", names[-1:]), ("halves", names[: count // 2])):
+        for reset in (False, True):
+            for seconds in lasts_s:
+                cluster.cut(side, reset=reset)
+                time.sleep(seconds)
+                cluster.heal()
+                mended_at = time.monotonic()
+                for node in nodes:
+                    eventually(
+                        f"{node.name} sees all",
+                        lambda node=node: is_whole(list(node.members().values()), wanted),  # type: ignore[misc]
+                        _GIVES_UP_S,
+                    )
+                took_s = time.monotonic() - mended_at
+                rows.append({"split": split, "reset": reset, "lasts_s": seconds, "recovery_s": round(took_s, 3)})
+    slowest_s = max(row["recovery_s"] for row in rows)
+    return {
+        "nodes": count,
+        "simulated": False,
+        "rows": rows,
+        "recovery_s_max": slowest_s,
+        "promised_s": 10.0,
+        "recovered_in_time": slowest_s <= 10.0,
+    }
+
+
+def table(result: Mapping[str, Any]) -> list[str]:
+    """The result in lines, for people."""
+    lines = [f"{result['nodes']} real nodes, {result['topology']}, seconds until all see all again:"]
+    for row in result["rows"]:
+        how = "refused" if row["reset"] else "silent"
+        lines.append(f"  {row['split']:<8}{how:<9}for {row['lasts_s']:>4g} s{row['recovery_s']:>8.2f}")
+    return [*lines, f"  longest: {result['recovery_s_max']:.2f} s; promised: {result['promised_s']:g} s"]

@@ -1,0 +1,206 @@
+"""The run with real processes: three nodes that hold the state, three workers, and a fault proxy between them."""
+
+import asyncio
+import collections
+import contextlib
+import os
+import random
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, Final
+
+import psutil
+
+import fdn
+import fdn.sync
+from fdn.cli.connection import ask
+from fdn.services.partitions.requests import ListPartitions
+from fdn.testing import NodeProcess, ProcessCluster, eventually
+from tools.soaks.everything.app import SLOW
+from tools.soaks.everything.report import ENVIRONMENT, LapRecord, disk_mb, summarize
+from tools.soaks.everything.traffic import TIMEOUT_S, ClientTraffic
+
+__all__ = ("run_real",)
+
+_HARM_S: Final = 12.0  # longer than the detection of a death
+_SLOW_S: Final = 45.0
+_CALM_S: Final = 10.0
+_MEND_S: Final = 180.0
+_SMALL_DISK: Final = "size=256m"
+_SETTINGS: Final = """
+cluster = "test"
+[alerts]
+notify = "always"
+"""
+
+
+class _ClusterFaults:
+    """The faults. The first node of each kind is never restarted, so that a leak in it shows."""
+
+    def __init__(self, cluster: ProcessCluster, rng: random.Random, small_disk: Path | None) -> None:
+        self._cluster, self._rng, self._small_disk = cluster, rng, small_disk
+        self.stores = cluster.start(3, "--expect", "3", names=("state1", "state2", "state3"))
+        self.workers = cluster.start(
+            3, "--config", "worker.toml", app="tools.soaks.everything.app:app", names=("worker1", "worker2", "worker3")
+        )
+
+    def lap(self) -> Iterator[tuple[str, Callable[[], None]]]:
+        """Yield the kind and the action of each fault."""
+        for role, nodes in (("state", self.stores), ("worker", self.workers)):
+            yield f"kill_{role}", lambda nodes=nodes: self._kill(self._rng.choice(nodes[1:]))  # type: ignore[misc]
+            yield f"freeze_{role}", lambda nodes=nodes: self._freeze(self._rng.choice(nodes))  # type: ignore[misc]
+        yield "cut", self._cut
+        if self._small_disk is not None:
+            yield "full_disk", self._fill_disk
+        yield "slow_worker", self._slow
+        yield "backup", self._back_up
+        yield "rolling_restart", self._roll
+
+    def mend(self) -> None:
+        """Wait until all nodes see each other, and all copies have caught up."""
+        self._cluster.settle(_MEND_S)
+        with self.stores[0].client() as client:
+            eventually("all copies have caught up", lambda: not _lacks_copies(client), _MEND_S)
+
+    def command(self, *words: str) -> str:
+        """Run an `fdn` command at the first node, and return its output."""
+        done = self._cluster.command(*words, "--join", self.stores[0].endpoint, timeout_s=_MEND_S)
+        if done.returncode:
+            raise AssertionError(f"fdn {' '.join(words)} has failed: {done.stderr}")
+        return done.stdout
+
+    def _kill(self, node: NodeProcess) -> None:
+        node.kill()
+        time.sleep(self._rng.uniform(0, _HARM_S))
+        node.start()
+
+    def _freeze(self, node: NodeProcess) -> None:
+        node.pause()
+        time.sleep(_HARM_S)
+        node.resume()
+
+    def _cut(self) -> None:
+        self._cluster.cut([self._rng.choice(self._cluster.nodes)])
+        time.sleep(_HARM_S)
+        self._cluster.heal()
+
+    def _fill_disk(self) -> None:
+        assert self._small_disk is not None
+        with contextlib.suppress(OSError), (ballast := self._small_disk / "ballast").open("wb", 0) as file:
+            while True:
+                file.write(bytes(2**20))
+        time.sleep(_HARM_S)
+        ballast.unlink()
+        if not self.stores[2].runs:  # as its supervisor would
+            self.stores[2].start()
+
+    def _slow(self) -> None:
+        (switch := Path(self._rng.choice(self.workers).name + SLOW)).touch()
+        time.sleep(_SLOW_S)
+        switch.unlink()
+
+    def _back_up(self) -> None:
+        try:
+            self.command("backup", "soak.backup")
+            if (done := self._cluster.command("backup", "verify", "soak.backup")).returncode:
+                raise AssertionError(f"the backup is damaged: {done.stderr}")
+        finally:
+            Path("soak.backup").unlink(missing_ok=True)
+
+    def _roll(self) -> None:
+        for node in (*self.stores[1:], *self.workers[1:]):
+            node.restart()
+            self.mend()
+
+
+def run_real(minutes: float, scale: float, warm_up_h: float, seed: int) -> dict[str, Any]:
+    """Cause faults for whole laps until `minutes` have passed. The working directory gets logs, records and data."""
+    Path("fdn.toml").write_text(_SETTINGS)
+    Path("worker.toml").write_text(f"stateless = true{_SETTINGS}")
+    record, caused, errors = LapRecord(), collections.Counter[str](), list[str]()
+    with (
+        _small_disk(Path("state3.data")) as small_disk,
+        ProcessCluster(Path.cwd(), faults=True, environment=ENVIRONMENT) as cluster,
+    ):
+        faults = _ClusterFaults(cluster, random.Random(seed), small_disk)
+        with _sending(cluster, scale) as traffic:
+            began = time.monotonic()
+            while time.monotonic() - began < 60 * minutes:
+                for kind, cause in faults.lap():
+                    at = f"{time.monotonic() - began:.0f} s"
+                    print(
+                        f"soak: {at}, {traffic.tried.total()} operations, {traffic.failed.total()} failed; {kind}",
+                        file=sys.stderr,
+                    )
+                    try:
+                        cause()
+                        faults.mend()
+                    except AssertionError as error:
+                        errors.append(f"{at}, {kind}: {error}")
+                        print(f"soak: {errors[-1]}", file=sys.stderr)
+                    caused[kind] += 1
+                    time.sleep(_CALM_S)
+                    _sample(record, faults.stores[0], faults.workers[0])
+                with faults.stores[0].client() as client:
+                    record.note_actions(client.healing.history(limit=300))
+                record.end_lap((time.monotonic() - began) / 3600, traffic)
+                print(f"soak: {record.laps[-1]}", file=sys.stderr)
+        time.sleep(_CALM_S)  # for the handlers of the last events
+    found = {"faults": dict(caused), "errors": errors}
+    return summarize(traffic, scale, record, warm_up_h) | found
+
+
+def _lacks_copies(client: fdn.sync.Client) -> bool:
+    logs: list[Any] = [*ask(client, ListPartitions()), *client.streams.list()]
+    return any(it.problem or len(it.holders) < 3 or max(it.behind.values(), default=0) > 100 for it in logs)
+
+
+def _sample(record: LapRecord, store: NodeProcess, worker: NodeProcess) -> None:
+    of_store, of_worker = psutil.Process(store.pid), psutil.Process(worker.pid)
+    record.sample(
+        state_memory_mb=of_store.memory_info().rss / 1e6,
+        worker_memory_mb=of_worker.memory_info().rss / 1e6,
+        state_descriptors=of_store.num_fds(),
+        worker_descriptors=of_worker.num_fds(),
+        disk_mb=disk_mb(Path(f"{store.name}.data")),
+    )
+
+
+@contextlib.contextmanager
+def _small_disk(folder: Path) -> Iterator[Path | None]:
+    """Mount a small file system that the soak can fill. Only root may."""
+    folder.mkdir()
+    if (
+        os.geteuid()
+        or subprocess.run(["mount", "-t", "tmpfs", "-o", _SMALL_DISK, "fdn-soak", folder], check=False).returncode
+    ):
+        print("soak: no disk fills, because mounting a small file system needs root", file=sys.stderr)
+        yield None
+        return
+    try:
+        yield folder
+    finally:
+        subprocess.run(["umount", "--lazy", folder], check=True)
+
+
+@contextlib.contextmanager
+def _sending(cluster: ProcessCluster, scale: float) -> Iterator[ClientTraffic]:
+    """Run the client on a thread, because the main thread starts and ends the processes."""
+    seeds = [node.endpoint for node in reversed(cluster.nodes)]
+    client = fdn.Client(*seeds, cluster=cluster.name, timeout=TIMEOUT_S, key_file="")
+    loop, stop, traffic = asyncio.new_event_loop(), asyncio.Event(), ClientTraffic(client, scale)
+
+    async def send() -> None:
+        async with client:
+            await traffic.run(stop)
+
+    threading.Thread(target=loop.run_forever, name="traffic", daemon=True).start()
+    sending = asyncio.run_coroutine_threadsafe(send(), loop)
+    yield traffic
+    loop.call_soon_threadsafe(stop.set)
+    sending.result()
+    loop.call_soon_threadsafe(loop.stop)

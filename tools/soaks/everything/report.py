@@ -1,0 +1,108 @@
+"""The samples of a long run, and its verdict."""
+
+import collections
+import contextlib
+import statistics
+from pathlib import Path
+from typing import Any, Final
+
+from fdn.services.healing.requests import HealingHistory
+from tools.soaks.everything.slopes import slope_of
+from tools.soaks.everything.traffic import RATES, ClientTraffic, judge
+
+__all__ = ("ENVIRONMENT", "LapRecord", "disk_mb", "has_failed", "summarize")
+
+# Rings and logs are smaller than by default, so that they fill during the warm-up and later growth is a leak.
+ENVIRONMENT: Final = {
+    "FDN_CONSENSUS__LOG_ENTRIES": "500",
+    "FDN_PARTITIONS__LOG_BYTES": "128KiB",
+    "FDN_JOURNAL__ENTRIES_PER_KIND": "20",
+    "FDN_TRACES__SPANS_MAX": "2048",
+    "FDN_TRACES__KEPT_BYTES_MAX": "256KiB",
+    "FDN_DEBUG__LOG_LINES_MAX": "100",
+    "FDN_CONFIG__RELEASES_MAX": "20",
+    "FDN_ALERTS__HISTORY_MAX": "20",
+    "FDN_HEALING__ENABLE": "all",
+    "FDN_HEALING__WINDOW_S": "10m",
+    "FDN_HEALING__HISTORY_MAX": "4",
+    "FDN_METRICS__HISTORY_S": "30m",
+}
+_AVAILABILITY_MIN: Final = 0.999
+
+
+class LapRecord:
+    """The resources in each lap of faults.
+
+    Attributes:
+        laps: For each lap, the hour of its end, the median of each resource, and the first attempts' 99th percentile.
+    """
+
+    def __init__(self) -> None:
+        self.laps: list[dict[str, float]] = []
+        self._samples: list[dict[str, float]] = []
+        self._actions: dict[int, str] = {}
+
+    @property
+    def remedies(self) -> dict[str, int]:
+        """The number of the healer's actions, by remedy and outcome."""
+        return dict(collections.Counter(self._actions.values()))
+
+    def note_actions(self, history: HealingHistory) -> None:
+        """Keep the actions of a history, which holds only the newest ones."""
+        self._actions |= {it.number: f"{it.remedy}: {it.outcome}" for it in history.actions if it.enabled}
+
+    def sample(self, **resources: float) -> None:
+        """Keep one reading of the resources."""
+        self._samples.append(resources)
+
+    def end_lap(self, hour: float, traffic: ClientTraffic) -> None:
+        """Fold the lap's readings and latencies into one row."""
+        latencies, traffic.latencies = sorted(traffic.latencies), []
+        row = {name: statistics.median(it[name] for it in self._samples) for name in self._samples[0]}
+        row |= {"hour": hour, "p99_ms": 1000 * latencies[len(latencies) * 99 // 100]}
+        self.laps.append({name: round(value, 3) for name, value in row.items()})
+        self._samples.clear()
+
+
+def disk_mb(folder: Path) -> float:
+    """Return the size of all files below a folder."""
+    total = 0
+    for path in folder.rglob("*"):
+        with contextlib.suppress(FileNotFoundError):
+            total += path.stat().st_size
+    return total / 1e6
+
+
+def summarize(traffic: ClientTraffic, scale: float, record: LapRecord, warm_up_h: float) -> dict[str, Any]:
+    """Judge the files in the working directory, and fit the slopes of the laps that ended after the warm-up."""
+    tried, warm = traffic.tried.total(), [lap for lap in record.laps if lap["hour"] > warm_up_h]
+    hours = [lap["hour"] for lap in warm]
+    slopes = {name: slope_of(hours, [lap[name] for lap in warm]) for name in record.laps[0] if name != "hour"}
+    logs = "".join(file.read_text(errors="replace") for file in Path().glob("*.log"))
+    return {
+        "hours": record.laps[-1]["hour"],
+        "operations_per_s": round(scale * sum(RATES.values()), 2),
+        "operations": dict(traffic.tried),
+        **judge(_lines("promised"), _lines("effects")),
+        "availability": round(1 - traffic.failed.total() / tried, 5),
+        "within_1_s": round(1 - traffic.slow / tried, 5),
+        "failed": dict(traffic.failed),
+        "alerts_fired": logs.count("FIRING "),
+        "alerts_resolved": logs.count("RESOLVED "),
+        "healing": record.remedies,
+        "warm_up_h": round(warm_up_h, 2),
+        "slopes": slopes,
+        "growing": [name for name, slope in slopes.items() if slope and slope["low"] > 0],
+        "laps": record.laps,
+    }
+
+
+def has_failed(result: dict[str, Any]) -> bool:
+    """Return whether the run has missed a target."""
+    is_available = result["availability"] >= _AVAILABILITY_MIN
+    return bool(result["lost"] or result["doubled"] or result["growing"] or result["errors"] or not is_available)
+
+
+def _lines(name: str) -> list[str]:
+    file = Path(f"{name}.txt")
+    return file.read_text().splitlines() if file.exists() else []

@@ -1,0 +1,229 @@
+"""The cluster of `soak healing`: four nodes under `fdn run --supervise` with a fault proxy, and one client's load."""
+
+import asyncio
+import contextlib
+import os
+import signal
+import subprocess
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
+from pathlib import Path
+from typing import Any, Final, NamedTuple, TypeVar
+
+import fdn
+from fdn.hosting.processes import leash
+from fdn.testing.fault_proxy import FaultProxy
+from fdn.transports.channel import Channel
+from fdn.transports.endpoint import Endpoint
+from tools.soaks.healing_app import SLOW_S
+
+__all__ = ("MARKER", "NAMES", "ClientRequest", "SupervisedCluster", "insist", "until")
+
+NAMES: Final = ("n1", "n2", "n3", "n4")
+MARKER: Final = b"an order that is stored"
+_CALL_EVERY_S: Final = 0.05
+_CALLS_PER_EVENT: Final = 20
+_TIMEOUT_S: Final = 2.0
+_START_S: Final = 120.0
+_POLL_S: Final = 1.0
+_INSIST_S: Final = 60.0
+_T = TypeVar("_T")
+# Apart from these, the healer has its defaults. An hour's budget would not last for 40 faults.
+_SETTINGS: Final = """\
+preset = "lan"
+[consensus]
+voters_target = 3
+[healing]
+actions_max = 200
+window_s = 60
+eject_s = 25
+[streams.orders]
+subjects = ["orders.>"]
+copies = 3
+"""
+
+
+class ClientRequest(NamedTuple):
+    """One call or stored event: its start, its duration, and whether it succeeded within 2 s."""
+
+    at: float
+    took_s: float
+    is_ok: bool
+
+    @property
+    def is_good(self) -> bool:
+        """Whether it succeeded faster than the slow instance answers."""
+        return self.is_ok and self.took_s < SLOW_S
+
+
+async def until(probe: Callable[[], Awaitable[object]], limit_s: float) -> bool:
+    """Return whether `probe` became true within `limit_s`. An `fdn.Error` counts as false."""
+    ends_at = time.monotonic() + limit_s
+    while time.monotonic() < ends_at:
+        with contextlib.suppress(fdn.Error):
+            if await probe():
+                return True
+        await asyncio.sleep(_POLL_S)
+    return False
+
+
+async def insist(step: Callable[[], Awaitable[_T]]) -> _T:
+    """Repeat a step of the soak itself through an election or a lost connection. Raises the last `fdn.Error`."""
+    ends_at = time.monotonic() + _INSIST_S
+    while time.monotonic() < ends_at:
+        with contextlib.suppress(fdn.Error):
+            return await step()
+        await asyncio.sleep(_POLL_S)
+    return await step()
+
+
+class SupervisedCluster:
+    """The processes, the proxy and the load. Only a cluster with a proxy can be cut.
+
+    Attributes:
+        requests: The client's finished requests.
+        victim: The node that the observer must not connect to.
+    """
+
+    def __init__(self, folder: Path, proxy: FaultProxy | None) -> None:
+        self.folder = folder
+        self.requests: list[ClientRequest] = []
+        self.victim = ""
+        self._proxy = proxy
+        self._parents: dict[str, subprocess.Popen[bytes]] = {}
+        self._observers: dict[str, fdn.Client] = {}
+        bound = {name: {it.value: str(self._bind(name).for_channel(it)) for it in Channel} for name in NAMES}
+        self._advertised = {name: proxy.listen(name, it) if proxy else it for name, it in bound.items()}
+        (folder / "fdn.toml").write_text(_SETTINGS)
+
+    @contextlib.asynccontextmanager
+    async def running(self, starting: asyncio.Lock) -> AsyncIterator[None]:
+        """Start the nodes and the load, and end all of them afterwards. Clusters take turns at `starting`."""
+        async with contextlib.AsyncExitStack() as stack:
+            stack.push_async_callback(self._close)
+            async with starting:
+                for name in NAMES:
+                    (self.folder / f"{name}.toml").write_text("[config.shop]\n")
+                    self.start(name)
+                    if name == NAMES[0] and not await until(self.members, _START_S):
+                        raise RuntimeError(f"{name} did not start")
+                if not await until(self.is_whole, _START_S):
+                    raise RuntimeError("the cluster did not form")
+            client = await stack.enter_async_context(fdn.Client(*map(self._endpoint, NAMES), cluster="soak"))
+            load = asyncio.create_task(self._load(client))
+            try:
+                yield
+            finally:
+                load.cancel()
+                await asyncio.wait([load])
+
+    # -- faults
+
+    def start(self, name: str) -> None:
+        """Start a node's supervisor. The first node has no seed, as is usual."""
+        seeds = [self._endpoint(it) for it in NAMES if it != name and name != NAMES[0]]
+        advertise = ",".join(f"{channel}={where}" for channel, where in self._advertised[name].items())
+        environment = {key: value for key, value in os.environ.items() if not key.startswith("FDN_")}
+        environment |= {"SOAK_NODE": name, "PYTHONPATH": str(Path(__file__).parents[2])}
+        environment |= {"FDN_CONFIG__VALUES_FILE": f"{name}.toml", "XDG_CONFIG_HOME": str(self.folder)}
+        command = leash.command(
+            *("fdn.cli", "run", "--supervise", "tools.soaks.healing_app:app", "--name", name, "--cluster", "soak"),
+            *("--bind", str(self._bind(name)), "--advertise", advertise, "--data-dir", f"{name}.data"),
+            *([f"--join={it}" for it in seeds] or ["--alone"]),
+        )
+        with (self.folder / f"{name}.log").open("ab") as log:
+            self._parents[name] = subprocess.Popen(
+                command, cwd=self.folder, env=environment, stdout=log, stderr=log, start_new_session=True
+            )
+
+    def kill(self, name: str) -> None:
+        """Kill a node together with its supervisor, as the loss of its machine does."""
+        parent = self._parents.pop(name)
+        parent.kill()
+        parent.wait()
+
+    def signal_parent(self, name: str, number: signal.Signals) -> None:
+        """Send a signal to a node's supervisor."""
+        self._parents[name].send_signal(number)
+
+    def cut(self, name: str, *, is_cut: bool) -> None:
+        """Cut a node off from the other nodes and from clients, silently, or end that."""
+        assert self._proxy is not None
+        for other in ("", *(it for it in NAMES if it != name)):
+            self._proxy.change(name, other, cut=is_cut)
+            self._proxy.change(other, name, cut=is_cut)
+
+    # -- observations
+
+    async def observer(self) -> fdn.Client:
+        """Return a client of a node that is not the victim."""
+        name = next(it for it in NAMES if it != self.victim)
+        if name not in self._observers:
+            client = fdn.Client(self._endpoint(name), cluster="soak", timeout=5.0, reconnect=False)
+            await client.connect()
+            self._observers[name] = client
+        return self._observers[name]
+
+    async def ask(self, request: str, payload: Any = None) -> Any:
+        """Send a system request through the observer. After a failure, the next request connects anew."""
+        try:
+            return await (await self.observer()).call(request, payload, channel="coordination")
+        except (fdn.Unreachable, fdn.DeadlineExceeded):
+            await self.drop_observers()
+            raise
+
+    async def drop_observers(self) -> None:
+        """Close the observers' connections."""
+        while self._observers:
+            await self._observers.popitem()[1].close()
+
+    async def members(self) -> dict[str, dict[str, Any]]:
+        """Return the members by name."""
+        return {it["name"]: it for it in await self.ask("fdn.node.members")}
+
+    async def holders(self) -> list[str]:
+        """Return the names of the nodes with a copy of the stream, or nothing while the stream has a problem."""
+        info = await (await self.observer()).streams.info("orders")
+        return [] if info.problem else sorted(info.holders)
+
+    async def is_whole(self, lost: Collection[str] = ()) -> bool:
+        """Return whether all nodes but `lost` serve, three of them vote, and three of them hold the stream."""
+        members = await self.members()
+        serving = {it["node"]: name for name, it in members.items() if it["reachable"] and it["state"] == "serving"}
+        serving = {node: name for node, name in serving.items() if name not in lost}
+        voters = next(
+            (ids for node in serving if (ids := (members[serving[node]]["standing"] or {}).get("voters"))), ()
+        )
+        if len(serving) != len(NAMES) - len(lost) or len(serving.keys() & voters) != 3:
+            return False
+        return len(set(serving.values()).intersection(await self.holders())) == 3
+
+    async def _load(self, client: fdn.Client) -> None:
+        """Send requests at a fixed rate, whatever the answers do. No request is retried here."""
+
+        async def send(number: int) -> None:
+            at, is_ok = time.monotonic(), False
+            with contextlib.suppress(fdn.Error, TimeoutError):
+                async with asyncio.timeout(_TIMEOUT_S):
+                    if number % _CALLS_PER_EVENT:
+                        await client.call("work", timeout=_TIMEOUT_S)
+                    else:
+                        await client.publish("orders.new", MARKER)
+                is_ok = True
+            self.requests.append(ClientRequest(at, time.monotonic() - at, is_ok))
+
+        async with asyncio.TaskGroup() as group:
+            for number in range(2**62):
+                group.create_task(send(number))
+                await asyncio.sleep(_CALL_EVERY_S)
+
+    async def _close(self) -> None:
+        await self.drop_observers()
+        for name in list(self._parents):
+            self.kill(name)
+
+    def _bind(self, name: str) -> Endpoint:
+        return Endpoint("ipc", str(self.folder / f"socket-{name}"))
+
+    def _endpoint(self, name: str) -> str:
+        return self._advertised[name]["coordination"]

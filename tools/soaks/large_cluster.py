@@ -1,0 +1,255 @@
+"""`soak cluster`: starts all nodes at once, measures them idle, and kills a quarter at once.
+
+`formed_s` runs from the start until every node sees every node as alive and reachable, with its record. `agreed_s` runs
+from the kill until every survivor sees exactly the survivors. `idle_cpu` is the mean percent of a core for one member.
+`false_deaths` counts each member's verdicts on living nodes. One such verdict, or a missed time limit, fails the soak.
+"""
+
+import argparse
+import asyncio
+import contextlib
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+import urllib.request
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import psutil
+
+import fdn
+from fdn.errors import Error
+from fdn.values.durations import to_seconds
+from tools.soaks.large_cluster_nodes import Crowd
+
+__all__ = ("run",)
+
+_POLL_S: Final = 0.25
+_PROCESS_BYTES: Final = 32e6  # not shared with other processes
+_NODE_BYTES: Final = 4e6  # of each further node in a process
+_STORING: Final = 5  # nodes with a data directory, for --features
+_TASKS: Final = 50
+_EVENTS: Final = 50
+_FEATURE_S: Final = 60.0
+_FIGURES: Final = (
+    *("start_cpu_s", "formed_s", "formed_cpu_s", "false_suspicions", "false_deaths"),
+    *("idle_cpu", "idle_rss_mb", "idle_pss_mb", "agreed_s"),
+)
+
+
+class _Host:
+    """One process with the nodes `numbers`."""
+
+    def __init__(self, folder: Path, numbers: range, seed: str, options: argparse.Namespace) -> None:
+        self.numbers = numbers
+        self._report = folder / f"n{numbers[0]}.jsonl"
+        self.log = self._report.with_suffix(".log")
+        nodes = [_settings(folder, number, seed, options) for number in numbers]
+        plan = {"features": options.features, "nodes": nodes}
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("FDN_")}
+        environment.pop("PYTHONDONTWRITEBYTECODE", None)  # otherwise every process compiles fdn
+        environment |= {"HOME": str(folder), "XDG_STATE_HOME": str(folder)}
+        command = [sys.executable, "-P", str(Path(__file__).with_name("large_cluster_nodes.py")), json.dumps(plan)]
+        with self.log.open("w") as log, self._report.open("w") as report:
+            streams = {"stdin": subprocess.DEVNULL, "stdout": report, "stderr": log}
+            self.process = psutil.Popen(command, env=environment, cwd=folder, **streams)
+
+    def report(self) -> dict[str, Any]:
+        """Return what the nodes see; nothing until they have started."""
+        lines = self._report.read_text().split("\n")[:-1]
+        return dict(json.loads(lines[-1])) if lines else {}
+
+    def sees(self, count: int) -> bool:
+        """Whether each node sees exactly `count` members, all reachable.
+
+        Raises:
+            AssertionError: The process has ended.
+        """
+        assert self.process.poll() is None, f"n{self.numbers[0]} has ended: {self.log.read_text()[-1000:]}"
+        report = self.report()
+        return bool(report) and report["whole"] and set(report["seen"]) == {count}
+
+
+def _settings(folder: Path, number: int, seed: str, options: argparse.Namespace) -> dict[str, Any]:
+    settings: dict[str, Any] = {"name": f"n{number}", "bind": "tcp://127.0.0.1:0", "join": [seed] * bool(seed)}
+    settings |= {"preset": options.preset, "topology": options.topology, "join_timeout_s": options.join_timeout}
+    if options.features and number < _STORING:
+        settings["data_dir"] = str(folder / f"n{number}")
+    if options.features and not number:
+        settings["parts"] = {"dashboard": {"listen": "127.0.0.1:0"}}
+    return settings
+
+
+def run(arguments: Sequence[str]) -> int:
+    """Print the result. Returns 1 if a time limit was missed, a feature failed, or a living node was declared dead."""
+    options = _parse(arguments)
+    result: dict[str, Any] = {key: getattr(options, key) for key in ("nodes", "per_process", "topology", "preset")}
+    result |= {"killed": options.kill, "load_average": round(psutil.getloadavg()[0], 1), **dict.fromkeys(_FIGURES)}
+    hosts: list[_Host] = []
+    former = signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    with tempfile.TemporaryDirectory(prefix="fdn-crowd-") as scratch:
+        (folder := (options.folder or Path(scratch)).absolute()).mkdir(parents=True, exist_ok=True)
+        try:
+            _measure(folder, hosts, options, result)
+            result["failure"] = "living nodes were declared dead" if result["false_deaths"] else ""
+        except (AssertionError, OSError, Error, psutil.NoSuchProcess) as error:
+            result["failure"] = str(error) or type(error).__name__
+        finally:
+            _kill(hosts)
+            signal.signal(signal.SIGTERM, former)
+    print(json.dumps(result, indent=2) if options.json else "\n".join(f"{k:<18}{v}" for k, v in result.items()))
+    return 1 if result["failure"] else 0
+
+
+def _measure(folder: Path, hosts: list[_Host], options: argparse.Namespace, result: dict[str, Any]) -> None:
+    hosts.append(seed := _Host(folder, range(1), "", options))
+    _wait("the first node's start", lambda: seed.sees(1), 60.0)
+    firsts = range(1, options.nodes, options.per_process)
+    result["start_cpu_s"] = round(_cpu_s(hosts) * (len(firsts) + 1), 1)
+    _say(f"starting {options.nodes - 1} nodes in {len(firsts)} processes at once")
+    began, endpoint = time.monotonic(), seed.report()["endpoint"]
+    groups = (range(first, min(first + options.per_process, options.nodes)) for first in firsts)
+    hosts.extend(_Host(folder, numbers, endpoint, options) for numbers in groups)
+    try:
+        _wait_agreed("formation", hosts, options.timeout - (time.monotonic() - began))
+        result |= {"formed_s": round(time.monotonic() - began, 1), "formed_cpu_s": round(_cpu_s(hosts), 1)}
+        _say(f"formed after {result['formed_s']} s; settling for {options.settle:g} s, idle for {options.idle:g} s")
+        time.sleep(options.settle)
+        result |= _idle_costs(hosts, options.idle, options.nodes)
+        if options.features:
+            asyncio.run(_try_features(seed, options.nodes, result))
+    finally:
+        result["false_suspicions"] = sum(host.report().get("suspect", 0) for host in hosts)
+        result["false_deaths"] = sum(host.report().get("dead", 0) for host in hosts)
+    count = max(1, options.kill // options.per_process)
+    victims = [hosts[1 + number * (len(hosts) - 1) // count] for number in range(count)]
+    result["killed"] = sum(len(host.numbers) for host in victims)
+    _say(f"killing {result['killed']} nodes")
+    began = time.monotonic()
+    _kill(victims)
+    _wait_agreed("agreement", [host for host in hosts if host not in victims], options.agree_timeout)
+    result["agreed_s"] = round(time.monotonic() - began, 1)
+
+
+async def _try_features(seed: _Host, count: int, result: dict[str, Any]) -> None:
+    """Use each feature through a client, and note the seconds that it took."""
+
+    async def tasks() -> None:
+        runs = [await client.submit("square", number) for number in range(_TASKS)]
+        results = [await each.result() for each in runs]
+        assert results == [number * number for number in range(_TASKS)], f"the tasks returned {results}"
+
+    async def streams() -> None:
+        await client.streams.create("crowd", ["crowd.>"])
+        for number in range(_EVENTS):
+            await client.publish("crowd.number", number)
+        stored = [event.payload async for event in client.replay("crowd.>", since="1h")]
+        assert stored == list(range(_EVENTS)), f"the stream holds {stored}"
+
+    async def config() -> None:
+        await client.call("level@n0")  # declares the section
+        await client.config(Crowd).set(level=7, why="soak")
+        for number in range(count):
+            while await client.call(f"level@n{number}") != 7:  # noqa: ASYNC110
+                await asyncio.sleep(_POLL_S)
+
+    async def dashboard() -> None:
+        url = re.search(r"serves the dashboard at (http://[^/\s]+)", seed.log.read_text())
+        assert url, "n0 serves no dashboard"
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        with opener.open(f"{url[1]}/api/feed/overview", timeout=_FEATURE_S) as answer:
+            assert f'"n{count - 1}"' in answer.read().decode(), "the dashboard's overview lacks the last node"
+
+    async with fdn.Client(seed.report()["endpoint"], timeout=_FEATURE_S) as client:
+        for feature in (tasks, streams, config, dashboard):
+            _say(f"trying {feature.__name__}")
+            began = time.monotonic()
+            async with asyncio.timeout(_FEATURE_S):
+                await feature()
+            result[f"{feature.__name__}_s"] = round(time.monotonic() - began, 1)
+
+
+def _kill(hosts: Sequence[_Host]) -> None:
+    for host in hosts:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            host.process.kill()
+    for host in hosts:
+        host.process.wait()
+
+
+def _wait(what: str, is_done: Callable[[], bool], limit_s: float) -> None:
+    ends_at = time.monotonic() + limit_s
+    while not is_done():
+        if time.monotonic() >= ends_at:
+            raise TimeoutError(f"{what} has exceeded its time limit")
+        time.sleep(_POLL_S)
+
+
+def _wait_agreed(what: str, hosts: Sequence[_Host], limit_s: float) -> None:
+    count = sum(len(host.numbers) for host in hosts)
+    try:
+        _wait(what, lambda: all(host.sees(count) for host in hosts), limit_s)
+    except TimeoutError as error:
+        for host in hosts:
+            host.sees(count)  # names a process that has ended
+        seen = sorted(each for host in hosts for each in host.report().get("seen", [0]))
+        raise TimeoutError(f"{error}: the nodes see {seen[0]} to {seen[-1]} of {count} members") from None
+
+
+def _cpu_s(hosts: Sequence[_Host]) -> float:
+    return float(sum(sum(host.process.cpu_times()[:2]) for host in hosts))
+
+
+def _idle_costs(hosts: Sequence[_Host], idle_s: float, count: int) -> dict[str, float]:
+    began, before_s = time.monotonic(), _cpu_s(hosts)
+    time.sleep(idle_s)
+    took_s, after_s = time.monotonic() - began, _cpu_s(hosts)
+    memory = [host.process.memory_full_info() for host in hosts]
+    return {
+        "idle_cpu": round(100 * (after_s - before_s) / took_s / count, 3),
+        "idle_rss_mb": round(sum(each.rss for each in memory) / count / 1e6, 1),
+        "idle_pss_mb": round(sum(getattr(each, "pss", each.uss) for each in memory) / count / 1e6, 1),
+    }
+
+
+def _say(text: str) -> None:
+    print(f"soak cluster: {text}", file=sys.stderr, flush=True)
+
+
+def _parse(arguments: Sequence[str]) -> argparse.Namespace:
+    def duration(text: str) -> float:
+        return to_seconds("the duration", text, error=ValueError, required=True)
+
+    parser = argparse.ArgumentParser(prog="python3 -m tools soak cluster", description=__doc__)
+    parser.add_argument("--nodes", type=int, default=200, metavar="N", help="number of nodes (200)")
+    parser.add_argument("--per-process", type=int, default=1, metavar="N", help="nodes in each process (1)")
+    parser.add_argument("--kill", type=int, metavar="N", help="number of nodes to kill, in whole processes (a quarter)")
+    parser.add_argument("--topology", choices=("auto", "hyparview", "full-mesh"), default="auto", help="(auto)")
+    parser.add_argument("--preset", choices=("local", "lan", "wan"), default="lan", help="failure detector (lan)")
+    parser.add_argument("--features", action="store_true", help="try tasks, streams, configuration and the dashboard")
+    parser.add_argument("--settle", type=duration, default=10.0, help="pause before the idle measurement (10s)")
+    parser.add_argument("--idle", type=duration, default=10.0, help="length of the idle measurement (10s)")
+    parser.add_argument("--timeout", type=duration, default=100.0, help="limit for the formation (100s)")
+    parser.add_argument("--agree-timeout", type=duration, default=10.0, help="limit for agreeing on the deaths (10s)")
+    parser.add_argument("--join-timeout", type=duration, default=100.0, help="the nodes' join_timeout_s (100s)")
+    parser.add_argument("--json", action="store_true", help="print JSON")
+    parser.add_argument("--folder", type=Path, help="keep logs and data in this new folder")
+    options = parser.parse_args(arguments)
+    if options.folder is not None and options.folder.exists():
+        parser.error(f"{options.folder} exists; name a new folder")
+    if options.kill is None:
+        options.kill = max(1, options.nodes // 4)
+    if not 0 < options.kill < options.nodes:
+        parser.error(f"cannot kill {options.kill} of {options.nodes} nodes: at least one must die, and one survive")
+    if options.per_process < 1:
+        parser.error(f"--per-process is {options.per_process}; expected at least 1")
+    needed = options.nodes * (_PROCESS_BYTES / options.per_process + _NODE_BYTES * (options.per_process > 1))
+    if needed > psutil.virtual_memory().available:
+        parser.error(f"{options.nodes} nodes need {needed / 1e9:.1f} GB of free memory")
+    return options

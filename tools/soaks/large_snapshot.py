@@ -1,0 +1,163 @@
+"""`soak snapshot`: three voters with much data take in a spare, which needs all of it, while they are written to.
+
+The data is made beforehand, as a snapshot in each voter's directory, and is larger than a cluster may write itself.
+Measured are single writes, and the way to the spare and back on `coordination`, before and while the snapshot travels;
+and whether leadership was lost.
+"""
+
+import argparse
+import json
+import threading
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, Final
+
+from fdn.bench.figures import percentile
+from fdn.consensus.identity import LogIndex, NodeId, Term
+from fdn.consensus.machine import (
+    CloseSession,
+    Do,
+    Machine,
+    MachineLimits,
+    OpenSession,
+    Put,
+    Txn,
+    encode_command,
+)
+from fdn.consensus.raft import Configuration, Entry, EntryKind, Persist, Snapshot
+from fdn.consensus.raft.interface import Compact
+from fdn.consensus.storage import SqliteStorage
+from fdn.testing import NodeProcess, ProcessCluster, eventually
+from tools.soaks.power_cuts import ask, voters
+
+__all__ = ("install", "prepare", "run")
+
+_MIB: Final = 1 << 20
+_NAMES: Final = ("n1", "n2", "n3")
+_BEFORE_S: Final = 10.0  # of measuring without a snapshot under way
+_READY_S: Final = 300.0
+_SHARES: Final = {"p50": 0.5, "p99": 0.99, "max": 1.0}
+_PAUSE_S: Final = 0.01  # between two writes, and two round trips
+
+
+def run(arguments: Sequence[str]) -> int:
+    """Have one installed, and print how that went; 1 if leadership was lost."""
+    parser = argparse.ArgumentParser(prog="python3 -m tools soak snapshot", description=__doc__)
+    parser.add_argument("--mib", type=int, default=1024, metavar="N", help="how large (1024)")
+    parser.add_argument("--json", action="store_true", help="for programs")
+    options = parser.parse_args(arguments)
+    with ProcessCluster() as cluster:
+        prepare(cluster.folder, options.mib)
+        result = install(cluster)
+    print(json.dumps(result, indent=2) if options.json else "\n".join(f"{key:<14}{it}" for key, it in result.items()))
+    return 1 if result["elections"] else 0
+
+
+def prepare(folder: Path, mib: int) -> None:
+    """Make the data directories of three voters that have agreed on so much."""
+    machine = Machine(MachineLimits(bytes_max=2 * mib * _MIB))
+    session = LogIndex(1)
+    _apply(machine, encode_command(OpenSession("soak", 60.0)))
+    for number in range(1, mib + 1):
+        put = Put(f"large/{number:06}", number.to_bytes(4, "big") * (_MIB // 4))
+        _apply(machine, encode_command(Do(session, number, number - 1, Txn(then=(put,)))))
+    _apply(machine, encode_command(CloseSession(session)))
+    nodes = {name: NodeId(f"{name}-{number:016x}") for number, name in enumerate(_NAMES)}
+    configuration = Configuration(tuple(sorted(nodes.values())))
+    blank = tuple(Entry(LogIndex(index), Term(1), EntryKind.EMPTY, b"") for index in range(1, machine.index + 1))
+    for name, node in nodes.items():
+        home = folder / f"{name}.data"
+        storage = SqliteStorage(home / "consensus", node, Snapshot(LogIndex(0), Term(0), configuration))
+        home.mkdir(parents=True)
+        storage.open()
+        storage.write([Persist(1, Term(1), None, blank)])
+        storage.write([Compact(storage.save_snapshot(machine.index, Term(1), configuration, machine.dump()))])
+        storage.close()
+        identity = {"node": node, "name": name, "generation": 0, "cluster_id": "50ac", "has_log": True}
+        (home / "identity.json").write_text(json.dumps(identity), encoding="utf-8")
+
+
+def install(cluster: ProcessCluster) -> dict[str, Any]:
+    """Start the three, and then a spare.
+
+    Returns:
+        How large the snapshot is, how long the spare took to hold all, `elections` meanwhile, and milliseconds `before`
+        and `during`: of a write, and of a round trip on `coordination` to a voter and to the spare.
+    """
+    nodes = cluster(len(_NAMES))
+    eventually("three vote", lambda: len(voters(nodes[0])) == len(_NAMES), _READY_S)
+    spare = cluster(1, names=["spare"])[0]
+    _ask(spare, "fdn.raft.aside", True)  # not yet
+    term = _term(nodes[0])
+    # A write that adds nothing: there is more already than may be added to.
+    samplers = {
+        "write": _Sampler(nodes[0], "fdn.kv.txn", {"then": [{"op": "delete", "key": "none"}]}),
+        "voter": _Sampler(nodes[1], "fdn.node.ping"),
+        "spare": _Sampler(spare, "fdn.node.ping"),
+    }
+    try:
+        time.sleep(_BEFORE_S)
+        before = {name: sampler.take() for name, sampler in samplers.items()}
+        began = time.monotonic()
+        _ask(spare, "fdn.raft.aside", False)
+        eventually("the spare holds all", lambda: _ask(spare, "fdn.raft.status").get("keys_bytes", 0) > _MIB, _READY_S)
+        took_s = time.monotonic() - began
+        during = {name: sampler.take() for name, sampler in samplers.items()}
+    finally:
+        for sampler in samplers.values():
+            sampler.close()
+    return {
+        "mib": round(_ask(spare, "fdn.raft.status")["keys_bytes"] / _MIB),
+        "took_s": round(took_s, 1),
+        "elections": _term(nodes[0]) - term,
+        "before": before,
+        "during": during,
+    }
+
+
+class _Sampler:
+    """Asks a node the same thing again and again, and takes the time."""
+
+    def __init__(self, node: NodeProcess, request: str, payload: Any = None) -> None:
+        self._durations_ms: list[float] = []
+        self._stop = threading.Event()
+        self._thread = threading.Thread(target=self._sample, args=(node, request, payload), daemon=True)
+        self._thread.start()
+
+    def take(self) -> dict[str, float]:
+        """What was measured since the last time."""
+        taken, self._durations_ms = sorted(self._durations_ms), []
+        return {
+            "count": len(taken),
+            **{
+                f"{name}_ms": round(percentile(taken, of), 2)
+                for name, of in (("p50", 0.5), ("p99", 0.99), ("max", 1.0))
+            },
+        }
+
+    def close(self) -> None:
+        """End it."""
+        self._stop.set()
+        self._thread.join()
+
+    def _sample(self, node: NodeProcess, request: str, payload: Any) -> None:
+        with node.client(30.0) as client:
+            while not self._stop.wait(_PAUSE_S):
+                began = time.monotonic()
+                ask(client, request, payload)
+                self._durations_ms.append((time.monotonic() - began) * 1000)
+
+
+def _apply(machine: Machine, command: bytes) -> None:
+    machine.apply(Entry(LogIndex(machine.index + 1), Term(1), EntryKind.COMMAND, command))
+
+
+def _ask(node: NodeProcess, request: str, payload: Any = None) -> Any:
+    with node.client(30.0) as client:
+        return ask(client, request, payload)
+
+
+def _term(node: NodeProcess) -> int:
+    term: int = _ask(node, "fdn.raft.status")["term"]
+    return term

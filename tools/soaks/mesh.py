@@ -1,0 +1,193 @@
+"""`soak mesh`: calls while nodes join, leave, are killed and hang. How many reach an instance that lives and can do it?
+
+Each node is a process of this machine. Half of those that offer the work can do it (`gpu`), and only these are asked
+for. One kind of call is made once, and shows how well calls are routed; the other may run twice, and is tried again.
+"""
+
+import argparse
+import dataclasses
+import itertools
+import json
+import random
+import time
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+from fdn.testing import NodeProcess, ProcessCluster
+
+__all__ = ("MeshPlan", "measure_mesh", "run")
+
+_APPS: Final = {"able": "tools.soaks.mesh_app:able", "plain": "tools.soaks.mesh_app:plain"}
+_FAILURES_SHOWN: Final = 30  # of each kind
+_ANSWER_S: Final = 30.0  # for calls that are under way when all have been made
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class MeshPlan:
+    """What is done.
+
+    Attributes:
+        calls: Of each kind.
+        rate: Of each kind, a second.
+        nodes: That offer the work; every other one can do it.
+        every_s: Seconds between two faults.
+        hang_s: Seconds for which a process that hangs is stopped.
+        balance: Whose turn it is, as in a policy.
+        patience_s: For each call. What may run twice is tried again every half second.
+        seed: Of whom it befalls.
+    """
+
+    calls: int = 10_000
+    rate: float = 100.0
+    nodes: int = 8
+    every_s: float = 3.0
+    hang_s: float = 3.0
+    balance: str = "least-loaded"
+    patience_s: float = 5.0
+    seed: int = 0
+
+
+def run(arguments: Sequence[str]) -> int:
+    """Measure, and print the figures; 1 if fewer than 99 % were routed well, or 0.1 % of the others failed."""
+    parser = argparse.ArgumentParser(prog="python3 -m tools soak mesh", description=__doc__)
+    parser.add_argument("--calls", type=int, default=10_000, metavar="N", help="of each kind (10000)")
+    parser.add_argument("--rate", type=float, default=100.0, metavar="N", help="of each kind, a second (100)")
+    parser.add_argument("--nodes", type=int, default=8, metavar="N", help="that offer the work (8)")
+    parser.add_argument("--every", type=float, default=3.0, metavar="SECONDS", help="between two faults (3)")
+    parser.add_argument("--hang", type=float, default=3.0, metavar="SECONDS", help="that one is stopped (3)")
+    parser.add_argument("--balance", default="least-loaded", metavar="HOW", help="whose turn it is (least-loaded)")
+    parser.add_argument("--seed", type=int, default=0, metavar="S", help="of whom it befalls (0)")
+    parser.add_argument("--json", action="store_true", help="for programs")
+    options = parser.parse_args(arguments)
+    plan = MeshPlan(
+        calls=options.calls,
+        rate=options.rate,
+        nodes=options.nodes,
+        every_s=options.every,
+        hang_s=options.hang,
+        balance=options.balance,
+        seed=options.seed,
+    )
+    result = measure_mesh(plan)
+    print(json.dumps(result, indent=2) if options.json else "\n".join(_table(result)))
+    return 0 if result["routed_well"] >= 0.99 and result["idempotent_failed"] < 0.001 else 1
+
+
+def measure_mesh(plan: MeshPlan) -> dict[str, Any]:
+    """Carry out the plan.
+
+    Returns:
+        `faults` by kind; `routed_well`, the share of calls made once that an able instance has answered;
+        `idempotent_failed`, the share of the others that failed for good; `by_unable`, answers by nodes that cannot do
+        the work; and the first `failures` of both kinds, each with the last fault before it.
+    """
+    with ProcessCluster(seed=plan.seed) as cluster:
+        (caller,) = cluster(1, app="tools.soaks.mesh_app:caller", names=["caller"])
+        world = _World(cluster, plan)
+        with caller.client(60.0) as client:
+            wanted = {"count": plan.calls, "rate": plan.rate, "match": "gpu", "balance": plan.balance}
+            client.call("caller.begin", wanted | {"patience_s": plan.patience_s})
+            while client.call("caller.done") < 2 * plan.calls:
+                if time.monotonic() > world.ends_at + _ANSWER_S + plan.patience_s:
+                    raise AssertionError("calls are under way for ever")
+                world.go_on()
+            outcome = client.call("caller.outcome")
+    return _account(outcome, world, plan)
+
+
+class _World:
+    """The nodes that offer the work, and what befalls them."""
+
+    def __init__(self, cluster: ProcessCluster, plan: MeshPlan) -> None:
+        self._cluster = cluster
+        self._plan = plan
+        self._rng = random.Random(plan.seed)
+        self._number = 0
+        self._kinds = itertools.cycle(("hang", "kill", "leave"))  # first what takes no new process
+        self._nodes: dict[str, list[NodeProcess]] = {kind: [] for kind in _APPS}
+        self.able: set[str] = set()
+        self.faults: list[tuple[float, str, str]] = []
+        for kind in _APPS:
+            for _ in range(plan.nodes // 2):
+                self._join(kind)
+        self.faults.clear()
+        self.ends_at = time.monotonic() + plan.calls / plan.rate
+        self._due_at = time.monotonic() + plan.every_s
+
+    def go_on(self) -> None:
+        """Do what is due, if calls are still made."""
+        now = time.monotonic()
+        if now < self._due_at or now > self.ends_at:
+            time.sleep(0.05)
+            return
+        kind = self._rng.choice(("able", "able", "plain"))
+        victim = self._rng.choice(self._nodes[kind])
+        fault = next(self._kinds)
+        self._note(fault, victim.name)
+        if fault == "hang":
+            victim.pause()
+            time.sleep(self._plan.hang_s)
+            victim.resume()
+        else:
+            self._nodes[kind].remove(victim)
+            victim.kill() if fault == "kill" else victim.stop()
+            self._join(kind)
+        self._due_at = time.monotonic() + self._plan.every_s
+
+    def _join(self, kind: str) -> None:
+        self._number += 1
+        name = f"{kind}-{self._number}"
+        if kind == "able":
+            self.able.add(name)
+        self._note("join", name)
+        self._nodes[kind] += self._cluster(1, app=_APPS[kind], names=[name])
+
+    def _note(self, fault: str, node: str) -> None:
+        self.faults.append((time.time(), fault, node))
+
+
+def _account(outcome: Mapping[str, Any], world: _World, plan: MeshPlan) -> dict[str, Any]:
+    by_able = {
+        kind: sum(count for who, count in it["answered"].items() if who in world.able) for kind, it in outcome.items()
+    }
+    answered = {kind: sum(it["answered"].values()) for kind, it in outcome.items()}
+
+    def after(at: float) -> str:
+        before = [f"{at - when:.1f} s after {fault} of {node}" for when, fault, node in world.faults if when <= at]
+        return before[-1] if before else ""
+
+    return {
+        "calls": 2 * plan.calls,
+        "balance": plan.balance,
+        "faults": dict(Counter(fault for _, fault, _ in world.faults)),
+        "routed_well": by_able["once"] / plan.calls,
+        "idempotent_failed": len(outcome["again"]["failed"]) / plan.calls,
+        "by_unable": sum(answered.values()) - sum(by_able.values()),
+        "failures": {
+            kind: [
+                {
+                    "error": failure["error"],
+                    "took_s": round(failure["took_s"], 2),
+                    "when": after(failure["at"] + failure["took_s"]),
+                }
+                for failure in it["failed"][:_FAILURES_SHOWN]
+            ]
+            for kind, it in outcome.items()
+        },
+    }
+
+
+def _table(result: Mapping[str, Any]) -> list[str]:
+    faults = ", ".join(f"{count} {fault}" for fault, count in result["faults"].items())
+    lines = [
+        f"{result['calls']:,} calls, {result['balance']}, during {faults}",
+        f"  {result['routed_well']:.2%} of the calls made once were answered by an instance that can do it",
+        f"  {result['idempotent_failed']:.2%} of those that may run twice failed",
+        f"  {result['by_unable']} were answered by one that cannot do it",
+    ]
+    for kind, failures in result["failures"].items():
+        lines += [
+            f"  {kind}: {failure['when']}, {failure['took_s']} s: {failure['error']}" for failure in failures[:20]
+        ]
+    return lines

@@ -1,0 +1,144 @@
+"""`soak tasks`: causes the faults of `soak streams` around stored tasks, and checks every task.
+
+Each run of a task returns a token of its own. `lost` counts the acknowledged tasks that did not end with the token of
+one of their runs. `two_results` counts the tasks for which the submitter and the final reading got different tokens.
+`resumed_s` is the time from a node's SIGKILL until an interrupted task begins again. `diverged` counts the partitions
+whose copies hold different rows, and the incidents that the nodes report.
+"""
+
+import collections
+import contextlib
+import hashlib
+import statistics
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final
+
+from fdn.cli.connection import ask
+from fdn.errors import Error
+from fdn.services.log.incidents import read_incidents
+from fdn.services.partitions.requests import ListPartitions
+from fdn.services.partitions.store import FILE, PartitionStore
+from fdn.services.partitions.tenant import partition_of
+from fdn.sync import Client
+from fdn.testing import ProcessCluster
+from tools.soaks.durable import lines_of, soak
+from tools.soaks.durable_faults import ENVIRONMENT, StoreFaults
+from tools.soaks.task_soak_app import NAMES
+
+__all__ = ("resumptions", "run", "tally")
+
+# A short log makes returning copies take snapshots, and a short wait makes the leaders move often.
+_ENVIRONMENT: Final = {**ENVIRONMENT, "FDN_PARTITIONS__LOG_BYTES": "20000", "FDN_PARTITIONS__BALANCE_AFTER_S": "3"}
+_STALL_S: Final = 60.0  # without progress; after that, the missing tasks are lost
+_QUIET_S: Final = 3.0  # for the followers to get the last batches
+_RUN_S_MAX: Final = 2.0  # an unfinished run that began earlier was not interrupted by this kill
+_RESUMED_S_MAX: Final = 2.0
+
+
+class _TaskFaults(StoreFaults):
+    """The faults around the partitions. The storing nodes run tasks too, so a leader's death also interrupts runs."""
+
+    STORE, APPS = "partitions", "tools.soaks.task_soak_app"
+
+    def _create(self, client: Client) -> None:
+        client.submit(NAMES[0], 0, b"")
+
+    def _describe(self, client: Client) -> Sequence[Any]:
+        return sorted(ask(client, ListPartitions()), key=lambda it: it.number != partition_of(NAMES[0]))
+
+
+def run(arguments: Sequence[str]) -> int:
+    """Run the soak and print its figures. Returns 1 if a guarantee was broken."""
+    result = soak(arguments, "tasks", __doc__, _TaskFaults, _ENVIRONMENT, _judge)
+    is_slow = (result["resumed_s_p50"] or 0.0) > _RESUMED_S_MAX
+    return int(bool(result["lost"] or result["two_results"] or result["diverged"] or is_slow))
+
+
+def tally(
+    acknowledged: Iterable[str], handled: Sequence[str], results: Iterable[str], final: Mapping[str, str]
+) -> dict[str, int]:
+    """Compare the lines `TASK`, and `TASK TOKEN` of runs and of submitters, with each task's final result."""
+    wanted = {line.split()[0] for line in acknowledged}
+    runs = {(task, token) for task, token, *_ in map(str.split, handled)}
+    seen = {(task, token) for task, token, *_ in map(str.split, results)}
+    return {
+        "acknowledged": len(wanted),
+        "lost": sum((task, final.get(task)) not in runs for task in wanted),
+        "results_compared": len(seen),
+        "two_results": len({task for task, token in seen if final.get(task, token) != token}),
+        "ran_again": len(runs) - len({task for task, _ in runs}),
+    }
+
+
+def resumptions(begun: Iterable[str], ended: Iterable[str], kills: Iterable[tuple[str, float]]) -> list[float]:
+    """Return the seconds from each kill until each interrupted task began again. A run is `TASK TOKEN NODE TIME`."""
+    finished, runs = {line.split()[1] for line in ended}, collections.defaultdict(list)
+    for task, token, node, at in map(str.split, begun):
+        runs[task].append((float(at), node, token))
+    return [
+        min(later) - killed_at
+        for victim, killed_at in kills
+        for of_task in runs.values()
+        for at, node, token in of_task
+        if node == victim and token not in finished and killed_at - _RUN_S_MAX < at <= killed_at
+        if (later := [each for each, _, _ in of_task if each > killed_at])
+    ]
+
+
+def _judge(cluster: ProcessCluster, faults: StoreFaults) -> dict[str, Any]:
+    acknowledged = lines_of(cluster, "acknowledged")
+    final = _final_results(faults, {line.split()[0] for line in acknowledged})
+    handled = lines_of(cluster, "handled")
+    resumed = resumptions(lines_of(cluster, "begun"), handled + lines_of(cluster, "failed"), faults.kills)
+    return {
+        **tally(acknowledged, handled, lines_of(cluster, "results"), final),
+        "resumed": len(resumed),
+        "resumed_s_p50": round(statistics.median(resumed), 2) if resumed else None,
+        "resumed_s_max": round(max(resumed), 2) if resumed else None,
+        "diverged": _diverged(faults),
+    }
+
+
+def _final_results(faults: StoreFaults, tasks: set[str]) -> dict[str, str]:
+    """Read each task's result, and wait for unfinished tasks as long as any task ends."""
+    final, progress_at = dict[str, str](), time.monotonic()
+    with faults.stores[0].client() as client:
+        while tasks - final.keys() and time.monotonic() < progress_at + _STALL_S:
+            for task in tasks - final.keys():
+                name, _, id = task.partition("/")
+                with contextlib.suppress(Error):
+                    if (info := client.tasks.get(id, name)).state == "succeeded":
+                        final[task], progress_at = info.result, time.monotonic()
+            time.sleep(0.5)
+    return final
+
+
+def _diverged(faults: StoreFaults) -> int:
+    """Kill all nodes, and compare the rows of the copies whose logs end with the same batch."""
+    for node in faults.subscribers:
+        node.kill()
+    time.sleep(_QUIET_S)
+    for node in faults.stores:
+        node.kill()
+    versions, incidents = collections.defaultdict(list), 0
+    for node in faults.stores:
+        incidents += len(read_incidents(path := faults.folder_of(node) / FILE))
+        with contextlib.closing(PartitionStore(path, node.id, 0)) as store:
+            for row in store.open("")[1]:
+                _, tip, changes = store.load(row.uid)
+                versions[row.name, tip.epoch, tip.index].append(_digest(store, row.uid, changes))
+    if not any(len(digests) > 1 for digests in versions.values()):
+        raise AssertionError("no two copies end with the same batch, so nothing was compared")
+    return incidents + sum(len(set(digests)) > 1 for digests in versions.values())
+
+
+def _digest(store: PartitionStore, uid: str, changes: Mapping[str, bytes | None]) -> int:
+    def hashed(key: str, value: bytes) -> int:
+        return int.from_bytes(hashlib.blake2b(key.encode() + b"\0" + value, digest_size=16).digest())
+
+    total, start = sum(hashed(key, value) for key, value in changes.items() if value is not None), ""
+    while rows := store.page(uid, start):
+        total += sum(hashed(key, value) for key, _, value in rows if key not in changes)
+        start = rows[-1][0] + "\0"
+    return total

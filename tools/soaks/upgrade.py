@@ -1,0 +1,186 @@
+"""`soak upgrade`: a rolling upgrade from a released commit, the way back, and the upgrade again, under traffic.
+
+`fdn upgrade run` drives every restart. Three nodes make calls, write keys, work off a job queue, and publish to a
+stream with a consumer group. A client calls with `retry`. The configuration gets a release after each direction. The
+last upgrade is confirmed, and followed by one more restart.
+"""
+
+import argparse
+import contextlib
+import json
+import shutil
+import sys
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import fdn
+from fdn.runtime.membership.view import FIRST_VERSION
+from fdn.sync import Client
+from fdn.testing import NodeProcess, ProcessCluster, eventually
+from tools.benches.against import unpacked
+
+__all__ = ("run",)
+
+_ROOT: Final = Path(__file__).parents[2]
+_KINDS: Final = ("calls", "keys", "jobs", "events")
+_WAIT_S: Final = 90.0
+# The operator's command asks this process, which owns the nodes, and waits until the node runs again.
+_RESTART: Final = "echo {node} > asked && mv asked restart && while [ -e restart ]; do sleep 0.1; done"
+
+
+def run(arguments: Sequence[str]) -> int:
+    """Run the soak and print its figures. Returns 1 for a loss, an event stored twice, or a failed call."""
+    parser = argparse.ArgumentParser(prog="python3 -m tools soak upgrade", description=__doc__)
+    parser.add_argument("--against", default="453d22a0", metavar="COMMIT", help="the former version (453d22a0)")
+    parser.add_argument("--seconds", type=float, default=2.0, help="that health is watched after each restart (2)")
+    parser.add_argument("--folder", type=Path, help="keep logs, records and data in this new folder")
+    parser.add_argument("--json", action="store_true", help="print JSON instead of a table")
+    options = parser.parse_args(arguments)
+    if options.folder is not None and options.folder.exists():
+        parser.error(f"{options.folder} exists; name a new folder")
+    with (
+        unpacked(_ROOT, options.against) as old,
+        ProcessCluster(options.folder and options.folder.resolve()) as cluster,
+    ):
+        result = _Rollout(cluster, old, options.seconds).run()
+    table = "\n".join(f"{name:16}{value}" for name, value in result.items())
+    print(json.dumps(result, indent=2) if options.json else table)
+    return int(bool(result["lost"] or result["stored_twice"] or result["failed_calls"]))
+
+
+class _Rollout:
+    """One run. A step that cannot be completed raises `AssertionError`."""
+
+    def __init__(self, cluster: ProcessCluster, old: Path, traffic_s: float) -> None:
+        self._cluster = cluster
+        self._trees = {"old": str(old), "new": cluster.environment["PYTHONPATH"]}
+        self._traffic_s = traffic_s
+        self._restarts = 0
+        self._answered = 0
+        self._failures: list[str] = []
+
+    def run(self) -> dict[str, Any]:
+        cluster = self._cluster
+        shutil.copy(Path(__file__).with_name("upgrade_app.py"), cluster.folder)
+        (pause := cluster.folder / "pause").touch()
+        settings = cluster.folder / "shared.toml"
+        settings.write_text('expect = 3\n[streams.orders]\nsubjects = ["orders.>"]\ncopies = 3\n', encoding="utf-8")
+        cluster.environment |= {"PYTHONPATH": self._trees["old"], "FDN_CLUSTER": cluster.name}
+        cluster.start(3, "--config", str(settings), app="upgrade_app:app")
+        cluster.environment["PYTHONPATH"] = self._trees["new"]
+        self._settle()
+        pause.unlink()
+        states = [self._state()]
+        with self._calling():
+            for tree, version in (("new", fdn.__version__), ("old", FIRST_VERSION), ("new", fdn.__version__)):
+                self._roll(tree, "--to", version)
+                states.append(self._state())
+            self._command("upgrade", "confirm", "--yes")
+            self._roll("new", "--node", cluster[0].name)
+        states.append(self._state())
+        assert states[:2] == states[2:4] != states[3:], f"the versions did not change as planned: {states}"
+        pause.touch()
+        result = self._tally()
+        self._command("raft", "verify")
+        assert self._answered, "the client made no call"
+        calls = {"failed_calls": len(self._failures), "client_calls": self._answered, "failures": self._failures[:5]}
+        return result | calls | {"restarts": self._restarts, "states": states}
+
+    @contextlib.contextmanager
+    def _calling(self) -> Iterator[None]:
+        def call(client: Client) -> None:
+            while not is_over.wait(0.02):
+                try:
+                    client.call("echo.say", "hello", retry=3)
+                    self._answered += 1
+                except fdn.Error as error:
+                    self._failures.append(repr(error))
+
+        is_over, endpoints = threading.Event(), [node.endpoint for node in self._cluster.nodes]
+        with Client(*endpoints, cluster=self._cluster.name, timeout=20, key_file="") as client:
+            (thread := threading.Thread(target=call, args=(client,))).start()
+            try:
+                yield
+            finally:
+                is_over.set()
+                thread.join()
+
+    def _roll(self, tree: str, *selection: str) -> None:
+        cluster, asked, log = self._cluster, self._cluster.folder / "restart", self._cluster.folder / "upgrade.log"
+        options = ("--watch", str(self._traffic_s), "--timeout", "30s", "--join", cluster[0].endpoint, "--json")
+        command = cluster.spawn("upgrade", "run", *options, *selection, "--", _RESTART, errors=log)
+        while command.poll() is None:
+            if asked.exists():
+                self._restart(cluster[asked.read_text("utf-8").strip()], tree)
+                asked.unlink()
+            time.sleep(0.05)
+        output = command.communicate()[0]
+        assert command.returncode == 0, f"fdn upgrade run has failed: {output}{log.read_text('utf-8')}"
+        self._check_traffic(cluster[0])
+
+    def _restart(self, node: NodeProcess, tree: str) -> None:
+        print(f"soak: {node.name} restarts with the {tree} version", file=sys.stderr, flush=True)
+        assert node.stop() == 0, f"{node.name} did not stop in order"
+        self._cluster.environment["PYTHONPATH"] = self._trees[tree]
+        node.start()
+        self._cluster.environment["PYTHONPATH"] = self._trees["new"]
+        self._restarts += 1
+
+    def _check_traffic(self, node: NodeProcess) -> None:
+        before = {kind: len(self._lines(f"{kind}.acknowledged")) for kind in _KINDS}
+        self._command("config", "set", f"rollout.step={self._restarts}")
+        with node.client() as client:
+            eventually(
+                "every node runs the release",
+                lambda: all(client.call(f"echo.step@{it.name}") == self._restarts for it in self._cluster.nodes),
+                _WAIT_S,
+            )
+        eventually(
+            "all traffic flows", lambda: all(len(self._lines(f"{it}.acknowledged")) > before[it] for it in before)
+        )
+
+    def _settle(self) -> None:
+        self._cluster.settle()
+        with self._cluster[0].client() as client:
+            eventually("three vote", lambda: len(client.call("fdn.raft.peers", {}, channel="coordination")) == 3)
+            eventually("the stream has all copies", lambda: _is_whole(client.streams.info("orders")), _WAIT_S)
+
+    def _state(self) -> str:
+        status = json.loads(self._command("upgrade", "status", "--json"))
+        return f"{', '.join(status['versions'])} {status['state']}"
+
+    def _command(self, *words: str) -> str:
+        done = self._cluster.command(*words, "--timeout", "30s", "--join", self._cluster[0].endpoint)
+        assert done.returncode == 0, f"fdn {' '.join(words)}: {done.stderr}"
+        return done.stdout
+
+    def _lines(self, name: str) -> list[str]:
+        file = self._cluster.folder / name
+        return file.read_text("utf-8").split("\n")[:-1] if file.exists() else []
+
+    def _undone(self, kind: str) -> set[str]:
+        return {*self._lines(f"{kind}.acknowledged")} - {*self._lines(f"{kind}.done")}
+
+    def _tally(self) -> dict[str, Any]:
+        time.sleep(self._traffic_s)  # for the requests under way
+        give_up_at = time.monotonic() + _WAIT_S
+        while (self._undone("jobs") or self._undone("events")) and time.monotonic() < give_up_at:
+            time.sleep(0.2)
+        acknowledged = {kind: {*self._lines(f"{kind}.acknowledged")} for kind in _KINDS}
+        with self._cluster[0].client() as client:
+            keys = {row.value.decode() for row in client.kv.list("soak/")}
+            stored = [event.payload for event in client.replay("orders.>")]
+        lost = {kind: self._undone(kind) for kind in _KINDS} | {"keys": acknowledged["keys"] - keys}
+        lost["events"] |= acknowledged["events"] - {*stored}
+        figures = {
+            kind: {"acknowledged": len(names), "lost": len(lost[kind]), "refused": len(self._lines(f"{kind}.failed"))}
+            for kind, names in acknowledged.items()
+        }
+        return {"lost": sum(map(len, lost.values())), "stored_twice": len(stored) - len({*stored}), **figures}
+
+
+def _is_whole(info: Any) -> bool:
+    return len(info.holders) == 3 and bool(info.leader) and not info.problem

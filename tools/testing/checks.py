@@ -1,0 +1,89 @@
+"""`check`, a line for each kind, and `test`, which begins with it."""
+
+import contextlib
+import os
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Final, NoReturn
+
+from tools.progress import Step
+from tools.testing import foundation_ledger
+
+__all__ = ("CHECKS", "become_pytest", "check", "long_tests", "test")
+
+_BIN: Final = Path(sys.executable).parent
+
+CHECKS: Final = {
+    "format (ruff)": (sys.executable, "-m", "ruff", "format", "--check", "--output-format", "concise", "."),
+    "lint (ruff)": (sys.executable, "-m", "ruff", "check", "--output-format", "concise", "."),
+    "types (mypy, strict)": (sys.executable, "-m", "mypy"),
+    "import contracts (import-linter)": (str(_BIN / "lint-imports"), "--no-logo"),
+    "parts (none imports another part's inside)": (sys.executable, "-m", "tools.testing.part_imports"),
+    "layout (every module: __all__, docstring)": (
+        *(sys.executable, "-m", "pytest", "-q", "--no-header", "tests/house/test_layout.py"),
+    ),
+}
+
+# Four workers fill two cores, because many tests wait for processes. Files go out in path order, so short unit tests
+# come last and no worker ends alone.
+_IN_PARALLEL: Final = ("--numprocesses", "4", "--dist", "loadgroup", "--no-loadscope-reorder")
+
+
+def check(root: Path, arguments: Sequence[str] = (), meanwhile: Callable[[], None] = lambda: None) -> int:
+    """Run all checks at once, beside `meanwhile`, and print the wait for each. Returns 1 when any check failed."""
+    if arguments:
+        print(f"tools: check takes no arguments, got {' '.join(arguments)!r}", file=sys.stderr)
+        return 2
+    failed = 0
+    with contextlib.ExitStack() as stack:
+        running = []
+        for title, command in CHECKS.items():
+            output = stack.enter_context(tempfile.TemporaryFile("w+", errors="replace"))
+            process = subprocess.Popen(command, cwd=root, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
+            stack.callback(stack.enter_context(process).terminate)
+            running.append((title, process, output))
+        meanwhile()
+        for title, process, output in running:
+            step = Step(title, sys.stdout)
+            step.over("FAILED" if process.wait() else "ok")
+            if process.returncode:
+                failed += 1
+                output.seek(0)
+                print(output.read())
+    ledger, missing = foundation_ledger.summary(root)
+    print(f"behaviours of Foundation 1.x: {ledger}")
+    if failed:
+        print(f"{failed} of {len(CHECKS)} checks failed; what ruff can mend by itself:")
+        print("    .venv/bin/ruff check --fix . && .venv/bin/ruff format .")
+    return 1 if failed or missing else 0
+
+
+def test(root: Path, arguments: Sequence[str], install: Callable[[], None]) -> int:
+    """Check while `install` runs. Then become pytest, so that its closing line is the last and its exit status ours.
+
+    With arguments, such as a path, tests run one after another.
+    """
+    arguments = list(arguments)
+    if "--no-check" in arguments:
+        arguments.remove("--no-check")
+        install()
+    elif check(root, meanwhile=install):
+        print("the tests were not run; `python3 -m tools test --no-check` runs them all the same")
+        return 1
+    is_whole = arguments in ([], ["--record-durations"])
+    return become_pytest(root, [*arguments, *_IN_PARALLEL] if is_whole else arguments)
+
+
+def long_tests(root: Path, arguments: Sequence[str]) -> int:
+    """Run every case of the tests that are marked `long`."""
+    return become_pytest(root, ["--long", "-m", "long", *(arguments or _IN_PARALLEL)])
+
+
+def become_pytest(root: Path, arguments: Sequence[str]) -> NoReturn:
+    """Replace this process by pytest, started in `root`."""
+    os.chdir(root)
+    sys.stdout.flush()
+    os.execv(sys.executable, [sys.executable, "-m", "pytest", *arguments])
