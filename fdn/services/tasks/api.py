@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypedDict, Typ
 from fdn.errors import BadRequest, Cancelled, DeadlineExceeded, Denied, NotFound, from_wire
 from fdn.handle import Handle
 from fdn.port import Port
+from fdn.runner.lending import with_lent_slot
 from fdn.scopes.context import Context
 from fdn.services.tasks.context import TaskContext
 from fdn.services.tasks.definition import definition_of
@@ -100,7 +101,7 @@ class TaskRun(Handle, Generic[_R]):
             NotFound: No such task is stored.
         """
         timeout_s = to_seconds("timeout", timeout)
-        end = await self._sender.wait(self.name, self.id, timeout_s)
+        end = await with_lent_slot(self._sender.wait(self.name, self.id, timeout_s))
         if end is None:
             raise DeadlineExceeded(
                 f"task {self.name} {self.id} has not ended within {timeout_s:g} s",

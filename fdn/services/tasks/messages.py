@@ -112,6 +112,7 @@ class PullTasks(_Message, tag="pull"):
         slots: The number of tasks that the node holds at most; 0 while it drains.
         running: The tokens of the runs that go on.
         ending: The tokens of the runs that are being stopped or reported.
+        room: The number of further tasks that the node can begin now, or None if only `slots` limits them.
     """
 
     node_name: str
@@ -122,6 +123,7 @@ class PullTasks(_Message, tag="pull"):
     slots: int
     running: list[int]
     ending: list[int]
+    room: int | None = None
 
 
 class TaskGrant(msgspec.Struct, array_like=True, gc=False):
@@ -135,6 +137,7 @@ class TaskGrant(msgspec.Struct, array_like=True, gc=False):
     runs: int
     errors: int
     crashes: int
+    headers: dict[str, str] | None = None
 
 
 class PullAnswer(msgspec.Struct, array_like=True):
@@ -152,6 +155,7 @@ class RunReport(msgspec.Struct, array_like=True, gc=False):
             Only a workflow reports `suspended`, `parked`, `restarted` with new arguments, and `cancelled`.
         packed: The MessagePack of the result, or of the error's wire form.
         pause_s: The time before the next run, for `retry`.
+        is_blocked: Whether a thread of the ended run goes on. The task keeps its share of the limits until `stopped`.
     """
 
     token: int
@@ -172,6 +176,7 @@ class RunReport(msgspec.Struct, array_like=True, gc=False):
     file: StoredFile | None = None
     pause_s: float = 0.0
     progress: TaskProgress | None = None
+    is_blocked: bool = False
 
 
 class ReportRuns(_Message, tag="report"):

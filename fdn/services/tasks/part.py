@@ -16,6 +16,7 @@ from fdn.problems import Problem
 from fdn.runtime.control.responding import answers
 from fdn.runtime.membership.view import View
 from fdn.runtime.parts.part import Part
+from fdn.scopes.context import HEADERS_BYTES_MAX, unpack_headers
 from fdn.services.partitions.part import PartitionsPart
 from fdn.services.partitions.tenant import PARTITIONS, Table, partition_of
 from fdn.services.tasks import messages, requests
@@ -299,6 +300,8 @@ class TasksPart(Part):
         else:
             task.packed = pack_arguments(name, task.args, task.kwargs)
         task.args, task.kwargs = [], {}
+        if task.headers and unpack_headers(task.headers) is None:
+            raise BadRequest(f"the headers of task {name} exceed {HEADERS_BYTES_MAX} bytes", hint="send less")
         if len(task.packed) > self._settings.value_bytes_max:
             raise too_large(name, len(task.packed), self._settings.value_bytes_max)
         if len(task.packed) > INLINE_BYTES_MAX and task.file is None:

@@ -106,6 +106,7 @@ class TaskQueue:
         for task in new.values():
             priority = self.policy.priority if task.priority is None else task.priority
             record = TaskRecord(task.id, "waiting", 0, priority, task.packed, task.file, task.trace, now)
+            record.headers = task.headers
             if task.file is not None:
                 ledger.files.claim(task.file)
             elif len(task.packed) > INLINE_BYTES_MAX:  # an outbox entry uploads no file
@@ -178,7 +179,8 @@ class TaskQueue:
             record.is_begun |= report.outcome == "begun"
             self.ledger.touch(record)
         elif not is_valid or report.outcome == "stopped":
-            self._release(record, "waiting", now)
+            if not report.is_blocked:
+                self._release(record, "waiting", now)
         elif report.outcome == "crashed":
             self._crash(record, now, report.packed.decode(errors="replace"))
         elif report.outcome in ("suspended", "parked", "restarted", "cancelled"):
@@ -190,7 +192,9 @@ class TaskQueue:
             self.errors_in_a_row, self.last_error = self.errors_in_a_row + 1, report.packed
             if report.outcome == "retry":
                 self.ledger.tally("retried")
-            self._release(record, "waiting" if report.outcome == "retry" else "failed", now, now + report.pause_s)
+                self._release(record, "waiting", now, now + report.pause_s)
+            else:
+                self._end(record, "failed", report, now)
         return is_valid
 
     def on_members(self, is_alive: Callable[[str, int], bool], now: float) -> None:
@@ -398,7 +402,15 @@ class TaskQueue:
             self.ledger.files.claim(report.file)
         record.runs, record.result, record.result_file, record.error = record.runs + 1, report.packed, report.file, b""
         self.errors_in_a_row = 0
-        self._release(record, "succeeded", now)
+        self._end(record, "succeeded", report, now)
+
+    def _end(self, record: TaskRecord, state: TaskState, report: RunReport, now: float) -> None:
+        """End a task. It keeps its holder while a thread of its run is blocked."""
+        if report.is_blocked:
+            self.ledger.take_out(record)
+            self._enter(record, state, now)
+        else:
+            self._release(record, state, now)
 
     def _crash(self, record: TaskRecord, now: float, cause: str) -> None:
         """Count a death against a task, unless the task is a suspect that still waited for its turn."""
@@ -429,11 +441,7 @@ class TaskQueue:
         ledger, policy, row = self.ledger, self.policy, self.ledger.row
         if not ledger.count("waiting"):
             return math.inf
-        free = {
-            node: puller.pull.slots - self._by_holder[node]
-            for node, puller in self.pullers.items()
-            if puller.answer is not None and puller.pull.slots > self._by_holder[node]
-        }
+        free = {node: room for node in self.pullers if (room := self._room_of(node)) > 0}
         room = sum(free.values())
         if policy.concurrency and not policy.per:
             room = min(room, policy.concurrency - len(ledger.held))
@@ -459,9 +467,18 @@ class TaskQueue:
             size += len(record.packed)
             if gap_s:
                 row.next_start_at = max(row.next_start_at, now - slack_s) + gap_s
-            if self._by_holder[node] < (slots := self.pullers[node].pull.slots):
-                heapq.heappush(loads, (self._by_holder[node] / slots, node))
+            free[node] -= 1
+            if free[node]:
+                heapq.heappush(loads, (self._by_holder[node] / self.pullers[node].pull.slots, node))
         return now if len(records) == limit else math.inf
+
+    def _room_of(self, node: str) -> int:
+        """Return the number of tasks that a node's open pull can still take."""
+        puller = self.pullers[node]
+        if puller.answer is None:
+            return 0
+        free = puller.pull.slots - self._by_holder[node]
+        return free if puller.pull.room is None else min(free, puller.pull.room - len(puller.answer.grants))
 
     def _blocks(self, record: TaskRecord) -> bool:
         """Set a task aside if its `per` key is at the limit, and return whether it was."""
@@ -519,5 +536,13 @@ class TaskQueue:
 
 def _grant_of(record: TaskRecord) -> TaskGrant:
     return TaskGrant(
-        record.id, record.stamp, record.packed, record.file, record.trace, record.runs, record.errors, record.crashes
+        id=record.id,
+        token=record.stamp,
+        packed=record.packed,
+        file=record.file,
+        trace=record.trace,
+        runs=record.runs,
+        errors=record.errors,
+        crashes=record.crashes,
+        headers=record.headers,
     )

@@ -98,6 +98,7 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
         errors: The errors since the submission, or since the last retry by hand.
         is_begun: Whether the holder has announced the start of a task that is suspected of crashes.
         error: The MessagePack of the last error's wire form.
+        headers: The submitter's headers, or None.
     """
 
     id: str
@@ -125,6 +126,7 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
     result: bytes = b""
     result_file: StoredFile | None = None
     error: bytes = b""
+    headers: dict[str, str] | None = None
 
 
 class ParentLink(msgspec.Struct, frozen=True, array_like=True):

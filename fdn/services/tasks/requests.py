@@ -76,6 +76,7 @@ class NewTask(msgspec.Struct, omit_defaults=True):
         at: The earliest start, in seconds since 1970.
         priority: A higher priority starts first. None takes the declared priority.
         trace: The submitter's trace id and span id.
+        headers: The headers that each run gets, up to 8 KiB.
     """
 
     id: str = ""
@@ -87,6 +88,7 @@ class NewTask(msgspec.Struct, omit_defaults=True):
     at: Annotated[float, msgspec.Meta(ge=0, le=1e10)] = 0.0
     priority: Annotated[int, msgspec.Meta(ge=-1000, le=1000)] | None = None
     trace: Annotated[bytes, msgspec.Meta(max_length=24)] = b""
+    headers: dict[str, str] | None = None
 
 
 class TaskProgress(msgspec.Struct, frozen=True):

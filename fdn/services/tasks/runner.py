@@ -318,7 +318,7 @@ class TaskRunner:
 
     async def _run(self, run: HeldRun) -> RunReport:
         grant, began, is_called = run.grant, self._loop.time(), False
-        scope = Scope(grant.trace[:16] or new_trace(), new_span(), parent_id=grant.trace[16:])
+        scope = Scope(grant.trace[:16] or new_trace(), new_span(), headers=grant.headers, parent_id=grant.trace[16:])
         try:
             packed = grant.packed if grant.file is None else await self._download(grant.file)
             values = self._signature.read(packed)
@@ -366,6 +366,7 @@ class TaskRunner:
                 trace_id=scope.trace_id.hex(),
                 span_id=scope.span_id.hex(),
                 deadline_at=math.inf if timeout_s is None else self._loop.time() + timeout_s,
+                headers=scope.headers or {},
             )
         return host.supplied[kind]
 

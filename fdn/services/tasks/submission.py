@@ -61,6 +61,7 @@ def new_task(
         task.priority = definition.limits.priority
     if (scope := scope_var.get()) is not None:
         task.trace = scope.trace_id + scope.span_id
+        task.headers = dict(scope.headers) if scope.headers else None
     return task
 
 

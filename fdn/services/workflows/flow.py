@@ -14,6 +14,7 @@ import msgspec
 
 from fdn.errors import BadRequest, from_wire, to_wire
 from fdn.messages.payloads import MISFITS, PLAIN, decoder_of
+from fdn.runner.values import own_copies
 from fdn.services.tasks.context import TaskContext
 from fdn.services.tasks.definition import TaskDefinition, definition_of, valid_task_name
 from fdn.services.tasks.records import StepRow
@@ -226,7 +227,7 @@ class Flow:
                 await self._wait(known)
             await self._admit(row)
             attempt = msgspec.structs.replace(row, attempts=1 + (known.attempts if known else 0))
-            await self._attempt(attempt, step, dict(values))
+            await self._attempt(attempt, step, own_copies(values))
             known = await self._replay.write(attempt)
         return known
 
@@ -241,10 +242,10 @@ class Flow:
         assert task is not None
         for key, kind in signature.supplied.items():
             values[key] = context if kind is TaskContext else self._supply(kind)
-        flag, may_retry = functools.partial(setattr, context, "is_cancelled", True), True
+        may_retry = True
         self._replay.working.add(task)
         try:
-            result = await self._workers.call(step, *signature.call_with(values), flag)
+            result = await self._workers.call(step, *signature.call_with(values), context)
             may_retry, what = False, f"the result of step {step.name}"
             row.state, row.packed = "succeeded", pack_value(what, result)
             _check_size(what, row.packed, STEP_BYTES_MAX)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from fdn.errors import BadRequest, DeadlineExceeded
 from fdn.messages.payloads import is_async_handler
+from fdn.services.tasks.context import TaskContext
 from fdn.services.tasks.definition import TaskDefinition, define_task
 from fdn.services.tasks.execution import TaskExecutor
 from fdn.services.tasks.settings import TaskSettings
@@ -75,9 +76,10 @@ class StepWorkers:
         self._pools: dict[int, tuple[WorkerPool, asyncio.Semaphore]] = {}  # by number of processes
 
     async def call(
-        self, step: TaskDefinition, args: tuple[Any, ...], kwargs: dict[str, Any], on_timeout: Callable[[], None]
+        self, step: TaskDefinition, args: tuple[Any, ...], kwargs: dict[str, Any], context: TaskContext
     ) -> Any:
         """Return a step's result, or raise its error. The timeout begins when a worker is free."""
+        on_timeout = functools.partial(setattr, context, "is_cancelled", True)
         processes, threads = step.pool.processes, self._settings.threads
         if not processes and is_async_handler(step.function):
             return await _StepExecutor(step, self._settings, None).call(args, kwargs, on_timeout)
