@@ -134,8 +134,10 @@ class FaultProxy:
 
     # -- on the loop
 
-    def _dialler_of(self, stripe_token: bytes) -> str:
-        return next((relay.dialler for relay in self._relays if relay.stripe_token == stripe_token), "")
+    def _match_stripes(self, token: bytes) -> None:
+        for link in [it for it in self._relays if it.stripe_token == token]:
+            for stripe in [it for it in self._relays if it.joins_token == token]:
+                stripe.join_link(link)
 
     def _run(self) -> None:
         asyncio.set_event_loop(self._loop)

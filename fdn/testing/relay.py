@@ -92,7 +92,7 @@ class Switchboard(Protocol):
 
     def relay_ended(self, relay: "Relay") -> None: ...
 
-    def _dialler_of(self, stripe_token: bytes) -> str: ...
+    def _match_stripes(self, token: bytes) -> None: ...
 
 
 class Relay:
@@ -106,11 +106,13 @@ class Relay:
     Attributes:
         dialler: Name of the node that dialled, as its HELLO says; empty before, and for whoever is no node.
         stripe_token: What the stripes of this connection show instead of a HELLO; empty without an offer.
+        joins_token: The token of a stripe whose link is not known yet; otherwise empty.
     """
 
     def __init__(self, switchboard: Switchboard, listener: str, channel: str) -> None:
         self.dialler = ""
         self.stripe_token = b""
+        self.joins_token = b""
         self.listener = listener
         self.channel = channel
         self._switchboard = switchboard
@@ -169,13 +171,29 @@ class Relay:
     def _on_first_message(self, message: list[ZmtpSegment]) -> None:
         """The dialler's HELLO: now we know whose connection this is."""
         frames = frames_of(message)
-        token = _token_in(frames, STRIPE_JOIN)
-        self.dialler = self._switchboard._dialler_of(token) if token else _name_in_hello(frames)
+        self.joins_token = _token_in(frames, STRIPE_JOIN)
+        if self.joins_token:
+            self._switchboard._match_stripes(self.joins_token)
+        else:
+            self._dialled_by(_name_in_hello(frames))
+
+    def _on_stripe_offer(self, token: bytes) -> None:
+        """A stripe's join travels on its own connection, so it may have overtaken this offer."""
+        self.stripe_token = token
+        self._switchboard._match_stripes(token)
+
+    def join_link(self, link: "Relay") -> None:
+        """Give this stripe the faults of the link that has offered it."""
+        self.joins_token = b""
+        self._dialled_by(link.dialler)
+        fault = self._there.fault
+        if fault.bytes_per_s or fault.loss or fault.duplication or fault.reordering:
+            self.abort()  # a stripe would multiply the bandwidth, and relies on TCP's order; its link works without it
+
+    def _dialled_by(self, dialler: str) -> None:
+        self.dialler = dialler
         self._attribute()
         self._there.traffic.connections += 1
-        fault = self._there.fault
-        if token and (fault.bytes_per_s or fault.loss or fault.duplication or fault.reordering):
-            self.abort()  # a stripe would multiply the bandwidth, and relies on TCP's order; its link works without it
 
     def _attribute(self) -> None:
         self._there.traffic = self._switchboard.traffic(self.dialler, self.listener, self.channel)
@@ -247,6 +265,7 @@ class _Pipe:
         self._stream = ZmtpStream()
         self._messages = 0
         self._first: list[ZmtpSegment] = []
+        self._short: list[ZmtpSegment] | None = None  # the current message, while it may be a stripe's offer
         self._is_dropping = False
         self._partial: list[bytes] = []  # of a message that may come twice, or be overtaken
         self._overtaken = b""
@@ -392,14 +411,11 @@ class _Pipe:
     def _drops(self, piece: ZmtpSegment) -> bool:
         if piece.kind is not PieceKind.MESSAGE:
             return False
+        token = self._offered_token(piece)
+        if token:
+            self._relay._on_stripe_offer(token)
         if piece.first:
             self._messages += 1
-            if (
-                token := piece.last
-                and len(piece.data) <= _OFFER_BYTES_MAX
-                and _token_in(frames_of([piece]), STRIPE_OFFER)
-            ):
-                self._relay.stripe_token = token
             # HELLO and WELCOME come first: without them it would be no lossy connection, but none.
             self._is_dropping = self._messages > 1 and not token and self._rng.random() < self.fault.loss
             if self._on_first is None:
@@ -413,6 +429,16 @@ class _Pipe:
                 self._first = []
                 self.traffic.messages += 1
         return self._is_dropping
+
+    def _offered_token(self, piece: ZmtpSegment) -> bytes:
+        """Return the token of the offer that ends with this piece, if there is one. TCP may have split the offer."""
+        if piece.first:
+            self._short = []
+        if self._short is None or sum(len(it.data) for it in (*self._short, piece)) > _OFFER_BYTES_MAX:
+            self._short = None
+            return b""
+        self._short.append(piece)
+        return _token_in(frames_of(self._short), STRIPE_OFFER) if piece.last else b""
 
 
 def _token_in(frames: list[bytes], mark: int) -> bytes:

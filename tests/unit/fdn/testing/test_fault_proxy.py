@@ -9,6 +9,8 @@ import pytest
 import zmq
 
 from fdn.testing.fault_proxy import FaultProxy
+from fdn.transports.detours import STRIPE_JOIN, STRIPE_OFFER
+from fdn.transports.stripes import TOKEN_BYTES
 from fdn.transports.wire.batch import encode_batch
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.handshake import Hello, Identity, Role
@@ -125,3 +127,17 @@ def test_nothing_is_left(tmp_path: Path) -> None:
     assert monitor.poll(SOON_MS)
     context.destroy(0)
     assert set(threading.enumerate()) <= before
+
+
+@pytest.mark.parametrize("join_comes_first", [False, True])
+def test_a_stripe_gets_the_faults_of_its_link_whether_its_join_or_its_offer_comes_first(proxy, pair, join_comes_first):
+    token = bytes(range(TOKEN_BYTES))
+    stripe = pair.dial()
+    messages = [(pair.a, bytes((STRIPE_OFFER, *token))), (stripe, bytes((STRIPE_JOIN, *token, 1)))]
+    for socket, message in reversed(messages) if join_comes_first else messages:
+        socket.send(message)
+        assert pair.heard()[1] == message
+    proxy.change("a", "b", cut=True)
+    stripe.send(b"held")
+    assert not pair.b.poll(NEVER_MS)
+    assert proxy.stats()["a", "b", "data"].connections == 2
