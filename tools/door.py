@@ -178,6 +178,10 @@ def fuzz(root: Path, arguments: Sequence[str]) -> int:
 _RUN: Final = frozenset[str]()
 _DEV: Final = frozenset({"dev"})
 _TEST_OPTIONS: Final = """
+  --quick                 the checks, the short unit tests, and the tests of the folders that differ from main
+  --long                  also the studies and the whole benchmarks
+  --coverage              report the lines that ran, by package, subprocesses included
+  -n0                     run the tests in one process, as for --pdb
   --no-check              skip format, lint, types and import contracts
   --record-durations      write the seconds of each slow file to tests/durations.txt
   --install-system, --yes install missing Debian packages without asking (as root)

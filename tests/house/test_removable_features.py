@@ -11,15 +11,23 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-# Partitions replicate with the code of streams.
-BUILT_ON = {"config": ("tuning",), "streams": ("partitions", "tasks", "actors", "supervision")}
+BUILT_ON = {"config": ("tuning",), "tasks": ("workflows",)}
+DECORATORS = {"tasks": "task", "workflows": "workflow", "actors": "actor", "models": "model"}
 PROGRAM = """
 import asyncio, contextlib, fdn, hello
 from fdn.cli.root import COMMANDS, run
 from fdn.services.dashboard.pages import browser_files
 
+async def double(number: int) -> int:
+    return 2 * number
+
+if hasattr(fdn.App, "task"):
+    hello.app.task(double)
+
 async def main():
     async with fdn.Node(hello.app, bind="tcp://127.0.0.1:0", data_dir="data") as first:
+        if hasattr(fdn.App, "task"):
+            assert await (await first.submit(double, 4)).result() == 8
         async with fdn.Node(bind="tcp://127.0.0.1:0", join=[first.endpoint]) as second:
             with contextlib.suppress(fdn.BadRequest):
                 await second.call("hello.greet", ["too", "many"])
@@ -34,6 +42,7 @@ asyncio.run(main())
 assert b"partModules" in browser_files()["parts.js"]
 for module, _ in COMMANDS.values():
     __import__(module)
+print(*(name for name in ("task", "workflow", "actor", "model") if hasattr(fdn.App, name)))
 print(fdn.__file__)
 """
 
@@ -48,7 +57,7 @@ def without_entries(source, feature):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("feature", ["streams", "config", "alerts", "traces"])
+@pytest.mark.parametrize("feature", ["streams", "config", "alerts", "traces", *DECORATORS])
 def test_the_first_service_runs_without(feature, tmp_path):
     shutil.copytree(ROOT / "fdn", tmp_path / "fdn")
     parts = tmp_path / "fdn/parts.py"
@@ -66,4 +75,5 @@ def test_the_first_service_runs_without(feature, tmp_path):
     assert done.returncode == 0, done.stderr
     assert "Traceback" not in done.stderr
     assert re.match(r"hello Ada, from .*\nhello Bob, from ", done.stdout)
-    assert done.stdout.endswith(f"{tmp_path}/fdn/__init__.py\n")
+    kept = " ".join(name for part, name in DECORATORS.items() if part not in (feature, *BUILT_ON.get(feature, ())))
+    assert done.stdout.endswith(f"\n{kept}\n{tmp_path}/fdn/__init__.py\n")

@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import Final, NoReturn
 
 from tools.progress import Step
-from tools.testing import foundation_ledger
+from tools.testing import coverage_report, foundation_ledger
+from tools.testing.selection import changed_files, quick_files
 
 __all__ = ("CHECKS", "become_pytest", "check", "long_tests", "test")
 
@@ -27,9 +28,8 @@ CHECKS: Final = {
     ),
 }
 
-# Four workers fill two cores, because many tests wait for processes. Files go out in path order, so short unit tests
-# come last and no worker ends alone.
-_IN_PARALLEL: Final = ("--numprocesses", "4", "--dist", "loadgroup", "--no-loadscope-reorder")
+_WORKERS: Final = 4  # they fill two cores, because many tests wait for processes
+_QUICK_WORKERS: Final = 2  # short tests never wait, and each worker imports every test file
 
 
 def check(root: Path, arguments: Sequence[str] = (), meanwhile: Callable[[], None] = lambda: None) -> int:
@@ -64,22 +64,31 @@ def check(root: Path, arguments: Sequence[str] = (), meanwhile: Callable[[], Non
 def test(root: Path, arguments: Sequence[str], install: Callable[[], None]) -> int:
     """Check while `install` runs. Then become pytest, so that its closing line is the last and its exit status ours.
 
-    With arguments, such as a path, tests run one after another.
+    Arguments go to pytest, except `--no-check`, `--quick` and `--coverage`. `-n0` runs the tests in one process.
     """
-    arguments = list(arguments)
     if "--no-check" in arguments:
-        arguments.remove("--no-check")
         install()
     elif check(root, meanwhile=install):
         print("the tests were not run; `python3 -m tools test --no-check` runs them all the same")
         return 1
-    is_whole = arguments in ([], ["--record-durations"])
-    return become_pytest(root, [*arguments, *_IN_PARALLEL] if is_whole else arguments)
+    workers, files = _WORKERS, []
+    if "--quick" in arguments:
+        workers, files = _QUICK_WORKERS, quick_files(root, changed_files(root))
+    rest = [word for word in arguments if word not in ("--no-check", "--quick", "--coverage")]
+    options = [*_in_parallel(workers), *rest, *files]
+    if "--coverage" in arguments:
+        return coverage_report.measure(root, [sys.executable, "-m", "pytest", *options])
+    return become_pytest(root, options)
 
 
 def long_tests(root: Path, arguments: Sequence[str]) -> int:
     """Run every case of the tests that are marked `long`."""
-    return become_pytest(root, ["--long", "-m", "long", *(arguments or _IN_PARALLEL)])
+    return become_pytest(root, ["--long", "-m", "long", *_in_parallel(_WORKERS), *arguments])
+
+
+def _in_parallel(workers: int) -> tuple[str, ...]:
+    """Files go out in the given order, so short unit tests come last and no worker ends alone."""
+    return "--numprocesses", str(workers), "--dist", "loadgroup", "--no-loadscope-reorder"
 
 
 def become_pytest(root: Path, arguments: Sequence[str]) -> NoReturn:
