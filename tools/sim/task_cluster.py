@@ -23,6 +23,7 @@ from fdn.services.tasks.leader import TaskLeader
 from fdn.services.tasks.messages import ToTaskLeader
 from fdn.services.tasks.runner import RunnerHost, TaskRunner
 from fdn.services.tasks.settings import TaskSettings
+from fdn.services.workflows.runner import WorkflowRunner
 from tools.sim.world import World
 
 __all__ = ("ModelTable", "TaskCluster", "TaskNode")
@@ -139,7 +140,7 @@ class TaskCluster:
         node = self.nodes[name] = TaskNode(name, self.nodes[name].generation + 1 if name in self.nodes else 1)
         ask, rng = functools.partial(self.ask, node), self._world.rng(f"{name}/{node.generation}")
         host = RunnerHost(name, name, node.generation, self._loop.time(), _SETTINGS, ask, rng)
-        node.runners = [TaskRunner(definition, host) for definition in self._tasks_of(node)]
+        node.runners = [(WorkflowRunner if it.is_workflow else TaskRunner)(it, host) for it in self._tasks_of(node)]
         self.declare(name, is_alive=True)
         for runner in node.runners:
             runner.start()

@@ -4,6 +4,7 @@ import json
 import signal
 
 import psutil
+import pytest
 
 from fdn.testing import ProcessCluster, eventually
 
@@ -25,6 +26,7 @@ def test_an_interrupt_ends_all_of_it(cluster: ProcessCluster) -> None:
     eventually("they have ended", lambda: not [worker for worker in workers if worker.is_running()])
 
 
+@pytest.mark.long
 def test_killing_it_leaves_nothing_behind(cluster: ProcessCluster) -> None:
     process = cluster.spawn("bench", "call", "--duration", "60s")
     workers = eventually("four workers run", lambda: four_children(process.pid))
@@ -37,6 +39,7 @@ def four_children(pid: int) -> list[psutil.Process]:
     return children if len(children) == 4 else []
 
 
+@pytest.mark.long
 def test_stall_on_real_processes(cluster: ProcessCluster) -> None:
     def undisturbed() -> bool:
         """Whether nothing went wrong while nothing was done: a busy machine may bring that about, once."""

@@ -10,6 +10,12 @@ import fdn
 PUBLIC_API = {
     "ActorContext": "fdn.services.actors.context",
     "ActorInfo": "fdn.services.actors.requests",
+    "Actors": "fdn.services.actors.api",
+    "CodeIndex": "fdn.services.code.api",
+    "Healing": "fdn.services.healing.api",
+    "Models": "fdn.services.models.api",
+    "ProblemReader": "fdn.services.alerts.api",
+    "SelfTuning": "fdn.services.tuning.api",
     "Add": "fdn.consensus.machine.commands",
     "App": "fdn.app",
     "BadRequest": "fdn.errors",

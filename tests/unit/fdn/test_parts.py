@@ -39,11 +39,17 @@ def test_an_idle_node_imports_no_part():
     program = "import sys, fdn\nwith fdn.sync.Node(fdn.App()) as node: node.stats()\nprint(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60)
     # Every member gossips its standing and whether it may found a group. `node.queue` has a default for `tries`.
-    always = tuple(f"fdn.coordination.{name}" for name in ("lazy_consensus", "founding", "failed_items"))
+    always = tuple(
+        f"fdn.coordination.{name}" for name in ("raft_group.lazy_consensus", "founding", "job_queue.failed_items")
+    )
     always += ("fdn.services.blackbox",)  # every node uses it: a death gives no notice
     owned = {name for name in done.stdout.split() if owner_of(name, PARTS) and not name.startswith(always)}
     # The kernel records spans from the start, in a ring whose size is a setting of the traces.
-    assert owned == {"fdn.coordination", "fdn.services.traces", "fdn.services.traces.settings"}
+    # The black box has its interval in the settings of `debug`.
+    packages = {"fdn.coordination", "fdn.coordination.raft_group", "fdn.coordination.job_queue"}
+    assert owned - packages == {
+        f"fdn.services.{part}{module}" for part in ("traces", "debug") for module in ("", ".settings")
+    }
 
 
 def test_a_part_adds_a_checked_section_of_settings(monkeypatch):

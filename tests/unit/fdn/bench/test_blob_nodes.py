@@ -15,6 +15,7 @@ def test_an_original_has_its_size(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("shared", [True, False])
+@pytest.mark.long
 def test_it_is_made_once_and_fetched_often(shared: bool, tmp_path: Path) -> None:
     endpoint = "tcp://127.0.0.1:0"
     with (

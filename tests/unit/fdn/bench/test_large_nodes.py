@@ -1,6 +1,7 @@
 from fdn.bench.worker import BenchProcess
 
 
+@pytest.mark.long
 def test_every_byte_is_counted() -> None:
     with (
         BenchProcess("large-receiver", endpoint="tcp://127.0.0.1:0") as receiver,
@@ -13,6 +14,7 @@ def test_every_byte_is_counted() -> None:
                 assert result["elapsed_s"] > 0
 
 
+@pytest.mark.long
 def test_lanes_and_another_address() -> None:
     with (
         BenchProcess("large-receiver", endpoint="tcp://127.0.0.1:0", lanes=2) as receiver,

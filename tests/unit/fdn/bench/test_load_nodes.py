@@ -1,8 +1,11 @@
 import contextlib
 
+import pytest
+
 from fdn.bench.worker import BenchProcess
 
 
+@pytest.mark.long
 def test_all_call_the_others_on_schedule() -> None:
     names = ["node-1", "node-2", "node-3"]
     with contextlib.ExitStack() as stack:

@@ -6,6 +6,7 @@ from fdn.bench.worker import BenchProcess
 
 
 @pytest.mark.timeout(120)
+@pytest.mark.long
 def test_a_member_takes_locks_as_ordered(tmp_path: Path) -> None:
     place = {"endpoint": "tcp://127.0.0.1:0", "join": "", "data_dir": str(tmp_path)}
     with (

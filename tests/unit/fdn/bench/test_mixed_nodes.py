@@ -38,6 +38,7 @@ def test_round_trips_on_coordination_whatever_data_does() -> None:
             stopped.signal(signal.SIGCONT)
 
 
+@pytest.mark.long
 def test_an_unknown_load_ends_the_worker(capfd: pytest.CaptureFixture[str]) -> None:
     with BenchProcess("mixed-receiver", endpoint="tcp://127.0.0.1:0", name="receiver") as receiver:
         sender = BenchProcess("mixed-sender", endpoint="tcp://127.0.0.1:0", join=receiver.ready["endpoint"])

@@ -1,3 +1,5 @@
+import pytest
+
 from fdn.bench.nodes import service_app
 from fdn.bench.worker import BenchProcess
 
@@ -8,6 +10,7 @@ def test_every_app_counts_for_itself() -> None:
     assert first.services[0].target is not second.services[0].target
 
 
+@pytest.mark.long
 def test_each_message_is_counted_and_each_call_answered() -> None:
     with (
         BenchProcess("node-receiver", endpoint="tcp://127.0.0.1:0") as receiver,

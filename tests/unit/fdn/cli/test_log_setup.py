@@ -37,7 +37,7 @@ def test_json_lines_carry_level_logger_time_and_fields() -> None:
     assert entry == {
         "event": "member n3 suspect",
         "level": "info",
-        "logger": "fdn.runtime.links.link",
+        "logger": "fdn.runtime.link",
         "peer": "n3",
         "what": "<class 'object'>",
     }

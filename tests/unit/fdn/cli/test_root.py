@@ -11,7 +11,7 @@ import pytest
 import fdn
 from fdn.cli import root as root_module
 from fdn.cli.exit_codes import ExitCode
-from fdn.cli.root import COMMANDS, run
+from fdn.cli.root import COMMANDS, HEADINGS, run
 from fdn.errors import NotFound
 
 
@@ -122,7 +122,8 @@ def test_without_a_command_the_help_is_no_data(capsys: pytest.CaptureFixture[str
     assert run([]) == 2
     out, err = capsys.readouterr()
     assert out == ""
-    assert "Commands:" in err
+    assert err.index("Everyday commands:") < err.index("  run ") < err.index("Security:") < err.index("  keys ")
+    assert sorted(" ".join(HEADINGS.values()).split()) == sorted(COMMANDS)
 
 
 def test_of_a_group_without_a_command_too(capsys: pytest.CaptureFixture[str]) -> None:

@@ -68,7 +68,7 @@ print(before, len(gc.get_objects()))
 def test_what_is_kept_is_given_back_by_all_threads() -> None:
     code = """
 import threading, types
-from fdn import own_process
+from fdn.hosting import own_process
 def resident():
     with open("/proc/self/statm") as file:
         return int(file.read().split()[1]) * 4 // 1024
