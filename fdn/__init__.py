@@ -64,7 +64,7 @@ if TYPE_CHECKING:
     from fdn.handlers.draining import DrainReport
     from fdn.handlers.services import idempotent
     from fdn.messages.blob import Blob
-    from fdn.messages.interceptors import Incoming, Interceptor, Outgoing
+    from fdn.messages.interceptors import FunctionRun, Incoming, Interceptor, Outgoing
     from fdn.messages.observers import Observer
     from fdn.messages.published import Published
     from fdn.messages.spans import keep_trace
@@ -161,6 +161,7 @@ __all__ = (
     "EventualSet",
     "Fact",
     "Flow",
+    "FunctionRun",
     "Gap",
     "Gate",
     "Get",
@@ -298,6 +299,7 @@ _HOMES: Final = {
     "Get": "fdn.consensus.machine.commands",
     "Health": "fdn.registry.instance",
     "Hold": "fdn.coordination.locks.claims",
+    "FunctionRun": "fdn.messages.interceptors",
     "Incoming": "fdn.messages.interceptors",
     "Instance": "fdn.registry.instance",
     "Interceptor": "fdn.messages.interceptors",

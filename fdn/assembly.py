@@ -28,7 +28,7 @@ from fdn.calls.stream_calls import StreamCaller
 from fdn.errors import Error
 from fdn.events.delivery.frames import HANDLED
 from fdn.handlers.dispatch import Dispatcher
-from fdn.messages.interceptors import Interceptor
+from fdn.messages.interceptors import Interceptor, sees_messages
 from fdn.messages.meters import Recorder
 from fdn.messages.observers import Observer, combined
 from fdn.messages.offers import Offer
@@ -41,6 +41,7 @@ from fdn.registry.index import Change
 from fdn.registry.service import Registry
 from fdn.registry.system.change_recorder import ChangeRecorder
 from fdn.registry.system.topology import topology_answers
+from fdn.runner.runner import Runner
 from fdn.runtime.control.data_side import LoopSide
 from fdn.runtime.data.data_plane import DATA_FEATURES, DataPlane
 from fdn.runtime.data.send_options import MATCH, NO_OPTIONS
@@ -111,7 +112,8 @@ class Assembly:
         from fdn.registry.announcer import Announcer
 
         self.settings = settings
-        self._interceptors = interceptors
+        self._runner = Runner(interceptors)
+        self._interceptors = tuple(filter(sees_messages, interceptors))
         self._observer = observer
         self._has_seen_otel = False
         self._join_opentelemetry()
@@ -498,6 +500,7 @@ class Assembly:
                 node=cast("KernelNode", self),
                 parts=parts,
                 injected=self._injected,
+                runner=self._runner,
                 data=self._data,
                 caller=self._caller,
                 streams=self._streams,

@@ -163,7 +163,6 @@ def _runner(path: str, queue: str) -> Callable[..., Any]:
         result = _result(_find(path).using(queue_name=queue), _fdn_task.id, "RUNNING", args, kwargs)
         result.worker_ids.extend([_fdn_context.node] * _fdn_task.attempt)
         _set(result, started_at=timezone.now(), last_attempted_at=timezone.now())
-        close_old_connections()
         try:
             return _run(result)
         finally:

@@ -6,7 +6,6 @@ An annotation that names something not yet defined is left to the node's start.
 import contextlib
 import functools
 import inspect
-import sys
 import typing
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -18,6 +17,7 @@ from fdn.handlers.injection import given, wants
 from fdn.handlers.services import Service
 from fdn.messages.payloads import signature_of
 from fdn.parts import PARTS, resolve
+from fdn.runner.surroundings import node_classes
 from fdn.scopes.context import Context
 
 __all__ = ("check_service", "check_subscription", "check_timer")
@@ -83,8 +83,7 @@ def _givens(function: Callable[..., Any]) -> dict[type, object]:
     """Return the types that a node injects. An annotation that names `fdn.Node` imports it; declaring does not."""
     with contextlib.suppress(TypeError, NameError):
         typing.get_type_hints(function)
-    node = getattr(sys.modules.get("fdn.node"), "Node", None)
-    return {} if node is None else {node: None}
+    return dict.fromkeys(node_classes())
 
 
 @contextlib.contextmanager

@@ -17,6 +17,7 @@ from fdn.messages.meters import Recorder
 from fdn.metrics.histogram import HistogramMetric
 from fdn.registry.directory import RegistryDirectory
 from fdn.registry.own_services import OwnServices
+from fdn.runner.runner import Runner
 from fdn.runtime.control.control_plane import ControlPlane
 from fdn.runtime.data.data_plane import DataPlane
 from fdn.runtime.diagnostics.facts import Fact
@@ -123,6 +124,7 @@ class Kernel(msgspec.Struct, frozen=True, kw_only=True):
     node: KernelNode
     parts: PartHost
     injected: Mapping[type, object]  # values that handlers get by annotation
+    runner: Runner
     data: DataPlane
     caller: Caller
     streams: StreamCaller

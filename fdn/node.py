@@ -23,7 +23,7 @@ from fdn.declarations import AppContents, DeclaredSubscription, with_streams
 from fdn.errors import ConfigError, Error, Overloaded
 from fdn.faces import add_handles
 from fdn.handlers.draining import DrainReport, DrainStage, Stage, drain
-from fdn.handlers.injection import given
+from fdn.handlers.injection import NodeGivens, given
 from fdn.handlers.pools import mark_service, service_pool
 from fdn.handlers.services import Service
 from fdn.lifespans import Lifespans
@@ -127,7 +127,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             make_transport=transport,
             rng=rng or random.Random(),
             wall=wall,
-            injected={Node: self},
+            injected=NodeGivens(self),
         )
         self._open_config()
         self._apps = apps
@@ -431,7 +431,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         for name, part in self._parts.declared.items():
             if (classes or not part.declares_classes) and (declarations := self._take_new(part.declared)):
                 for service in await (await self._parts.load(name)).declare(declarations):
-                    self._add_service(**_fields(service))
+                    self._add_service(**_fields(service), is_users=False)
 
     def _take_new(self, select: Callable[[AppContents], Iterable[Any]]) -> list[Any]:
         """Return the selected declarations of all apps, without those that an earlier call has returned."""
@@ -442,7 +442,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
 
     def _subscription_options(self, wish: DeclaredSubscription) -> dict[str, Any]:
         options = _fields(wish)
-        options["handler"] = given(self._in_pool(wish.pattern, wish.handler, options.pop("pool")), self._injected)
+        options["handler"] = self._event_handler(wish.pattern, wish.handler, options.pop("pool"), wish.concurrency)
         durability = options.pop("durability") or {}
         return options | durability
 
@@ -459,15 +459,18 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         checks: Sequence[Check],
         retries: int,
         pool: "PoolLimits | None" = None,
+        is_users: bool = True,
     ) -> None:
+        """Serve a target. A part's service, which is not the user's, surrounds the user's code itself."""
         calls = self.settings.calls
         if pool is not None:
             pooled = self._pools.pooled(name, target, pool)
             target, concurrency = pooled.front(), pool.size if concurrency is None else concurrency
+        bound = given(target, self._injected)
         self._dispatcher.add(
             Service(
                 name,
-                given(target, self._injected),
+                bound,
                 version=version,
                 capabilities=capabilities,
                 concurrency=calls.concurrency if concurrency is None else concurrency,
@@ -475,6 +478,8 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
                 threads=threads,
                 retries=retries,
                 is_tunable=concurrency is None,
+                runner=self._runner if is_users and pool is None else None,
+                has_node=bound is not target,
             )
         )
         self._own_services.begin(description, checks)

@@ -52,6 +52,7 @@ class NodeOptions:
         alone: bool,
         insecure: bool,
         stateless: bool = False,
+        concurrency: int | None = None,
         **flags: str | None,
     ) -> "NodeOptions":
         """From what click hands over.
@@ -67,6 +68,8 @@ class NodeOptions:
         given: dict[str, object] = {**flags, "insecure": insecure or None}
         if stateless:
             given["stateless"] = True
+        if concurrency is not None:
+            given["tasks.concurrency"] = str(concurrency)
         if alone or join:
             given["join"] = split_addresses(join)
         if alone or discover:
@@ -87,7 +90,7 @@ class NodeOptions:
         """The same options on a command line, but for whom to join; `instead` replaces some, and drops empty ones."""
         lists = ("join", "discovery.sources", "insecure", "stateless")
         given = {key: value for key, value in self.flags.items() if key not in lists and value} | instead
-        words = [f"--{key.replace('_', '-')}={value}" for key, value in given.items() if value]
+        words = [f"--{key.removeprefix('tasks.').replace('_', '-')}={value}" for key, value in given.items() if value]
         sources = self.flags.get("discovery.sources")
         if isinstance(sources, tuple):
             words += [f"--discover={source}" for source in sources or ("",)]
@@ -133,6 +136,12 @@ def node_options(command: _Command) -> _Command:
         ),
         click.option("--preset", type=click.Choice(["local", "lan", "wan"]), help="Timings of the failure detector."),
         click.option("--expect", metavar="N", help="Start consensus once N nodes with this value have met."),
+        click.option(
+            "--concurrency",
+            type=click.IntRange(0),
+            metavar="N",
+            help="Run at most N tasks and workflow steps at once on each node; 0 for no limit.",
+        ),
         click.option("--stateless", is_flag=True, help="Never vote, and hold no copy of the cluster's state."),
         click.option(
             "--key-file", metavar="FILE", help="The node's secret key; enables encryption and authentication."

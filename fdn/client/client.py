@@ -33,7 +33,7 @@ from fdn.client.pending import Pending
 from fdn.client.scopes import handling, meta_of, replied, within_deadline
 from fdn.client.serving import ClientJob
 from fdn.client.streams import ClientService, ClientStream, ClientSubscription, end_task
-from fdn.client.verbs import END, Steps
+from fdn.client.verbs import END, Steps, resolved
 from fdn.client.wires import Wires
 from fdn.errors import ConfigError, Error, may_have_run, raised_by_handler
 from fdn.values.durations import Duration
@@ -457,7 +457,7 @@ class Client(ClientVerbs):
         assert self._loop is not None
         job = effect.job
         handler: Handler = job.service.handler
-        if handler.is_async or handler.is_generator:
+        if handler.is_async or handler.is_generator or handler.wraps_async:
             with handling(job.meta, job.deadline_at):
                 task = self._loop.create_task(self._serve(handler, job), name=f"fdn-client-{job.service.name}")
             self._jobs[job] = task
@@ -489,7 +489,7 @@ class Client(ClientVerbs):
                 await self._serve_items(job, answer)
                 self._now(self._core.end_reply, job, self._clock())
             else:
-                self._now(self._core.reply, job, await answer, self._clock())
+                self._now(self._core.reply, job, await resolved(answer), self._clock())
                 replied()
         except BaseException as error:
             self._now(self._core.fail, job, self._failure(error), self._clock())

@@ -185,7 +185,10 @@ def valid_target(target: object) -> None:
 
 def meta_of(headers: Mapping[str, str] | None, wishes: Mapping[int, Any] | None) -> dict[int, Any] | None:
     """Join headers and send options into the meta of an envelope."""
-    return {**(wishes or {}), **({Meta.HEADERS: dict(headers)} if headers else {})} or None
+    meta = {**(wishes or {})}
+    if headers:
+        meta[Meta.HEADERS] = {**meta.get(Meta.HEADERS, {}), **headers}
+    return meta or None
 
 
 def pair_of(value: Any) -> tuple[int, int] | None:

@@ -210,7 +210,7 @@ class Core(Owner):
         """
         meta: dict[int, Any] = {**(wishes or {})}
         if headers:
-            meta[Meta.HEADERS] = dict(headers)
+            meta[Meta.HEADERS] = {**meta.get(Meta.HEADERS, {}), **headers}
         if isinstance(pending, ReplyStream):
             meta[Meta.WINDOW] = pending.reply.window
         if streams:

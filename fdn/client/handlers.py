@@ -54,6 +54,7 @@ class Handler:
         function: The function.
         takes_items: Whether it wants the caller's items.
         is_async: Whether it is an `async def`, with or without `yield`.
+        wraps_async: Whether it is a decorator's wrapper around an `async def`, and so may return a coroutine.
         is_generator: Whether its answer is a stream.
 
     Raises:
@@ -79,6 +80,7 @@ class Handler:
         called = _annotated(function)
         self.is_generator = inspect.isgeneratorfunction(called) or inspect.isasyncgenfunction(called)
         self.is_async = inspect.iscoroutinefunction(called) or inspect.isasyncgenfunction(called)
+        self.wraps_async = inspect.iscoroutinefunction(inspect.unwrap(called))
         self._name = name
         self._stream = streams[0] if streams else None
         self._contexts = contexts

@@ -21,15 +21,17 @@ _UNSCOPED = contextlib.nullcontext()
 
 
 def meta_of(key: str | bytes | None, priority: int, match: str | None = None) -> dict[int, Any]:
-    """Return the meta of a message sent now: key, priority, match and trace.
+    """Return the meta of a message sent now: key, priority, match, trace and the headers of `fdn.headers` blocks.
 
-    Headers are not inherited, because a client may talk to another cluster.
+    The headers of a handled message are not inherited, because a client may talk to another cluster.
     """
     meta, scope = wishes_of(key, priority), _scope()
     if match:
         from fdn.client.typed import match_of
 
         meta[Meta.MATCH] = match_of(match).text
+    if scope is not None and (added := getattr(scope, "added", None)):
+        meta[Meta.HEADERS] = added
     if scope is not None and scope.trace_id:
         meta[Meta.TRACE] = scope.trace_id, scope.span_id, scope.flags
         if scope.tracestate:

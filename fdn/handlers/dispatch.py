@@ -26,7 +26,7 @@ from fdn.handlers.jobs import Job, scope_of
 from fdn.handlers.queued_jobs import QueuedJobs
 from fdn.handlers.request_items import announces_items, take_item
 from fdn.handlers.results import Results
-from fdn.handlers.runner import Runner
+from fdn.handlers.runner import JobRunner
 from fdn.handlers.services import Method, Service
 from fdn.handlers.stats import DispatchStats
 from fdn.handlers.stream_flow import Window, read_window
@@ -100,7 +100,7 @@ class Dispatcher(QueuedJobs):
         self._workers: dict[str, Workers] = {}
         self._yielding: set[asyncio.Task[None]] = set()  # services that end in favour of another
         results = Results(node, body_bytes_max, loop, self._methods)
-        runner = Runner(node_name, results, interceptors, loop, observer, node_id=node)
+        runner = JobRunner(node_name, results, interceptors, loop, observer, node_id=node)
         super().__init__(node_name, default_timeout_s, stream_window, loop, recorder, results, runner, observer)
         self._run_inline = runner.run_inline
         self._plain_bytes = results.plain_bytes
@@ -450,7 +450,7 @@ class Dispatcher(QueuedJobs):
             decode = method.fast_decode
             if decode is None or self.observer is not None or type(envelope.body) is not Raw:
                 body = fresh_context().run(self._run_inline, method, peer, envelope, scope, "call.in")
-            else:  # the hot path: `Runner.run_inline`, without its other cases
+            else:  # the hot path: `JobRunner.run_inline`, without its other cases
                 run = fresh_context().run
                 run(set_scope, scope)
                 try:

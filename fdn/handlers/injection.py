@@ -3,12 +3,34 @@
 import functools
 import inspect
 import typing
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from fdn.errors import ConfigError
+from fdn.runner.surroundings import node_classes
 
-__all__ = ("given", "wants")
+__all__ = ("NodeGivens", "given", "wants")
+
+
+class NodeGivens(Mapping[type, object]):
+    """What a node gives by annotation: itself as `fdn.Node`, and its blocking form as `fdn.sync.Node`."""
+
+    def __init__(self, node: object) -> None:
+        self._node = node
+        self._made: dict[type, object] = {}
+
+    def __getitem__(self, kind: Any) -> object:
+        if kind not in self._made:
+            if kind not in node_classes():
+                raise KeyError(kind)
+            self._made[kind] = self._node if isinstance(self._node, kind) else kind._around(self._node)
+        return self._made[kind]
+
+    def __iter__(self) -> Iterator[type]:
+        return iter(node_classes())
+
+    def __len__(self) -> int:
+        return len(node_classes())
 
 
 def given(target: Any, givens: Mapping[type, object]) -> Any:
@@ -46,7 +68,7 @@ def wants(what: str, handler: Callable[..., Any], kinds: typing.Collection[type]
     for name, parameter in parameters.items():
         named = parameter.kind in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY)
         if not named or (name not in wanted and parameter.default is parameter.empty):
-            names = " or ".join(sorted(f"fdn.{kind.__name__}" for kind in kinds))
+            names = " or ".join(sorted({f"fdn.{kind.__name__}" for kind in kinds}))
             raise ConfigError(f"{what} takes {parameter}, which fdn cannot supply", hint=f"annotate it as {names}")
     return wanted
 

@@ -8,6 +8,7 @@ from fdn.handlers.services import Method
 from fdn.handlers.stream_flow import StreamReceiver, StreamSender
 from fdn.messages.observers import Activity, Observer, instant
 from fdn.messages.receipt import Receipt
+from fdn.runner.admission import WAITED_SHARE, refusal
 from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.scopes.context import Scope, new_span, new_trace, received_scope, scope_var
 from fdn.transports.wire.envelope import Envelope, Kind
@@ -49,6 +50,7 @@ class CallJob(Job, eq=False):
     Attributes:
         sender: For a streamed reply, or None.
         incoming: The request stream, or None.
+        admitted_at: The loop time at which a call that has waited got its worker, or 0.0.
     """
 
     is_call: ClassVar[bool] = True
@@ -56,6 +58,24 @@ class CallJob(Job, eq=False):
 
     sender: StreamSender | None = None
     incoming: StreamReceiver | None = None
+    admitted_at: float = 0.0
+
+    def admit(self, now: float) -> None:
+        """Judge a call that is about to begin. A call that has hardly waited, and a stream, always begin.
+
+        Raises:
+            DeadlineExceeded: Calls queue, and this call cannot finish in time.
+        """
+        method, left_s, budget_s = self.method, self.deadline_at - now, self.envelope.deadline_ms / 1000
+        if left_s >= (1 - WAITED_SHARE) * budget_s or self.sender is not None or self.incoming is not None:
+            return
+        assert method.workers is not None
+        has_queue = method.workers.queued or (method.place and method.place.slots and method.place.slots.waiting)
+        if has_queue and method.admission.refuses(left_s, budget_s, now):
+            self.admitted_at = 0.0
+            method.counts.expired += 1
+            raise refusal(method.target, left_s)
+        self.admitted_at = now
 
 
 def scope_of(envelope: Envelope, deadline_at: float) -> Scope:

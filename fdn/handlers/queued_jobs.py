@@ -20,13 +20,14 @@ from fdn.handlers.handler_tasks import Workers
 from fdn.handlers.jobs import STREAMED, CallJob, Job, scope_of
 from fdn.handlers.request_items import announces_items, receive_items
 from fdn.handlers.results import Results
-from fdn.handlers.runner import Runner
+from fdn.handlers.runner import JobRunner
 from fdn.handlers.services import Method
 from fdn.handlers.stream_flow import REPLY_STREAM, StreamSender, Window, read_window
 from fdn.messages.meters import Recorder
 from fdn.messages.observers import Observer, observed_items
 from fdn.messages.payloads import MISFITS, does_not_fit
 from fdn.messages.receipt import Receipt
+from fdn.runner.admission import WAITED_SHARE
 from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.runtime.data.send_options import reply_ms_of
 from fdn.scopes.context import end_deadline, set_scope
@@ -41,6 +42,7 @@ _REPLY = int(Kind.REPLY)
 _OPEN_ENDED_MS = 86_400_000  # a longer deadline marks the call of a stream
 _LONG = 32  # jobs that wait, past which one with less left than _BEGIN_S is not begun
 _BEGIN_S = 0.02
+_UNWAITED_MS_PER_S = 1000 / (1 - WAITED_SHARE)
 
 
 class QueuedJobs:
@@ -57,7 +59,7 @@ class QueuedJobs:
         loop: asyncio.AbstractEventLoop,
         recorder: Recorder,
         results: Results,
-        runner: Runner,
+        runner: JobRunner,
         observer: Observer | None,
     ) -> None:
         self.results = results
@@ -197,15 +199,8 @@ class QueuedJobs:
             return None
         if job.deadline_at:
             left_s = job.deadline_at - job.began
-            # Of those that wait in a long queue the first is always nearly too late: what is begun must come in time.
-            if left_s <= 0.0 or (left_s < _BEGIN_S and method.workers is not None and method.workers.queued > _LONG):
-                self._n_expired += 1
-                job.method.counts.expired += 1
-                if job.receipt is not None:
-                    job.receipt.handled()
-                if self._all_observers is not None:
-                    job.report_unbegun(self._all_observers, DeadlineExceeded(f"{envelope.to} expired in the mailbox"))
-                self._finish(job)  # the caller's own timer has told it already, or will
+            has_waited = left_s * _UNWAITED_MS_PER_S < envelope.deadline_ms
+            if (has_waited or left_s < _BEGIN_S) and self._drops(job, left_s):
                 return None
         scope = job.scope = scope_of(envelope, job.deadline_at)
         set_scope(scope)
@@ -220,6 +215,30 @@ class QueuedJobs:
             return self._runner.run(job, scope)
         except BaseException as error:
             return _raise(error)
+
+    def _drops(self, job: Job, left_s: float) -> bool:
+        """End a job that is too late to begin, and return whether it was."""
+        method, envelope = job.method, job.envelope
+        # The first job of a long queue is always nearly too late: what is begun must come in time.
+        if left_s <= 0.0 or (left_s < _BEGIN_S and method.workers is not None and method.workers.queued > _LONG):
+            late = DeadlineExceeded(f"{envelope.to} expired in the mailbox")  # the caller has its own timer
+            method.counts.expired += 1
+            method.admission.on_missed(job.began)
+        else:
+            try:
+                if type(job) is CallJob:
+                    job.admit(job.began)
+                return False
+            except DeadlineExceeded as refused:
+                late = refused
+                self._answer_error(job.origin, envelope.id, late)
+        self._n_expired += 1
+        if job.receipt is not None:
+            job.receipt.handled()
+        if self._all_observers is not None:
+            job.report_unbegun(self._all_observers, late)
+        self._finish(job)
+        return True
 
     def _end(self, job: Job, result: Any, error: BaseException | None, expired: bool) -> None:
         if job.receipt is not None:
@@ -236,6 +255,10 @@ class QueuedJobs:
             self._unfinished -= 1
             return
         self._finish(job)
+        if type(job) is CallJob and job.admitted_at:
+            job.method.admission.on_ended(
+                job.admitted_at, job.deadline_at, job.envelope.deadline_ms / 1000, self._now()
+            )
         if job.cancelled:
             pass  # nobody waits for an answer
         elif error is None:
@@ -293,6 +316,8 @@ class QueuedJobs:
         if job.cancelled:
             return  # once is enough: a second time would hit the handler in its cleanup
         job.cancelled = True
+        if (now := self._now()) >= job.deadline_at - _BEGIN_S:  # the caller's timer has fired
+            job.method.admission.on_missed(now)
         self._n_cancelled += 1
         job.method.counts.cancelled += 1
         if job.sender is not None:  # which finds a generator that does not wait, too

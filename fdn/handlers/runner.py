@@ -2,8 +2,8 @@
 
 import asyncio
 import contextlib
-import contextvars
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+import functools
+from collections.abc import Awaitable, Coroutine, Mapping, Sequence
 from typing import Any
 
 from fdn.errors import may_have_run
@@ -14,19 +14,20 @@ from fdn.handlers.reruns import run_with_retries
 from fdn.handlers.results import Results
 from fdn.handlers.services import Method, Relay
 from fdn.handlers.stream_flow import StreamSender
-from fdn.messages.interceptors import Dispatch, Incoming, Interceptor, compose_dispatch
+from fdn.messages.interceptors import Dispatch, FunctionRun, Incoming, Interceptor, compose_dispatch
 from fdn.messages.observers import Activity, Observer, end, report_fault
 from fdn.messages.payloads import MISFITS, decode, does_not_fit, encode
 from fdn.messages.receipt import attempt_of
+from fdn.runner.limits import RunLimits
 from fdn.runtime.data.send_options import key_of
 from fdn.scopes.context import Context, Scope, set_scope
 from fdn.transports.parcel import Parcel
 from fdn.transports.wire.envelope import Envelope
 
-__all__ = ("Runner",)
+__all__ = ("JobRunner",)
 
 
-class Runner:
+class JobRunner:
     """Runs the handlers of one node's services.
 
     Args:
@@ -140,15 +141,17 @@ class Runner:
         method = job.method
 
         def handler(*values: Any) -> Any:
-            if method.service.executor is None or method.is_coroutine:
+            if method.place is None:
                 return method.function(*values, **keywords)
-            inner = contextvars.copy_context()
-            return self._loop.run_in_executor(
-                method.service.executor, inner.run, _on_thread, method.function, values, keywords
-            )
+            limits = RunLimits(on_start=functools.partial(self._on_thread_free, job))
+            return method.place.run(FunctionRun("service", method.target), method.function, values, keywords, limits)
 
         incoming = Incoming(job.envelope.to, arguments, job.is_call, context, handler)
         return await (_invoke if self._intercept is None else self._intercept)(incoming)
+
+    def _on_thread_free(self, job: Job) -> None:
+        if type(job) is CallJob:
+            job.admit(self._loop.time())
 
     def _run_relay(self, job: Job, relay: Relay, scope: Scope) -> Coroutine[Any, Any, Any]:
         if self._intercept is None:
@@ -190,13 +193,6 @@ class Runner:
             raise
         await sender.end()
         return STREAMED
-
-
-def _on_thread(function: Callable[..., Any], values: Sequence[Any], keywords: Mapping[str, Any]) -> Any:
-    try:
-        return function(*values, **keywords)
-    except (StopIteration, GeneratorExit) as error:  # a future cannot deliver either of them
-        raise RuntimeError(f"handler raised {type(error).__name__}") from error
 
 
 async def _awaited(work: Awaitable[Any]) -> Any:

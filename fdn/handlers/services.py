@@ -6,8 +6,7 @@ import inspect
 import logging
 import re
 from collections.abc import Callable, Collection, Coroutine
-from concurrent.futures import ThreadPoolExecutor
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from fdn.errors import ConfigError, raised_by_handler
 from fdn.handlers.callees import callees_var
@@ -16,7 +15,12 @@ from fdn.handlers.stats import ServiceCounts
 from fdn.messages.offers import Offer
 from fdn.messages.payloads import Signature, decoder_of, is_async_handler, signature_of
 from fdn.messages.rerun_pauses import valid_retries
+from fdn.runner.admission import CallAdmission
+from fdn.runner.runner import Runner
 from fdn.scopes.context import scope_var
+
+if TYPE_CHECKING:
+    from fdn.runner.place import Place
 
 __all__ = ("Method", "Relay", "Service", "idempotent", "valid_name")
 
@@ -74,6 +78,8 @@ class Method:
         inline: A plain `def` without threads: runs where the message arrives, before the next message is looked at.
         is_coroutine: An `async def`.
         is_stream: An async generator: its reply is a stream.
+        place: The threads of a plain `def` that has them, or None.
+        admission: Refuses the calls that cannot finish in time under overload.
         plain: An `async def` that wants neither context nor request stream: its coroutine is the job.
         fast_decode: Decodes the one argument of a method that takes nothing else; None for others, or if it is relayed.
         decode_run: The same for the arguments of several casts at once.
@@ -85,6 +91,7 @@ class Method:
     """
 
     __slots__ = (
+        "admission",
         "counts",
         "decode_run",
         "fast_decode",
@@ -95,6 +102,7 @@ class Method:
         "inline",
         "is_coroutine",
         "is_stream",
+        "place",
         "plain",
         "relay",
         "service",
@@ -115,6 +123,11 @@ class Method:
         whole = function.func if isinstance(function, functools.partial) else function
         self.idempotent = bool(getattr(whole, _MARK, False))
         self.signature: Signature = signature_of(target, function, strict=False)
+        is_plain = not (is_async_handler(function) or inspect.isasyncgenfunction(inspect.unwrap(whole)))
+        self.place = service.place if is_plain else None
+        self.admission = CallAdmission()
+        if self.place is None:
+            function = service.runner.on_loop("service", target, function, has_node=service.has_node)
         self.function = self.signature.adapt(function)
         self.is_coroutine = is_async_handler(function)
         self.is_stream = inspect.isasyncgenfunction(function)
@@ -126,7 +139,7 @@ class Method:
             )
         self.plain = self.is_coroutine and self.signature.context_name is None and not takes_stream
         single = self.signature.single
-        self.inline = not (self.is_coroutine or self.is_stream or service.executor is not None or service.retries)
+        self.inline = not (self.is_coroutine or self.is_stream or self.place is not None or service.retries)
         alone = (self.plain and not service.retries) or (self.inline and self.signature.context_name is None)
         self.fast_decode = single.decode if single is not None and alone and relay is None else None
         self.decode_run: Callable[[Any], list[Any]] | None = None
@@ -160,6 +173,8 @@ class Service:
         system: It is the node's own (`fdn.*`): every node has it, so nobody is told.
         yields: Another service of its name may take its place.
         is_tunable: Whether `concurrency` is the node's default, which self-tuning may change.
+        runner: Surrounds the methods. None gives them no hooks.
+        has_node: Whether `target` has got the node.
 
     Raises:
         ConfigError: The name is not one, there is nothing to serve, or a handler's signature cannot be served.
@@ -180,6 +195,8 @@ class Service:
         system: bool = False,
         yields: bool = False,
         is_tunable: bool = False,
+        runner: Runner | None = None,
+        has_node: bool = False,
     ) -> None:
         self.name = name if system else valid_name(name)
         self.system = system
@@ -199,7 +216,10 @@ class Service:
             if value < least:
                 raise ConfigError(f"service {name!r}: {field}={value}; expected at least {least}")
         self.threads = threads
-        self.executor = ThreadPoolExecutor(threads, thread_name_prefix=f"fdn-{name}") if threads else None
+        self.runner = runner or Runner()
+        self.has_node = has_node
+        # A thread that outlives its call keeps its share of `concurrency`, because no further thread starts.
+        self.place = _threads(self.runner, name, min(threads, concurrency)) if threads else None
         self.callees: set[str] = set()  # see `fdn.handlers.callees`
         context = contextvars.copy_context()
         context.run(callees_var.set, self.callees)
@@ -243,5 +263,11 @@ class Service:
 
     def close(self) -> None:
         """Give up the threads; a call that runs on one is not waited for."""
-        if self.executor is not None:
-            self.executor.shutdown(wait=False, cancel_futures=True)
+        if self.place is not None:
+            self.place.end_threads()
+
+
+def _threads(runner: Runner, name: str, count: int) -> "Place":
+    from fdn.runner.place import Place
+
+    return Place(runner, name, threads=count)

@@ -4,14 +4,27 @@ An interceptor may wait, change a message or refuse it, so it turns the inline p
 Code that only watches belongs in `fdn.messages.observers`.
 """
 
-from collections.abc import Awaitable, Callable, Sequence
-from typing import Any
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from typing import Any, Literal
+
+import msgspec
 
 from fdn._dataclass import dataclass
 from fdn.runtime.data.send_options import SendOptions
 from fdn.scopes.context import Context
 
-__all__ = ("Dispatch", "Incoming", "Interceptor", "Outgoing", "Send", "compose_dispatch", "compose_send")
+__all__ = (
+    "Dispatch",
+    "FunctionRun",
+    "Incoming",
+    "Interceptor",
+    "Outgoing",
+    "RunKind",
+    "Send",
+    "compose_dispatch",
+    "compose_send",
+    "sees_messages",
+)
 
 
 @dataclass(slots=True)
@@ -59,15 +72,38 @@ class Incoming:
     is_event: bool = False
 
 
+RunKind = Literal["service", "subscription", "timer", "task", "workflow", "step", "actor", "child", "model"]
+
+
+class FunctionRun(msgspec.Struct, frozen=True, gc=False):
+    """One run of a user's function, as `Interceptor.on_run` sees it.
+
+    Attributes:
+        kind: `service`, `subscription`, `timer`, `task`, `workflow`, `step`, `actor`, `child` or `model`.
+        name: The declared name, such as `cart.add`. For a subscription, its pattern.
+        id: A task's or workflow's id, a step's stable key, an actor's key or a child's path. Otherwise empty.
+        attempt: The number of a task's or a step's run, from 1. Otherwise 1.
+        headers: The headers of the caller, publisher, submitter or spawner.
+        trace_id: The trace id as 32 hex digits, or empty.
+    """
+
+    kind: RunKind
+    name: str
+    id: str = ""
+    attempt: int = 1
+    headers: Mapping[str, str] = {}
+    trace_id: str = ""
+
+
 Send = Callable[[Outgoing], Awaitable[Any]]
 Dispatch = Callable[[Incoming], Awaitable[Any]]
 
 
 class Interceptor:
-    """Middleware around sends and handlers. Override `on_send`, `on_dispatch` or both.
+    """Middleware around sends and handlers. Override any of `on_send`, `on_dispatch` and `on_run`.
 
-    Await `proceed` once with the message, changed or not, and return its result. Raise an `fdn.Error` to refuse the
-    message.
+    In the first two, await `proceed` once with the message, changed or not, and return its result. Raise an
+    `fdn.Error` to refuse the message.
     """
 
     async def on_send(self, outgoing: Outgoing, proceed: Send) -> Any:
@@ -77,6 +113,20 @@ class Interceptor:
     async def on_dispatch(self, incoming: Incoming, proceed: Dispatch) -> Any:
         """Wrap a handler on the serving node, in the handler's task and context."""
         return await proceed(incoming)
+
+    def on_run(self, run: FunctionRun) -> Iterator[None]:
+        """Wrap each run of a user's function, where it runs: on the loop, on its thread or in its worker process.
+
+        Write a generator that yields once. The function's exception is raised at the `yield`, and cannot be swallowed.
+        A worker process gets a copy of the interceptor.
+        """
+        yield
+
+
+def sees_messages(interceptor: Interceptor) -> bool:
+    """Return whether an interceptor belongs in the chains. One that only wraps runs leaves the inline path on."""
+    names = ("on_send", "on_dispatch")
+    return any(getattr(getattr(interceptor, it, None), "__func__", None) is not vars(Interceptor)[it] for it in names)
 
 
 def compose_send(interceptors: Sequence[Interceptor], last: Send) -> Send:

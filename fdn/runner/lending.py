@@ -1,22 +1,28 @@
 """A task that waits for another task lends its slot, so that parents cannot fill the slots that their children need."""
 
 import contextvars
-from collections.abc import Awaitable, Callable
-from contextlib import AbstractAsyncContextManager
-from typing import TypeVar
+from collections.abc import Awaitable
+from typing import TYPE_CHECKING, TypeVar
 
-__all__ = ("lender_var", "with_lent_slot")
+if TYPE_CHECKING:
+    from fdn.runner.slots import Holding
+
+__all__ = ("holding_var", "is_waiting_var", "with_lent_slot")
 
 _T = TypeVar("_T")
-# Set while a task runs. The block lends the task's slot, and takes it back at its end.
-lender_var: contextvars.ContextVar[Callable[[], AbstractAsyncContextManager[None]] | None] = contextvars.ContextVar(
-    "fdn_lender", default=None
-)
+# The slots of the running task or step.
+holding_var: "contextvars.ContextVar[Holding | None]" = contextvars.ContextVar("fdn_holding", default=None)
+# Whether the running code waits for a task. A worker process tells its node, which has the slots.
+is_waiting_var = contextvars.ContextVar("fdn_is_waiting", default=False)
 
 
 async def with_lent_slot(wait: Awaitable[_T]) -> _T:
-    """Await the end of another task. The running task, if there is one, lends its slot meanwhile."""
-    if (lend := lender_var.get()) is None:
+    """Await the end of another task. The running task, if there is one, lends its slots meanwhile."""
+    if (holding := holding_var.get()) is not None:
+        async with holding.lend():
+            return await wait
+    is_waiting_var.set(True)
+    try:
         return await wait
-    async with lend():
-        return await wait
+    finally:
+        is_waiting_var.set(False)

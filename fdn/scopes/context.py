@@ -98,10 +98,12 @@ class NestedScope(Scope, frozen=True):
     Attributes:
         until: The deadline that `deadline` blocks have set, or 0.0.
         call: The scope of the call, or anything else with its `deadline_at`; None outside a call.
+        added: The headers that `headers` blocks have set, or None. A client sends only these.
     """
 
     until: float = 0.0
     call: Any = None
+    added: Mapping[str, str] | None = None
 
 
 def _nested_deadline(scope: NestedScope) -> float:
@@ -222,7 +224,7 @@ def deadline(seconds: Duration) -> Iterator[None]:
 
 @contextlib.contextmanager
 def headers(added: Mapping[str, str]) -> Iterator[None]:
-    """Add headers to every message that a node sends inside the block. Handlers pass them on as baggage.
+    """Add headers to every message and task that a node or client sends inside the block. They travel on as baggage.
 
     The headers extend and override the inherited headers. A handler reads them from `Context.headers`.
 
@@ -242,7 +244,7 @@ def headers(added: Mapping[str, str]) -> Iterator[None]:
         raise BadRequest(
             f"headers of {size} bytes; at most {HEADERS_BYTES_MAX}", hint="they travel with every message: send less"
         )
-    with ScopeBlock(scope_var, outer, nested(outer, headers=merged)):
+    with ScopeBlock(scope_var, outer, nested(outer, headers=merged, added={**(outer.added or _NONE), **added})):
         yield
 
 

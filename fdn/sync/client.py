@@ -28,9 +28,9 @@ from fdn.client.signals import Wait
 from fdn.client.verbs import END, FOREVER, Steps
 from fdn.client.wires import Wires
 from fdn.errors import ConfigError, Error, may_have_run, raised_by_handler
+from fdn.runner.threads import WorkerThreads
 from fdn.sync.blocking import add_blocking_forms, at_once, blocking_proxy, run_at_once
 from fdn.sync.client_streams import ClientService, ClientStream, ClientSubscription
-from fdn.sync.handler_threads import WorkerThreads
 from fdn.sync.waiter import Waiter
 from fdn.values.durations import Duration
 

@@ -25,6 +25,7 @@ from fdn.exits import run_loop
 from fdn.messages.blob import Blob, Progress
 from fdn.messages.rerun_pauses import subscription_retries
 from fdn.registry.check import Looking
+from fdn.runner.place import outside_the_loop
 from fdn.runtime.data.send_options import Key
 from fdn.runtime.diagnostics.call_site import call_site
 from fdn.settings import Settings
@@ -86,13 +87,26 @@ class Node(BlockingNodeVerbs):
     `def` handlers run on the node's loop, and must not block. Plain functions passed to `serve` and `subscribe` run on
     threads. Ctrl-C cancels a waiting call.
 
+    A function on a thread or in a worker process gets its node in this form through a parameter with this annotation.
+
     Args:
         *apps: Apps whose services, subscriptions, timers and lifespans the node runs.
         **settings: The keyword arguments of `fdn.Node`.
     """
 
     def __init__(self, *apps: App, **settings: "Unpack[NodeOptions]") -> None:
-        self._node = async_node.Node(*apps, **settings)
+        self._attach(async_node.Node(*apps, **settings))
+
+    @classmethod
+    def _around(cls, node: async_node.Node) -> "Node":
+        """Return the blocking form of a node that has its own loop, for a parameter with this annotation."""
+        blocking = cls.__new__(cls)
+        blocking._attach(node)
+        blocking._loop = node._loop
+        return blocking
+
+    def _attach(self, node: async_node.Node) -> None:
+        self._node = node
         self._pid = os.getpid()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
@@ -115,7 +129,7 @@ class Node(BlockingNodeVerbs):
 
     def start(self) -> None:
         """Start the node on a new thread. Raises the errors of `fdn.Node.start`."""
-        if self._thread is not None:
+        if self._thread is not None or self._loop is not None:
             raise Error("this node was started already; a node starts once", hint="make a new Node")
         started = threading.Event()
         self._thread = threading.Thread(target=self._run_loop, args=(started,), name="fdn-sync-node", daemon=True)
@@ -345,7 +359,8 @@ class Node(BlockingNodeVerbs):
         """Run a coroutine on the loop, with the context of this thread, and wait for its result."""
 
         async def run() -> T:
-            return await make()
+            with outside_the_loop(loop, is_timed=True):  # in a test, the answer may need virtual time to pass
+                return await make()
 
         with self._gate:
             loop = self._check()
@@ -385,10 +400,10 @@ class Node(BlockingNodeVerbs):
         return self._loop
 
     def _check_thread(self) -> None:
-        if threading.current_thread() is self._thread:
+        if asyncio._get_running_loop() is self._loop:
             raise Error(
                 "a blocking verb on the node's own loop would wait for itself",
-                hint="in a handler that runs there use `fdn.Node`, or serve it with threads=",
+                hint="in a handler that runs there use `fdn.Node` and `async def`, or give it threads=",
             )
 
     def _items(self, items: Iterable[Any] | AsyncIterable[Any] | None) -> Any:

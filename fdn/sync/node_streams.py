@@ -20,7 +20,7 @@ from fdn.events.queue import Gap
 from fdn.events.subscriptions import Event, Subscription, meta_to_forward
 from fdn.failures import log_failure
 from fdn.messages.receipt import Receipt
-from fdn.sync.handler_threads import WorkerThreads
+from fdn.runner.threads import WorkerThreads
 from fdn.sync.reruns import call_with_retries
 from fdn.values.durations import Duration, to_seconds
 

@@ -296,16 +296,14 @@ class EventVerbs(WorkVerbs):
         """
         if pool := handler_pool(pattern, handler, processes, threads, handler_timeout, memory, recycle_after):
             self._check_running()
-            pooled = self._pools.handler(pattern, handler, pool)
-            options: dict[str, Any] = {"payload": payload, "queue": queue, "policy": policy, "queue_max": queue_max}
-            options |= {"ordered_by": ordered_by, "retries": retries, "timeout": timeout}
-            options |= {"durable": durable, "since": since, "backoff": backoff}
-            options["concurrency"] = pool.size if concurrency == 1 else concurrency
-            made: Subscription[Any] = await self.subscribe(pattern, given(pooled.front(), self._injected), **options)
-            self._pools.close_with(made, pooled)
-            return made
+            concurrency = pool.size if concurrency == 1 else concurrency
+            pooled = self._pooled_handler(pattern, handler, pool, concurrency)
+            handler = given(pooled.front(), self._injected)
+        elif handler is not None:
+            handler = self._runner.on_loop("subscription", pattern, handler, has_node=False)
+        made: Subscription[Any] | DurableSubscription[Any]
         if durable or since is not None or backoff is not None:
-            return await self._subscribe_durably(
+            made = await self._subscribe_durably(
                 pattern,
                 handler,
                 payload=payload,
@@ -320,21 +318,24 @@ class EventVerbs(WorkVerbs):
                 concurrency=concurrency,
                 ordered_by=ordered_by,
             )
-        timeout = to_seconds("timeout", timeout, error=ConfigError)
-        self._check_running()
-        subscription = self._events.add(
-            pattern,
-            handler,
-            queue=queue,
-            policy=policy,
-            queue_max=queue_max,
-            concurrency=concurrency,
-            ordered_by=ordered_by,
-            retries=0 if retries is None else retries,
-            decoder=PLAIN if payload is None else decoder_for(payload),  # type: ignore[arg-type]
-        )
-        await self._events.announced(subscription, timeout)
-        return subscription
+        else:
+            timeout = to_seconds("timeout", timeout, error=ConfigError)
+            self._check_running()
+            made = self._events.add(
+                pattern,
+                handler,
+                queue=queue,
+                policy=policy,
+                queue_max=queue_max,
+                concurrency=concurrency,
+                ordered_by=ordered_by,
+                retries=0 if retries is None else retries,
+                decoder=PLAIN if payload is None else decoder_for(payload),  # type: ignore[arg-type]
+            )
+            await self._events.announced(made, timeout)
+        if pool:
+            self._pools.close_with(made, pooled)
+        return made
 
     async def _subscribe_durably(
         self, pattern: str, handler: Any, timeout: Duration | None, **options: Any

@@ -9,12 +9,14 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, TypeVar, cast,
 import msgspec
 
 from fdn.assembly import Assembly
+from fdn.handlers.injection import given
 from fdn.handlers.services import Service
 from fdn.scopes.context import Context
 
 if TYPE_CHECKING:
     from fdn.node import Node
     from fdn.workers.executor import NodeExecutor
+    from fdn.workers.handlers import PooledTarget
     from fdn.workers.host import PoolHost
     from fdn.workers.limits import PoolLimits
 
@@ -139,9 +141,17 @@ class WorkVerbs(Assembly):
         self._work.add(task)
         task.add_done_callback(self._work.discard)
 
-    def _in_pool(self, pattern: str, handler: Any, limits: "PoolLimits | None") -> Any:
+    def _event_handler(self, pattern: str, handler: Any, limits: "PoolLimits | None", concurrency: int) -> Any:
         """Return the handler that a declared subscription runs on the loop."""
-        return handler if limits is None else self._pools.handler(pattern, handler, limits).front()
+        if limits is not None:
+            return given(self._pooled_handler(pattern, handler, limits, concurrency).front(), self._injected)
+        bound = given(handler, self._injected)
+        return self._runner.on_loop("subscription", pattern, bound, has_node=bound is not handler)
+
+    def _pooled_handler(self, pattern: str, handler: Any, limits: "PoolLimits", concurrency: int) -> "PooledTarget":
+        """Return a handler with its workers. A blocked thread keeps its share of `concurrency`, as no other starts."""
+        threads = min(limits.threads, concurrency) if concurrency > 0 else limits.threads
+        return self._pools.handler(pattern, handler, limits._replace(threads=threads))
 
     def _serve_map(self) -> None:
         """Answer `fdn.map` from now on. Only a node with tasks or pooled services does."""

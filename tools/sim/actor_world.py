@@ -15,6 +15,7 @@ import msgspec
 
 from fdn.errors import DeadlineExceeded, Error, NotFound, Unreachable, from_wire, to_wire
 from fdn.port import Port, Request
+from fdn.runner.runner import Runner
 from fdn.scopes.context import Context
 from fdn.services.actors.balancer import ActorBalancer
 from fdn.services.actors.declaration import ActorClass
@@ -69,6 +70,7 @@ class _ModelNode:
     def __init__(self, world: "ActorWorld", name: str) -> None:
         self._world, self.node, self.name, self.rng = world, name, name, world.rng
         self.injected: Mapping[type, object] = {}
+        self.runner = Runner()
         self.host = ActorHost(world.declared, _SETTINGS, self)
         self.balancer = ActorBalancer({world.declared.name: self.host}, _SETTINGS, self)
         self.busy: Mapping[str, float] = self.balancer.busy

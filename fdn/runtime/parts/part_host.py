@@ -111,7 +111,7 @@ class PartHost:
         return await self._run(plane, self._read_problems(plane))
 
     async def _read_problems(self, plane: str) -> "list[Problem]":
-        found: list[Problem] = []
+        found = list(self._kernel.runner.problems(self._kernel.identity.name)) if plane == "data" else []
         for name, part in self._started.items():
             if part.declared.plane == plane and name not in self._closed:
                 try:

@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import msgspec
 
 from fdn.errors import BadRequest, Cancelled, Conflict, Corrupt, DeadlineExceeded, Error, Overloaded, VersionMismatch
+from fdn.runner.admission import WAITED_SHARE, CallAdmission, refusal
 from fdn.scopes.context import Context, Scope, new_span, new_trace, scope_var
 from fdn.services.actors.context import TurnEffects
 from fdn.services.actors.instance import TurnInput
 from fdn.services.actors.messages import (
-    ActorAlarm,
     ActorCall,
     ActorGrant,
     ActorRecord,
@@ -47,7 +47,7 @@ _T = TypeVar("_T")
 
 
 class ActorTurn(msgspec.Struct, eq=False):
-    """One call in a mailbox. `alarm` names the alarm that the turn runs."""
+    """One call in a mailbox. `alarm` names the alarm that the turn runs, and `budget_s` is a caller's time."""
 
     method: str
     arguments: dict[str, bytes]
@@ -58,6 +58,7 @@ class ActorTurn(msgspec.Struct, eq=False):
     alarm: str = ""
     number: int = 0
     began_at: float = 0.0
+    budget_s: float = 0.0
 
 
 class Activation:
@@ -82,6 +83,7 @@ class Activation:
         self._mailbox: collections.deque[ActorTurn] = collections.deque()
         self._replies: dict[str, KeptReply] = {}
         self._reply_bytes = 0
+        self._admissions: dict[str, CallAdmission] = {}  # by method, once a call has waited
         self._next = CommitActor(self.actor, (0, 0), 1, host.declared.version)
         self._waiting: list[tuple[ActorTurn, bytes | BaseException]] = []  # for the next commit
         self._committing: asyncio.Task[None] | None = None
@@ -127,7 +129,8 @@ class Activation:
             _at_once(self._take(turn, self._run_method))
             if turn.answer.done():
                 return turn.answer.result()
-        early_s = min(_NAMING_S, (context.deadline_at - self._loop.time()) / 20)
+        turn.budget_s = context.deadline_at - self._loop.time()
+        early_s = min(_NAMING_S, turn.budget_s / 20)
         timer = self._loop.call_at(context.deadline_at - early_s, self._give_up, turn)
         try:
             return await self._enqueue(turn, has_run)
@@ -189,7 +192,8 @@ class Activation:
                     self._run_method = None
                     slice_ends_at = self._loop.time() + _SLICE_S
                 elif not (turn := self._mailbox.popleft()).answer.done():
-                    await self._take(turn, run)
+                    has_waited = turn.context.deadline_at - self._loop.time() < (1 - WAITED_SHARE) * turn.budget_s
+                    await (self._take_waited if has_waited and not turn.alarm else self._take)(turn, run)
                     if self._next.outbox and self._committing and _size(self._next) > self._bytes_max // 2:
                         await asyncio.wait([self._committing])
             await self._release(*self._leaving)
@@ -252,6 +256,19 @@ class Activation:
             return await turn.answer
         finally:
             del self._open[turn]
+
+    async def _take_waited(self, turn: ActorTurn, run: Callable[[TurnInput], Awaitable[TurnEffects]]) -> None:
+        """Run a call that has waited, or refuse it if calls queue and it cannot finish in time."""
+        admission, now, deadline_at = self._admission(turn), self._loop.time(), turn.context.deadline_at
+        is_repeated = turn.call.id in self._replies and self._replies[turn.call.id].number >= turn.call.number
+        if self._mailbox and not is_repeated and admission.refuses(deadline_at - now, turn.budget_s, now):
+            _settle(turn, refusal(f"{self.actor}.{turn.method}", deadline_at - now))
+        else:
+            await self._take(turn, run)
+            admission.on_ended(now, deadline_at, turn.budget_s, self.used_at)
+
+    def _admission(self, turn: ActorTurn) -> CallAdmission:
+        return self._admissions.get(turn.method) or self._admissions.setdefault(turn.method, CallAdmission())
 
     async def _take(self, turn: ActorTurn, run: Callable[[TurnInput], Awaitable[TurnEffects]]) -> None:
         self.running, turn.began_at, turn.number = turn, self._loop.time(), self._host.peers.rng.getrandbits(48)
@@ -332,11 +349,11 @@ class Activation:
         alarm, host = self.record.alarms.get(turn.alarm), self._host
         if alarm is None or alarm.at > host.peers.wall():
             return b""
-        scope = Scope(new_trace(), new_span(), turn.began_at + host.settings.alarm_timeout_s)
+        scope = Scope(new_trace(), new_span(), turn.began_at + host.settings.alarm_timeout_s, alarm.headers)
         turn.variables.run(scope_var.set, scope)
         turn.method, target = alarm.method, f"{host.declared.name}.{alarm.method}"
         trace = scope.trace_id.hex(), scope.span_id.hex()
-        turn.context = Context(host.peers.name, host.peers.node, target, *trace, scope.deadline_at)
+        turn.context = Context(host.peers.name, host.peers.node, target, *trace, scope.deadline_at, alarm.headers or {})
         try:
             if (method := host.declared.methods.get(alarm.method)) is None:
                 raise BadRequest(f"actor {host.declared.name} has no method {alarm.method}")
@@ -346,7 +363,9 @@ class Activation:
             pause_s = min(2.0 ** min(alarm.failures, 16), _ALARM_PAUSE_S_MAX)
             _log.error("alarm %s of actor %s failed; next try in %g s", turn.alarm, self.actor, pause_s, exc_info=error)
             text = f"{type(error).__name__}: {error}"[:200].encode(errors="replace").decode()
-            later = ActorAlarm(alarm.method, alarm.args, host.peers.wall() + pause_s, alarm.failures + 1, text)
+            later = msgspec.structs.replace(
+                alarm, at=host.peers.wall() + pause_s, failures=alarm.failures + 1, error=text
+            )
             self._next.alarms = self.record.alarms = {**self.record.alarms, turn.alarm: later}
         return b""
 
@@ -355,6 +374,7 @@ class Activation:
         return ActorTurn("", {}, ActorCall(self.key), context, contextvars.Context(), self._loop.create_future(), alarm)
 
     def _give_up(self, turn: ActorTurn) -> None:
+        self._admission(turn).on_missed(self._loop.time())
         message = f"{self.actor}.{turn.method} got no answer in time: {self._activity()}"
         hint = "allow more time; two actors that call each other at once wait for each other"
         _settle(turn, DeadlineExceeded(message, hint=hint))

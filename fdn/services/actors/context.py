@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from fdn.errors import BadRequest, ConfigError
+from fdn.scopes.context import get_scope
 from fdn.services.actors.messages import ActorAlarm, pack
 from fdn.values.durations import Duration, to_seconds
 
@@ -92,7 +93,8 @@ class ActorContext:
         due = at.timestamp() if at else effects.now + to_seconds("after", after or 0.0)
         packed = [pack(each, f"an argument of {declared.target}") for each in args]
         declared.decode(declared.name_arguments(packed, {}))
-        effects.alarms[name or called] = ActorAlarm(called, packed, max(due, effects.now))
+        headers = dict(scope.headers) if (scope := get_scope()) is not None and scope.headers else None
+        effects.alarms[name or called] = ActorAlarm(called, packed, max(due, effects.now), headers=headers)
 
     def cancel_alarm(self, name: Callable[..., Any] | str) -> None:
         """Cancel the alarm with this name, or the alarm that is named after this method. An unknown name is ignored."""

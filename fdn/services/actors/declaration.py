@@ -10,8 +10,8 @@ import msgspec
 from fdn.errors import BadRequest, ConfigError, Corrupt, VersionMismatch
 from fdn.handlers.services import valid_name
 from fdn.messages.payloads import MISFITS, PLAIN, decoder_for
-from fdn.parts import resolve
 from fdn.registry.matching import match_of
+from fdn.runner.surroundings import node_classes, wraps_async
 from fdn.scopes.context import Context
 from fdn.services.actors.context import ActorContext
 from fdn.services.actors.messages import pack
@@ -44,7 +44,7 @@ class ActorMethod:
         self._positions = [it.name for it in taken if it.kind is it.POSITIONAL_OR_KEYWORD]
         self.required = {it.name for it in taken if it.default is it.empty}
         self._types = {it.name: _decodable(f"{target}({it.name})", hints.get(it.name, Any)) for it in taken}
-        self.waits = any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function))))
+        self.waits = wraps_async(function)
         self.returns = _decodable(f"the result of {target}", hints.get("return", Any))
 
     def name_arguments(
@@ -91,6 +91,7 @@ class ActorClass:
         state_type: The annotation of `state`, or None for actors that save nothing.
         injected: The types of the attributes that fdn supplies, by name.
         constructor: The types of the constructor's parameters that fdn supplies, by name.
+        nodes: The classes of nodes that the actor asks for.
 
     Raises:
         ConfigError: The class or an option is invalid.
@@ -151,8 +152,9 @@ class ActorClass:
         wanted = [*self.injected.values(), *self.constructor.values()]
         self._require(Context not in wanted, "fdn.Context outside a method", "it as a parameter of a method")
         wanted += [kind for method in self.methods.values() for kind in method.injected.values()]
-        takes_node = any(_is_injected(kind) and kind not in (ActorContext, Context) for kind in wanted)
-        self._require(not (isolated and takes_node), "isolated=True with fdn.Node", "no node in a worker process")
+        self.nodes = {*wanted} - {ActorContext, Context}
+        takes_node = any(kind.__module__ == "fdn.node" for kind in self.nodes)
+        self._require(not (isolated and takes_node), "isolated=True with fdn.Node", "fdn.sync.Node in a worker process")
 
     @property
     def is_saved(self) -> bool:
@@ -231,8 +233,7 @@ def _hints_of(target: Any) -> dict[str, Any]:
 
 
 def _is_injected(hint: Any) -> bool:
-    is_node = inspect.isclass(hint) and hint.__name__ == "Node" and hint is resolve("fdn.node:Node")  # a layer above
-    return hint is ActorContext or hint is Context or is_node
+    return any(hint is it for it in (ActorContext, Context, *node_classes()))
 
 
 def _decodable(what: str, kind: Any) -> Any:

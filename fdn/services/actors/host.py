@@ -16,6 +16,7 @@ import msgspec
 
 from fdn.errors import BadRequest, DeadlineExceeded, Error, NotFound, Overloaded, VersionMismatch
 from fdn.port import A, Request
+from fdn.runner.runner import Runner
 from fdn.scopes.context import Context
 from fdn.services.actors.activation import Activation
 from fdn.services.actors.api import CallIds
@@ -62,6 +63,7 @@ class ActorPeers(Protocol):
     rng: random.Random
     busy: Mapping[str, float]
     injected: Mapping[type, object]
+    runner: Runner
 
     def wall(self) -> float:
         """Return the seconds since 1970."""
@@ -365,12 +367,12 @@ class ActorHost:
         self, key: str
     ) -> tuple[Callable[[TurnInput], Awaitable[TurnEffects]], Callable[[], Awaitable[None]] | None]:
         """Return the function that runs an actor's methods, and the function that ends its worker process."""
+        peers = self.peers
+        instance = ActorInstance(self.declared, key, peers.name, peers.injected, peers.runner.hooks)
         if not self.declared.isolated:
-            return ActorInstance(self.declared, key, self.peers.name, self.peers.injected), None
-        from fdn.workers.pool import WorkerPool
+            return instance, None
+        from fdn.runner.place import Place
 
-        isolated = ActorInstance(
-            self.declared, key, self.peers.name, {}
-        )  # each call brings the state, so a worker may die
-        pool = WorkerPool(isolated, processes=1, name=f"actor {self.declared.name}")
-        return pool.run, pool.close
+        # Each call brings the state, so a worker may die.
+        place = Place(peers.runner, f"actor {self.declared.name}", pool={"processes": 1}, function=instance)
+        return lambda turn: place.run(None, instance, (turn,)), place.close

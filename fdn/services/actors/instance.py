@@ -9,6 +9,8 @@ from typing import Any
 import msgspec
 
 from fdn.errors import ConfigError
+from fdn.messages.interceptors import FunctionRun
+from fdn.runner.surroundings import Hooks, call_off_loop, call_surrounded
 from fdn.scopes.context import Context
 from fdn.services.actors.context import ActorContext, TurnEffects, chain_var
 from fdn.services.actors.declaration import ActorClass
@@ -38,10 +40,14 @@ class TurnInput(msgspec.Struct):
 class ActorInstance:
     """Makes the user's object at the first call. A failed call leaves `state` to be read again by the next call."""
 
-    def __init__(self, declared: ActorClass, key: str, node: str, injected: Mapping[type, object]) -> None:
+    def __init__(
+        self, declared: ActorClass, key: str, node: str, injected: Mapping[type, object], hooks: Hooks = ()
+    ) -> None:
         self._declared, self._actor = declared, f"{declared.name}/{key}"
         self._me = ActorContext(declared, key, node)
-        self._injected = {**injected, ActorContext: self._me}
+        self._injected = {kind: injected[kind] for kind in declared.nodes} | {ActorContext: self._me}
+        self._hooks = hooks
+        self._is_surrounded = bool(hooks or declared.nodes or declared.isolated)
         self._object: Any = None
         self._initial = b""  # the encoded state of a fresh actor
         self._loaded: bytes | None = None  # the stored state that the object's `state` equals
@@ -61,7 +67,12 @@ class ActorInstance:
         chain_var.set(turn.chain)
         self._loaded, self._me._effects, self._me._chain = None, effects, turn.chain
         try:
-            result = getattr(self._object, turn.method)(**arguments)
+            function = getattr(self._object, turn.method)
+            if self._is_surrounded:
+                call = call_off_loop if declared.isolated else call_surrounded
+                result = call(self._hooks, FunctionRun("actor", method.target, self._me.key), function, (), arguments)
+            else:
+                result = function(**arguments)
             if method.waits and inspect.isawaitable(result):
                 result = await result
         finally:

@@ -82,6 +82,7 @@ class ActorAlarm(msgspec.Struct, frozen=True, omit_defaults=True):
     at: float
     failures: int = 0
     error: str = ""
+    headers: dict[str, str] | None = None  # of the call that has set the alarm
 
 
 class KeptReply(msgspec.Struct, frozen=True, array_like=True):

@@ -86,12 +86,11 @@ class ActorsPart(Part):
 
     def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
         super().__init__(kernel, declared)
-        self.node, self.name, self.rng, self.injected = (
-            kernel.identity.node,
-            kernel.identity.name,
-            kernel.rng,
-            kernel.injected,
-        )
+        self.node = kernel.identity.node
+        self.name = kernel.identity.name
+        self.rng = kernel.rng
+        self.injected = kernel.injected
+        self.runner = kernel.runner
         self.hosts: dict[str, ActorHost] = {}
         self._settings: ActorSettings = kernel.settings.section("actors")
         self._balancer = ActorBalancer(self.hosts, self._settings, self)

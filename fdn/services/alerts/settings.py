@@ -22,7 +22,7 @@ KINDS: Final = (
     *("stream_copies", "stream_majority", "store_damaged", "store_hanging", "store_full", "rule_refused"),
     *("store_rolled_back", "stream_diverged", "stream_rolled_back"),
     *("partition_copies", "partition_majority", "partition_stuck", "partition_diverged", "partition_rolled_back"),
-    *("task_backlog", "task_failures", "task_without_node", "task_node_refused"),
+    *("task_backlog", "task_failures", "task_without_node", "task_node_refused", "thread_blocked"),
     *("model_load_failed", "model_load_slow", "model_run_slow", "model_fallback"),
     *("node_frozen", "config_drift", "healing_stopped"),
     *("backup_failed", "backup_old", "restore_unfinished"),

@@ -78,7 +78,7 @@ class NodeWatch:
             if service is None or any(it.relay for it in service.methods.values()):
                 continue
             if name not in self._workers:
-                threads = getattr(service.executor, "_max_workers", service.concurrency)
+                threads = service.threads or service.concurrency
                 if threads < service.concurrency and not any(it.is_coroutine for it in service.methods.values()):
                     self._workers[name] = WorkerLoad(name, "threads", threads)
                 else:

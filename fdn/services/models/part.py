@@ -219,7 +219,9 @@ class ModelsPart(Part):
         if model.weights is not None:
             weights = Weights(model, model.weights, kernel, lambda: router.versions().get(model.version, ()))
         fetch = weights.fetch if weights else None
-        replica = ModelReplica(model, self._settings, kernel.identity.name, fetch, lambda: self._publish(model.name))
+        replica = ModelReplica(
+            model, self._settings, kernel.identity.name, fetch, lambda: self._publish(model.name), kernel.runner
+        )
         router.replicas[model.version] = replica
         self._hosted[model.name, model.version] = hosted = _Hosted(router, replica, weights)
         hosted.share = 0.0 if callable(model.share) else model.share

@@ -2,7 +2,6 @@
 
 import asyncio
 import collections
-import concurrent.futures
 import contextlib
 import contextvars
 import ctypes
@@ -16,7 +15,10 @@ from typing import Any, Final
 
 from fdn.errors import BadRequest, Error, Overloaded, Unreachable
 from fdn.failures import message_of
+from fdn.messages.interceptors import FunctionRun
 from fdn.messages.payloads import decode, encode, wire
+from fdn.runner.place import Place
+from fdn.runner.runner import Runner
 from fdn.services.models.batching import estimated_size, next_batch
 from fdn.services.models.declaration import DeclaredModel
 from fdn.services.models.placement import cost_of
@@ -74,6 +76,7 @@ class ModelReplica:
         node_name: str,
         fetch: Callable[[bool], Awaitable[Path]] | None,
         on_change: Callable[[], None],
+        runner: Runner,
     ) -> None:
         self.model = model
         self.state = "unloaded"
@@ -87,8 +90,8 @@ class ModelReplica:
         self._decoder, self._streams = model.input_decoder(), model.streams
         self._loop = asyncio.get_running_loop()
         self._instance: Any = None
-        self._thread: concurrent.futures.ThreadPoolExecutor | None = None
-        self._is_computing = False
+        self._runner = runner
+        self._place: Place  # while the model is in memory
         self._task: asyncio.Task[None] | None = None
         self._wake = asyncio.Event()
         self._is_wanted = False
@@ -227,7 +230,7 @@ class ModelReplica:
     # -- the life in memory
 
     async def _live(self) -> None:
-        self._thread = thread = concurrent.futures.ThreadPoolExecutor(1, f"fdn-model-{self.model.name}")
+        self._place = Place(self._runner, f"model-{self.model.name}", threads=1)
         try:
             if await self._load():
                 while self._is_wanted or self.waiting:
@@ -238,7 +241,7 @@ class ModelReplica:
                         await self._wake.wait()
                 await self._unload()
         finally:
-            thread.shutdown(wait=not self._is_computing, cancel_futures=True)
+            self._place.end_threads()
             self._instance = self._task = None
         if self.waiting:  # a request has arrived during the unloading
             self.load()
@@ -290,18 +293,7 @@ class ModelReplica:
 
     async def _invoke(self, function: Callable[..., Any], *arguments: Any) -> Any:
         """Run a coroutine function on the loop, and any other function on the model's thread."""
-        if inspect.iscoroutinefunction(function):
-            return await function(*arguments)
-        self._is_computing = True
-        return await self._loop.run_in_executor(self._thread, self._compute, function, arguments)
-
-    def _compute(self, function: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
-        try:
-            return function(*arguments)
-        except (StopIteration, SystemExit, KeyboardInterrupt) as error:  # these would hang a future, or end the loop
-            raise RuntimeError(f"the model raised {error!r}") from error
-        finally:
-            self._is_computing = False
+        return await self._place.run(None, function, arguments)
 
     # -- batches
 
@@ -338,7 +330,8 @@ class ModelReplica:
         await self._run_isolating(jobs[len(jobs) // 2 :])
 
     async def _run(self, jobs: Sequence[_Job]) -> None:
-        results = await self._invoke(self._instance.run, [job.value for job in jobs])
+        about = FunctionRun("model", self.model.name)
+        results = await self._place.run(about, self._instance.run, ([job.value for job in jobs],))
         for job, result in self._paired(jobs, results):
             if not isinstance(result, Exception):
                 job.items.append(result)
@@ -359,7 +352,7 @@ class ModelReplica:
         finally:
             if is_async:
                 await steps.aclose()
-            elif not self._is_computing:
+            elif not self._place.stats()["running"]:
                 await self._invoke(steps.close)
 
     def _take_item(self, job: _Job, item: Any, position: int) -> None:

@@ -10,6 +10,7 @@ from fdn.errors import BadRequest, DeadlineExceeded, NoQuorum, Overloaded, Unrea
 from fdn.handle import Handle
 from fdn.messages.attachments import TooLarge, encode_rest
 from fdn.port import A, Port, Request, plain
+from fdn.scopes.context import get_scope
 from fdn.services.supervision.requests import (
     ChildDeath,
     ChildInfo,
@@ -258,7 +259,8 @@ async def spawn(
         child = Supervisor(name or f"{child._spec.function}-{token[:8]}", child)
     spec = child._spec
     tree = ChildTree(port, spec.name, cluster and f"{cluster}.{spec.leaves()[0].function}")
-    await tree._ask(SpawnTree(spec, token))
+    scope = get_scope()
+    await tree._ask(SpawnTree(spec, token, dict(scope.headers or {}) if scope is not None else {}))
     return tree
 
 

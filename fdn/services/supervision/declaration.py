@@ -10,7 +10,7 @@ import msgspec
 from fdn.errors import BadRequest, ConfigError
 from fdn.handlers.services import valid_name
 from fdn.messages.payloads import MISFITS, decoder_of, is_async_handler
-from fdn.parts import resolve
+from fdn.runner.surroundings import node_classes
 
 __all__ = ("ChildContext", "ChildFunction", "declare_child")
 
@@ -52,8 +52,8 @@ class ChildFunction:
         if odd := [str(it) for it in parameters if it.kind not in (it.POSITIONAL_OR_KEYWORD, it.KEYWORD_ONLY)]:
             raise ConfigError(f"the child {name} takes {odd[0]}", hint="use named parameters, without / and *args")
         self._injected = {it.name: self._hints[it.name] for it in parameters if _is_injected(self._hints.get(it.name))}
-        if self.is_isolated and {*self._injected.values()} - {ChildContext}:
-            hint = "make it an `async def` without `isolated`, or connect an fdn.sync.Client inside it"
+        if self.is_isolated and any(kind.__module__ == "fdn.node" for kind in self._injected.values()):
+            hint = "take fdn.sync.Node, or make it an `async def` without `isolated`"
             raise ConfigError(f"the child {name} runs in a worker process, and takes fdn.Node", hint=hint)
         self._signature = inspect.Signature([it for it in parameters if it.name not in self._injected])
 
@@ -71,9 +71,9 @@ class ChildFunction:
             hint = f"it takes ({', '.join(self._signature.parameters)})"
             raise BadRequest(f"the arguments of the child {self.name} do not fit: {error}", hint=hint) from None
 
-    def given(self, values: Mapping[type, object]) -> dict[str, Any]:
+    def given(self, injected: Mapping[type, object], context: ChildContext) -> dict[str, Any]:
         """Return the arguments that fdn supplies."""
-        return {name: values[kind] for name, kind in self._injected.items()}
+        return {name: context if kind is ChildContext else injected[kind] for name, kind in self._injected.items()}
 
 
 def declare_child(function: Any, name: str, *, isolated: bool) -> ChildFunction:
@@ -83,4 +83,4 @@ def declare_child(function: Any, name: str, *, isolated: bool) -> ChildFunction:
 
 
 def _is_injected(kind: object) -> bool:
-    return kind is resolve("fdn.node:Node") or kind is ChildContext
+    return any(kind is it for it in (ChildContext, *node_classes()))

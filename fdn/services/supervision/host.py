@@ -13,7 +13,11 @@ import msgspec
 from fdn.errors import Error
 from fdn.exits import ends_task
 from fdn.failures import log_failure
+from fdn.messages.interceptors import FunctionRun
+from fdn.runner.place import Place
+from fdn.runner.runner import Runner
 from fdn.runtime.diagnostics.redaction import redacted
+from fdn.scopes.context import Scope, scope_var
 from fdn.services.supervision.declaration import ChildContext, ChildFunction
 from fdn.services.supervision.messages import ChildRun, HostReport, RunEnd
 from fdn.services.supervision.settings import SupervisionSettings
@@ -42,7 +46,9 @@ class ChildHost:
         settings: SupervisionSettings,
         injected: Mapping[type, object],
         ask: Callable[[bytes, float], Awaitable[bytes]],
+        runner: Runner,
     ) -> None:
+        self._runner = runner
         self._generation, self._settings, self._injected, self._ask = generation, settings, injected, ask
         self.functions: dict[str, ChildFunction] = {}
         self._numbers = itertools.count(1)
@@ -130,9 +136,16 @@ class ChildHost:
     async def _run(self, run: int, wanted: ChildRun) -> None:
         try:
             declared = self.functions[wanted.function]
-            given = declared.given({**self._injected, ChildContext: ChildContext(wanted.path, wanted.index, run)})
+            given = declared.given(self._injected, ChildContext(wanted.path, wanted.index, run))
             arguments = declared.arguments(wanted.arguments) | given
-            await (_run_isolated(declared, arguments) if declared.is_isolated else declared.function(**arguments))
+            if wanted.headers:
+                scope_var.set(Scope(headers=wanted.headers))
+            pool = {"processes": 1} if declared.is_isolated else None
+            place = Place(self._runner, declared.name, pool=pool, function=declared.function)
+            try:
+                await place.run(FunctionRun("child", declared.name, wanted.path), declared.function, (), arguments)
+            finally:
+                await place.close()
         except BaseException as error:
             if ends_task(error):
                 raise
@@ -165,13 +178,3 @@ class ChildHost:
                 timer.cancel()
             self._ended[run] = end
             self._news.set()
-
-
-async def _run_isolated(declared: ChildFunction, arguments: Mapping[str, object]) -> None:
-    from fdn.workers.pool import WorkerPool
-
-    pool = WorkerPool(declared.function, processes=1, name=declared.name)
-    try:
-        await pool.run(**arguments)
-    finally:
-        await pool.close()

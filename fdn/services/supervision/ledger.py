@@ -19,6 +19,7 @@ from fdn.errors import BadRequest, Conflict, Denied, NotFound, Overloaded
 from fdn.problems import Problem
 from fdn.registry.instance import Instance
 from fdn.runtime.parts.trends import counted, rough_duration
+from fdn.scopes.context import HEADERS_BYTES_MAX, unpack_headers
 from fdn.services.partitions.tenant import Table
 from fdn.services.supervision.messages import ChildRun, HostReport, LedgerMessage, TreeRequest
 from fdn.services.supervision.requests import (
@@ -52,6 +53,7 @@ class _Header(msgspec.Struct):
     deaths_before: int = 0  # of the trees that had this name earlier
     deaths_count: int = 0
     ended_at: float = 0.0
+    headers: dict[str, str] | None = None  # of the spawner
 
 
 class TreeLedger:
@@ -189,7 +191,9 @@ class TreeLedger:
         )
         runs = {run: held[run] for run in wanted() if self._held.get(node) is held}
         return {
-            run: ChildRun(it.path, it.spec.function, it.index, b"" if run in report.running else it.spec.arguments)
+            run: ChildRun(it.path, it.spec.function, it.index, b"")
+            if run in report.running
+            else ChildRun(it.path, it.spec.function, it.index, it.spec.arguments, self._headers[_name_of(it)].headers)
             for run, it in runs.items()
         }
 
@@ -258,6 +262,8 @@ class TreeLedger:
             return
         if self._table.refusal is not None:
             raise self._table.refusal
+        if request.headers and unpack_headers(request.headers) is None:
+            raise BadRequest(f"the headers of {name} exceed {HEADERS_BYTES_MAX} bytes", hint="send less")
         limit = self._settings.children_max
         if (size := spec.size + sum(len(it.entries) for it in self._trees.values() if it is not old)) > limit:
             hint = f"supervision.children_max is {limit}; ended trees count for supervision.keep_s"
@@ -266,6 +272,7 @@ class TreeLedger:
         if len(tree.entries) < spec.size:
             raise BadRequest(f"two children of one supervisor in {name} have the same name", hint="give one a `name`")
         self._trees[name], self._headers[name] = tree, _Header(request.token, header.deaths_count, header.deaths_count)
+        self._headers[name].headers = request.headers or None
         former = dict.fromkeys(f"c/{path}" for path in (old.entries if old else ()))
         self._table.write(former | {f"s/{name}": _encode(spec), f"t/{name}": _encode(self._headers[name])})
         self._settle(name)

@@ -21,6 +21,7 @@ class ChildRun(msgspec.Struct, frozen=True):
     function: str
     index: int
     arguments: bytes
+    headers: dict[str, str] | None = None  # of the spawner
 
 
 class RunEnd(msgspec.Struct, frozen=True):

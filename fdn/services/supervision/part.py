@@ -48,7 +48,9 @@ class SupervisionPart(Part):
     def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
         super().__init__(kernel, declared)
         self._settings: SupervisionSettings = kernel.settings.section("supervision")
-        self._host = ChildHost(kernel.identity.generation, self._settings, kernel.injected, self._ask_leader)
+        self._host = ChildHost(
+            kernel.identity.generation, self._settings, kernel.injected, self._ask_leader, kernel.runner
+        )
 
     async def declare(self, declarations: Sequence[ChildFunction]) -> Iterable[Declared]:
         return map(self._serve, declarations)

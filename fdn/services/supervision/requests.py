@@ -119,10 +119,14 @@ class DeathPage(msgspec.Struct):
 
 @request("fdn.child.spawn", Permission("call", "fdn.spawn"), audited=True)
 class SpawnTree(Request[None]):
-    """Stores a tree under its root's name. An equal tree that runs, or a known `token`, changes nothing."""
+    """Stores a tree under its root's name. An equal tree that runs, or a known `token`, changes nothing.
+
+    Each run of the tree's children gets the `headers`, up to 8 KiB.
+    """
 
     tree: ChildSpec
     token: Annotated[str, msgspec.Meta(max_length=64)] = ""
+    headers: dict[str, str] = {}
 
 
 @request("fdn.child.ls", _READ)

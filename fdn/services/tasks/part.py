@@ -71,7 +71,13 @@ class TasksPart(Part):
         me = kernel.identity
         identity = me.node, me.name, me.generation, kernel.wall()
         self._host = RunnerHost(
-            *identity, self._settings, self._send, kernel.rng, kernel.injected, kernel.recorder.spans
+            *identity,
+            self._settings,
+            self._send,
+            kernel.rng,
+            supplied=kernel.injected,
+            spans=kernel.recorder.spans,
+            runner=kernel.runner,
         )
         self._definitions: dict[str, TaskDefinition] = {}
         self._runners: dict[str, TaskRunner] = {}

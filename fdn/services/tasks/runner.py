@@ -26,13 +26,18 @@ from fdn.errors import (
     to_wire,
 )
 from fdn.failures import drop_own_frames, log_failure, release_frames, traceback_text
+from fdn.messages.interceptors import FunctionRun, RunKind
 from fdn.messages.meters import Meter
 from fdn.messages.spans import SpanRing
+from fdn.runner.lending import holding_var
+from fdn.runner.place import Place
+from fdn.runner.runner import Runner
+from fdn.runner.slots import Holding, Slots
 from fdn.scopes.context import Context, Scope, new_span, new_trace, scope_var
 from fdn.services.tasks import messages
 from fdn.services.tasks.context import TaskContext
 from fdn.services.tasks.definition import TaskDefinition
-from fdn.services.tasks.execution import TaskExecutor
+from fdn.services.tasks.execution import limits_of, reporter, slots_of
 from fdn.services.tasks.messages import ISOLATED_FROM_CRASHES, PULL_WAIT_S, PullAnswer, RunReport, TaskGrant
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, StoredFile, TaskProgress
 from fdn.services.tasks.settings import TaskSettings
@@ -46,6 +51,7 @@ _ASK_S: Final = 10.0
 _PAUSES_S: Final = (0.05, 0.1, 0.25, 0.5)
 _DENIED_PAUSE_S: Final = 5.0
 _PROGRESS_S: Final = 0.25
+_RESERVED_S: Final = 0.25  # for which a slot of the node waits for the grant of the name whose turn it is
 _JITTER: Final = 0.1
 _REPORT_BYTES_MAX: Final = 512 * 1024
 _encode = msgspec.msgpack.Encoder().encode
@@ -73,6 +79,14 @@ class RunnerHost:
     supplied: Mapping[type, object] = dataclasses.field(default_factory=dict)
     spans: SpanRing = dataclasses.field(default_factory=SpanRing)
     quarantine: asyncio.Lock = dataclasses.field(default_factory=asyncio.Lock)
+    runner: Runner = dataclasses.field(default_factory=Runner)
+
+    @functools.cached_property
+    def slots(self) -> Slots | None:
+        """The slots of `tasks.concurrency`, which the tasks and steps of all names share; None without that limit."""
+        return (
+            Slots(self.settings.concurrency, lent_max=math.inf, is_strict=True) if self.settings.concurrency else None
+        )
 
 
 @dataclasses.dataclass(slots=True, eq=False)
@@ -80,6 +94,7 @@ class HeldRun:
     """A grant, from its arrival until the leader has acknowledged its last report."""
 
     grant: TaskGrant
+    holding: Holding
     task: "asyncio.Task[RunReport] | None" = None
     context: TaskContext | None = None
     is_ending: bool = False
@@ -119,11 +134,21 @@ class TaskRunner:
     def __init__(self, definition: TaskDefinition, host: RunnerHost) -> None:
         self._definition, self._host, self._name = definition, host, definition.name
         self._policy, self._signature = definition.policy(), definition.signature
-        self._executor = TaskExecutor(definition, host.settings)
+        self._kind: RunKind = "workflow" if definition.is_workflow else "task"
+        pool = definition.pool._asdict() if definition.pool.processes else None
+        self._place = Place(host.runner, self._name, pool=pool, function=definition.function)
         if self._signature.takes_flow and not definition.is_workflow:
             raise ConfigError(f"task {self._name} takes fdn.Flow", hint="declare it with @app.workflow")
         self._loop = asyncio.get_running_loop()
-        self._slots, self._number = self._executor.slots, 0
+        size, self._setting = slots_of(definition, host.settings)
+        self._slots = Slots(size, lent_max=host.settings.lent_max if self._setting else 0, on_lend=self._offer_more)
+        self._node_slots = None if definition.is_workflow else host.slots  # a workflow's steps take them
+        self._takes_more = True
+        self._number = 0
+        self._offered = 0  # the slots of the open pull
+        self._blocked: set[int] = set()  # the tokens of the ended runs whose threads go on
+        self._turn: asyncio.Task[None] | None = None  # waits for a slot of the node
+        self._is_reserved = False  # whether `_turn` has that slot
         self._held: dict[int, HeldRun] = {}
         self._is_empty = asyncio.Event()
         self._is_empty.set()
@@ -144,13 +169,12 @@ class TaskRunner:
     @property
     def full_setting(self) -> str:
         """The setting that gives this runner's slots, while most of them are taken; otherwise empty."""
-        return self._executor.setting if self._slots and self.held >= 0.75 * self._slots else ""
+        return self._setting if self._takes_more and self.held >= 0.75 * (self._slots.size + self._slots.lent) else ""
 
     def set_default_slots(self, slots: int, threads: int) -> None:
         """Follow new values of `tasks.slots` and `tasks.threads`, from the next pull on."""
-        if self._slots and (setting := self._executor.setting):
-            self._slots = slots if setting == "tasks.slots" else threads
-            self._executor.resize(self._slots)
+        if self._setting:
+            self._slots.size = slots if self._setting == "tasks.slots" else threads
 
     def start(self) -> None:
         """Pull tasks, with the present number of slots."""
@@ -160,10 +184,9 @@ class TaskRunner:
 
     def stop_pulling(self) -> None:
         """Take no further task."""
-        if self._slots and self._pulling is not None:
-            self._slots = 0
+        took_more, self._takes_more = self._takes_more, False
+        if took_more and self._pulling is not None:
             self.start()
-        self._slots = 0
 
     async def drain(self) -> None:
         """Take no further task, and return when the runs have ended and are reported."""
@@ -174,7 +197,7 @@ class TaskRunner:
         """Stop the runs, and return their tasks to the leader, which counts no crash for them."""
         if self._pulling is None:
             return
-        self._slots = 0
+        self._takes_more = False
         self._pulling.cancel()
         for run in self._held.values():
             if not run.is_ending:
@@ -197,7 +220,7 @@ class TaskRunner:
                 task.cancel()
             if tasks:
                 await asyncio.wait(tasks, timeout=0.5)
-        await self._executor.close()
+        await self._place.close()
 
     def _spawn(self, work: Coroutine[Any, Any, Any]) -> "asyncio.Task[Any]":
         task = self._loop.create_task(work, name=f"fdn-task-{self._name}", context=contextvars.Context())
@@ -213,13 +236,38 @@ class TaskRunner:
         running = [token for token, run in held if not run.is_ending]
         ending = [token for token, run in held if run.is_ending]
         identity = host.node_name, host.generation, host.started_at
-        return messages.PullTasks(self._name, *identity, self._policy, self._number, self._slots, running, ending)
+        self._offered = self._capacity()
+        slots = max(1, self._offered) if self._takes_more else 0  # to the leader, a node with 0 slots drains
+        return messages.PullTasks(
+            self._name, *identity, self._policy, self._number, slots, running, ending, self._room()
+        )
+
+    def _capacity(self) -> int:
+        """Return the number of tasks that this node can hold. A blocked thread without a grant still has its slot."""
+        return self._slots.size + self._slots.lent - len(self._blocked - self._held.keys())
+
+    def _room(self) -> int | None:
+        if self._offered <= 0 or (self._turn is not None and not self._is_reserved):
+            return 0
+        # A full node still asks for one task: only a grant tells it that this name needs a turn.
+        return None if self._node_slots is None else max(1, self._node_slots.free + self._is_reserved)
+
+    def _offer_more(self) -> None:
+        """Renew a pull that is used up, if this node has more slots now."""
+        if self.held >= self._offered < self._capacity():
+            self._renew_pull()
+
+    def _renew_pull(self) -> None:
+        if self._takes_more and not self._is_closed:
+            self._offered = self._capacity()
+            self.start()
 
     async def _pull_all(self) -> None:
         failures = 0
-        while self._slots or not all(run.is_ending for run in self._held.values()):
+        while self._takes_more or not all(run.is_ending for run in self._held.values()):
+            pull = self._next_pull()
             try:
-                answer = _decode_pull(await self._host.ask(self._next_pull(), PULL_WAIT_S + _ASK_S))
+                answer = _decode_pull(await self._host.ask(pull, PULL_WAIT_S + _ASK_S))
             except Error as error:
                 await self._pause(error, failures)
                 failures += 1
@@ -230,6 +278,8 @@ class TaskRunner:
             for grant in answer.grants:
                 if grant.token not in self._held and grant.token not in answer.revoked:
                     self._begin(grant)
+            if answer.grants and pull.room == 0:  # a leader of version 0.2.0 does not read `room`
+                await asyncio.sleep(_PAUSES_S[-1])
         with contextlib.suppress(Error):  # tell the leader that this node takes no more
             await self._host.ask(self._next_pull(), _ASK_S)
 
@@ -268,7 +318,7 @@ class TaskRunner:
                 self._revoke(token)
             del self._reports[:count]
             for report in reports:
-                if report.outcome != "progress":
+                if report.outcome != "progress" and not report.is_blocked:
                     self._held.pop(report.token, None)
             if not self._held:
                 self._is_empty.set()
@@ -280,20 +330,74 @@ class TaskRunner:
     # -- one run
 
     def _begin(self, grant: TaskGrant) -> None:
-        run = self._held[grant.token] = HeldRun(grant)
+        run = self._held[grant.token] = HeldRun(grant, Holding(self._loop))
         self._is_empty.clear()
+        if not self._take_slots(run.holding):
+            run.is_ending = True
+            self._report(RunReport(grant.token, "stopped"))  # the task keeps its place in the queue, for any node
+            return
         run.task = self._spawn(self._run_alone(run) if grant.crashes >= ISOLATED_FROM_CRASHES else self._run(run))
         run.task.add_done_callback(functools.partial(self._on_ended, run))
+
+    def _take_slots(self, holding: Holding) -> bool:
+        """Take a slot of the name and one of the node, and return whether both were free."""
+        if not self._slots.free:
+            return False
+        if (shared := self._node_slots) is not None:
+            if self._is_reserved and self._turn is not None:
+                self._turn.cancel()
+                self._turn, self._is_reserved = None, False
+                shared.taken -= 1  # the slot passes to the run, not to a waiter
+            elif not shared.free:
+                self._turn = self._turn or self._spawn(self._await_turn(shared))
+                return False
+            holding.take_now(shared)
+        holding.take_now(self._slots)
+        return True
+
+    async def _await_turn(self, shared: Slots) -> None:
+        """Queue with the other names for a slot of the node, and keep it for the next grant."""
+        await shared.take()
+        self._is_reserved = True
+        self._renew_pull()
+        await asyncio.sleep(_RESERVED_S if self._takes_more else 0)
+        self._turn, self._is_reserved = None, False  # another node has taken the task
+        shared.give_back()
 
     def _on_ended(self, run: HeldRun, task: "asyncio.Task[RunReport]") -> None:
         run.is_ending, run.task = True, None
         if run.progress_timer is not None:
             run.progress_timer.cancel()
-        if not self._is_closed:
-            report = RunReport(run.grant.token, "stopped") if task.cancelled() else task.result()
-            report.progress = run.progress
-            self.outcomes[report.outcome] += 1
+        run.holding.release()
+        if self._is_closed:
+            return
+        report = RunReport(run.grant.token, "stopped") if task.cancelled() else task.result()
+        report.progress = run.progress
+        self.outcomes[report.outcome] += 1
+        if (thread := run.holding.blocked) is None or thread.done():
             self._report(report)
+        else:
+            self._report_blocked(report, thread)
+
+    def _report_blocked(self, report: RunReport, thread: "asyncio.Future[Any]") -> None:
+        """Report a run whose thread goes on. Under `concurrency=`, the grant stays until the thread ends."""
+        last: RunReport | None = None
+        if not self._policy.concurrency:
+            self._report(report)
+        elif report.outcome in ("succeeded", "failed"):
+            self._report(msgspec.structs.replace(report, is_blocked=True))
+            last = RunReport(report.token, "stopped")
+        else:
+            last = report
+
+        def on_thread_ended(_: object) -> None:
+            self._blocked.discard(report.token)
+            if last is not None and not self._is_closed:
+                self._report(last)
+            self._offer_more()
+
+        self._blocked.add(report.token)
+        thread.add_done_callback(on_thread_ended)
 
     def _on_progress(self, run: HeldRun, done: float, total: float | None, message: str) -> None:
         run.progress = TaskProgress(done, total, message)
@@ -313,7 +417,8 @@ class TaskRunner:
             if await self._insist(messages.ReportRuns(self._name, [RunReport(run.grant.token, "begun")])):
                 return RunReport(run.grant.token, "stopped")
             report = await self._run(run)
-            await self._insist(messages.ReportRuns(self._name, [report]))  # before the next suspect can crash the node
+            if run.holding.blocked is None:  # before the next suspect can crash the node
+                await self._insist(messages.ReportRuns(self._name, [report]))
             return report
 
     async def _run(self, run: HeldRun) -> RunReport:
@@ -323,6 +428,7 @@ class TaskRunner:
             packed = grant.packed if grant.file is None else await self._download(grant.file)
             values = self._signature.read(packed)
             scope_var.set(scope)
+            holding_var.set(run.holding)
             is_called = True
             result = await self._invoke(run, scope, values, packed)
             is_called = False
@@ -348,13 +454,15 @@ class TaskRunner:
     def _call(self, run: HeldRun, values: dict[str, Any], supply: Callable[[type], object]) -> Coroutine[Any, Any, Any]:
         for key, kind in self._signature.supplied.items():
             values[key] = supply(kind)
-        return self._executor.call(*self._signature.call_with(values), run.flag)
+        about = FunctionRun(self._kind, self._name, run.grant.id, run.grant.runs + 1)
+        limits = limits_of("task", self._definition, run.holding, run.flag)
+        return self._place.run(about, self._definition.function, *self._signature.call_with(values), limits)
 
     def _supply(self, run: HeldRun, scope: Scope, kind: type) -> object:
         host, grant = self._host, run.grant
         if kind is TaskContext:
-            reporter = self._executor.reporter(functools.partial(self._on_progress, run))
-            run.context = run.context or TaskContext(grant.id, self._name, grant.runs + 1, reporter)
+            report = reporter(self._definition, functools.partial(self._on_progress, run))
+            run.context = run.context or TaskContext(grant.id, self._name, grant.runs + 1, report)
             return run.context
         if kind is Context:
             timeout_s = self._definition.pool.timeout

@@ -20,6 +20,10 @@ class TaskSettings:
     slots: int = within(128, 1, 10_000)
     # Number of `def` tasks of one name that this node runs at once, unless the task sets `threads` or `processes`.
     threads: int = within(16, 1, 1000)
+    # Number of tasks and workflow steps of all names that this node runs at once; 0 sets no limit.
+    concurrency: int = within(0, 0, 100_000)
+    # Number of tasks of one name that may lend their default slots while they wait for other tasks.
+    lent_max: int = within(2000, 0, 100_000)
     # Number of unfinished tasks of one name above which submissions are refused.
     unfinished_max: int = within(10_000_000, 1, 10**12)
     # Size of one task's arguments, and of its result.

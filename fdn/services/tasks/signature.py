@@ -9,6 +9,7 @@ from typing import Any
 from fdn.errors import BadRequest, ConfigError
 from fdn.messages.decodability import HINT, undecodable_class
 from fdn.messages.payloads import MISFITS, PLAIN, decoder_of
+from fdn.runner.surroundings import node_classes
 from fdn.scopes.context import Context
 from fdn.services.tasks.arguments import split_arguments
 from fdn.services.tasks.context import TaskContext
@@ -116,10 +117,9 @@ def _flow_class() -> type | None:
 
 
 def _supplied_kind(hint: Any) -> type | None:
-    node = getattr(sys.modules.get("fdn.node"), "Node", Context)  # an annotation with the class has imported it
     flow = _flow_class() or Context
     is_optional = type(None) in typing.get_args(hint)
     for kind in typing.get_args(hint) if is_optional else (hint,):
-        if kind is node or kind is flow or kind is Context or kind is TaskContext:
+        if any(kind is it for it in (flow, Context, TaskContext, *node_classes())):
             return typing.cast(type, kind)
     return None

@@ -38,6 +38,7 @@ class TimersPart(Part):
 
     def _add(self, name: str, singleton: bool, catch_up: bool = True, **options: Any) -> None:
         """Add a timer before the node is ready. The arguments are the fields of `fdn.app.DeclaredTimer`."""
+        options["handler"] = self.kernel.runner.on_loop("timer", name, options["handler"], has_node=True)
         if not singleton:
             self._timers.add(name, **options)
             return

@@ -19,7 +19,7 @@ class WorkflowRunner(TaskRunner):
 
     def __init__(self, definition: TaskDefinition, host: RunnerHost) -> None:
         super().__init__(definition, host)
-        self._steps = StepWorkers(definition, host.settings)
+        self._steps = StepWorkers(definition, host)
 
     async def close(self) -> None:
         await super().close()

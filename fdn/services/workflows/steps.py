@@ -6,17 +6,19 @@ import inspect
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from fdn.errors import BadRequest, DeadlineExceeded
+from fdn.errors import BadRequest
+from fdn.messages.interceptors import FunctionRun
 from fdn.messages.payloads import is_async_handler
+from fdn.runner.lending import holding_var
+from fdn.runner.place import Place
+from fdn.runner.slots import Holding, Slots
 from fdn.services.tasks.context import TaskContext
 from fdn.services.tasks.definition import TaskDefinition, define_task
-from fdn.services.tasks.execution import TaskExecutor
-from fdn.services.tasks.settings import TaskSettings
+from fdn.services.tasks.execution import limits_of
 from fdn.services.tasks.signature import TaskSignature
-from fdn.values.units import format_duration
 
 if TYPE_CHECKING:
-    from fdn.workers.pool import WorkerPool
+    from fdn.services.tasks.runner import RunnerHost
 
 __all__ = ("StepWorkers", "define_step", "step_signature")
 
@@ -46,53 +48,54 @@ def step_signature(name: str, function: Callable[..., Any]) -> TaskSignature:
     return TaskSignature(name, function if is_plain else lambda *args, **kwargs: None)
 
 
-class _StepExecutor(TaskExecutor):
-    """Calls one step on workers that belong to its workflow."""
-
-    def __init__(self, definition: TaskDefinition, settings: TaskSettings, pool: "WorkerPool | None") -> None:
-        super().__init__(definition, settings)
-        self._pool = pool
-
-    async def _in_process(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        limit = asyncio.timeout(self._definition.pool.timeout)
-        try:
-            async with limit:
-                return await self._workers().apply(self._definition.function, args, kwargs)
-        except TimeoutError:
-            if limit.expired():
-                raise self._late() from None
-            raise
-
-    def _late(self) -> DeadlineExceeded:
-        name, limit = self._definition.name, format_duration(self._definition.pool.timeout or 0)
-        return DeadlineExceeded(f"step {name} has passed its timeout of {limit}", hint="raise timeout=")
-
-
 class StepWorkers:
     """The threads and worker processes of one workflow name on this node. They start at their first use."""
 
-    def __init__(self, workflow: TaskDefinition, settings: TaskSettings) -> None:
-        self._workflow, self._settings = workflow, settings
-        self._pools: dict[int, tuple[WorkerPool, asyncio.Semaphore]] = {}  # by number of processes
+    def __init__(self, workflow: TaskDefinition, host: "RunnerHost") -> None:
+        self._workflow = workflow
+        self._host = host
+        self._places: dict[int, tuple[Place, Slots]] = {}  # by number of processes
+        self._blocked: dict[str, asyncio.Future[Any]] = {}  # the ends of blocked threads, by their steps' keys
 
     async def call(
         self, step: TaskDefinition, args: tuple[Any, ...], kwargs: dict[str, Any], context: TaskContext
     ) -> Any:
         """Return a step's result, or raise its error. The timeout begins when a worker is free."""
-        on_timeout = functools.partial(setattr, context, "is_cancelled", True)
-        processes, threads = step.pool.processes, self._settings.threads
-        if not processes and is_async_handler(step.function):
-            return await _StepExecutor(step, self._settings, None).call(args, kwargs, on_timeout)
-        if processes not in self._pools:
-            from fdn.workers.pool import WorkerPool
-
-            size: dict[str, Any] = {"processes": processes} if processes else {"threads": 2 * threads}
-            pool = WorkerPool(step.function, name=self._workflow.name, **size)
-            self._pools[processes] = pool, asyncio.Semaphore(processes or threads)
-        pool, slots = self._pools[processes]
-        async with slots:
-            return await _StepExecutor(step, self._settings, pool).call(args, kwargs, on_timeout)
+        if context.id in self._blocked and self._workflow.limits.concurrency:
+            await asyncio.wait([self._blocked[context.id]])
+        place, slots = self._place_of(step)
+        holding, of_workflow = Holding(asyncio.get_running_loop()), holding_var.get()
+        holding_var.set(holding)
+        try:
+            if step.pool.processes or not is_async_handler(step.function):
+                await holding.take(slots)
+            if self._host.slots is not None:
+                await holding.take(self._host.slots)
+            limits = limits_of("step", step, holding, functools.partial(setattr, context, "is_cancelled", True))
+            about = FunctionRun("step", step.name, context.id, context.attempt)
+            return await place.run(about, step.function, args, kwargs, limits)
+        finally:
+            holding_var.set(of_workflow)
+            holding.release()
+            if (thread := holding.blocked) is not None and not thread.done():
+                self._blocked[context.id] = thread
+                thread.add_done_callback(lambda _: self._blocked.pop(context.id, None))
+                if of_workflow is not None:  # the workflow keeps its share of the limits too
+                    of_workflow.blocked = asyncio.gather(thread, of_workflow.blocked or thread)
 
     async def close(self) -> None:
         """End the workers."""
-        await asyncio.gather(*(pool.close() for pool, _ in self._pools.values()))
+        await asyncio.gather(*(place.close() for place, _ in self._places.values()))
+
+    def _place_of(self, step: TaskDefinition) -> tuple[Place, Slots]:
+        processes, settings = step.pool.processes, self._host.settings
+        if processes not in self._places:
+            if processes:
+                place = Place(
+                    self._host.runner, self._workflow.name, pool={"processes": processes}, function=step.function
+                )
+                self._places[processes] = place, Slots(processes)
+            else:
+                place = Place(self._host.runner, self._workflow.name)
+                self._places[processes] = place, Slots(settings.threads, lent_max=settings.lent_max)
+        return self._places[processes]

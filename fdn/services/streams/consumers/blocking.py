@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
 from fdn.client.port import ClientPort
 from fdn.errors import ConfigError
+from fdn.runner.threads import WorkerThreads
 from fdn.services.streams.consumers.clients import client_subscription
 from fdn.services.streams.consumers.event import DurableEvent
 from fdn.services.streams.consumers.subscription import DurableSubscription
-from fdn.sync.handler_threads import WorkerThreads
 from fdn.values.durations import NO_LIMIT_S, Duration
 
 __all__ = ("BlockingDurableSubscription", "subscribe_client", "subscribe_node")

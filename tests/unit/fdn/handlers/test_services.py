@@ -93,7 +93,7 @@ def test_what_is_relayed_never_runs_itself():
 def test_threads_take_plain_functions_off_the_loop():
     service = make(Math, threads=2)
     assert not service.methods["s.add"].inline
-    assert service.executor is not None
+    assert service.place is not None
     service.close()
 
 

@@ -6,6 +6,8 @@ from collections.abc import Callable
 
 __all__ = ("WorkerThreads",)
 
+_Act = Callable[[], object]
+
 
 class WorkerThreads:
     """As many threads as there were acts at once; whoever submits bounds them.
@@ -18,7 +20,7 @@ class WorkerThreads:
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._acts: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
+        self._acts: queue.SimpleQueue[tuple[_Act, _Act | None] | None] = queue.SimpleQueue()
         self._lock = threading.Lock()
         self._idle = 0
         self._threads = 0
@@ -29,10 +31,10 @@ class WorkerThreads:
         """Threads begun so far."""
         return self._threads
 
-    def submit(self, act: Callable[[], object]) -> None:
-        """Run it on a thread of its own. It must not raise."""
+    def submit(self, act: _Act, then: _Act | None = None) -> None:
+        """Run `act` on a thread of its own, and `then` when that thread counts as idle. Neither may raise."""
         with self._lock:
-            self._acts.put(act)
+            self._acts.put((act, then))
             if self._idle:
                 self._idle -= 1
                 return
@@ -48,7 +50,11 @@ class WorkerThreads:
                     self._acts.put(None)
 
     def _work(self) -> None:
-        while (act := self._acts.get()) is not None:
+        while (taken := self._acts.get()) is not None:
+            act, then = taken
             act()
             with self._lock:
                 self._idle += 1
+            if then is not None:
+                then()
+            del taken, act, then  # an idle thread keeps no arguments and no result

@@ -1,6 +1,6 @@
 import threading
 
-from fdn.sync.handler_threads import WorkerThreads
+from fdn.runner.threads import WorkerThreads
 
 
 def test_as_many_threads_as_acts_at_once_and_then_the_same_again():

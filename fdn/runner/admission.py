@@ -1,0 +1,63 @@
+"""Overload: while calls queue and miss their deadlines, a call that cannot finish in time is refused, not begun. Pure.
+
+Without this, each call of a full queue starts just before its deadline, and none is answered. A queue in which no call
+has missed its deadline refuses nothing.
+"""
+
+import collections
+import math
+from typing import Final
+
+from fdn.errors import DeadlineExceeded
+
+__all__ = ("WAITED_SHARE", "CallAdmission", "refusal")
+
+WAITED_SHARE: Final = 0.05  # of its time, which a call must have spent in the queue to be timed and judged
+_SAMPLES: Final = 32
+_QUANTILE: Final = 0.95
+_OVERLOAD_S: Final = 10.0  # after the last miss or refusal
+_REPLY_SHARE: Final = 0.1  # of a call's time, kept for the way of its reply
+_REPLY_S_MAX: Final = 0.2
+_CUT_FACTOR: Final = 1.25  # a run that its deadline has cut would have taken longer
+
+
+class CallAdmission:
+    """The recent run times of one method, and the time of its last missed deadline."""
+
+    __slots__ = ("_missed_at", "_need_s", "_seconds")
+
+    def __init__(self) -> None:
+        self._seconds = collections.deque([0.0], _SAMPLES)  # with this sample, one slow run decides nothing
+        self._need_s: float | None = 0.0
+        self._missed_at = -math.inf
+
+    def refuses(self, left_s: float, budget_s: float, now: float) -> bool:
+        """Return whether to refuse a call with `left_s` of its `budget_s`. Ask only while other calls wait."""
+        if now - self._missed_at > _OVERLOAD_S:
+            return False
+        if self._need_s is None:
+            self._need_s = sorted(self._seconds)[int(_QUANTILE * (len(self._seconds) - 1))]
+        if left_s >= self._need_s + min(_REPLY_SHARE * budget_s, _REPLY_S_MAX):
+            return False
+        self._missed_at = now
+        return True
+
+    def on_missed(self, now: float) -> None:
+        """Note that a call has missed its deadline in the queue."""
+        self._missed_at = now
+
+    def on_ended(self, began: float, deadline_at: float, budget_s: float, now: float) -> None:
+        """Note the end of a call that has waited. A call that ends with its time has missed its deadline."""
+        is_late = now >= deadline_at - min(_REPLY_SHARE * budget_s, _REPLY_S_MAX) / 10
+        if is_late:
+            self._missed_at = now
+        self._seconds.append((now - began) * (_CUT_FACTOR if is_late else 1.0))
+        self._need_s = None
+
+
+def refusal(target: str, left_s: float) -> DeadlineExceeded:
+    """Return the error of a refused call: the class that it would have raised `left_s` later."""
+    return DeadlineExceeded(
+        f"{target} was not begun: calls queue, and it cannot finish in the {left_s * 1000:.0f} ms that it has left",
+        hint="call less often, allow more time, or add capacity",
+    )

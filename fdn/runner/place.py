@@ -1,0 +1,245 @@
+"""Runs functions in one place: on the event loop, on threads, or in worker processes."""
+
+import asyncio
+import contextlib
+import functools
+import inspect
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from fdn.errors import Cancelled, Error, WorkerTimeout
+from fdn.messages.interceptors import FunctionRun
+from fdn.messages.payloads import is_async_handler
+from fdn.runner.limits import RunLimits
+from fdn.runner.runner import Runner
+from fdn.runner.slots import Holding, Slots
+from fdn.runner.surroundings import Hooks, call_off_loop, call_surrounded
+from fdn.runner.thread_run import GRACE_S, ThreadRun
+from fdn.runner.threads import WorkerThreads
+from fdn.values.units import format_duration
+
+if TYPE_CHECKING:
+    from fdn.workers.pool import WorkerPool
+
+__all__ = ("Place", "outside_the_loop")
+
+_log = logging.getLogger(__name__)
+_NO_KEYWORDS: Final[Mapping[str, Any]] = {}
+_NO_HOLD: Final = contextlib.nullcontext()
+_NO_LIMITS: Final = RunLimits()
+
+
+class Place:
+    """The workers of one service, task or other name. They start on demand.
+
+    With `pool`, every function runs in a worker process. Otherwise an `async def` runs on the loop, and any other
+    function on a thread. A coroutine that such a function returns runs on the loop.
+
+    Args:
+        runner: The node's runner.
+        name: The name in messages and problems.
+        threads: The number of threads at once. 0 leaves the limit to the caller's `RunLimits.holding`.
+        pool: The options of the `WorkerPool`.
+        function: The function that each worker process gets once, so that it keeps its state there.
+    """
+
+    def __init__(
+        self,
+        runner: Runner,
+        name: str,
+        *,
+        threads: int = 0,
+        pool: Mapping[str, Any] | None = None,
+        function: Callable[..., Any] | None = None,
+    ) -> None:
+        self.name = name
+        self.slots = Slots(threads) if threads else None
+        self.pool: WorkerPool | None = None
+        self._runner = runner
+        self._function = function
+        self._threads = WorkerThreads(f"fdn-{name}")
+        self._counts = dict.fromkeys(("runs", "started", "died", "timed_out", "recycled"), 0)
+        self._is_closed = False
+        if pool is not None:
+            self.pool = _new_pool(functools.partial(_in_worker, runner.hooks, function), name, pool)
+
+    @property
+    def size(self) -> int:
+        """The number of workers, or 0 without a limit."""
+        return self.pool.size if self.pool else self.slots.size if self.slots else 0
+
+    async def run(
+        self,
+        run: FunctionRun | None,
+        function: Callable[..., Any],
+        args: Sequence[Any] = (),
+        kwargs: Mapping[str, Any] = _NO_KEYWORDS,
+        limits: RunLimits = _NO_LIMITS,
+    ) -> Any:
+        """Return a function's result, or raise its error. Cancellation stops the function as far as its place allows.
+
+        Args:
+            run: What the hooks are told. None runs a function that brings its own surroundings, or needs none.
+
+        Raises:
+            Error: The error of `limits.on_timeout`.
+            WorkerDied: The worker process has died.
+        """
+        if self.pool is not None:
+            sent = None if function is self._function else function
+            return await self._in_process(self.pool, (run, sent, args, kwargs), limits)
+        if not is_async_handler(function):
+            return await self._on_thread(run, function, args, kwargs, limits)
+        if run is None or not (hooks := self._runner.hooks):
+            work = function(*args, **kwargs)
+        else:
+            work = call_surrounded(hooks, run, function, args, kwargs)
+        return await (work if limits.timeout_s is None else self._within(limits.timeout_s, work, limits))
+
+    async def warm(self) -> None:
+        """Start the worker processes now."""
+        if self.pool is not None:
+            await self.pool.warm()
+
+    async def wait_idle(self) -> None:
+        """Return when the running and waiting calls have ended."""
+        if self.pool is not None:
+            await self.pool.wait_idle()
+        elif self.slots is not None:
+            holding = Holding(asyncio.get_running_loop())
+            try:
+                for _ in range(self.slots.size):
+                    await holding.take(self.slots)
+            finally:
+                holding.release()
+
+    def stats(self) -> dict[str, Any]:
+        """Return the number of workers, the current calls, the totals and the ids of the processes."""
+        if self.pool is not None:
+            return self.pool.stats()
+        slots = self.slots or Slots(0)
+        return {"size": slots.size, "waiting": slots.waiting, "running": slots.taken, **self._counts, "pids": []}
+
+    def end_threads(self) -> None:
+        """Let each thread end after its call. Nothing waits for them, not even the end of the process."""
+        self._is_closed = True
+        self._threads.end()
+
+    async def close(self) -> None:
+        """End the workers. Idempotent."""
+        self.end_threads()
+        if self.pool is not None:
+            await self.pool.close()
+
+    def _late(self, limits: RunLimits) -> Error:
+        self._counts["timed_out"] += 1
+        if limits.on_timeout is not None:
+            return limits.on_timeout()
+        limit = format_duration(limits.timeout_s or 0)
+        return WorkerTimeout(f"{self.name} ran longer than its timeout of {limit}", hint="raise timeout=")
+
+    async def _within(self, seconds: float | None, work: Any, limits: RunLimits) -> Any:
+        limit = asyncio.timeout(seconds)
+        try:
+            async with limit:
+                return await work
+        except TimeoutError:
+            if not limit.expired():
+                raise
+            raise self._late(limits) from None
+
+    async def _in_process(self, pool: "WorkerPool", arguments: tuple[Any, ...], limits: RunLimits) -> Any:
+        try:
+            return await self._within(
+                limits.timeout_s if pool.limits.timeout is None else None, pool.run(*arguments), limits
+            )
+        except WorkerTimeout:
+            if limits.on_timeout is None:
+                raise
+            raise limits.on_timeout() from None
+
+    async def _on_thread(
+        self,
+        run: FunctionRun | None,
+        function: Callable[..., Any],
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+        limits: RunLimits,
+    ) -> Any:
+        loop = asyncio.get_running_loop()
+        holding = limits.holding or Holding(loop)
+        try:
+            if self.slots is not None:
+                await holding.take(self.slots)
+            if self._is_closed:
+                raise Cancelled(f"the workers of {self.name} have stopped", hint="their node is stopping")
+            if limits.on_start is not None:
+                limits.on_start()
+            if run is None:
+                bound = functools.partial(function, *args, **kwargs)
+            else:
+                bound = functools.partial(call_off_loop, self._runner.hooks, run, function, args, kwargs)
+            call, began = ThreadRun(self.name, bound, loop), loop.time()
+            self._counts["runs"] += 1
+            self._threads.submit(call, call.announce)
+            with outside_the_loop(loop, is_timed=limits.timeout_s is not None):
+                result = await self._outcome(call, holding, limits)
+            if not inspect.iscoroutine(result):
+                return result
+            left_s = None if limits.timeout_s is None else began + limits.timeout_s - loop.time()
+            return await self._within(left_s, loop.create_task(result, context=call.context), limits)
+        finally:
+            if limits.holding is None:
+                holding.release()
+
+    async def _outcome(self, call: ThreadRun, holding: Holding, limits: RunLimits) -> Any:
+        must_stop = limits.holding is not None
+        try:
+            await asyncio.wait([call.ended], timeout=limits.timeout_s)
+        except asyncio.CancelledError:
+            self._abandon(call, holding)
+            if must_stop:
+                call.interrupt()
+                await asyncio.wait([call.ended])
+            raise
+        if call.ended.done():
+            return call.result()
+        late = self._late(limits)
+        self._abandon(call, holding)
+        if must_stop:
+            call.interrupt()
+            await asyncio.wait([call.ended], timeout=GRACE_S)
+        if not call.ended.done() and self._counts["timed_out"].bit_count() == 1:  # the first, second, fourth and so on
+            _log.warning("a thread of %s is blocked past its timeout; only processes= can end it", self.name)
+        raise late
+
+    def _abandon(self, call: ThreadRun, holding: Holding) -> None:
+        holding.blocked = call.ended
+        call.abandoned_at = call.ended.get_loop().time()
+        self._runner.abandoned.add(call)
+        call.ended.add_done_callback(lambda _: self._runner.abandoned.discard(call))
+
+
+def outside_the_loop(loop: asyncio.AbstractEventLoop, *, is_timed: bool) -> contextlib.AbstractContextManager[None]:
+    """Keep a virtual clock from jumping while a worker is busy. `is_timed` lets it run at real speed."""
+    hold = getattr(loop, "hold_clock", None)
+    return _NO_HOLD if hold is None else hold(real_speed=is_timed)
+
+
+def _new_pool(function: Callable[..., Any], name: str, options: Mapping[str, Any]) -> "WorkerPool":
+    from fdn.workers.pool import WorkerPool
+
+    return WorkerPool(function, name=name, **options)
+
+
+def _in_worker(
+    hooks: Hooks,
+    kept: Any,
+    run: FunctionRun | None,
+    sent: Callable[..., Any] | None,
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+) -> Any:
+    function = kept if sent is None else sent
+    return function(*args, **kwargs) if run is None else call_off_loop(hooks, run, function, args, kwargs)

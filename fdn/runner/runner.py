@@ -1,0 +1,72 @@
+"""The runner of one node: it has the hooks, makes the places, and knows the threads that outlive their runs."""
+
+import contextlib
+import functools
+import inspect
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from typing import TYPE_CHECKING, Any
+
+from fdn.messages.interceptors import FunctionRun, Interceptor, RunKind
+from fdn.messages.payloads import is_async_handler
+from fdn.runner.surroundings import call_surrounded, entered, wraps_async
+
+if TYPE_CHECKING:
+    from fdn.problems import Problem
+    from fdn.runner.thread_run import ThreadRun
+
+__all__ = ("Runner",)
+
+
+class Runner:
+    """Surrounds the functions that run on the loop. A `Place` runs the others, for a runner.
+
+    Attributes:
+        hooks: The method `on_run` of each interceptor that has its own.
+        abandoned: The calls on threads that have passed their timeout or were cancelled, and go on.
+    """
+
+    def __init__(self, interceptors: Sequence[Interceptor] = ()) -> None:
+        plain = Interceptor.on_run
+        self.hooks = tuple(it.on_run for it in interceptors if getattr(type(it), "on_run", plain) is not plain)
+        self.abandoned: set[ThreadRun] = set()
+
+    def on_loop(self, kind: RunKind, name: str, function: Callable[..., Any], *, has_node: bool) -> Callable[..., Any]:
+        """Return a handler in its surroundings, with its signature. A handler that needs none stays as it is.
+
+        A plain wrapper over an `async def` becomes an `async def`, so that its feature awaits it.
+
+        Args:
+            has_node: Whether the handler has got the node, and so may drop one of the node's coroutines.
+        """
+        hooks, run = self.hooks, FunctionRun(kind, name)
+        inner = inspect.unwrap(function.func if isinstance(function, functools.partial) else function)
+        is_stream = inspect.isasyncgenfunction(function) or inspect.isasyncgenfunction(inner)
+        is_direct = is_async_handler(function) or inspect.isasyncgenfunction(function)
+        if inspect.isgeneratorfunction(function) or not callable(function):
+            return function  # its feature refuses it
+        if not hooks and (is_direct or not (has_node or is_stream or wraps_async(function))):
+            return function
+
+        def plain(*args: Any, **kwargs: Any) -> Any:
+            return call_surrounded(hooks, run, function, args, kwargs)
+
+        async def awaited(*args: Any, **kwargs: Any) -> Any:
+            result = call_surrounded(hooks, run, function, args, kwargs)
+            return await result if inspect.isawaitable(result) else result
+
+        async def streamed(*args: Any, **kwargs: Any) -> AsyncIterator[Any]:
+            with entered(hooks, run):
+                async with contextlib.aclosing(function(*args, **kwargs)) as items:
+                    async for item in items:
+                        yield item
+
+        is_function = inspect.isroutine(function) or isinstance(function, functools.partial)
+        wrapper = streamed if is_stream else awaited if wraps_async(function) else plain
+        return functools.update_wrapper(wrapper, function if is_function else function.__call__)  # type: ignore[operator]
+
+    def problems(self, node: str) -> "Iterator[Problem]":
+        """Report each name with blocked threads, and the stack of its oldest."""
+        if self.abandoned:
+            from fdn.runner.thread_run import blocked_problems
+
+            yield from blocked_problems(self.abandoned, node)

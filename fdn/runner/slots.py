@@ -1,0 +1,156 @@
+"""Capacity: a limit has slots, and a run holds some of them until its code has really stopped."""
+
+import asyncio
+import collections
+import contextlib
+from collections.abc import AsyncIterator, Callable
+from typing import Any
+
+__all__ = ("Holding", "Slots")
+
+
+class Slots:
+    """A fair semaphore that can be resized and overdrawn.
+
+    Args:
+        size: The number of runs at once.
+        lent_max: The number of waiting runs that may lend their slots at once.
+        is_strict: Whether a run waits for its lent slot. Otherwise the run overdraws the limit, and cannot deadlock.
+        on_lend: Called after a run has lent a slot.
+    """
+
+    def __init__(
+        self, size: int, *, lent_max: float = 0, is_strict: bool = False, on_lend: Callable[[], None] | None = None
+    ) -> None:
+        self.size = size
+        self.lent_max = lent_max
+        self.is_strict = is_strict
+        self.on_lend = on_lend
+        self.taken = 0
+        self.lent = 0
+        self._waiters: collections.OrderedDict[asyncio.Future[None], None] = collections.OrderedDict()
+
+    @property
+    def free(self) -> int:
+        """The number of slots that a run can take without waiting."""
+        return max(0, self.size - self.taken)
+
+    @property
+    def waiting(self) -> int:
+        """The number of runs that wait for a slot."""
+        return len(self._waiters)
+
+    async def take(self, *, is_first: bool = False) -> None:
+        """Wait for a slot. `is_first` passes the other waiters."""
+        if self.taken < self.size:
+            self.taken += 1
+            return
+        turn = asyncio.get_running_loop().create_future()
+        self._waiters[turn] = None
+        self._waiters.move_to_end(turn, last=not is_first)
+        try:
+            await turn
+        except BaseException:
+            self._waiters.pop(turn, None)
+            if turn.done() and not turn.cancelled():
+                self.give_back()
+            raise
+
+    def give_back(self) -> None:
+        """Free a slot, or pass it to the first waiter."""
+        self.taken -= 1
+        while self._waiters and self.taken < self.size:
+            turn, _ = self._waiters.popitem(last=False)
+            if not turn.done():
+                self.taken += 1
+                turn.set_result(None)
+
+
+class Holding:
+    """The slots of one run.
+
+    Attributes:
+        blocked: The end of the run's thread, if that thread has outlived the run.
+    """
+
+    __slots__ = ("_held", "_is_released", "_lent", "_loop", "_waits", "blocked")
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._held: list[Slots] = []
+        self._lent: list[Slots] = []
+        self._waits = 0
+        self._is_released = False
+        self.blocked: asyncio.Future[Any] | None = None
+
+    async def take(self, slots: Slots) -> None:
+        """Wait for one of the slots."""
+        await slots.take()
+        self._held.append(slots)
+
+    def take_now(self, slots: Slots) -> None:
+        """Take one of the slots, even beyond their number."""
+        slots.taken += 1
+        self._held.append(slots)
+
+    def release(self, _: object = None) -> None:
+        """Give all slots back: now, or when the blocked thread ends."""
+        if self.blocked is not None and not self.blocked.done():
+            self.blocked.add_done_callback(self.release)
+            return
+        self._is_released = True
+        while self._lent:
+            self._lent.pop().lent -= 1
+        while self._held:
+            self._held.pop().give_back()
+
+    @contextlib.asynccontextmanager
+    async def lend(self) -> AsyncIterator[None]:
+        """Lend the slots for the block. On another thread than the loop's, the block's end blocks that thread."""
+        is_on_loop = asyncio._get_running_loop() is self._loop
+        if is_on_loop:
+            self._lend()
+        else:
+            self._loop.call_soon_threadsafe(self._lend)
+        may_wait = True
+        try:
+            yield
+        except BaseException as error:
+            may_wait = isinstance(error, Exception)  # a run that must stop does not queue for its clean-up
+            raise
+        finally:
+            if is_on_loop:
+                await self._reclaim(may_wait)
+            else:
+                asyncio.run_coroutine_threadsafe(self._reclaim(may_wait), self._loop).result()
+
+    def _lend(self) -> None:
+        self._waits += 1
+        for slots in [it for it in self._held if it.lent < it.lent_max]:
+            self._held.remove(slots)
+            self._lent.append(slots)
+            slots.lent += 1
+            slots.give_back()
+            if slots.on_lend is not None:
+                slots.on_lend()
+
+    async def _reclaim(self, may_wait: bool) -> None:
+        self._waits -= 1
+        while self._lent and not self._waits:
+            slots = self._lent.pop(0)
+            slots.lent -= 1
+            if not (slots.is_strict and may_wait):
+                self.take_now(slots)
+                continue
+            try:
+                await slots.take(is_first=True)
+                self._held.append(slots)
+            except asyncio.CancelledError:
+                self.take_now(slots)
+                raise
+            finally:
+                if self._is_released:  # the wait was in a task that the run has left behind
+                    self.release()
+                elif self._waits:  # another wait has begun meanwhile
+                    self._waits -= 1
+                    self._lend()

@@ -1,0 +1,112 @@
+"""What surrounds a user's function in every place: hooks, clean-up, and the check for a dropped coroutine."""
+
+import contextlib
+import contextvars
+import functools
+import gc
+import inspect
+import sys
+import warnings
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from typing import Any, Final, TypeAlias
+
+import msgspec
+
+from fdn.errors import Error
+from fdn.messages.interceptors import FunctionRun
+from fdn.messages.payloads import is_async_handler
+from fdn.scopes.context import get_scope
+
+__all__ = ("Hooks", "call_off_loop", "call_surrounded", "entered", "node_classes", "wraps_async")
+
+Hooks: TypeAlias = Sequence[Callable[[FunctionRun], Any]]
+_NODE_MODULES: Final = ("fdn.node", "fdn.sync.node")
+# The name of the last coroutine of fdn that the running code has dropped. Each drop sets a new tuple.
+_dropped_var: Final = contextvars.ContextVar[tuple[str] | None]("fdn_dropped", default=None)
+
+
+class _HookStack(contextlib.ExitStack):
+    def __exit__(self, *exception: Any) -> None:
+        super().__exit__(*exception)  # a hook that swallows an error must not turn a failure into a success
+
+
+def node_classes() -> list[type]:
+    """Return `fdn.Node` and `fdn.sync.Node`, as far as they are imported. An annotation imports its class."""
+    return [kind for name in _NODE_MODULES if (kind := getattr(sys.modules.get(name), "Node", None)) is not None]
+
+
+def wraps_async(function: Callable[..., Any]) -> bool:
+    """Return whether a function is an `async def`, or a decorator's wrapper around one."""
+    inner = inspect.unwrap(function.func if isinstance(function, functools.partial) else function)
+    return is_async_handler(function) or is_async_handler(inner)
+
+
+def entered(hooks: Hooks, run: FunctionRun) -> contextlib.ExitStack:
+    """Enter the hooks, the first outermost, and return the block that leaves them."""
+    if (scope := get_scope()) is not None:
+        run = msgspec.structs.replace(run, headers=dict(scope.headers or {}), trace_id=scope.trace_id.hex())
+    with _HookStack() as stack:
+        for hook in hooks:
+            block = hook(run)
+            stack.enter_context(contextlib.contextmanager(iter)(block) if inspect.isgenerator(block) else block)
+        return stack.pop_all()
+
+
+def call_surrounded(
+    hooks: Hooks, run: FunctionRun, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> Any:
+    """Call a function inside the hooks. Await a returned coroutine in the same context: it leaves the hooks.
+
+    Raises:
+        Error: A plain function has dropped a coroutine of the node. Whatever the function raises.
+    """
+    if not hooks:
+        return _call_checked(run, function, args, kwargs)
+    with entered(hooks, run) as stack:
+        result = _call_checked(run, function, args, kwargs)
+        return _finish(stack.pop_all(), result) if inspect.iscoroutine(result) else result
+
+
+def call_off_loop(
+    hooks: Hooks, run: FunctionRun, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> Any:
+    """Do `call_surrounded` on a thread or in a worker process, after the clean-up of what earlier runs have left."""
+    if (database := sys.modules.get("django.db")) is not None:
+        with contextlib.suppress(Exception):  # Django has no settings yet, or the broken connection raises
+            database.close_old_connections()
+    return call_surrounded(hooks, run, function, args, kwargs)
+
+
+async def _finish(stack: contextlib.ExitStack, coroutine: Coroutine[Any, Any, Any]) -> Any:
+    with stack:
+        return await coroutine
+
+
+def _call_checked(
+    run: FunctionRun, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> Any:
+    before = _dropped_var.get()
+    result = function(*args, **kwargs)
+    if (dropped := _dropped_var.get()) is None or dropped is before:
+        return result
+    if inspect.iscoroutine(result):
+        result.close()
+    raise Error(
+        f"{run.kind} {run.name} is a plain def, and has dropped the coroutine {dropped[0]}, which never ran",
+        hint="take `node: fdn.sync.Node` on a thread or in a worker process, or use `async def` and await the call",
+    )
+
+
+def _on_never_awaited(warn: Callable[[Any], None], coroutine: Any) -> None:
+    """Note a coroutine of fdn that its last reference has left unstarted, in the context of the code that did it."""
+    frame = coroutine.cr_frame
+    is_own = frame is not None and str(frame.f_globals.get("__name__")).startswith("fdn.")
+    if is_own and not gc.is_finalized(coroutine):  # the garbage collector works in the context of any other run
+        _dropped_var.set((coroutine.__qualname__,))
+    warn(coroutine)
+
+
+# CPython calls this function for its warning "was never awaited". It costs nothing until then, and it tells a dropped
+# coroutine from one that waits in `run_coroutine_threadsafe`.
+if (_warn := getattr(warnings, "_warn_unawaited_coroutine", None)) is not None:
+    vars(warnings)["_warn_unawaited_coroutine"] = functools.partial(_on_never_awaited, _warn)

@@ -1,0 +1,138 @@
+"""One call on a thread, which can be interrupted, and shows as a problem if it outlives its run."""
+
+import asyncio
+import contextlib
+import contextvars
+import sys
+import threading
+import traceback
+from collections.abc import Callable, Collection, Iterator
+from typing import Any, Final
+
+from fdn.problems import Problem
+from fdn.values.units import format_duration
+
+__all__ = ("GRACE_S", "ThreadRun", "blocked_problems")
+
+GRACE_S: Final = 1.0  # for a thread to end after its run
+_FRAMES_MAX: Final = 8
+
+
+class _Interrupted(BaseException):
+    """Raised in the thread of a run that must stop."""
+
+
+class ThreadRun:
+    """Made on the loop, and called once on a thread.
+
+    Attributes:
+        ended: Resolves when the call has really ended.
+        context: The context of the call.
+        abandoned_at: The loop time at which the run has stopped waiting for the call.
+    """
+
+    __slots__ = (
+        "_call",
+        "_error",
+        "_is_interrupted",
+        "_lock",
+        "_result",
+        "_thread",
+        "abandoned_at",
+        "context",
+        "ended",
+        "name",
+    )
+
+    def __init__(self, name: str, call: Callable[[], Any], loop: asyncio.AbstractEventLoop) -> None:
+        self.name = name
+        self.ended: asyncio.Future[None] = loop.create_future()
+        self.context = contextvars.copy_context()
+        self.abandoned_at = 0.0
+        self._call = call
+        self._lock = threading.Lock()
+        self._thread = 0
+        self._is_interrupted = False
+        self._result: Any = None
+        self._error: BaseException | None = None
+
+    def __call__(self) -> None:
+        try:
+            try:
+                with self._lock:
+                    if self._is_interrupted:
+                        return
+                    self._thread = threading.get_ident()
+                self._result = self.context.run(self._call)
+            finally:
+                with self._lock:
+                    self._thread = 0
+                    if self._is_interrupted:
+                        _raise_in(threading.get_ident(), None)  # an undelivered interrupt must not hit the next call
+        except BaseException as error:
+            self._error = error
+
+    def announce(self) -> None:
+        """Resolve `ended`, from the call's thread."""
+        with contextlib.suppress(RuntimeError):  # an abandoned thread may outlive the loop
+            self.ended.get_loop().call_soon_threadsafe(self.ended.set_result, None)
+
+    def interrupt(self) -> None:
+        """End the call at its next Python instruction. A call that blocks in C code goes on until it returns."""
+        with self._lock:
+            if self._thread and not self._is_interrupted:
+                _raise_in(self._thread, _Interrupted)
+            self._is_interrupted = True
+
+    def result(self) -> Any:
+        """Return the result of the ended call, or raise its error."""
+        error, self._error = self._error, None
+        if isinstance(error, StopIteration | GeneratorExit | SystemExit | KeyboardInterrupt):
+            raise RuntimeError(f"the function raised {error!r}") from error  # each would end the wrong code
+        try:
+            if error is not None:
+                raise error
+        finally:
+            del error  # the traceback holds this frame
+        return self._result
+
+    def stack(self) -> str:
+        """Return the innermost frames of the call's thread, on one line."""
+        frame = sys._current_frames().get(self._thread)
+        frames = [] if frame is None else list(traceback.walk_stack(frame))
+        shown = [
+            f"{it.f_code.co_qualname} ({it.f_code.co_filename}:{line})"
+            for it, line in frames
+            if not str(it.f_globals.get("__name__")).startswith(("fdn.runner.", "threading"))
+        ]
+        if len(shown) > _FRAMES_MAX:  # the outermost frames are the user's
+            shown[_FRAMES_MAX // 2 : -_FRAMES_MAX // 2] = ["..."]
+        return " < ".join(shown)
+
+
+def blocked_problems(abandoned: Collection[ThreadRun], node: str) -> Iterator[Problem]:
+    """Report the calls that go on `GRACE_S` after their runs, by name."""
+    now, by_name = asyncio.get_running_loop().time(), dict[str, list[ThreadRun]]()
+    for call in sorted(abandoned, key=lambda it: it.abandoned_at):
+        if now - call.abandoned_at >= GRACE_S:
+            by_name.setdefault(call.name, []).append(call)
+    for name, calls in by_name.items():
+        blocked_s = round(now - calls[0].abandoned_at)
+        threads = "1 thread" if len(calls) == 1 else f"{len(calls)} threads"
+        yield Problem(
+            kind="thread_blocked",
+            subject=f"{name}@{node}",
+            sentence=f"{name} has {threads} on {node} blocked for up to {format_duration(blocked_s)} past a timeout",
+            reason=f"each keeps its slot; the oldest is in {calls[0].stack()}",
+            look=f"fdn debug stacks {node}",
+            numbers={"blocked_threads": len(calls), "blocked_s": blocked_s},
+            node=node,
+            hold_s=None,
+        )
+
+
+def _raise_in(thread: int, kind: type[BaseException] | None) -> None:
+    """Raise an exception in a thread. None withdraws one that has not been raised yet."""
+    import ctypes
+
+    ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread), kind and ctypes.py_object(kind))
