@@ -92,7 +92,8 @@ def _call_checked(
     if inspect.iscoroutine(result):
         result.close()
     raise Error(
-        f"{run.kind} {run.name} is a plain def, and has dropped the coroutine {dropped[0]}, which never ran",
+        f"{run.kind} {run.name} is a plain def, and has dropped the coroutine {dropped[0]} unstarted; "
+        "the blocking form is fdn.sync.Node",
         hint="take `node: fdn.sync.Node` on a thread or in a worker process, or use `async def` and await the call",
     )
 

@@ -46,6 +46,7 @@ __all__ = (
     "nested",
     "new_span",
     "new_trace",
+    "plain_scope",
     "received_scope",
     "scope_var",
     "set_scope",
@@ -135,6 +136,14 @@ def loop_time() -> float:
 def current_scope() -> Scope | None:
     """The scope of the running code, or None outside of any."""
     return scope_var.get()
+
+
+def plain_scope() -> Scope | None:
+    """Return a copy of the running code's scope that can travel to another process."""
+    if (scope := scope_var.get()) is None:
+        return None
+    plain = Scope(*(getattr(scope, name) for name in Scope.__struct_fields__))
+    return msgspec.structs.replace(plain, headers=dict(scope.headers)) if scope.headers else plain
 
 
 def end_deadline(scope: Scope | None) -> None:

@@ -24,6 +24,7 @@ from fdn.events.subscriptions import Event
 from fdn.exits import run_loop
 from fdn.messages.blob import Blob, Progress
 from fdn.messages.rerun_pauses import subscription_retries
+from fdn.parts import resolve
 from fdn.registry.check import Looking
 from fdn.runner.place import outside_the_loop
 from fdn.runtime.data.send_options import Key
@@ -117,6 +118,10 @@ class Node(BlockingNodeVerbs):
 
     def __repr__(self) -> str:
         return f"<blocking {self._node!r}>"
+
+    def __reduce__(self) -> Any:
+        """Travel to a worker process, whose pickler replaces the inner node with a proxy."""
+        return _in_worker, (self._node, self._node.settings.calls.timeout_s)
 
     def __enter__(self) -> "Node":
         self.start()
@@ -445,6 +450,11 @@ class _BlockingConfig(Blocking):
 
     def __reduce__(self) -> Any:
         return self._handle.__reduce__()
+
+
+def _in_worker(proxy: Any, timeout_s: float) -> Node:
+    worker_node: Node = resolve("fdn.sync.worker_node:WorkerNode")(proxy, timeout_s)  # a subclass, so not imported
+    return worker_node
 
 
 add_blocking_forms(Node, async_node.Node, Node._forward, of="fdn.Node", without=("aclose",))

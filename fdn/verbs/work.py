@@ -2,6 +2,8 @@
 
 import asyncio
 import functools
+import inspect
+import operator
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, Iterable
 from concurrent.futures import Executor
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, TypeVar, cast, overload
@@ -11,7 +13,8 @@ import msgspec
 from fdn.assembly import Assembly
 from fdn.handlers.injection import given
 from fdn.handlers.services import Service
-from fdn.scopes.context import Context
+from fdn.runner.lending import with_lent_slot
+from fdn.scopes.context import Context, Scope, scope_var
 
 if TYPE_CHECKING:
     from fdn.node import Node
@@ -152,6 +155,16 @@ class WorkVerbs(Assembly):
         """Return a handler with its workers. A blocked thread keeps its share of `concurrency`, as no other starts."""
         threads = min(limits.threads, concurrency) if concurrency > 0 else limits.threads
         return self._pools.handler(pattern, handler, limits._replace(threads=threads))
+
+    async def _act_for_worker(
+        self, scope: Scope | None, is_waiting: bool, path: str, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> Any:
+        """Call a member such as `kv.get` for a worker process. `is_waiting` tells that the worker waits for a task."""
+        scope_var.set(scope)
+        result = operator.attrgetter(path)(self)(*args, **kwargs)
+        if not inspect.isawaitable(result):
+            return result
+        return await (with_lent_slot(result) if is_waiting else result)
 
     def _serve_map(self) -> None:
         """Answer `fdn.map` from now on. Only a node with tasks or pooled services does."""
