@@ -5,6 +5,7 @@ then becomes that interpreter (`exec`: signals, exit status and the terminal are
 """
 
 import dataclasses
+import importlib
 import os
 import signal
 import sys
@@ -16,6 +17,7 @@ from tools import environment, release
 from tools.benches import bench
 from tools.docs import words
 from tools.progress import StepFailedError
+from tools.soaks import SOAKS
 from tools.testing import checks, components
 
 __all__ = ("VERBS", "Verb", "main", "usage")
@@ -96,67 +98,8 @@ def soak(root: Path, arguments: Sequence[str]) -> int:
     """Many real nodes on this machine."""
     if arguments[:1] == ["tests"]:
         return checks.long_tests(root, arguments[1:])
-    from tools.soaks import (
-        actors,  # here, because it imports fdn, which is only in .venv
-        code_index,
-        consumer_growth,
-        cuts,
-        durable,
-        founding,
-        half_loss,
-        healing,
-        incidents,
-        knees,
-        large_cluster,
-        large_snapshot,
-        merged_metrics,
-        mesh,
-        orders,
-        power_cuts,
-        propagation,
-        restore_soak,
-        self_tuning,
-        storm,
-        task_soak,
-        topologies,
-        traces,
-        upgrade,
-        witness,
-    )
-    from tools.soaks import soak as soaker
-    from tools.soaks.everything import command as everything
-
-    kinds = {
-        "actors": actors.run,
-        "capacity": knees.run,
-        "cluster": large_cluster.run,
-        "code": code_index.run,
-        "consumers": consumer_growth.run,
-        "cuts": cuts.run,
-        "everything": everything.run,
-        "founding": founding.run,
-        "half": half_loss.run,
-        "healing": healing.run,
-        "incidents": incidents.run,
-        "mesh": mesh.run,
-        "metrics": merged_metrics.run,
-        "orders": orders.run,
-        "power-cuts": power_cuts.run,
-        "propagation": propagation.run,
-        "restore": restore_soak.run,
-        "snapshot": large_snapshot.run,
-        "storm": storm.run,
-        "streams": durable.run,
-        "tasks": task_soak.run,
-        "topologies": topologies.run,
-        "traces": traces.run,
-        "tuning": self_tuning.run,
-        "upgrade": upgrade.run,
-        "witness": witness.run,
-    }
-    if arguments and arguments[0] in kinds:
-        return kinds[arguments[0]](arguments[1:])
-    return soaker.run(arguments)
+    name, *rest = arguments if arguments and arguments[0] in SOAKS else ("nodes", *arguments)
+    return int(importlib.import_module(f"tools.soaks.{SOAKS[name]}").run(rest))
 
 
 def evaluate(root: Path, arguments: Sequence[str]) -> int:
@@ -207,9 +150,7 @@ VERBS: Final = {
     ),
     "sim": Verb("a scenario in virtual time with many seeds; a failure comes with its replay; --help", _RUN, sim),
     "soak": Verb(
-        "many real nodes; also actors, capacity, cluster, code, consumers, cuts, everything, founding, half, "
-        "healing, incidents, mesh, metrics, orders, power-cuts, propagation, snapshot, storm, streams, tasks, tests, "
-        "topologies, traces, tuning, upgrade, witness",
+        f"real nodes under faults; one of {', '.join(SOAKS)}, tests; --help",
         _RUN,
         soak,
     ),

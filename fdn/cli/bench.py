@@ -52,7 +52,7 @@ def _options(command: _Command) -> _Command:
             "--baseline",
             type=UserPath(path_type=Path),
             metavar="FILE",
-            help="Compare the rates with those that --save wrote; exit 10 if one is too low.",
+            help="Compare the rates with those that --save wrote; exit 10 if one is too low, or none can be compared.",
         ),
         save_option,
         click.option("--transport", type=click.Choice(["tcp", "ipc"]), default="tcp", show_default=True),

@@ -41,7 +41,8 @@ def command(invocation: Invocation, /, save: Path | None, **load: Any) -> int:
     """Switch a cluster's topology repeatedly under traffic.
 
     A round goes from full mesh to HyParView to client-server and back. Every message is numbered and sent at most once;
-    lost, duplicated and reordered messages are counted. Exit status 10 if there are any, or a switch was rolled back.
+    lost, duplicated and reordered messages are counted. Exit status 10 if there are any, if no message arrived,
+    or if a switch was rolled back.
     """
     own_processes_only(invocation)
     from fdn.bench.switching import SwitchPlan, measure_switches
@@ -52,4 +53,4 @@ def command(invocation: Invocation, /, save: Path | None, **load: Any) -> int:
     bad = sum(result[key] for key in ("lost", "duplicated", "reordered", "errors", "given_up"))
     if not invocation.is_json:
         note(f"{len(result['switches'])} changes, the slowest in {result['slowest_s']:.2f} s")
-    return ExitCode.TARGET_MISSED if bad else ExitCode.OK
+    return ExitCode.TARGET_MISSED if bad or not result["received"] else ExitCode.OK

@@ -60,7 +60,7 @@ class Keep:
 
     def emit(self, invocation: Invocation, result: dict[str, Any], show: Callable[[], None]) -> int:
         """Print, save and compare; returns the exit status."""
-        from fdn.bench.baseline import compare
+        from fdn.bench.baseline import compare, rates
 
         if self._save is not None:
             self._save.write_text(json.dumps(result, indent=1) + "\n", encoding="utf-8")
@@ -72,7 +72,11 @@ class Keep:
         for row in rows:
             if not invocation.is_json:
                 note(f"{row['figure']}: {row['before']:,.0f} before, {row['now']:,.0f} now ({row['ratio']:.2f})")
-        return ExitCode.TARGET_MISSED if any(row["ratio"] < self._floor for row in rows) else ExitCode.OK
+        is_missed = any(row["ratio"] < self._floor for row in rows)
+        if self._baseline is not None and not rows:
+            note(f"nothing was compared: this run has none of the rates {', '.join(rates(self._baseline))}")
+            is_missed = True
+        return ExitCode.TARGET_MISSED if is_missed else ExitCode.OK
 
 
 def number(value: Any) -> str:

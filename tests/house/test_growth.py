@@ -1,13 +1,10 @@
-import json
-from pathlib import Path
-
 from tools.benches import growth
 
 
-def test_a_cost_that_grows_at_any_step_fails(capsys):
+def test_a_cost_that_grows_at_any_step_fails():
     result = growth.summarise((10, 100, 1000), {"flat": (9, 10, 10), "late": (100, 10, 20)})
-    assert growth.report(result, Path("-")) == 1
-    assert [each["ratio"] for each in json.loads(capsys.readouterr().out)["operations"].values()] == [1.11, 2]
+    assert (result["passed"], [*growth.verdict(result)]) == (False, ["operations.late.ratio"])
+    assert [each["ratio"] for each in result["operations"].values()] == [1.11, 2]
 
 
 def test_every_operation_is_measured_at_every_size():

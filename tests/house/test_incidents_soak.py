@@ -1,6 +1,6 @@
 import pytest
 
-from tools.soaks.incidents import verdict
+from tools.soaks.incidents import summary
 from tools.soaks.quiet_days import quiet_days
 
 GOOD = {"headline_s": 2, "notification_s": 11, "headline_cleared_s": 3, "wrong": [], "figure_error": None}
@@ -9,7 +9,7 @@ GOOD = {"headline_s": 2, "notification_s": 11, "headline_cleared_s": 3, "wrong":
 @pytest.mark.parametrize(
     ("found", "is_ok"),
     [
-        ({"kill": GOOD, "idle": {"false": []}, "quiet_days": {"false_per_week": 1}}, True),
+        ({"kill": GOOD, "idle": {"looks": 9, "false": []}, "quiet_days": {"false_per_week": 1}}, True),
         ({"traffic_stops": GOOD | {"notification_s": None}}, True),
         ({"kill": GOOD | {"notification_s": None}}, False),
         ({"kill": GOOD | {"headline_s": None}}, False),
@@ -17,12 +17,15 @@ GOOD = {"headline_s": 2, "notification_s": 11, "headline_cleared_s": 3, "wrong":
         ({"kill": GOOD | {"never_resolved": "node_gone:n3"}}, False),
         ({"kill": GOOD | {"wrong": ["stock fails"]}}, False),
         ({"bad_release": GOOD | {"figure_error": 0.11}}, False),
-        ({"rolling_restart": {"false": ["n1 is dead"]}}, False),
+        ({"rolling_restart": {"looks": 9, "false": ["n1 is dead"]}}, False),
+        ({"idle": {"looks": 0, "false": []}}, False),
+        ({"queue_grows": GOOD}, False),
+        ({}, False),
         ({"quiet_days": {"false_per_week": 1.1}}, False),
     ],
 )
 def test_the_soak_fails_on_each_kind_of_mistake(found, is_ok):
-    assert verdict(found)["ok"] == is_ok
+    assert summary(found)["ok"] == is_ok
 
 
 def test_the_quiet_days_count_an_outage_that_is_put_into_them():

@@ -4,11 +4,11 @@ import json
 
 import pytest
 
-from tools.soaks import large_cluster
+from tools.soaks import cluster
 
 
 def test_a_small_cluster_forms_and_agrees(capsys):
-    assert large_cluster.run(["--nodes", "3", "--preset", "local", "--settle", "0", "--idle", "100ms", "--json"]) == 0
+    assert cluster.run(["--nodes", "3", "--preset", "local", "--settle", "0", "--idle", "100ms", "--json"]) == 0
     result = json.loads(capsys.readouterr().out)
     assert (result["nodes"], result["killed"]) == (3, 1)
     assert None not in (result["formed_s"], result["agreed_s"], result["idle_cpu"])
@@ -18,4 +18,4 @@ def test_a_small_cluster_forms_and_agrees(capsys):
 @pytest.mark.parametrize("arguments", ["--nodes 1", "--nodes 4 --kill 4", "--nodes 99999999", "--idle soon"])
 def test_an_impossible_plan_is_a_usage_error(arguments):
     with pytest.raises(SystemExit, match="2"):
-        large_cluster.run(arguments.split())
+        cluster.run(arguments.split())

@@ -16,4 +16,4 @@ def test_simulated_nodes_hear_of_a_service_after_one_message(capsys: pytest.Capt
 
 def test_the_table_says_what_is_simulated(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["--virtual", "3", "--real", "0", "--rounds", "1"]) == 0
-    assert "3 nodes (simulated, 5 ms a message)" in capsys.readouterr().out
+    assert ["virtual.simulated", "True"] in map(str.split, capsys.readouterr().out.splitlines())

@@ -36,4 +36,4 @@ def test_a_stale_read_is_seen_among_keys_and_among_pairs():
 def test_a_fault_that_there_is_not(capsys: pytest.CaptureFixture[str]):
     with pytest.raises(SystemExit):
         play(["raft-real", "--nemesis", "flood"])
-    assert "kill,pause,cut" in capsys.readouterr().err
+    assert "'flood' is none of kill, pause, cut" in capsys.readouterr().err

@@ -1,48 +1,69 @@
 """`bench --against COMMIT`: this checkout beside an earlier commit, in turns.
 
+Every figure is a time in microseconds, so a ratio above 1 is slower. A `lone_` figure is a median latency. Its partner
+is the inverse of the rate under load. An import is the processor time of a whole interpreter that does nothing else.
 The earlier commit runs twice in each round. Its ratio to itself is the noise, and a difference inside it is "not
-shown".
+shown". The command fails if a figure is missing.
 """
 
+import concurrent.futures
 import contextlib
-import json
+import functools
+import resource
 import statistics
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 from fdn.bench.plan import ANSWER_S, in_turn
 from fdn.bench.worker import BenchProcess
+from fdn.errors import Error
 from tools.progress import StepFailedError
+from tools.runs import SOME, Targets, report, say, table
 
-__all__ = ("compare", "run", "unpacked")
+__all__ = ("ROUNDS", "compare", "run", "unpacked", "verdict")
+
+ROUNDS: Final = 5
 
 _ANY_PORT: Final = "tcp://127.0.0.1:0"
-_TURN_S: Final = 0.4
+_TURN_S: Final = 0.25
 _TURNS: Final = 3  # of each side in a round; the median counts
+_IMPORTS: Final = {
+    "import_fdn": ("-c", "import fdn"),
+    "import_node": ("-c", "import fdn; fdn.Node, fdn.App"),
+    "import_client": ("-c", "import fdn; fdn.Client"),
+    "help": ("-m", "fdn", "--help"),
+}
+_FIGURES: Final = (
+    *("cast", "call", "lone_call", "kv_put"),
+    *("task", "lone_task", "step", "lone_step", "actor_call", "lone_actor_call"),
+    *_IMPORTS,
+)
+
+_Turn = Callable[[], Mapping[str, float]]  # measures once, and returns microseconds by figure
+_Group = Callable[[contextlib.ExitStack, Sequence[str]], _Turn]  # starts processes with the given interpreter
+
+
+verdict: Final = Targets({f"{name}.ratio": SOME for name in _FIGURES})
 
 
 def run(root: Path, commit: str, rounds: int, into: Path | None) -> int:
     """Measure, print a table, and write the figures to `into` (`-` is standard output)."""
+    figures: dict[str, Any] = {}
     with unpacked(root, commit) as earlier:
-        measured = []
-        for number in range(rounds):
-            print(f"round {number + 1} of {rounds}", file=sys.stderr, flush=True)
-            measured.append(_round({"old": earlier, "new": root, "old_again": earlier}, number))
-    figures = {name: compare([one[name] for one in measured]) for name in measured[0]}
-    text = json.dumps({"against": commit, "rounds": rounds, **figures}, indent=2) + "\n"
-    if str(into) == "-":
-        print(text, end="")
-        return 0
-    if into is not None:
-        into.write_text(text, encoding="utf-8")
-    print(f"{'microseconds':<14}{commit:>10}{'checkout':>10}{'ratio':>8}{'noise':>8}  difference")
-    for name, row in figures.items():
-        print(f"{name:<14}" + "{old_us:>10.2f}{new_us:>10.2f}{ratio:>8.2f}{noise:>8.0%}  {verdict}".format(**row))
-    return 0
+        trees = {"old": earlier, "new": root, "old_again": earlier}
+        for title, group in (("messages", _messages), ("stored work", _stored_work), ("imports", _imports)):
+            try:
+                measured = [_round(title, group, trees, number) for number in range(rounds)]
+            except (Error, subprocess.SubprocessError) as error:  # the other groups' figures stay valid
+                say(f"{title}: {error}")
+            else:
+                figures |= {name: compare([one[name] for one in measured]) for name in measured[0]}
+    result = {"against": commit, "rounds": rounds, **figures}
+    return report(into, result, verdict(result), lambda _: table(figures))
 
 
 def compare(rounds: Sequence[Mapping[str, float]]) -> dict[str, Any]:
@@ -69,41 +90,69 @@ def unpacked(root: Path, commit: str) -> Iterator[Path]:
         yield Path(folder)
 
 
-def _round(trees: Mapping[str, Path], number: int) -> dict[str, dict[str, float]]:
+def _round(title: str, group: _Group, trees: Mapping[str, Path], number: int) -> dict[str, dict[str, float]]:
     """Microseconds by figure and side. Each round has new processes, because memory layout is part of the noise."""
+    say(f"{title}: round {number + 1}")
     with contextlib.ExitStack() as stack:
-        workers = {side: _start(stack, trees[side]) for side in in_turn(trees, number)}
-        turns = [{side: _turn(*workers[side]) for side in in_turn(workers, turn)} for turn in range(_TURNS)]
+        with concurrent.futures.ThreadPoolExecutor() as pool:  # much of a cluster's start is waiting
+            sides = {
+                side: pool.submit(group, stack.enter_context(contextlib.ExitStack()), _interpreter(trees[side]))
+                for side in in_turn(trees, number)
+            }
+        turn_of = {side: started.result() for side, started in sides.items()}
+        turns = [{side: turn_of[side]() for side in in_turn(turn_of, turn)} for turn in range(_TURNS)]
     return {
         name: {side: statistics.median(turn[side][name] for turn in turns) for side in trees}
         for name in turns[0]["new"]
     }
 
 
-def _start(stack: contextlib.ExitStack, tree: Path) -> tuple[BenchProcess, BenchProcess]:
-    """A sender with its receiver, and a writer with three voters; all run the code of `tree`."""
-    program = ("env", f"PYTHONPATH={tree}", sys.executable, "-P", "-m", "fdn.bench.worker")
+def _interpreter(tree: Path) -> tuple[str, ...]:
+    return "env", f"PYTHONPATH={tree}", "PYTHONDONTWRITEBYTECODE=", sys.executable, "-P"
+
+
+def _messages(stack: contextlib.ExitStack, python: Sequence[str]) -> _Turn:
+    """Start a sender and its receiver."""
+    program = (*python, "-m", "fdn.bench.worker")
+    receiver = stack.enter_context(BenchProcess("node-receiver", program, endpoint=_ANY_PORT))
+    join = receiver.ready["endpoint"]
+    sender = stack.enter_context(BenchProcess("node-sender", program, endpoint=_ANY_PORT, join=join))
+
+    def turn() -> dict[str, float]:
+        amount = {"handler": "def", "size": 64, "seconds": _TURN_S, "count": None}
+        casts = sender.ask("cast", ANSWER_S, **amount)
+        calls = sender.ask("calls", ANSWER_S, in_flight=256, **amount)
+        return {
+            "cast": casts["elapsed_s"] / casts["received"] * 1e6,
+            "call": calls["elapsed_s"] / calls["calls"] * 1e6,
+            "lone_call": sender.ask("latency", ANSWER_S, **amount)["p50_us"],
+        }
+
+    return turn
+
+
+def _stored_work(stack: contextlib.ExitStack, python: Sequence[str]) -> _Turn:
+    """Start three voters with data directories, and a caller."""
+    program = (*python, str(Path(__file__).with_name("against_nodes.py")))
     folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="fdn-bench-"))
-
-    def start(role: str, **arguments: Any) -> BenchProcess:
-        return stack.enter_context(BenchProcess(role, program, endpoint=_ANY_PORT, **arguments))
-
-    sender = start("node-sender", join=start("node-receiver").ready["endpoint"])
-    join = ""
-    for number in range(3):
-        name = f"node-{number + 1}"
-        voter = start("load-member", name=name, seed=number, join=join, voters=3, data_dir=f"{folder}/{name}")
-        join = join or voter.ready["endpoint"]
-    return sender, start("kv-writer", join=join, voters=3)
+    join: list[str] = []
+    for name in ("n1", "n2", "n3"):
+        voter = BenchProcess("voter", program, name=name, bind=_ANY_PORT, join=join, data_dir=f"{folder}/{name}")
+        join.append(stack.enter_context(voter).ready["endpoint"])
+    caller = stack.enter_context(BenchProcess("caller", program, name="caller", bind=_ANY_PORT, join=join))
+    return functools.partial(caller.ask, "measure", ANSWER_S, seconds=_TURN_S)
 
 
-def _turn(sender: BenchProcess, writer: BenchProcess) -> dict[str, float]:
-    amount = {"handler": "def", "size": 64, "seconds": _TURN_S, "count": None}
-    casts = sender.ask("cast", ANSWER_S, **amount)
-    calls = sender.ask("calls", ANSWER_S, in_flight=256, **amount)
-    return {
-        "cast": casts["elapsed_s"] / casts["received"] * 1e6,
-        "call": calls["elapsed_s"] / calls["calls"] * 1e6,
-        "lone_call": sender.ask("latency", ANSWER_S, **amount)["p50_us"],
-        "kv_put": writer.ask("latency", ANSWER_S, size=100, seconds=_TURN_S)["p50_us"],
-    }
+def _imports(stack: contextlib.ExitStack, python: Sequence[str]) -> _Turn:
+    """Run each import once, so that its bytecode is compiled."""
+
+    def used_us(arguments: Sequence[str]) -> float:
+        before_s = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
+        subprocess.run([*python, *arguments], stdout=subprocess.DEVNULL, check=True, timeout=ANSWER_S)
+        return (sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - before_s) * 1e6
+
+    def turn() -> dict[str, float]:
+        return {name: used_us(arguments) for name, arguments in _IMPORTS.items()}
+
+    turn()
+    return turn

@@ -1,7 +1,14 @@
-"""`bench`: this checkout beside others in the same run. Only `growth` fails for a figure."""
+"""`bench`: this checkout beside other systems in the same run. A run fails if a measurement is missing.
+
+`cast`, `call` and `stream` run `fdn bench`. `events` puts nats-py with nats-server beside fdn, and writes events.json
+and events.txt into a folder. `growth` measures operations among 10, 100 and 1,000 names, and fails if a cost grows.
+`--peers` measures all that concerns messages, and prints a table of the targets. The peers are installed into
+.venv/peers (and from Debian, for root), or left out by name.
+"""
 
 import argparse
 import contextlib
+import importlib
 import json
 import subprocess
 import sys
@@ -10,8 +17,12 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-__all__ = ("bench", "table")
+from tools.runs import SOME, Misses, RunParser, Targets, exit_status, report, say
 
+__all__ = ("BENCHES", "bench", "table", "verdict")
+
+# The benchmarks with options of their own, and their modules in this package.
+BENCHES: Final = {"foundation": "foundation_overhead", "model": "model_bench", "parts": "part_costs", "work": "work"}
 _KINDS: Final = ("cast", "call", "stream", "events")
 _DEFAULT_KINDS: Final = ("cast", "call")
 _RESULTS: Final = Path("build", "bench")
@@ -20,56 +31,38 @@ _PEERS: Final = ("pyzmq", "pyzmq-asyncio", "erlang", "zenoh", "nats", "redis")
 _PARTS: Final = ("side_by_side", "shared", "blob", "mixed", "overload", "load", "consensus", "imports", "cluster")
 
 
+def verdict(results: Mapping[str, Any]) -> Misses:
+    """Demand a rate from each result of `fdn bench`."""
+    from fdn.bench.baseline import rates  # here, because fdn is only in .venv
+
+    return Targets({"*.*": SOME})({kind: rates(result) for kind, result in results.items()})
+
+
 def bench(root: Path, arguments: Sequence[str]) -> int:
     """Run `fdn bench` for casts, calls and streams, and events beside nats-py; print tables."""
-    if arguments and arguments[0] == "parts":
-        from tools.benches import part_costs
-
-        return part_costs.run(root, arguments[1:])
-    if arguments and arguments[0] == "foundation":
-        from tools.benches import foundation_overhead
-
-        return foundation_overhead.run(arguments[1:])
-    if arguments and arguments[0] == "work":
-        from tools.benches import work
-
-        return work.run(root, arguments[1:])
-    if arguments and arguments[0] == "model":
-        from tools.benches import model_bench
-
-        return model_bench.run(arguments[1:])
-    parser = argparse.ArgumentParser(
-        prog="python3 -m tools bench",
-        epilog="`bench model` serves a real embedding model on three nodes. "
-        "`bench foundation` measures what fdn.foundation adds to an operation. "
-        "`bench work` measures tasks, workflows and actors beside Celery, DBOS and Ray, and worker processes. "
-        "`bench parts` measures observers, interceptors and an idle node; see `bench parts --help`.",
-        description="With --peers: all that concerns messages, fdn beside these, in one run, and a table of what was "
-        "promised; the peers are installed into .venv/peers (and from Debian, for root), or left out by name. "
-        "Otherwise cast, call and stream run `fdn bench`; events puts nats-py with nats-server beside fdn, and writes "
-        "events.json and events.txt into a folder. growth measures operations among 10, 100 and 1,000 names.",
-    )
+    if arguments and arguments[0] in BENCHES:
+        return int(importlib.import_module(f"tools.benches.{BENCHES[arguments[0]]}").run(arguments[1:]))
+    parser = RunParser("bench", __doc__, json_file=True)
+    parser.epilog = f"Each of these benchmarks has its own --help: {', '.join(BENCHES)}"
     parser.add_argument("kinds", nargs="*", metavar="KIND", help=f"{', '.join(_KINDS)} (default: cast call), or growth")
-    parser.add_argument(
-        "--json", type=Path, metavar="FILE", help="write the numbers there (not events); - is standard output"
-    )
-    parser.add_argument("--peers", type=_peers, metavar="NAME,NAME", help=f"{', '.join(_PEERS)}: measure beside these")
-    parser.add_argument("--grid", action="store_true", help="round trips, payloads and senders, beside Erlang")
-    parser.add_argument("--quick", action="store_true", help="with growth, --peers, --grid or --against: rough figures")
-    parser.add_argument("--parts", type=_parts, metavar="NAME,NAME", help=f"with --peers: only {', '.join(_PARTS)}")
-    parser.add_argument("--out", type=Path, default=_RESULTS, metavar="FOLDER", help="for events (build/bench)")
-    parser.add_argument("--subscribers", type=_numbers, default="1,5,50", metavar="N,N", help="for events (1,5,50)")
-    parser.add_argument("--duration", type=float, default=3.0, metavar="SECONDS", help="of each figure of events (3)")
-    parser.add_argument("--against", metavar="COMMIT", help="cast, call, lone call and kv.put beside that commit")
+    parser.names("--peers", _PEERS, "measure beside these")
+    parser.option("--grid", False, "round trips, payloads and senders, beside Erlang")
+    parser.option("--quick", False, "with growth, --peers, --grid or --against: rough figures")
+    parser.names("--parts", _PARTS, "with --peers")
+    parser.option("--out", _RESULTS, "the folder for events")
+    parser.option("--subscribers", "1,5,50", "for events", type=_numbers)
+    parser.option("--duration", 3.0, "seconds of each figure of events")
+    parser.add_argument("--against", metavar="COMMIT", help="messages, tasks, actors and imports beside that commit")
     options = parser.parse_args(arguments)
     if options.against is not None:
         from tools.benches import against  # here, because it imports fdn, which is only in .venv
 
-        return against.run(root, options.against, 1 if options.quick else 7, options.json)
+        return against.run(root, options.against, 1 if options.quick else against.ROUNDS, options.json)
     if options.kinds == ["growth"]:
         from tools.benches import growth
 
-        return growth.report(growth.measure(1 if options.quick else 7), options.json)
+        result = growth.measure(1 if options.quick else 7)
+        return report(options.json, result, growth.verdict(result), growth.lay_out)
     if options.json == Path("-"):
         return _to_standard_output(root, arguments)
     kinds = options.kinds or _DEFAULT_KINDS
@@ -86,13 +79,14 @@ def bench(root: Path, arguments: Sequence[str]) -> int:
         command = [str(Path(sys.prefix, "bin", "fdn")), "bench", kind, "--json"]
         done = subprocess.run(command, cwd=root, stdout=subprocess.PIPE, check=False)
         if done.returncode:
-            print(f"tools: `fdn bench {kind}` ended with exit status {done.returncode}", file=sys.stderr)
+            say(f"tools: `fdn bench {kind}` ended with exit status {done.returncode}")
             return done.returncode
         results[kind] = json.loads(done.stdout)
         print("\n".join(table(kind, results[kind])))
     if options.json is not None:
         options.json.write_text(json.dumps(results, indent=2) + "\n", encoding="utf-8")
-    return _events(root, options) if "events" in kinds else 0
+    status = exit_status(verdict(results)) if results else 0
+    return max(status, _events(root, options)) if "events" in kinds else status
 
 
 def table(kind: str, result: Mapping[str, Any]) -> list[str]:
@@ -135,21 +129,6 @@ def _suite(root: Path, options: argparse.Namespace) -> int:
         fields["parts"] = options.parts
     plan = suite.SuitePlan.quick(**fields) if options.quick else suite.SuitePlan(**fields)
     return suite.run(root, plan, options.json)
-
-
-def _names(text: str, known: Sequence[str]) -> tuple[str, ...]:
-    names = tuple(text.split(","))
-    if unknown := [name for name in names if name not in known]:
-        raise argparse.ArgumentTypeError(f"{unknown[0]!r} is none of {', '.join(known)}")
-    return names
-
-
-def _peers(text: str) -> tuple[str, ...]:
-    return _names(text, _PEERS)
-
-
-def _parts(text: str) -> tuple[str, ...]:
-    return _names(text, _PARTS)
 
 
 def _numbers(text: str) -> tuple[int, ...]:

@@ -1,9 +1,9 @@
 """`python3 -m tools eval`: replays recorded series through a node's detectors, forecasts and early warnings.
 
 Each value passes once, in order. No label and no file name reaches the code under test.
+The command writes what a scorer reads, and does not judge the accuracy.
 """
 
-import argparse
 import csv
 import gzip
 import itertools
@@ -19,8 +19,9 @@ from typing import Final, TypeVar
 from fdn.metrics.forecast import Forecaster
 from fdn.services.alerts.trends import ResourceTrend
 from fdn.services.foresight.detectors import WARM_UP, SeriesDetector
+from tools.runs import SOME, RunParser, Targets, report
 
-__all__ = ("run",)
+__all__ = ("run", "verdict")
 
 _T = TypeVar("_T")
 
@@ -29,7 +30,8 @@ class _Cost:
     """Counts observations, and the processor time of the code under test."""
 
     def __init__(self) -> None:
-        self.observations, self.seconds = 0, 0.0
+        self.observations = 0
+        self.seconds = 0.0
 
     def measure(self, work: Callable[..., _T], *columns: Sequence[float]) -> list[_T]:
         began = time.thread_time()
@@ -102,13 +104,15 @@ def _failure(folder: Path, out: Path, cost: _Cost) -> None:
 _KINDS: Final = {"anomaly": _anomaly, "forecast": _forecast, "failure": _failure}
 
 
+verdict: Final = Targets({"observations": SOME, "observation_us": SOME})
+
+
 def run(arguments: Sequence[str]) -> int:
     """Write the results for one folder, and print the cost of an observation."""
-    parser = argparse.ArgumentParser(prog="python3 -m tools eval", description=__doc__)
+    parser = RunParser("eval", __doc__)
     parser.add_argument("kind", choices=_KINDS)
     parser.add_argument("--set", type=Path, required=True, metavar="FOLDER", help="the series, as CSV files")
     parser.add_argument("--out", type=Path, required=True, metavar="PATH", help="a folder; for `failure`, a CSV file")
-    parser.add_argument("--json", action="store_true", help="print the cost as JSON")
     options, cost = parser.parse_args(arguments), _Cost()
     try:
         _KINDS[options.kind](options.set, options.out, cost)
@@ -116,7 +120,5 @@ def run(arguments: Sequence[str]) -> int:
         parser.error(f"cannot evaluate {options.set} as a set for {options.kind}: {error!r}")
     if not cost.observations:
         parser.error(f"{options.set} has no CSV file with observations")
-    each_us = round(cost.seconds / cost.observations * 1e6, 2)
-    text = f"wrote {options.out}: {cost.observations:,} observations, {each_us} µs of processor time each"
-    print(json.dumps({"observations": cost.observations, "observation_us": each_us}) if options.json else text)
-    return 0
+    result = {"observations": cost.observations, "observation_us": round(cost.seconds / cost.observations * 1e6, 2)}
+    return report(options.json, result, verdict(result))

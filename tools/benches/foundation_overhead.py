@@ -3,23 +3,21 @@
 The two forms alternate after each operation, so that both meet the same load on the machine.
 """
 
-import argparse
 import contextlib
-import json
 import random
 import statistics
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Sequence
-from pathlib import Path
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 from fdn.foundation import Channels, Config, Coordination, Events, Foundation
 from fdn.foundation.section import live_section
 from fdn.foundation.session import current
+from tools.runs import SOME, Misses, RunParser, Targets, report, table
 
-__all__ = ("run",)
+__all__ = ("run", "verdict")
 
 _PEER: Final = """
 import sys
@@ -35,11 +33,15 @@ sys.stdin.read()
 _BATCH: Final = ["capture", "processing", "batch_size"]
 
 
+def verdict(result: Mapping[str, Any]) -> Misses:
+    """Demand samples of each operation."""
+    return Targets({"*.samples": SOME})({name: row for name, row in result.items() if isinstance(row, dict)})
+
+
 def run(arguments: Sequence[str]) -> int:
     """Measure, and print a table or JSON."""
-    parser = argparse.ArgumentParser(prog="python3 -m tools bench foundation", description=__doc__)
-    parser.add_argument("--duration", type=float, default=4.0, metavar="SECONDS", help="of each operation (4)")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write the numbers there; - is standard output")
+    parser = RunParser("bench foundation", __doc__, json_file=True)
+    parser.option("--duration", 4.0, "seconds of each operation")
     options = parser.parse_args(arguments)
     with contextlib.ExitStack() as stack:
         Foundation.initialize(name="n1").unwrap()
@@ -52,16 +54,8 @@ def run(arguments: Sequence[str]) -> int:
         stack.callback(Foundation.shutdown)
         _wait_for_voters(3)
         figures = {name: _compare(*forms, options.duration) for name, forms in _operations().items()}
-    text = json.dumps({"nodes": 3, "added_max": max(row["added"] for row in figures.values()), **figures}, indent=2)
-    if str(options.json) == "-":
-        print(text)
-        return 0
-    if options.json is not None:
-        options.json.write_text(text + "\n", encoding="utf-8")
-    print(f"{'median, microseconds':<22}{'fdn':>10}{'foundation':>12}{'added':>8}{'samples':>9}")
-    for name, row in figures.items():
-        print(f"{name:<22}" + "{fdn_us:>10.0f}{foundation_us:>12.0f}{added:>8.1%}{samples:>9}".format(**row))
-    return 0
+    result = {"nodes": 3, "added_max": max(row["added"] for row in figures.values()), **figures}
+    return report(options.json, result, verdict(result), lambda _: table(figures))
 
 
 def _wait_for_voters(count: int) -> None:

@@ -8,19 +8,21 @@ because other work on the machine only adds time.
 import asyncio
 import contextlib
 import gc
-import json
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from pathlib import Path
 from typing import Any, Final
 
 import fdn
+from tools.runs import Targets, at_most, table
 
-__all__ = ("measure", "report", "summarise")
+__all__ = ("lay_out", "measure", "summarise", "verdict")
 
 _SIZES: Final = (10, 100, 1000)
 _RATIO_MAX: Final = 1.5
 _CALLS: Final = 200
+
+
+verdict: Final = Targets({"operations.*.ratio": at_most(_RATIO_MAX)})
 
 
 def measure(rounds: int, sizes: Sequence[int] = _SIZES) -> dict[str, Any]:
@@ -40,22 +42,13 @@ def summarise(sizes: Sequence[int], costs: Mapping[str, Sequence[float]]) -> dic
         }
         for name, row in costs.items()
     }
-    passed = all(each["ratio"] <= _RATIO_MAX for each in operations.values())
-    return {"sizes": [*sizes], "operations": operations, "ratio_max": _RATIO_MAX, "passed": passed}
+    result = {"sizes": [*sizes], "operations": operations, "ratio_max": _RATIO_MAX}
+    return result | {"passed": not verdict(result)}
 
 
-def report(result: Mapping[str, Any], target: Path | None) -> int:
-    """Print a table, and write JSON to `target`; `-` prints only JSON. Returns 1 if a ratio is too high."""
-    text = json.dumps(result, indent=2)
-    if str(target) == "-":
-        print(text)
-    else:
-        print(f"{'microseconds a unit':<24}", *(f"{size:>8}" for size in result["sizes"]), "   ratio")
-        for name, each in result["operations"].items():
-            print(f"{name:<24}", *(f"{cost:>8.0f}" for cost in each["us_per_unit"].values()), f"{each['ratio']:>8.2f}")
-        if target is not None:
-            target.write_text(text + "\n", encoding="utf-8")
-    return 0 if result["passed"] else 1
+def lay_out(result: Mapping[str, Any]) -> list[str]:
+    """Return one row for each operation: the microseconds of a unit at each size, and the ratio."""
+    return table({name: it["us_per_unit"] | {"ratio": it["ratio"]} for name, it in result["operations"].items()})
 
 
 async def _round(size: int) -> dict[str, float]:

@@ -3,14 +3,11 @@
 The ways of calling take turns on the same nodes and texts. The command fails for a failed call or a wrong vector.
 """
 
-import argparse
 import asyncio
 import itertools
-import json
 import os
 import random
 import statistics
-import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
@@ -21,8 +18,9 @@ import psutil
 
 import fdn
 from fdn.testing import NodeProcess, ProcessCluster
+from tools.runs import NONE, SOME, RunParser, Targets, equal, report, say
 
-__all__ = ("run",)
+__all__ = ("run", "verdict")
 
 _TEXTS, _FIXED, _IN_FLIGHT = 288, 32, 384
 _UNEVEN_CALLS, _UNEVEN_CALLERS = 200, 3
@@ -34,11 +32,13 @@ _WORDS: Final = (
 )
 
 
+verdict: Final = Targets({"vectors": SOME, "vectors_equal": equal(True), "calls_around_kill": SOME, "failed": NONE})
+
+
 def run(arguments: Sequence[str]) -> int:
     """Measure, and print the figures."""
-    parser = argparse.ArgumentParser(prog="python3 -m tools bench model", description=__doc__)
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write the numbers there; - is standard output")
-    parser.add_argument("--quick", action="store_true", help="one round instead of three")
+    parser = RunParser("bench model", __doc__, json_file=True)
+    parser.option("--quick", False, "one round instead of three")
     options = parser.parse_args(arguments)
     from huggingface_hub import snapshot_download
 
@@ -47,7 +47,7 @@ def run(arguments: Sequence[str]) -> int:
     try:
         weights = Path(snapshot_download(model_app.REPOSITORY, allow_patterns=model_app.FILES))
     except Exception as error:
-        print(f"tools: {model_app.REPOSITORY} is not available from the model hub: {error}", file=sys.stderr)
+        say(f"tools: {model_app.REPOSITORY} is not available from the model hub: {error}")
         return 1
     reference, texts = model_app.Embed(), _texts()
     reference.load(weights)
@@ -62,14 +62,7 @@ def run(arguments: Sequence[str]) -> int:
             cluster(1, app="tools.benches.model_app:app")
         result |= asyncio.run(_Bench(cluster, texts, expected).measure(1 if options.quick else 3))
     result["slowdown"] = model_app.SLOWDOWN
-    is_stdout = options.json == Path("-")
-    for name, value in result.items():
-        print(f"{name:<32}{value}", file=sys.stderr if is_stdout else sys.stdout)
-    if is_stdout:
-        print(json.dumps(result, indent=2))
-    elif options.json is not None:
-        options.json.write_text(json.dumps(result, indent=2) + "\n", encoding="utf-8")
-    return int(bool(result["failed"]) or not result["vectors_equal"])
+    return report(options.json, result, verdict(result))
 
 
 def _texts() -> list[str]:
@@ -179,6 +172,6 @@ class _Bench:
 
         await _each(self._texts, 48, call)
         for error in errors[:3]:
-            print(f"failed: {error}", file=sys.stderr)
+            say(f"failed: {error}")
         retried = (await self._node.stats()).calls.retried
         return {"calls_around_kill": len(self._texts), "retried": retried, "failed": len(errors)}

@@ -4,7 +4,6 @@ Each figure comes from a child process that runs this file against one source tr
 Two identical nodes differ by more than an observer costs, so one pair of nodes runs with and without the observer.
 """
 
-import argparse
 import asyncio
 import contextlib
 import gc
@@ -15,12 +14,13 @@ import statistics
 import subprocess
 import sys
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-__all__ = ("run",)
+__all__ = ("run", "verdict")
 
+_ROOT: Final = Path(__file__).parents[2]
 _RELEASED: Final = "30fc6cd"
 # Messages in one timed block. A switch rebinds `cast` and `publish`, and the interpreter needs a longer block to adapt.
 _MESSAGES: Final = {"call": 25, "cast": 200, "publish": 200}
@@ -43,19 +43,25 @@ asyncio.run(main())
 """
 
 
-def run(root: Path, arguments: Sequence[str]) -> int:
+def verdict(result: Mapping[str, Any]) -> dict[str, str]:
+    """Demand the figures of both trees."""
+    from tools.runs import MEASURED, Targets  # here, because the child processes run this file without `tools`
+
+    names = ("interceptor_ns", "idle_import_ms", "idle_rss_mb")
+    return Targets(dict.fromkeys(("observer_ns", *names, *(f"released.{it}" for it in names)), MEASURED))(result)
+
+
+def run(arguments: Sequence[str]) -> int:
     """Measure both trees in turns, and print the medians."""
     from tools.benches.against import unpacked
+    from tools.runs import RunParser, report, table
 
-    parser = argparse.ArgumentParser(prog="python3 -m tools bench parts", description=__doc__)
-    parser.add_argument("--json", metavar="FILE", help="write the figures there; - is standard output")
-    parser.add_argument("--against", default=_RELEASED, metavar="COMMIT", help=f"compare with it ({_RELEASED})")
-    parser.add_argument("--rounds", type=int, default=9, metavar="N", help="processes per figure (9)")
+    parser = RunParser("bench parts", __doc__, json_file=True)
+    parser.option("--against", _RELEASED, "the commit to compare with")
+    parser.option("--rounds", 9, "processes per figure", least=1)
     options = parser.parse_args(arguments)
-    if options.rounds < 1:
-        parser.error("--rounds: expected at least 1")
-    with unpacked(root, options.against) as released:
-        trees = (root, released)
+    with unpacked(_ROOT, options.against) as released:
+        trees = (_ROOT, released)
         for tree in trees:
             _child(tree, "-c", _IDLE)  # compiles the bytecode
         rounds = [[_child(tree, __file__) | _child(tree, "-c", _IDLE) for tree in trees] for _ in range(options.rounds)]
@@ -63,16 +69,9 @@ def run(root: Path, arguments: Sequence[str]) -> int:
         {name: round(statistics.median(each[name] for each in side), 1) for name in side[0]}
         for side in zip(*rounds, strict=True)
     )
-    text = json.dumps({**new, "released": {"commit": options.against, "observer_ns": None, **old}}, indent=2)
-    if options.json == "-":
-        print(text)
-        return 0
-    if options.json:
-        Path(options.json).write_text(text + "\n", encoding="utf-8")
-    print(f"{'':<32}{'checkout':>12}{options.against:>12}")
-    for name, figure in new.items():
-        print(f"{name:<32}{figure:>12}{old.get(name, '-'):>12}")
-    return 0
+    result = {**new, "released": {"commit": options.against, "observer_ns": None, **old}}
+    rows = {name: {"checkout": figure, options.against: old.get(name)} for name, figure in new.items()}
+    return report(options.json, result, verdict(result), lambda _: table(rows))
 
 
 def _child(tree: Path, *arguments: str) -> dict[str, float]:

@@ -4,7 +4,6 @@ Each system syncs a task before it confirms it. fdn keeps three copies, and each
 Celery runs on Redis, and DBOS on PostgreSQL. The workflow has three steps.
 """
 
-import argparse
 import asyncio
 import contextlib
 import importlib
@@ -26,26 +25,30 @@ from tools.benches.peers import environment, machine, servers
 from tools.benches.peers.work_load import IN_FLIGHT, LoadMeter
 from tools.benches.work_app import add_one, three_steps
 from tools.progress import StepFailedError
+from tools.runs import NONE, SOME, RunParser, Targets, report
 
-__all__ = ("run",)
+__all__ = ("run", "verdict")
 
-# Each name after the peers is a module `tools.work_NAME`, whose `measure(quick)` returns flat figures.
+_ROOT: Final = Path(__file__).parents[2]
+# Each name after the peers is a module `work_NAME` here, whose `measure(quick)` returns flat figures.
 _PARTS: Final = ("fdn", "celery", "dbos", "workers", "million", "actors", "sleepers")
 _CLIENT_S_MAX: Final = 150.0
 
 
-def run(root: Path, arguments: Sequence[str]) -> int:
+verdict: Final = Targets({"failed": NONE, "measured": SOME})
+
+
+def run(arguments: Sequence[str]) -> int:
     """Measure the chosen parts one after another. A peer that cannot be installed is left out, with the reason."""
-    parser = argparse.ArgumentParser(prog="python3 -m tools bench work", description=__doc__)
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures there; - is standard output")
-    parser.add_argument("--parts", type=_parts, default=_PARTS, metavar="NAME,NAME", help=", ".join(_PARTS))
-    parser.add_argument("--quick", action="store_true", help="rough figures")
+    parser = RunParser("bench work", __doc__, json_file=True)
+    parser.names("--parts", _PARTS, "the parts (all)", _PARTS)
+    parser.option("--quick", False, "rough figures")
     options = parser.parse_args(arguments)
     seconds = 2.0 if options.quick else 8.0
-    result: dict[str, Any] = {"failed": {}}
+    result: dict[str, Any] = {"measured": [], "failed": {}}
     with contextlib.redirect_stdout(sys.stderr):
         peers = [name for name in options.parts if name in ("celery", "dbos")]
-        python, result["left_out"] = environment.ensure_all(root, peers)
+        python, result["left_out"] = environment.ensure_all(_ROOT, peers)
         with machine.watched() as result["machine"]:
             for name in (it for it in options.parts if it not in result["left_out"]):
                 print(f"measuring {name}", flush=True)
@@ -53,19 +56,15 @@ def run(root: Path, arguments: Sequence[str]) -> int:
                     if name == "fdn":
                         result[name] = _fdn(seconds)
                     elif name in peers:
-                        result[name] = _peer(root, name, python, seconds)
+                        result[name] = _peer(_ROOT, name, python, seconds)
                     else:
-                        result |= importlib.import_module(f"tools.work_{name}").measure(options.quick)
+                        result |= importlib.import_module(f"tools.benches.work_{name}").measure(options.quick)
+                    result["measured"].append(name)
                 except Exception as error:  # the other parts' figures stay valid
                     traceback.print_exc()
                     result["failed"][name] = repr(error)
     result |= _ratios(result)
-    print("\n".join(_table(result)), file=sys.stderr if options.json == Path("-") else sys.stdout)
-    if options.json == Path("-"):
-        print(json.dumps(result, indent=2))
-    elif options.json is not None:
-        options.json.write_text(json.dumps(result, indent=2) + "\n", encoding="utf-8")
-    return 1 if result["failed"] else 0
+    return report(options.json, result, verdict(result))
 
 
 def _fdn(seconds: float) -> dict[str, Any]:
@@ -156,21 +155,3 @@ def _ratios(result: dict[str, Any]) -> dict[str, float]:
     rates = {peer: result[peer]["loaded"]["per_s"] for peer in ("celery", "dbos") if peer in result}
     ratios |= {f"task_to_{peer}": round(own["loaded"]["per_s"] / rate, 2) for peer, rate in rates.items()}
     return {"tasks_per_s": own["loaded"]["per_s"], "lone_task_ms": own["lone"]["p50_ms"], **ratios}
-
-
-def _table(result: dict[str, Any]) -> Iterator[str]:
-    yield f"{'':<8}{'copies':>8}{'tasks/s':>10}{'processor ms':>14}{'lone task, ms':>15}"
-    for name in ("fdn", "celery", "dbos"):
-        if each := result.get(name):
-            loaded, lone_ms = each["loaded"], each["lone"]["p50_ms"]
-            yield f"{name:<8}{each['copies']:>8}{loaded['per_s']:>10,.0f}{loaded['cpu_ms']:>14.2f}{lone_ms:>15.1f}"
-    yield from (f"{name:<32}{value:>12,.2f}" for name, value in result.items() if isinstance(value, int | float))
-    yield from (f"{name} is left out: {reason}" for name, reason in result["left_out"].items())
-    yield from (f"{name} has failed: {reason}" for name, reason in result["failed"].items())
-
-
-def _parts(text: str) -> tuple[str, ...]:
-    names = tuple(name.strip() for name in text.split(","))
-    if unknown := [name for name in names if name not in _PARTS]:
-        raise argparse.ArgumentTypeError(f"{unknown[0]!r} is none of {', '.join(_PARTS)}")
-    return names

@@ -7,7 +7,7 @@ from typing import Final
 from tools.docs import performance
 from tools.docs.performance import Makers, Results
 from tools.sim.scenarios import STUDIES
-from tools.soaks import cuts, soak
+from tools.soaks import cuts, nodes
 
 __all__ = ("FIGURES", "PAGE", "differences", "write")
 
@@ -37,7 +37,7 @@ def _study(name: str) -> Callable[[Results], list[str]]:
 
 def _soak(results: Results) -> list[str]:
     runs = ("soak", "soak-recovery", "soak-mesh")
-    return ["```text", *(line for name in runs for line in (*soak.table(results[name]), "")), "```"]
+    return ["```text", *(line for name in runs for line in (*nodes.table(results[name]), "")), "```"]
 
 
 def _cuts(results: Results) -> list[str]:

@@ -1,6 +1,9 @@
-"""`fuzz`: real nodes, a hostile peer with real sockets, and an honest one that measures what it notices. It reports."""
+"""`fuzz`: two real nodes, and a hostile peer of the first node, on real sockets of this machine.
 
-import argparse
+The peer sends damaged, random, repeated and lying messages, in floods and very slowly. The run fails for a crash, if
+no hostile message was sent, or if an honest caller got no answer before, during or after the attack.
+"""
+
 import collections
 import contextlib
 import json
@@ -22,8 +25,9 @@ from fdn.sync import Client
 from fdn.testing import ProcessCluster
 from fdn.testing.node_process import NodeProcess
 from tools.fuzzing.hostile import Plan
+from tools.runs import NONE, SOME, RunParser, Target, Targets, report
 
-__all__ = ("faults", "run", "slope", "table")
+__all__ = ("faults", "run", "slope", "verdict")
 
 _CALM_S: Final = 10.0  # of measuring before the attack, and after
 _PAUSE_S: Final = 0.02  # between two calls of the honest peer
@@ -33,18 +37,30 @@ _MIB: Final = 2**20
 _TRACEBACK: Final = re.compile(r"^Traceback \(most recent call last\):\n((?:[ \t].*\n|\n)*)(\S.*)$", re.MULTILINE)
 
 
+verdict: Final = Targets(
+    {
+        "inputs": SOME,
+        "crashes": NONE,
+        "honest.*.*": Target("an answered call", lambda caller: caller["calls"] > caller["failed"]),
+    }
+)
+
+
 def run(arguments: Sequence[str]) -> int:
     """Fuzz, and print the table or JSON; 1 when there was a crash or the honest peer was cut off."""
-    options = _parse(arguments)
+    parser = RunParser("fuzz", __doc__)
+    parser.option("--minutes", 1.0, "of hostile messages")
+    parser.option("--rate", 2000.0, "messages a second between floods")
+    parser.option("--seed", 1, "of all random choices")
+    parser.add_argument("--folder", type=Path, metavar="DIR", help="where the nodes leave their logs")
+    parser.add_argument("--out", type=Path, metavar="FILE", help="write the JSON there too")
+    options = parser.parse_args(arguments)
     with ProcessCluster(options.folder) as cluster:
         # The second node is the honest peer: what it asks of the first goes from node to node.
         [target] = cluster.start(1, app="tools.fuzzing.victim:app")
         [peer] = cluster.start(1)
         result = _Run(cluster.name, target, peer, options.minutes * 60, options.seed, options.rate).measure()
-    if options.out is not None:
-        options.out.write_text(json.dumps(result, indent=2) + "\n", encoding="utf-8")
-    print(json.dumps(result, indent=2) if options.json else "\n".join(table(result)))
-    return 1 if result["crashes"] else 0
+    return report(options.json, result, verdict(result), copy=options.out)
 
 
 def faults(log: str) -> dict[str, int]:
@@ -69,25 +85,6 @@ def slope(samples: Sequence[tuple[float, float]]) -> float:
     mean_y = sum(y for _, y in samples) / len(samples)
     spread = sum((x - mean_x) ** 2 for x, _ in samples)
     return sum((x - mean_x) * (y - mean_y) for x, y in samples) / spread if spread else 0.0
-
-
-def table(result: Mapping[str, Any]) -> list[str]:
-    """The result in lines, for people."""
-    lines = [f"{result['inputs']:,} hostile messages in {result['seconds']:.0f} s: {result['crashes']} crashes"]
-    lines += [f"  {times} times {what}" for what, times in result["faults"].items()]
-    for name, memory in result["memory"].items():
-        lines.append(
-            f"{name}: {memory['before_mib']:.0f} MiB before, {memory['after_mib']:.0f} after, "
-            f"{memory['slope_mib_per_minute']:+.2f} MiB a minute; {memory['files_max']} open files at most; "
-            f"{memory['log_bytes']:,} bytes of log"
-        )
-    for when, way in result["honest"].items():
-        for what, figures in way.items():
-            lines.append(
-                f"{what}, {when}: p50 {figures['p50_ms']:.2f} ms, p99 {figures['p99_ms']:.2f} ms, at most "
-                f"{figures['max_ms']:.0f} ms; {figures['failed']} of {figures['calls']} failed"
-            )
-    return lines
 
 
 class _Honest:
@@ -228,21 +225,3 @@ def _attacker(plan: Plan, said: Callable[[Mapping[str, int]], object]) -> Iterat
         finally:
             process.kill()
             reader.join()
-
-
-def _parse(arguments: Sequence[str]) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(
-        prog="python3 -m tools fuzz",
-        description="Starts two real nodes and a hostile peer of the first, which sends it damaged, random, absurd, "
-        "repeated and lying messages over real sockets, in floods and very slowly. Tells how many, whether anything "
-        "crashed, how memory went, and what an honest peer noticed.",
-    )
-    parser.add_argument("--minutes", type=float, default=1.0, metavar="N", help="of hostility (1)")
-    parser.add_argument(
-        "--rate", type=float, default=2000.0, metavar="N", help="messages a second between floods (2000)"
-    )
-    parser.add_argument("--seed", type=int, default=1, metavar="N", help="of all chance (1)")
-    parser.add_argument("--folder", type=Path, metavar="DIR", help="where the nodes leave their logs")
-    parser.add_argument("--json", action="store_true", help="for programs instead of the table")
-    parser.add_argument("--out", type=Path, metavar="FILE", help="write the JSON there too")
-    return parser.parse_args(arguments)

@@ -18,7 +18,9 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-__all__ = ("Mutant", "hunt", "patched", "play_patched", "read")
+from tools.runs import Targets, equal, exit_status
+
+__all__ = ("Mutant", "hunt", "patched", "play_patched", "read", "verdict")
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 MUTANTS: Final = ROOT / "tests" / "mutants"
@@ -93,6 +95,9 @@ def play_patched(patch: Path, arguments: Sequence[str]) -> int:
         return subprocess.run([sys.executable, "-c", _PLAY, *arguments], cwd=copy, check=False).returncode
 
 
+verdict: Final = Targets({"rows.*.caught": equal(True)})
+
+
 def hunt(names: Sequence[str] = (), seeds: int = _SEEDS, as_json: bool = False) -> int:
     """Play each mutant until a seed fails, two at a time; returns 1 if one survives.
 
@@ -125,11 +130,9 @@ def hunt(names: Sequence[str] = (), seeds: int = _SEEDS, as_json: bool = False) 
                 how = f"after {caught} seeds: {reason}" if caught is not None else f"SURVIVED {seeds} seeds"
                 print(f"{mutant.name:<32} {mutant.scenario:<16} {how}", flush=True)
     caught_count = sum(bool(row["caught"]) for row in rows)
-    if as_json:
-        print(json.dumps({"simulated": True, "mutants": len(rows), "caught": caught_count, "rows": rows}, indent=2))
-    else:
-        print(f"{caught_count} of {len(rows)} caught")
-    return 0 if caught_count == len(rows) else 1
+    result = {"simulated": True, "mutants": len(rows), "caught": caught_count, "rows": rows}
+    print(json.dumps(result, indent=2) if as_json else f"{caught_count} of {len(rows)} caught")
+    return exit_status(verdict(result))
 
 
 def _hunt(mutant: Mutant, seeds: int) -> tuple[int | None, float, str]:

@@ -6,13 +6,10 @@ keys. It writes down what it asked and what it was told; of what it was not told
 seconds other keys are used, so that the search for an order that explains them all stays short.
 """
 
-import argparse
 import asyncio
 import dataclasses
-import json
 import random
 import statistics
-import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -22,11 +19,12 @@ from typing import Any, Final
 from fdn import Client
 from fdn.errors import Error
 from fdn.testing import NodeProcess, ProcessCluster, eventually
+from tools.runs import SOME, RunParser, Target, Targets, equal, report, say
 from tools.sim.history import History, Operation, Outcome, write_gap_s
 from tools.sim.linearizability import Verdict, check
 from tools.sim.transaction_model import Transactions
 
-__all__ = ("play",)
+__all__ = ("play", "verdict")
 
 _KEY_LASTS_S: Final = 2.0
 _KEYS: Final = 4  # at a time
@@ -218,9 +216,26 @@ def _start(node: NodeProcess) -> None:
         node.wait_ready()  # where processors are short it takes its time
 
 
+verdict: Final = Targets(
+    {
+        "linearizable": equal(True),
+        "ok": SOME,
+        "availability": SOME,
+        "faults": Target("a fault", lambda counts: any(counts.values())),
+    }
+)
+
+
 def play(arguments: Sequence[str], make_clients: type[Clients] = Clients) -> int:
-    """Play, and return 1 if the history is not linearizable."""
-    options = _parse(arguments)
+    """Play, and return 1 if the history is not linearizable, or shows no answered write or no fault."""
+    parser = RunParser("sim raft-real", __doc__)
+    parser.option("--minutes", 1.0, "of faults")
+    parser.names("--nemesis", _KINDS, "the faults (all)", _KINDS)
+    parser.add_argument("--history", type=Path, metavar="FILE", help="write it there, as JSON lines")
+    parser.option("--nodes", 5, "number of processes")
+    parser.option("--clients", 8, "number of concurrent clients")
+    parser.option("--seed", 0, "of the faults")
+    options = parser.parse_args(arguments)
     with ProcessCluster(faults=True, seed=options.seed) as cluster:
         nodes = cluster(options.nodes, "--expect", str(options.nodes))
         eventually(f"{options.nodes} vote", lambda: _voters(nodes[0]) == options.nodes, _READY_S)
@@ -235,15 +250,11 @@ def play(arguments: Sequence[str], make_clients: type[Clients] = Clients) -> int
         seconds = time.monotonic() - began
         if options.history is not None:
             options.history.write_text("".join(f"{line}\n" for line in clients.history.json_lines()), encoding="utf-8")
-        verdict = clients.judge()
-    result = _summary(operations, verdict, seconds) | {"nodes": options.nodes, "faults": nemesis.counts}
-    if options.json:
-        print(json.dumps(result, indent=2))
-    else:
-        print("\n".join(f"{name:<16}{value}" for name, value in result.items()))
-    if not verdict.linearizable:
-        print(verdict, file=sys.stderr)
-    return 0 if verdict.linearizable else 1
+        order = clients.judge()
+    if not order.linearizable:
+        say(str(order))
+    result = _summary(operations, order, seconds) | {"nodes": options.nodes, "faults": nemesis.counts}
+    return report(options.json, result, verdict(result))
 
 
 def _check(operations: Sequence[Operation]) -> Verdict:
@@ -278,34 +289,4 @@ def _voters(node: NodeProcess) -> int:
 
 
 def _tell(text: str) -> None:
-    print(f"nemesis: {text}", file=sys.stderr, flush=True)
-
-
-@dataclasses.dataclass(slots=True)
-class _Options:
-    minutes: float = 1.0
-    nemesis: tuple[str, ...] = _KINDS
-    history: Path | None = None
-    nodes: int = 5
-    clients: int = 8
-    seed: int = 0
-    json: bool = False
-
-
-def _parse(arguments: Sequence[str]) -> _Options:
-    parser = argparse.ArgumentParser(prog="python3 -m tools sim raft-real", description=__doc__)
-    parser.add_argument("--minutes", type=float, metavar="M", help="how long (1)")
-    parser.add_argument("--nemesis", type=_kinds, metavar="A,B", help="of kill, pause and cut (all)")
-    parser.add_argument("--history", type=Path, metavar="FILE", help="write it there, as JSON lines")
-    parser.add_argument("--nodes", type=int, metavar="N", help="how many processes (5)")
-    parser.add_argument("--clients", type=int, metavar="N", help="how many at once (8)")
-    parser.add_argument("--seed", type=int, metavar="S", help="of the faults (0)")
-    parser.add_argument("--json", action="store_true", help="for programs instead of the table")
-    return parser.parse_args(arguments, _Options())
-
-
-def _kinds(text: str) -> tuple[str, ...]:
-    kinds = tuple(text.split(","))
-    if not {*kinds} <= {*_KINDS}:
-        raise argparse.ArgumentTypeError(f"{text!r}; expected some of {','.join(_KINDS)}")
-    return kinds
+    say(f"nemesis: {text}")

@@ -1,1 +1,39 @@
-"""`python3 -m tools soak`: real nodes under faults, each soak with its verdict."""
+"""`python3 -m tools soak`: real nodes under faults, each soak with its verdict.
+
+A soak's module has `run(arguments)`, which returns the exit status, and `verdict(result)`, which returns the misses.
+"""
+
+from typing import Final
+
+__all__ = ("SOAKS",)
+
+# The name of each soak, and its module in this package. `nodes` runs when the command names no soak.
+SOAKS: Final = {
+    "actors": "actors",
+    "capacity": "capacity",
+    "cluster": "cluster",
+    "code": "code",
+    "consumers": "consumers",
+    "cuts": "cuts",
+    "everything": "everything.command",
+    "founding": "founding",
+    "half": "half",
+    "healing": "healing",
+    "incidents": "incidents",
+    "mesh": "mesh",
+    "metrics": "metrics",
+    "nodes": "nodes",
+    "orders": "orders",
+    "power-cuts": "power_cuts",
+    "propagation": "propagation",
+    "restore": "restore",
+    "snapshot": "snapshot",
+    "storm": "storm",
+    "streams": "streams",
+    "tasks": "tasks",
+    "topologies": "topologies",
+    "traces": "traces",
+    "tuning": "tuning",
+    "upgrade": "upgrade",
+    "witness": "witness",
+}

@@ -9,7 +9,6 @@ import argparse
 import asyncio
 import collections
 import contextlib
-import json
 import random
 import statistics
 import time
@@ -18,9 +17,10 @@ from typing import Any, Final
 
 import fdn
 from fdn.testing import ProcessCluster
+from tools.runs import NONE, SOME, RunParser, Targets, at_most, equal, report
 from tools.soaks.actors_app import SavedCounter, StageOutput, stage
 
-__all__ = ("run",)
+__all__ = ("run", "verdict")
 
 _CALLERS: Final = 32
 _FAULT_EVERY_S: Final = 10.0
@@ -31,7 +31,6 @@ _MEASURED_S: Final = 5.0
 _STAGES: Final = 5
 _VALUES_PER_FAULT: Final = 200
 _SOURCE_PAUSE_S: Final = 0.2  # after 4 values, so that the pipeline lasts as long as the faults
-_LIMITS: Final = {"lost": 0, "doubled": 0, "unavailable_s_p50": 2.0, "busiest_to_mean": 1.25}
 
 
 class _CounterSoak:
@@ -159,20 +158,29 @@ async def _soak(cluster: ProcessCluster, options: argparse.Namespace) -> dict[st
         return await _CounterSoak(cluster, client, options.counters, options.seed).run(options.faults)
 
 
+verdict: Final = Targets(
+    {
+        "lost": NONE,
+        "doubled": NONE,
+        "calls": SOME,
+        "moves": SOME,
+        "unavailable_s_p50": at_most(2.0),
+        "busiest_to_mean": at_most(1.25),
+        "pipeline_values": SOME,
+        "pipeline_is_equal": equal(True),
+    }
+)
+
+
 def run(arguments: Sequence[str]) -> int:
     """Run the soak. Returns 1 if a figure misses its target."""
-    parser = argparse.ArgumentParser(prog="python3 -m tools soak actors", description=__doc__)
-    parser.add_argument("--counters", type=int, default=10_000, help="500 or more (10000)")
-    parser.add_argument("--faults", type=int, default=9, help="kills and freezes, in turns (9)")
-    parser.add_argument("--seed", type=int, default=0, help="of the choice of nodes and counters (0)")
-    parser.add_argument("--json", action="store_true", help="print JSON instead of a table")
+    parser = RunParser("soak actors", __doc__)
+    parser.option("--counters", 10_000, "500 or more", least=500)
+    parser.option("--faults", 9, "kills and freezes, in turns", least=1)
+    parser.option("--seed", 0, "of the choice of nodes and counters")
     options = parser.parse_args(arguments)
-    if options.counters < 500 or options.faults < 1:
-        parser.error("--counters takes 500 or more, and --faults 1 or more")
     with ProcessCluster() as cluster:
         cluster.start(5, app="tools.soaks.actors_app:app")
         figures = asyncio.run(_soak(cluster, options))
-    missed = [name for name, limit in _LIMITS.items() if figures[name] > limit]
-    figures["missed"] = missed + ["pipeline_is_equal"] * (not figures["pipeline_is_equal"])
-    print(json.dumps(figures, indent=2) if options.json else "\n".join(f"{k:26}{v}" for k, v in figures.items()))
-    return int(bool(figures["missed"]))
+    misses = verdict(figures)
+    return report(options.json, figures | {"missed": [*misses]}, misses)

@@ -4,32 +4,33 @@ Each node is a process, with a proxy between them that lets nothing pass and tel
 connections and refuses new ones (as a firewall).
 """
 
-import argparse
-import json
 import time
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from fdn.hosting.processes.views import is_whole
 from fdn.testing import ProcessCluster, eventually
+from tools.runs import RunParser, Targets, at_least, at_most, report
 
-__all__ = ("cut", "run")
+__all__ = ("cut", "run", "verdict")
 
 _LASTS_S: Final = (5.0, 20.0)
+_PROMISED_S: Final = 10.0
 _GIVES_UP_S: Final = 60.0
+
+
+verdict: Final = Targets({"nodes": at_least(2), "rows.*.recovery_s": at_most(_PROMISED_S)})
 
 
 def run(arguments: Sequence[str]) -> int:
     """Cut and mend, and print how long it took; 1 if it took longer than promised."""
-    parser = argparse.ArgumentParser(prog="python3 -m tools soak cuts", description=__doc__)
-    parser.add_argument("--nodes", type=int, default=6, metavar="N", help="how many (6)")
-    parser.add_argument("--topology", default="full-mesh", metavar="NAME", help="of the cluster (full-mesh)")
-    parser.add_argument("--json", action="store_true", help="for programs")
+    parser = RunParser("soak cuts", __doc__)
+    parser.option("--nodes", 6, "number of nodes")
+    parser.option("--topology", "full-mesh", "of the cluster")
     options = parser.parse_args(arguments)
     with ProcessCluster(faults=True, environment={"FDN_TOPOLOGY": options.topology}) as cluster:
         result = cut(cluster, options.nodes, _LASTS_S) | {"topology": options.topology}
-    print(json.dumps(result, indent=2) if options.json else "\n".join(table(result)))
-    return 0 if result["recovered_in_time"] else 1
+    return report(options.json, result, verdict(result), table)
 
 
 def cut(cluster: ProcessCluster, count: int, lasts_s: Sequence[float]) -> dict[str, Any]:
@@ -59,8 +60,8 @@ def cut(cluster: ProcessCluster, count: int, lasts_s: Sequence[float]) -> dict[s
         "simulated": False,
         "rows": rows,
         "recovery_s_max": slowest_s,
-        "promised_s": 10.0,
-        "recovered_in_time": slowest_s <= 10.0,
+        "promised_s": _PROMISED_S,
+        "recovered_in_time": slowest_s <= _PROMISED_S,
     }
 
 

@@ -3,13 +3,10 @@
 Each start must end in one consensus group: one founder, one cluster id, and a write that every node reads.
 """
 
-import argparse
 import contextlib
-import json
 import random
 import socket
 import statistics
-import sys
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -18,26 +15,31 @@ from typing import Any, Final
 from fdn.errors import Error
 from fdn.testing import NodeProcess, ProcessCluster
 from fdn.testing.node_process import LaunchPlan
+from tools.runs import NONE, RunParser, Targets, equal, report, say
 
-__all__ = ("run", "start_together")
+__all__ = ("run", "start_together", "verdict")
 
 _PORTS: Final = range(27400, 27800, 4)  # below the ports that Linux gives to outgoing connections
 _FOUNDED: Final = "begins here"
 _WAIT_S: Final = 90.0
 
 
+verdict: Final = Targets(
+    {"two_groups": NONE, "no_group": NONE, "rows.*.founders": equal(1), "rows.*.cluster_ids": equal(1)}
+)
+
+
 def run(arguments: Sequence[str]) -> int:
     """Start the clusters one after another. Returns 1 unless each start gave exactly one group."""
-    parser = argparse.ArgumentParser(prog="python3 -m tools soak founding", description=__doc__)
-    parser.add_argument("--starts", type=int, default=10, metavar="N", help="clusters to start (10)")
-    parser.add_argument("--seed", type=int, default=0, help="chooses `expect`, `join` and the order of the nodes (0)")
-    parser.add_argument("--json", action="store_true", help="for programs")
+    parser = RunParser("soak founding", __doc__)
+    parser.option("--starts", 10, "clusters to start", least=1)
+    parser.option("--seed", 0, "chooses `expect`, `join` and the order of the nodes")
     options = parser.parse_args(arguments)
     rng, rows = random.Random(options.seed), []
     for number in range(options.starts):
         count = 3 + number % 5
         rows.append(start_together(count, rng.choice([3, 3, 3, 2, 1]), rng.choice([1, 3, 3, count]), rng))
-        print(f"start {number + 1} of {options.starts}: {rows[-1]}", file=sys.stderr, flush=True)
+        say(f"start {number + 1} of {options.starts}: {rows[-1]}")
     result = {
         "starts": len(rows),
         "two_groups": sum(max(row["founders"], row["cluster_ids"]) > 1 for row in rows),
@@ -46,9 +48,9 @@ def run(arguments: Sequence[str]) -> int:
             "p50": statistics.median(it["seconds"] for it in rows),
             "max": max(it["seconds"] for it in rows),
         },
+        "rows": rows,
     }
-    print(json.dumps(result | {"rows": rows}, indent=2) if options.json else result)
-    return 1 if result["two_groups"] or result["no_group"] else 0
+    return report(options.json, result, verdict(result))
 
 
 def start_together(count: int, expect: int, listed: int, rng: random.Random) -> dict[str, Any]:

@@ -5,7 +5,8 @@ trace is gone, and the client has had 2 s of quick answers. The time counts from
 announcement or the end of its descriptors. An action is wrong unless it is the fault's remedy on the fault's target.
 
 `--off FAULT` measures one fault without the healer, cut off at 600 s, and keeps the figure in `--parts`. The parts can
-run side by side. A run with the healer compares itself with the parts that it finds there.
+run side by side. A run with the healer compares itself with these parts, and first measures each part that is missing.
+`availability` is the share of the client's requests that succeed over the whole run, and must reach 90 %.
 """
 
 import argparse
@@ -17,10 +18,9 @@ import shutil
 import signal
 import sqlite3
 import statistics
-import sys
 import tempfile
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -29,10 +29,11 @@ import psutil
 import fdn
 from fdn.services.healing.requests import HealingAction, ReadHealingHistory
 from fdn.testing.fault_proxy import FaultProxy
+from tools.runs import MEASURED, NONE, SOME, Misses, RunParser, Targets, at_least, below, report, say
 from tools.soaks.healing_app import DESCRIPTORS_MAX, LIMITS
 from tools.soaks.healing_cluster import MARKER, NAMES, SupervisedCluster, insist, until
 
-__all__ = ("FAULTS", "judged", "run")
+__all__ = ("FAULTS", "judged", "run", "verdict")
 
 # Each fault, with the remedies that are right for it. A frozen node is also a dead voter.
 FAULTS: Final = {
@@ -48,6 +49,7 @@ FAULTS: Final = {
 _HEALTHY_S_MAX: Final = 60.0
 _GAIN_MIN: Final = 0.9
 _ANNOUNCED_MIN: Final = 0.9
+_AVAILABILITY_MIN: Final = 0.9  # the client does not retry, and a fault is active for much of the run
 _QUIET_S: Final = 2.0
 _SPARE_DESCRIPTORS: Final = 5  # with fewer, requests begin to fail
 _GIVE_UP_S: Final = 150.0  # with the healer
@@ -244,7 +246,7 @@ class _Trials:
         trial["actions"] = [f"{it.remedy} {it.target}: {it.outcome}" for it in actions]
         trial["wrong"] = [f"{it.action}: {it.why}" for it in actions if not is_right(it)]
         self.trials.append(trial)
-        print(f"soak: {json.dumps(trial)}", file=sys.stderr, flush=True)
+        say(f"soak: {json.dumps(trial)}")
 
 
 def _flip_bits(database: Path) -> None:
@@ -259,29 +261,29 @@ def _flip_bits(database: Path) -> None:
 
 
 async def _lane(
-    faults: Sequence[str], options: argparse.Namespace, starting: asyncio.Lock, *, has_phases: bool
+    faults: Sequence[str], options: argparse.Namespace, starting: asyncio.Lock, *, heals: bool, has_phases: bool = False
 ) -> dict[str, Any]:
     """Run faults in a cluster of their own. After an error or a wrong action, its folder stays."""
     folder = Path(tempfile.mkdtemp(prefix="fdn-"))
     with FaultProxy() if "cut" in faults else contextlib.nullcontext() as proxy:
         cluster = SupervisedCluster(folder, proxy)
-        trials = _Trials(cluster, options.cut_off if options.off else _GIVE_UP_S, heals=not options.off)
+        trials = _Trials(cluster, _GIVE_UP_S if heals else options.cut_off, heals=heals)
         error = ""
         try:
             async with cluster.running(starting):
-                if not options.off:
+                if heals:
                     await insist(lambda: cluster.ask("fdn.heal.enable", {"kinds": ["all"]}))
                 await trials.idle(options.idle if has_phases else 10)
-                for turn in range(1 if options.off else options.times):
+                for turn in range(options.times if heals else 1):
                     for kind in faults:
                         await trials.fault(kind, turn)
                 if has_phases:
                     await trials.rolling_restart()
         except (RuntimeError, fdn.Error) as failure:
             error = f"{failure} (logs in {folder})"
-            print(f"soak: {error}", file=sys.stderr, flush=True)
-    if error or any(it["wrong"] or (it.get("is_cut_off") and not options.off) for it in trials.trials):
-        print(f"soak: the logs are in {folder}", file=sys.stderr)
+            say(f"soak: {error}")
+    if error or any(it["wrong"] or (it.get("is_cut_off") and heals) for it in trials.trials):
+        say(f"soak: the logs are in {folder}")
     else:
         shutil.rmtree(folder)
     failed = sum(not it.is_ok for it in cluster.requests)
@@ -310,65 +312,72 @@ def judged(lanes: Sequence[dict[str, Any]], off_s: dict[str, float]) -> dict[str
         "announced_share": statistics.fmean(it["is_announced"] for it in leaks) if leaks else None,
         "healthy_after_s": by_fault,
         "healthy_after_s_off": off_s,
+        "errors": [it["error"] for it in lanes if it["error"]],
     }
-    misses = {
-        "healthy_after_s_max": max(times, default=0.0) >= _HEALTHY_S_MAX,
-        "below_off": result["below_off"] is not None and result["below_off"] < _GAIN_MIN,
-        "wrong_actions": result["wrong_actions"] > 0,
-        "announced_share": bool(leaks) and result["announced_share"] < _ANNOUNCED_MIN,
+    return result | {"missed": [*verdict(result)], "trials": trials}
+
+
+def verdict(result: Mapping[str, Any]) -> Misses:
+    """Judge a run with the healer. A run with `--off` only has to measure each fault under traffic."""
+    if "availability_off" in result:
+        return Targets({"healthy_after_s_off.*": MEASURED, "availability_off.*": MEASURED, "errors": NONE})(result)
+    targets = {
+        "faults": SOME,
+        "actions": SOME,
+        "wrong_actions": NONE,
+        "healthy_after_s_max": below(_HEALTHY_S_MAX),
+        "below_off": at_least(_GAIN_MIN),
+        "availability": at_least(_AVAILABILITY_MIN),
+        "errors": NONE,
     }
-    missed = [name for name, is_missed in misses.items() if is_missed] + [it["error"] for it in lanes if it["error"]]
-    return result | {"missed": missed, "trials": trials}
+    if "leak" in result.get("healthy_after_s", ()):  # the only fault that builds up
+        targets["announced_share"] = at_least(_ANNOUNCED_MIN)
+    return Targets(targets)(result)
+
+
+async def _without_healer(kinds: Sequence[str], options: argparse.Namespace) -> dict[str, Any]:
+    starting = asyncio.Lock()
+    lanes = await asyncio.gather(*(_lane([kind], options, starting, heals=False) for kind in kinds))
+    parts = {kind: lane["trials"][-1] | lane for kind, lane in zip(kinds, lanes, strict=True) if not lane["error"]}
+    options.parts.mkdir(parents=True, exist_ok=True)
+    for kind, part in parts.items():
+        (options.parts / f"{kind}.json").write_text(json.dumps(part))
+    result = {
+        "healthy_after_s_off": {kind: it["healthy_after_s"] for kind, it in parts.items()},
+        "availability_off": {kind: round(1 - it["failed_requests"] / it["requests"], 5) for kind, it in parts.items()},
+        "errors": [lane["error"] for lane in lanes if lane["error"]],
+    }
+    return result | {"missed": [*verdict(result)]}
 
 
 async def _soak(options: argparse.Namespace) -> dict[str, Any]:
-    starting = asyncio.Lock()
     if options.off:
-        kinds = list(FAULTS) if "all" in options.off else options.off
-        lanes = await asyncio.gather(*(_lane([kind], options, starting, has_phases=False) for kind in kinds))
-        parts = {kind: lane["trials"][-1] | lane for kind, lane in zip(kinds, lanes, strict=True) if not lane["error"]}
-        options.parts.mkdir(parents=True, exist_ok=True)
-        for kind, part in parts.items():
-            (options.parts / f"{kind}.json").write_text(json.dumps(part))
-        return {
-            "healthy_after_s_off": {kind: it["healthy_after_s"] for kind, it in parts.items()},
-            "availability_off": {
-                kind: round(1 - it["failed_requests"] / it["requests"], 5) for kind, it in parts.items()
-            },
-            "missed": [lane["error"] for lane in lanes if lane["error"]],
-        }
-    shares = [share for index in range(options.clusters) if (share := options.faults[index :: options.clusters])]
-    lanes = await asyncio.gather(*(_lane(it, options, starting, has_phases=it is shares[0]) for it in shares))
+        return await _without_healer(list(FAULTS) if "all" in options.off else options.off, options)
     paths = {kind: options.parts / f"{kind}.json" for kind in FAULTS}
+    if absent := [kind for kind in options.faults if not paths[kind].exists()]:
+        say(f"soak: first without the healer, for up to {options.cut_off:g} s: {' '.join(absent)}")
+        await _without_healer(absent, options)
+    starting = asyncio.Lock()
+    shares = [share for index in range(options.clusters) if (share := options.faults[index :: options.clusters])]
+    lanes = await asyncio.gather(
+        *(_lane(it, options, starting, heals=True, has_phases=it is shares[0]) for it in shares)
+    )
     off_s = {kind: json.loads(path.read_text())["healthy_after_s"] for kind, path in paths.items() if path.exists()}
-    if absent := [kind for kind in options.faults if kind not in off_s]:
-        print(f"soak: for the comparison, first run with --off {' '.join(absent)}", file=sys.stderr)
     return judged(lanes, off_s)
 
 
 def run(arguments: Sequence[str]) -> int:
     """Run the soak and print its figures. Returns 1 if a target was missed."""
-    parser = argparse.ArgumentParser(
-        "python3 -m tools soak healing", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = RunParser("soak healing", __doc__)
+    parser.option("--times", 5, "of each fault", choices=range(1, LIMITS + 1), metavar="N")
     parser.add_argument(
-        "--times", type=int, choices=range(1, LIMITS + 1), default=5, metavar="N", help="of each fault (5)"
+        "--faults", nargs="+", choices=FAULTS, default=[*FAULTS], metavar="FAULT", help=", ".join(FAULTS)
     )
-    parser.add_argument(
-        "--faults", nargs="+", choices=[*FAULTS], default=[*FAULTS], metavar="FAULT", help=", ".join(FAULTS)
-    )
-    parser.add_argument(
-        "--clusters", type=int, choices=range(1, 9), default=2, metavar="N", help="share the faults (2)"
-    )
-    parser.add_argument("--idle", type=float, default=60.0, metavar="SECONDS", help="without a fault (60)")
-    parser.add_argument(
-        "--off", nargs="+", choices=[*FAULTS, "all"], metavar="FAULT", help="measure without the healer"
-    )
-    parser.add_argument("--cut-off", type=float, default=600.0, metavar="SECONDS", help="of --off (600)")
-    parser.add_argument("--parts", type=Path, default=Path("build/soak-healing"), help="(build/soak-healing)")
-    parser.add_argument("--json", action="store_true", help="print JSON")
+    parser.option("--clusters", 2, "share the faults", choices=range(1, 9), metavar="N")
+    parser.option("--idle", 60.0, "seconds without a fault")
+    parser.add_argument("--off", nargs="+", choices=[*FAULTS, "all"], metavar="FAULT", help="run without the healer")
+    parser.option("--cut-off", 600.0, "seconds after which a fault without the healer is cut off")
+    parser.option("--parts", Path("build/soak-healing"), "the folder for the figures without the healer")
     options = parser.parse_args(arguments)
     result = asyncio.run(_soak(options))
-    lines = (f"{key}: {value}" for key, value in result.items() if key != "trials")
-    print(json.dumps(result, indent=2) if options.json else "\n".join(lines))
-    return int(bool(result["missed"]))
+    return report(options.json, result, verdict(result))

@@ -5,7 +5,6 @@ fault, the soak gives the seconds from its start until the headline names it and
 seconds from its cure until each has cleared.
 """
 
-import argparse
 import concurrent.futures
 import contextlib
 import json
@@ -14,16 +13,17 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import fdn
 from fdn.testing import ProcessCluster, eventually
 from fdn.values.units import parse_duration
+from tools.runs import MEASURED, NONE, SOME, Misses, RunParser, Targets, at_most, report, say
 from tools.soaks.quiet_days import quiet_days
 
-__all__ = ("FAULTS", "Fault", "ShopCluster", "run", "verdict")
+__all__ = ("FAULTS", "Fault", "ShopCluster", "run", "summary", "verdict")
 
 _ROOT: Final = Path(__file__).parents[2]
 _SHOPS: Final = ("n1", "n2", "n3")
@@ -86,6 +86,7 @@ FAULTS: Final = {
     "stopped_subscription": Fault("subscription_stopped:mail@n[123]", "subscription mail .* has stopped", cost_s=50),
 }
 _QUIET: Final = ("idle", "rolling_restart", "quiet_days")
+_WITH_FIGURE: Final = ("consumer_behind", "queue_grows")  # the notification always states a figure to compare
 
 
 class ShopCluster:
@@ -265,15 +266,12 @@ class ShopCluster:
 
 def run(arguments: Sequence[str]) -> int:
     """Print the result; 1 when a fault is missed or misnamed, a figure is wrong, or an alarm is false."""
-    parser = argparse.ArgumentParser(prog="python3 -m tools soak incidents", description=__doc__)
+    parser = RunParser("soak incidents", __doc__)
     names = [*FAULTS, *_QUIET]
     parser.add_argument("--only", action="append", choices=names, metavar="FAULT", help=f"one of {', '.join(names)}")
-    parser.add_argument("--clusters", type=int, default=3, metavar="N", help="that run side by side (3)")
-    parser.add_argument("--days", type=float, default=30, metavar="N", help="of simulated quiet (30)")
-    parser.add_argument("--json", action="store_true", help="for programs")
+    parser.option("--clusters", 3, "that run side by side", least=1)
+    parser.option("--days", 30.0, "of simulated quiet", least=0.01)
     options = parser.parse_args(arguments)
-    if options.clusters < 1 or options.days <= 0:
-        parser.error("--clusters and --days must be above 0")
     chosen, began = [name for name in names if name in (options.only or names)], time.monotonic()
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, _interrupt)
@@ -283,12 +281,24 @@ def run(arguments: Sequence[str]) -> int:
     if "quiet_days" in chosen:
         _say(f"simulating {options.days:g} quiet days")
         found["quiet_days"] = quiet_days(options.days)
-    result = verdict({name: found[name] for name in chosen}) | {"seconds": round(time.monotonic() - began)}
-    print(json.dumps(result, indent=2) if options.json else _table(result))
-    return 0 if result["ok"] else 1
+    result = summary({name: found[name] for name in chosen}) | {"seconds": round(time.monotonic() - began)}
+    return report(options.json, result, verdict(result))
 
 
-def verdict(found: dict[str, Any]) -> dict[str, Any]:
+def verdict(result: Mapping[str, Any]) -> Misses:
+    """Judge the faults and the quiet periods that were chosen. At least one of them must have run."""
+    targets = dict.fromkeys(("missed", "wrong_cause", "not_cleared", "false"), NONE)
+    targets["figure_error"] = at_most(_FIGURE_ERROR_MAX)
+    targets |= {f"{name}.looks": SOME for name in ("idle", "rolling_restart") if name in result}
+    targets |= {f"faults.{name}.figure_error": MEASURED for name in _WITH_FIGURE if name in result.get("faults", ())}
+    if "quiet_days" in result:
+        targets["quiet_days.false_per_week"] = at_most(1)
+    if result.keys().isdisjoint(_QUIET):
+        targets["faults"] = SOME
+    return Targets(targets)(result)
+
+
+def summary(found: dict[str, Any]) -> dict[str, Any]:
     """Sum up the results of the faults and of the quiet periods."""
     faults = {name: it for name, it in found.items() if name in FAULTS}
     missed = [
@@ -303,10 +313,9 @@ def verdict(found: dict[str, Any]) -> dict[str, Any]:
         "false": sum(len(found[name]["false"]) for name in ("idle", "rolling_restart") if name in found),
     }
     figure_error = max((it["figure_error"] or 0.0 for it in faults.values()), default=0.0)
-    is_quiet = "quiet_days" not in found or found["quiet_days"]["false_per_week"] <= 1
-    is_ok = not any(totals.values()) and figure_error <= _FIGURE_ERROR_MAX and is_quiet
     quiet: dict[str, Any] = {name: found[name] for name in _QUIET if name in found}
-    return {"faults": faults, **quiet, **totals, "figure_error": figure_error, "ok": is_ok}
+    result = {"faults": faults, **quiet, **totals, "figure_error": figure_error}
+    return result | {"ok": not verdict(result)}
 
 
 def _spread(names: list[str], count: int) -> list[list[str]]:
@@ -361,15 +370,6 @@ def _run_cluster(names: list[str]) -> dict[str, Any]:
     return found
 
 
-def _table(result: dict[str, Any]) -> str:
-    columns = ("headline_s", "notification_s", "headline_cleared_s", "resolved_s", "figure_error")
-    lines = [f"{'fault':<22}" + "".join(f"{it:>20}" for it in columns)]
-    for name, it in result["faults"].items():
-        lines.append(f"{name:<22}" + "".join(f"{'-' if it[key] is None else it[key]:>20}" for key in columns))
-        lines += [f"  wrong: {text}" for text in it["wrong"]]
-    return "\n".join([*lines, *(f"{key}: {it}" for key, it in result.items() if key != "faults")])
-
-
 def _interrupt(number: int, frame: object) -> None:
     """End once, so that a second signal cannot cut the clean-up short."""
     for each in (signal.SIGINT, signal.SIGTERM):
@@ -378,7 +378,7 @@ def _interrupt(number: int, frame: object) -> None:
 
 
 def _say(text: str) -> None:
-    print(f"soak: {text}", file=sys.stderr, flush=True)
+    say(f"soak: {text}")
 
 
 if __name__ == "__main__":

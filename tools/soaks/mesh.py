@@ -4,10 +4,8 @@ Each node is a process of this machine. Half of those that offer the work can do
 for. One kind of call is made once, and shows how well calls are routed; the other may run twice, and is tried again.
 """
 
-import argparse
 import dataclasses
 import itertools
-import json
 import random
 import time
 from collections import Counter
@@ -15,8 +13,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from fdn.testing import NodeProcess, ProcessCluster
+from tools.runs import NONE, SOME, RunParser, Targets, at_least, below, report
 
-__all__ = ("MeshPlan", "measure_mesh", "run")
+__all__ = ("MeshPlan", "measure_mesh", "run", "verdict")
 
 _APPS: Final = {"able": "tools.soaks.mesh_app:able", "plain": "tools.soaks.mesh_app:plain"}
 _FAILURES_SHOWN: Final = 30  # of each kind
@@ -48,17 +47,21 @@ class MeshPlan:
     seed: int = 0
 
 
+verdict: Final = Targets(
+    {"calls": SOME, "faults": SOME, "routed_well": at_least(0.99), "idempotent_failed": below(0.001), "by_unable": NONE}
+)
+
+
 def run(arguments: Sequence[str]) -> int:
     """Measure, and print the figures; 1 if fewer than 99 % were routed well, or 0.1 % of the others failed."""
-    parser = argparse.ArgumentParser(prog="python3 -m tools soak mesh", description=__doc__)
-    parser.add_argument("--calls", type=int, default=10_000, metavar="N", help="of each kind (10000)")
-    parser.add_argument("--rate", type=float, default=100.0, metavar="N", help="of each kind, a second (100)")
-    parser.add_argument("--nodes", type=int, default=8, metavar="N", help="that offer the work (8)")
-    parser.add_argument("--every", type=float, default=3.0, metavar="SECONDS", help="between two faults (3)")
-    parser.add_argument("--hang", type=float, default=3.0, metavar="SECONDS", help="that one is stopped (3)")
-    parser.add_argument("--balance", default="least-loaded", metavar="HOW", help="whose turn it is (least-loaded)")
-    parser.add_argument("--seed", type=int, default=0, metavar="S", help="of whom it befalls (0)")
-    parser.add_argument("--json", action="store_true", help="for programs")
+    parser = RunParser("soak mesh", __doc__)
+    parser.option("--calls", 10_000, "of each kind", least=1)
+    parser.option("--rate", 100.0, "calls of each kind a second")
+    parser.option("--nodes", 8, "that offer the work")
+    parser.option("--every", 3.0, "seconds between two faults")
+    parser.option("--hang", 3.0, "seconds for which a node is stopped")
+    parser.option("--balance", "least-loaded", "the load balancing")
+    parser.option("--seed", 0, "selects the victims")
     options = parser.parse_args(arguments)
     plan = MeshPlan(
         calls=options.calls,
@@ -70,8 +73,7 @@ def run(arguments: Sequence[str]) -> int:
         seed=options.seed,
     )
     result = measure_mesh(plan)
-    print(json.dumps(result, indent=2) if options.json else "\n".join(_table(result)))
-    return 0 if result["routed_well"] >= 0.99 and result["idempotent_failed"] < 0.001 else 1
+    return report(options.json, result, verdict(result))
 
 
 def measure_mesh(plan: MeshPlan) -> dict[str, Any]:
@@ -176,18 +178,3 @@ def _account(outcome: Mapping[str, Any], world: _World, plan: MeshPlan) -> dict[
             for kind, it in outcome.items()
         },
     }
-
-
-def _table(result: Mapping[str, Any]) -> list[str]:
-    faults = ", ".join(f"{count} {fault}" for fault, count in result["faults"].items())
-    lines = [
-        f"{result['calls']:,} calls, {result['balance']}, during {faults}",
-        f"  {result['routed_well']:.2%} of the calls made once were answered by an instance that can do it",
-        f"  {result['idempotent_failed']:.2%} of those that may run twice failed",
-        f"  {result['by_unable']} were answered by one that cannot do it",
-    ]
-    for kind, failures in result["failures"].items():
-        lines += [
-            f"  {kind}: {failure['when']}, {failure['took_s']} s: {failure['error']}" for failure in failures[:20]
-        ]
-    return lines

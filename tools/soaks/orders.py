@@ -5,13 +5,10 @@ events, and the billing nodes get SIGKILL and SIGTERM by turns. In the second ha
 every process is ended in turn, and then all are killed at once.
 """
 
-import argparse
 import concurrent.futures
 import contextlib
 import itertools
-import json
 import signal
-import sys
 import threading
 import time
 from collections.abc import Collection, Iterator, Sequence
@@ -22,8 +19,9 @@ from fdn.errors import Error
 from fdn.sync import Client
 from fdn.testing import ProcessCluster, eventually
 from fdn.testing.node_process import NodeProcess
+from tools.runs import NONE, SOME, RunParser, Targets, report, say
 
-__all__ = ("run", "tally")
+__all__ = ("run", "tally", "verdict")
 
 _BURST: Final = 8  # orders
 _RUSH: Final = 100  # orders just before each fault, so that its victim has a backlog
@@ -33,17 +31,18 @@ _STALL_S: Final = 45.0  # without a new bill; after that, the missing orders are
 _DRAIN_S: Final = "0.5"  # shorter than a typical backlog, so that SIGTERM leaves work behind
 
 
+verdict: Final = Targets(
+    {"placed": SOME, "redelivered": SOME, "lost": NONE, "queue_placed": SOME, "queue_sigkill": SOME, "queue_lost": NONE}
+)
+
+
 def run(arguments: Sequence[str]) -> int:
     """Run the soak and print its figures. Returns 1 if an order was lost, or if no fault has hit a backlog."""
-    parser = argparse.ArgumentParser(prog="python3 -m tools soak orders", description=__doc__)
-    parser.add_argument("--minutes", type=float, default=5.0, help="of traffic; each fault happens at least once (5)")
-    parser.add_argument("--json", action="store_true", help="print JSON instead of a table")
-    parser.add_argument("--folder", type=Path, help="keep logs, bills and data in this new folder")
+    parser = RunParser("soak orders", __doc__)
+    parser.option("--minutes", 5.0, "of traffic; each fault happens at least once")
+    parser.new_folder()
     options = parser.parse_args(arguments)
-    if options.folder is not None and options.folder.exists():
-        parser.error(f"{options.folder} exists; name a new folder")
-    folder = options.folder and options.folder.resolve()
-    with ProcessCluster(folder, environment={"FDN_DRAIN_TIMEOUT_S": _DRAIN_S}) as cluster:
+    with ProcessCluster(options.folder, environment={"FDN_DRAIN_TIMEOUT_S": _DRAIN_S}) as cluster:
         shops = cluster.start(2, app="tools.soaks.orders_app:orders", names=("orders1", "orders2"))
         billers = cluster.start(2, app="tools.soaks.orders_app:billing", names=("billing1", "billing2"))
         with _traffic(shops, "events") as customers:
@@ -56,13 +55,8 @@ def run(arguments: Sequence[str]) -> int:
             before = len(customers.placed)
             eventually("orders are placed after the restart", lambda: len(customers.placed) > before)
         queue = {**_wait_for_bills(cluster.folder / "queue.bills", customers.placed), **kills}
-    if options.json:
-        print(json.dumps(events | {f"queue_{name}": count for name, count in queue.items()}, indent=2))
-    else:
-        print(f"{'':14}{'events':>8}{'queue':>8}")
-        for name in events:
-            print(f"{name:14}{events[name]:8}{queue[name]:8}")
-    return 1 if events["lost"] or queue["lost"] or not events["redelivered"] else 0
+    result = events | {f"queue_{name}": count for name, count in queue.items()}
+    return report(options.json, result, verdict(result))
 
 
 def tally(placed: Collection[int], bills: str) -> dict[str, int]:
@@ -131,7 +125,7 @@ def _end_in_turns(
         time.sleep(_FAULT_PAUSE_S)
         customers.place(_RUSH)
         victim, sent = victims[place], (signal.SIGKILL, signal.SIGTERM)[(lap + place) % 2]
-        print(f"soak: {sent.name} to {victim.name}", file=sys.stderr, flush=True)
+        say(f"soak: {sent.name} to {victim.name}")
         counts[sent.name.lower()] += 1
         victim.send_signal(sent)
         victim.wait()
@@ -141,7 +135,7 @@ def _end_in_turns(
 
 
 def _kill_all(cluster: ProcessCluster) -> None:
-    print("soak: SIGKILL to all", file=sys.stderr, flush=True)
+    say("soak: SIGKILL to all")
     for node in cluster.nodes:
         node.send_signal(signal.SIGKILL)
     for node in cluster.nodes:

@@ -3,9 +3,7 @@
 What was acknowledged before must be there afterwards; what was under way may be.
 """
 
-import argparse
 import contextlib
-import json
 import math
 import signal
 import threading
@@ -16,23 +14,25 @@ from typing import Any, Final
 from fdn.errors import Error
 from fdn.sync import Client
 from fdn.testing import NodeProcess, ProcessCluster, eventually
+from tools.runs import NONE, SOME, RunParser, Targets, report
 
-__all__ = ("Load", "ask", "cut", "lost", "rows", "run", "three_voters", "voters")
+__all__ = ("Load", "ask", "cut", "lost", "rows", "run", "three_voters", "verdict", "voters")
 
 _WRITERS: Final = 4
 _LOADED_S: Final = 1.0  # of writing, at least, before each cut
 
 
+verdict: Final = Targets({"rounds": SOME, "writes": SOME, "lost": NONE})
+
+
 def run(arguments: Sequence[str]) -> int:
     """Cut, and print what was lost; 1 if anything was."""
-    parser = argparse.ArgumentParser(prog="python3 -m tools soak power-cuts", description=__doc__)
-    parser.add_argument("--rounds", type=int, default=50, metavar="N", help="how often (50)")
-    parser.add_argument("--json", action="store_true", help="for programs")
+    parser = RunParser("soak power-cuts", __doc__)
+    parser.option("--rounds", 50, "number of power cuts")
     options = parser.parse_args(arguments)
     with ProcessCluster() as cluster:
         result = cut(three_voters(cluster), options.rounds)
-    print(json.dumps(result) if options.json else "{rounds} power cuts, {writes} writes, {lost} lost".format(**result))
-    return 1 if result["lost"] else 0
+    return report(options.json, result, verdict(result))
 
 
 def cut(nodes: Sequence[NodeProcess], rounds: int) -> dict[str, int]:

@@ -4,18 +4,17 @@ Of many nodes in virtual time, where a message takes a given time and work takes
 process of this machine.
 """
 
-import argparse
 import asyncio
-import json
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Final
 
 from fdn.bench.figures import percentile
 from fdn.testing import Cluster, NodeProcess, ProcessCluster, eventually, until
 from fdn.testing.clock import VirtualLoop
+from tools.runs import Misses, RunParser, Targets, at_least, at_most, report
 from tools.soaks.mesh_app import app
 
-__all__ = ("run",)
+__all__ = ("run", "verdict")
 
 _BUSY_S_MAX: Final = 3600.0  # of processor time for the virtual cluster
 _SHARE: Final = 0.99  # of the nodes have to know
@@ -29,15 +28,21 @@ _PROMISED_MS: Final = 500.0
 _Seen = Mapping[str, Mapping[str, float]]  # by node
 
 
+def verdict(result: Mapping[str, Any]) -> Misses:
+    """Demand each step within half a second, in at least one cluster of two or more nodes."""
+    kinds = [kind for kind in _KINDS if kind in result] or _KINDS
+    targets = {f"{kind}.{step}.worst_ms": at_most(_PROMISED_MS) for kind in kinds for step in _STEPS}
+    return Targets(targets | {f"{kind}.nodes": at_least(2) for kind in kinds})(result)
+
+
 def run(arguments: Sequence[str]) -> int:
     """Measure both, and print the figures; 1 if one is above half a second."""
-    parser = argparse.ArgumentParser(prog="python3 -m tools soak propagation", description=__doc__)
-    parser.add_argument("--virtual", type=int, default=100, metavar="N", help="simulated nodes; 0: none (100)")
-    parser.add_argument("--real", type=int, default=10, metavar="N", help="processes; 0: none (10)")
-    parser.add_argument("--delay", type=float, default=0.005, metavar="SECONDS", help="of a simulated message (0.005)")
-    parser.add_argument("--topology", default="full-mesh", metavar="NAME", help="(full-mesh)")
-    parser.add_argument("--rounds", type=int, default=10, metavar="N", help="instances, of each cluster (10)")
-    parser.add_argument("--json", action="store_true", help="for programs")
+    parser = RunParser("soak propagation", __doc__)
+    parser.option("--virtual", 100, "simulated nodes; 0: none")
+    parser.option("--real", 10, "processes; 0: none")
+    parser.option("--delay", 0.005, "seconds that a simulated message takes")
+    parser.option("--topology", "full-mesh", "of the clusters")
+    parser.option("--rounds", 10, "new instances in each cluster", least=1)
     options = parser.parse_args(arguments)
     result: dict[str, Any] = {"topology": options.topology, "rounds": options.rounds}
     if options.virtual:
@@ -46,9 +51,7 @@ def run(arguments: Sequence[str]) -> int:
         result["virtual"] = {"simulated": True, "nodes": options.virtual, "message_s": options.delay, **found}
     if options.real:
         result["real"] = {"nodes": options.real, **_real(options.real, options.topology, options.rounds)}
-    print(json.dumps(result, indent=2) if options.json else "\n".join(_table(result)))
-    worst = [found[step]["worst_ms"] for name, found in result.items() if name in _KINDS for step in _STEPS]
-    return 1 if max(worst, default=0.0) > _PROMISED_MS else 0
+    return report(options.json, result, verdict(result))
 
 
 async def _virtual(count: int, delay_s: float, topology: str, rounds: int) -> dict[str, Any]:
@@ -130,17 +133,3 @@ async def _measure(
         step: {"median_ms": round(percentile(sorted(each), 0.5), 1), "worst_ms": round(max(each), 1)}
         for step, each in took.items()
     }
-
-
-def _table(result: Mapping[str, Any]) -> list[str]:
-    lines = [f"until 99 % of the nodes know, {result['rounds']} times, {result['topology']}:"]
-    for kind in _KINDS:
-        if kind in result:
-            found = result[kind]
-            how = f"simulated, {found['message_s'] * 1e3:g} ms a message" if kind == "virtual" else "processes"
-            lines.append(f"  {found['nodes']} nodes ({how})")
-            lines += [
-                f"    {step:<8}median {found[step]['median_ms']:>7.1f} ms   worst {found[step]['worst_ms']:>7.1f} ms"
-                for step in _STEPS
-            ]
-    return lines

@@ -3,9 +3,7 @@
 With `--virtual` the nodes run in this process, in virtual time, on a network in memory.
 """
 
-import argparse
 import asyncio
-import json
 import time
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
@@ -13,9 +11,10 @@ from typing import Any, Final
 from fdn.node import Node
 from fdn.testing import Cluster, ProcessCluster, eventually
 from fdn.testing.clock import VirtualLoop
+from tools.runs import NONE, SOME, RunParser, Targets, report
 from tools.soaks.power_cuts import Load, lost, voters
 
-__all__ = ("run", "switch", "switch_virtual")
+__all__ = ("run", "switch", "switch_virtual", "verdict")
 
 _TOPOLOGIES: Final = ("client-server", "hyparview", "full-mesh", "hyparview")  # from HyParView on
 _SERVERS: Final = 3
@@ -25,13 +24,15 @@ _READY_S: Final = 120.0
 _BUSY_S_MAX: Final = 3600.0
 
 
+verdict: Final = Targets({"writes": SOME, "gaps_s": SOME, "lost": NONE})
+
+
 def run(arguments: Sequence[str]) -> int:
     """Switch, and print what came of it; 1 if anything was lost."""
-    parser = argparse.ArgumentParser(prog="python3 -m tools soak topologies", description=__doc__)
-    parser.add_argument("--nodes", type=int, default=10, metavar="N", help="how many (10)")
-    parser.add_argument("--virtual", action="store_true", help="in virtual time")
-    parser.add_argument("--seed", type=int, default=0, metavar="S", help="of a virtual cluster (0)")
-    parser.add_argument("--json", action="store_true", help="for programs")
+    parser = RunParser("soak topologies", __doc__)
+    parser.option("--nodes", 10, "number of nodes")
+    parser.option("--virtual", False, "run in virtual time")
+    parser.option("--seed", 0, "of a virtual cluster")
     options = parser.parse_args(arguments)
     if options.virtual:
         with asyncio.Runner(loop_factory=lambda: VirtualLoop(_BUSY_S_MAX)) as runner:
@@ -39,8 +40,7 @@ def run(arguments: Sequence[str]) -> int:
     else:
         with ProcessCluster() as cluster:
             result = switch(cluster, options.nodes)
-    print(json.dumps(result, indent=2) if options.json else "\n".join(f"{key:<14}{it}" for key, it in result.items()))
-    return 1 if result["lost"] else 0
+    return report(options.json, result, verdict(result))
 
 
 def switch(cluster: ProcessCluster, count: int) -> dict[str, Any]:
@@ -61,14 +61,7 @@ def switch(cluster: ProcessCluster, count: int) -> dict[str, Any]:
         time.sleep(_LOADED_S)
         gaps_s[f"{len(gaps_s) + 1} {topology}"] = round(load.gap_s, 3)
     acknowledged = load.stop()
-    written = sum(acknowledged.values())
-    return {
-        "nodes": count,
-        "simulated": False,
-        "writes": written,
-        "lost": lost(acknowledged, nodes[-1]),
-        "gaps_s": gaps_s,
-    }
+    return _result(count, False, acknowledged, lost(acknowledged, nodes[-1]), gaps_s)
 
 
 async def switch_virtual(count: int, seed: int) -> dict[str, Any]:

@@ -4,15 +4,14 @@ Each trace is read as soon as its answer has arrived, and compared with the span
 `with_parent_at_end` reads all traces again, when the dead node's ring is gone. Every tenth request has a slow hop.
 """
 
-import argparse
 import concurrent.futures
-import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import fdn
 import fdn.sync
 from fdn.testing import ProcessCluster
+from tools.runs import SOME, Misses, RunParser, Targets, at_least, equal, report
 from tools.soaks.traces_app import CALLS
 
 _CONCURRENCY = 16
@@ -62,17 +61,26 @@ def _in_call_order(name: str) -> list[str]:
     return [name, *(below for stage in CALLS[name] for each in stage for below in _in_call_order(each))]
 
 
+def verdict(figures: Mapping[str, Any]) -> Misses:
+    """Demand that 95 % of the spans have their parent, and that each slow hop leads its critical path."""
+    return Targets(
+        {
+            "with_parent": at_least(0.95),
+            "with_parent_at_end": at_least(0.95),
+            "slow_planted": SOME,
+            "slow_first": equal(figures.get("slow_planted")),
+        }
+    )(figures)
+
+
 def run(arguments: Sequence[str]) -> int:
     """Run the soak. Returns 1 if under 95 % of the spans have their parent, or a hop is missed."""
-    parser = argparse.ArgumentParser(prog="python3 -m tools soak traces", description=__doc__)
-    parser.add_argument("--requests", type=int, default=1000, help="10 to 2000, which the rings hold (1000)")
-    parser.add_argument("--json", action="store_true", help="print JSON instead of a table")
+    parser = RunParser("soak traces", __doc__)
+    parser.option("--requests", 1000, "10 to 2000, which the rings hold")
     options = parser.parse_args(arguments)
     if not 10 <= options.requests <= 2000:
         parser.error("--requests takes 10 to 2000")
     with ProcessCluster() as cluster:
         cluster.start(5, app="tools.soaks.traces_app:app")
         figures = soak(cluster, options.requests, 1.0)
-    print(json.dumps(figures, indent=2) if options.json else "\n".join(f"{k:20}{v}" for k, v in figures.items()))
-    is_whole = min(figures["with_parent"], figures["with_parent_at_end"]) >= 0.95
-    return int(not is_whole or figures["slow_first"] != figures["slow_planted"])
+    return report(options.json, figures, verdict(figures))

@@ -5,11 +5,9 @@ stream with a consumer group. A client calls with `retry`. The configuration get
 last upgrade is confirmed, and followed by one more restart.
 """
 
-import argparse
 import contextlib
 import json
 import shutil
-import sys
 import threading
 import time
 from collections.abc import Iterator, Sequence
@@ -21,8 +19,9 @@ from fdn.runtime.membership.view import FIRST_VERSION
 from fdn.sync import Client
 from fdn.testing import NodeProcess, ProcessCluster, eventually
 from tools.benches.against import unpacked
+from tools.runs import NONE, SOME, RunParser, Targets, report, say
 
-__all__ = ("run",)
+__all__ = ("run", "verdict")
 
 _ROOT: Final = Path(__file__).parents[2]
 _KINDS: Final = ("calls", "keys", "jobs", "events")
@@ -31,24 +30,28 @@ _WAIT_S: Final = 90.0
 _RESTART: Final = "echo {node} > asked && mv asked restart && while [ -e restart ]; do sleep 0.1; done"
 
 
+verdict: Final = Targets(
+    {
+        **{f"{kind}.acknowledged": SOME for kind in _KINDS},
+        "client_calls": SOME,
+        "restarts": SOME,
+        "lost": NONE,
+        "stored_twice": NONE,
+        "failed_calls": NONE,
+    }
+)
+
+
 def run(arguments: Sequence[str]) -> int:
     """Run the soak and print its figures. Returns 1 for a loss, an event stored twice, or a failed call."""
-    parser = argparse.ArgumentParser(prog="python3 -m tools soak upgrade", description=__doc__)
-    parser.add_argument("--against", default="453d22a0", metavar="COMMIT", help="the former version (453d22a0)")
-    parser.add_argument("--seconds", type=float, default=2.0, help="that health is watched after each restart (2)")
-    parser.add_argument("--folder", type=Path, help="keep logs, records and data in this new folder")
-    parser.add_argument("--json", action="store_true", help="print JSON instead of a table")
+    parser = RunParser("soak upgrade", __doc__)
+    parser.option("--against", "453d22a0", "the commit of the former version")
+    parser.option("--seconds", 2.0, "that health is watched after each restart")
+    parser.new_folder()
     options = parser.parse_args(arguments)
-    if options.folder is not None and options.folder.exists():
-        parser.error(f"{options.folder} exists; name a new folder")
-    with (
-        unpacked(_ROOT, options.against) as old,
-        ProcessCluster(options.folder and options.folder.resolve()) as cluster,
-    ):
+    with unpacked(_ROOT, options.against) as old, ProcessCluster(options.folder) as cluster:
         result = _Rollout(cluster, old, options.seconds).run()
-    table = "\n".join(f"{name:16}{value}" for name, value in result.items())
-    print(json.dumps(result, indent=2) if options.json else table)
-    return int(bool(result["lost"] or result["stored_twice"] or result["failed_calls"]))
+    return report(options.json, result, verdict(result))
 
 
 class _Rollout:
@@ -85,7 +88,6 @@ class _Rollout:
         pause.touch()
         result = self._tally()
         self._command("raft", "verify")
-        assert self._answered, "the client made no call"
         calls = {"failed_calls": len(self._failures), "client_calls": self._answered, "failures": self._failures[:5]}
         return result | calls | {"restarts": self._restarts, "states": states}
 
@@ -122,7 +124,7 @@ class _Rollout:
         self._check_traffic(cluster[0])
 
     def _restart(self, node: NodeProcess, tree: str) -> None:
-        print(f"soak: {node.name} restarts with the {tree} version", file=sys.stderr, flush=True)
+        say(f"soak: {node.name} restarts with the {tree} version")
         assert node.stop() == 0, f"{node.name} did not stop in order"
         self._cluster.environment["PYTHONPATH"] = self._trees[tree]
         node.start()

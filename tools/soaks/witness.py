@@ -3,43 +3,42 @@
 What was acknowledged must be there afterwards, and writes must go on soon.
 """
 
-import argparse
 import itertools
-import json
 import signal
 import time
 from collections.abc import Sequence
 from typing import Any, Final
 
 from fdn.testing import NodeProcess, ProcessCluster, eventually
+from tools.runs import NONE, SOME, RunParser, Targets, report
 from tools.soaks.power_cuts import Load, lost
 
-__all__ = ("kill_pairs", "run", "with_witness")
+__all__ = ("kill_pairs", "run", "verdict", "with_witness")
 
 _LOADED_S: Final = 1.0  # of writing before each pair is killed, and after
 _READY_S: Final = 120.0
 
 
+verdict: Final = Targets({"rows.*.writes": SOME, "lost": NONE})
+
+
 def run(arguments: Sequence[str]) -> int:
     """Kill all pairs in turn, and print what came of it; 1 if anything was lost."""
-    parser = argparse.ArgumentParser(prog="python3 -m tools soak witness", description=__doc__)
-    parser.add_argument("--rounds", type=int, default=1, metavar="N", help="times that each pair is killed (1)")
-    parser.add_argument("--json", action="store_true", help="for programs")
+    parser = RunParser("soak witness", __doc__)
+    parser.option("--rounds", 1, "times that each pair is killed")
     options = parser.parse_args(arguments)
     with ProcessCluster() as cluster:
         nodes = with_witness(cluster)
         pairs = [pair for _ in range(options.rounds) for pair in itertools.combinations(nodes[:4], 2)]
         rows = kill_pairs(nodes, pairs)
-    missing = sum(row["lost"] for row in rows)
     result = {
         "pairs": len(rows),
         "writes": sum(row["writes"] for row in rows),
-        "lost": missing,
+        "lost": sum(row["lost"] for row in rows),
         "write_gap_s": {"with_leader": _longest(rows, True), "without": _longest(rows, False)},
         "rows": rows,
     }
-    print(json.dumps(result, indent=2) if options.json else "\n".join(map(str, rows)))
-    return 1 if missing else 0
+    return report(options.json, result, verdict(result))
 
 
 def with_witness(cluster: ProcessCluster) -> list[NodeProcess]:

@@ -10,7 +10,7 @@ import fdn
 import fdn.sync
 from fdn.cli.root import run
 from fdn.testing import ProcessCluster
-from tools.soaks import code_index
+from tools.soaks import code as code_index
 
 APP = """import fdn
 app = fdn.App()
@@ -24,7 +24,7 @@ def divide(by: int) -> int:
 def test_the_index_survives_a_kill_and_each_planted_change_is_judged(tmp_path: Path):
     with ProcessCluster(tmp_path) as cluster:
         figures = code_index.soak(cluster, "json,urllib", ["urlparse", "json.dumps"])
-    assert code_index.is_shown(figures), figures
+    assert code_index.verdict(figures) == {}
     assert figures["rows_compared"] > 5
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from fdn.errors import Error
 from fdn.testing import ProcessCluster, eventually
-from tools.soaks.half_loss import lose_half
+from tools.soaks.half import lose_half
 from tools.soaks.power_cuts import Load, ask, cut, rows, three_voters, voters
 
 pytestmark = pytest.mark.timeout(240)  # a busy machine starts processes slowly

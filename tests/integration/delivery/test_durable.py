@@ -1,5 +1,5 @@
-from tools.soaks.consumer_growth import measure
-from tools.soaks.durable import tally
+from tools.soaks.consumers import measure
+from tools.soaks.streams import tally
 
 
 def test_the_tally_finds_each_broken_guarantee():

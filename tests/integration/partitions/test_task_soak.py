@@ -1,4 +1,4 @@
-from tools.soaks.task_soak import resumptions, tally
+from tools.soaks.tasks import resumptions, tally
 
 
 def test_the_tally_finds_lost_tasks_invented_results_and_second_results():

@@ -11,7 +11,7 @@ import pytest
 import fdn
 from tests.integration.outsiders import ROOT, process, until
 from tests.integration.ports import free_base
-from tools.soaks import merged_metrics
+from tools.soaks import metrics as merged_metrics
 from tools.testing import components
 
 

@@ -209,6 +209,8 @@ _GROWTH_MAX: Final = 0.05  # of what a process held, by the slope, while it was 
 
 def _memory(figures: _Figures) -> tuple[str, bool]:
     overload = figures.part("overload")
+    if not figures.part("overload", "memory"):
+        raise _Missing("no memory was watched")
     worst, growth = "", 0.0
     for handler in (overload, overload.get("async", {})):
         for watched in (handler.get("memory", {}), handler.get("casts", {}).get("memory", {})):
@@ -222,6 +224,8 @@ def _memory(figures: _Figures) -> tuple[str, bool]:
 def _lost(figures: _Figures) -> tuple[str, bool]:
     lost = figures.part("overload", "casts", "lost") + figures.part("overload", "async", "casts", "lost")
     accepted = figures.part("overload", "casts", "accepted") + figures.part("overload", "async", "casts", "accepted")
+    if not accepted:
+        raise _Missing("no cast was accepted")
     return f"{lost:,} of {accepted:,} casts that were accepted", lost == 0
 
 

@@ -21,13 +21,17 @@ from fdn.bench.events import EventContestant, EventPlan, Figure, one_round, rows
 from fdn.bench.plan import ROUNDS, in_turn
 from tools.benches.peers import environment, nats_peer, servers
 from tools.progress import StepFailedError
+from tools.runs import SOME, Targets, exit_status
 
-__all__ = ("FORMS", "calibrated", "measure", "run", "table")
+__all__ = ("FORMS", "calibrated", "measure", "run", "table", "verdict")
 
 FORMS: Final = ("iterator", "callback")  # nats-py has no third one
 _FIRST_COUNT: Final = 2000  # deliveries of the first calibration
 _CALIBRATIONS: Final = 2
 _COUNT_MAX: Final = 200_000  # events of one round
+
+
+verdict: Final = Targets({"rows.*.events_per_s": SOME})
 
 
 def run(root: Path, out: Path, subscribers: tuple[int, ...], duration_s: float) -> int:
@@ -60,7 +64,7 @@ def run(root: Path, out: Path, subscribers: tuple[int, ...], duration_s: float) 
         (out / "events.txt").write_text(text + "\n", encoding="utf-8")
     except OSError as error:
         raise StepFailedError(f"the results cannot be written to {out}: {error}") from error
-    return 0
+    return exit_status(verdict(result))
 
 
 def measure(

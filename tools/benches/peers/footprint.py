@@ -18,7 +18,7 @@ _PROGRAMS: Final = {
     "node_ms": ("-c", "import fdn; fdn.Node; fdn.App"),
     "help_ms": ("-m", "fdn", "--help"),
 }
-_SOAK: Final = "import sys; from tools.soaks.large_cluster import run; run(sys.argv[1:])"
+_SOAK: Final = "import sys; from tools.soaks.cluster import run; run(sys.argv[1:])"
 
 
 def imports(rounds: int) -> dict[str, float]:

@@ -23,8 +23,9 @@ from fdn.bench.plan import ANSWER_S, in_turn
 from fdn.bench.worker import BenchProcess
 from tools.benches.peers import environment, machine
 from tools.progress import StepFailedError
+from tools.runs import SOME, Targets, exit_status
 
-__all__ = ("GridPlan", "measure", "run", "summary", "table")
+__all__ = ("GridPlan", "measure", "run", "summary", "table", "verdict")
 
 _KIB: Final = 1024
 _MIB: Final = 1024 * _KIB
@@ -63,6 +64,9 @@ class GridPlan:
         return cls(**{"senders": (1, 128), "seconds": 0.3, "rounds": 1, **fields})
 
 
+verdict: Final = Targets({"cells.*.per_s": SOME})
+
+
 def run(root: Path, plan: GridPlan, out: Path | None) -> int:
     """Install Erlang where possible, measure, print the grid, and write it as JSON."""
     if out is not None and not out.resolve().parent.is_dir():
@@ -74,7 +78,7 @@ def run(root: Path, plan: GridPlan, out: Path | None) -> int:
     print("\n".join(table(result)))
     if out is not None:
         out.write_text(json.dumps(result, indent=1) + "\n", encoding="utf-8")
-    return 0
+    return exit_status(verdict(result))
 
 
 def measure(plan: GridPlan, skipped: Mapping[str, str]) -> dict[str, Any]:

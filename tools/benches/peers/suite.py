@@ -27,8 +27,9 @@ from fdn.bench.shared import SharedPlan, measure_shared
 from tools.benches.peers import budgets, environment, footprint, machine, servers
 from tools.benches.peers.contestants import PEERS, Contestant, everyone
 from tools.progress import StepFailedError
+from tools.runs import SOME, Misses, Targets, exit_status
 
-__all__ = ("IN_FLIGHT", "PARTS", "SuitePlan", "measure", "measure_side_by_side", "progress", "run", "table")
+__all__ = ("IN_FLIGHT", "PARTS", "SuitePlan", "measure", "measure_side_by_side", "progress", "run", "table", "verdict")
 
 IN_FLIGHT: Final = 256
 _CUTS: Final = 2  # of all connections, on the way of one blob
@@ -71,6 +72,23 @@ class SuitePlan:
         return cls(**{"round_s": 0.15, "rounds": 3, "long_s": 1.5, "blob_bytes": 1 << 26, "nodes": 12, **fields})
 
 
+def verdict(result: Mapping[str, Any]) -> Misses:
+    """Demand a figure from each part that ran, and at least one part. The budgets are reported, and fail no run."""
+    figures = (
+        "rows.*.median",
+        "shared.rows.*.to_raw",
+        "blob.frames.received.*",
+        "mixed.saturated.count",
+        "overload.goodput_to_capacity",
+        "load.quiet.p99_us",
+        "kv.p50_ms",
+        "lock.p50_ms",
+        "imports.node_ms",
+        "cluster.formed_s",
+    )
+    return Targets(dict.fromkeys([it for it in figures if it.split(".")[0] in result] or figures, SOME))(result)
+
+
 def run(root: Path, plan: SuitePlan, out: Path | None) -> int:
     """Install, measure, print the table, and write the result as JSON."""
     if out is not None and not out.resolve().parent.is_dir():
@@ -90,7 +108,7 @@ def run(root: Path, plan: SuitePlan, out: Path | None) -> int:
     print("\n".join(table(result)))
     if out is not None:
         out.write_text(json.dumps(result, indent=1) + "\n", encoding="utf-8")
-    return 0
+    return exit_status(verdict(result))
 
 
 def _measure_saving(

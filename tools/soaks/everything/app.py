@@ -5,7 +5,7 @@ import os
 from typing import Final
 
 import fdn
-from tools.soaks.durable_app import record
+from tools.soaks.streams_app import record
 
 __all__ = ("SLOW", "Endurance", "Tally", "app", "chain", "echo", "stamp")
 

@@ -3,38 +3,47 @@
 Each lap kills and freezes nodes, cuts one off, fills a disk, slows a worker, takes a backup, and restarts nodes in
 turn. The slopes come from one point for each lap after the warm-up. The run fails if anything is lost or doubled, if
 fewer than 99.9 % of the client's first attempts succeed, or if a slope's 95 % interval lies wholly above zero.
+A run with fewer than three laps after the warm-up has no slopes, and fails too.
 """
 
-import argparse
 import contextlib
-import json
 import random
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from tools.runs import NONE, SOME, RunParser, Targets, at_least, at_most, report
 from tools.soaks.everything.real import run_real
-from tools.soaks.everything.report import has_failed
 from tools.soaks.everything.virtual import run_virtual
 
-__all__ = ("run",)
+__all__ = ("run", "verdict")
 
 _VIRTUAL_SCALE: Final = 0.01
 
 
+verdict: Final = Targets(
+    {
+        "operations": SOME,
+        "faults": SOME,
+        "lost": NONE,
+        "doubled": NONE,
+        "errors": NONE,
+        "availability": at_least(0.999),
+        "slopes.*.low": at_most(0),
+    }
+)
+
+
 def run(arguments: Sequence[str]) -> int:
     """Run the soak and print its figures. Returns 1 if a target was missed."""
-    parser = argparse.ArgumentParser(prog="python3 -m tools soak everything", description=__doc__)
-    parser.add_argument("--minutes", type=float, default=10.0, help="of real traffic, rounded up to whole laps (10)")
+    parser = RunParser("soak everything", __doc__)
+    parser.option("--minutes", 30.0, "of real traffic, rounded up to whole laps")
     parser.add_argument("--virtual-hours", type=float, help="play this many hours in virtual time instead")
     parser.add_argument("--scale", type=float, help=f"the factor for all rates (1, or {_VIRTUAL_SCALE} if virtual)")
     parser.add_argument("--seed", type=int, default=random.randrange(10**6), help="selects the victims")
-    parser.add_argument("--json", action="store_true", help="print JSON instead of lines")
-    parser.add_argument("--folder", type=Path, help="keep logs, records and data in this new folder")
+    parser.new_folder()
     options = parser.parse_args(arguments)
-    if options.folder is not None and options.folder.exists():
-        parser.error(f"{options.folder} exists; name a new folder")
     with contextlib.ExitStack() as stack:
         folder = options.folder or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="fdn-soak-")))
         folder.mkdir(parents=True, exist_ok=True)
@@ -44,8 +53,4 @@ def run(arguments: Sequence[str]) -> int:
         else:  # the fine history of metrics fills in the first hour
             result = run_real(options.minutes, options.scale or 1.0, min(1.0, options.minutes / 90), options.seed)
     result["seed"] = options.seed
-    if options.json:
-        print(json.dumps(result, indent=2))
-    else:
-        print("\n".join(f"{name:20}{value}" for name, value in result.items() if name != "laps"))
-    return int(has_failed(result))
+    return report(options.json, result, verdict(result))

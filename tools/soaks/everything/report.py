@@ -1,4 +1,4 @@
-"""The samples of a long run, and its verdict."""
+"""The samples of a long run, and their summary."""
 
 import collections
 import contextlib
@@ -10,7 +10,7 @@ from fdn.services.healing.requests import HealingHistory
 from tools.soaks.everything.slopes import slope_of
 from tools.soaks.everything.traffic import RATES, ClientTraffic, judge
 
-__all__ = ("ENVIRONMENT", "LapRecord", "disk_mb", "has_failed", "summarize")
+__all__ = ("ENVIRONMENT", "LapRecord", "disk_mb", "summarize")
 
 # Rings and logs are smaller than by default, so that they fill during the warm-up and later growth is a leak.
 ENVIRONMENT: Final = {
@@ -27,7 +27,6 @@ ENVIRONMENT: Final = {
     "FDN_HEALING__HISTORY_MAX": "4",
     "FDN_METRICS__HISTORY_S": "30m",
 }
-_AVAILABILITY_MIN: Final = 0.999
 
 
 class LapRecord:
@@ -95,12 +94,6 @@ def summarize(traffic: ClientTraffic, scale: float, record: LapRecord, warm_up_h
         "growing": [name for name, slope in slopes.items() if slope and slope["low"] > 0],
         "laps": record.laps,
     }
-
-
-def has_failed(result: dict[str, Any]) -> bool:
-    """Return whether the run has missed a target."""
-    is_available = result["availability"] >= _AVAILABILITY_MIN
-    return bool(result["lost"] or result["doubled"] or result["growing"] or result["errors"] or not is_available)
 
 
 def _lines(name: str) -> list[str]:

@@ -15,8 +15,8 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Final, TypeVar
 
 import fdn
-from tools.soaks.durable_app import record
 from tools.soaks.everything.app import Endurance, Tally, chain, stamp
+from tools.soaks.streams_app import record
 
 __all__ = ("RATES", "TIMEOUT_S", "ClientTraffic", "judge")
 

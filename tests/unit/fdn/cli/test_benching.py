@@ -38,6 +38,14 @@ def test_a_result_is_kept(tmp_path: Path) -> None:
         Keep.out_of({"save": tmp_path / "none" / "kept.json", "baseline": None, "floor": 0.8})
 
 
+@pytest.mark.parametrize(
+    ("result", "status"),
+    [({"calls_per_s": 9}, 0), ({"calls_per_s": 7}, 10), ({"calls_per_s": None}, 10), ({"casts_per_s": 99}, 10)],
+)
+def test_a_baseline_is_missed_by_a_low_rate_and_by_a_missing_one(result: dict[str, Any], status: int) -> None:
+    assert Keep(None, {"calls_per_s": 10}, 0.8).emit(Invocation(), result, lambda: None) == status
+
+
 def test_progress_is_for_people(capsys: pytest.CaptureFixture[str]) -> None:
     benching.progress()("round 1")
     assert capsys.readouterr().err == ""

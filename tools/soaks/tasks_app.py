@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from typing import Final
 
 import fdn
-from tools.soaks.durable_app import make_freezable, record
+from tools.soaks.streams_app import make_freezable, record
 
 __all__ = ("NAMES", "publisher", "store", "subscriber")
 

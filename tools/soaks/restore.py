@@ -8,7 +8,6 @@ not exceed those which the old cluster gave out after the backup.
 Memory is the peak resident size of the two commands, and the largest growth of a node during a command.
 """
 
-import argparse
 import asyncio
 import collections
 import contextlib
@@ -16,7 +15,6 @@ import itertools
 import json
 import random
 import shutil
-import sys
 import tempfile
 import time
 from collections.abc import Awaitable, Callable, Sequence
@@ -27,8 +25,9 @@ import psutil
 
 import fdn
 from fdn.testing import ProcessCluster
+from tools.runs import NONE, SOME, RunParser, Targets, at_most, report, say
 
-__all__ = ("Tally", "app", "run")
+__all__ = ("Tally", "app", "run", "verdict")
 
 _FAULTS: Final = ("missing", "doubled", "inconsistent", "gone_back", "failed_writers")
 _WRITERS: Final = 3
@@ -59,13 +58,25 @@ class Tally:
         return self.state
 
 
+verdict: Final = Targets(
+    {
+        **dict.fromkeys(_FAULTS, NONE),
+        "backup_time_ratio": at_most(_TIME_RATIO_MAX),
+        "restore_time_ratio": at_most(_TIME_RATIO_MAX),
+        "command_growth_mib": at_most(_COMMAND_GROWTH_MIB_MAX),
+        "node_growth_mib": at_most(_NODE_GROWTH_MIB_MAX),
+        "rounds.*.keys": SOME,
+        "rounds.*.steps_during_backup": SOME,
+    }
+)
+
+
 def run(arguments: Sequence[str]) -> int:
     """Run the soak and print its figures. Returns 1 if a target was missed."""
-    parser = argparse.ArgumentParser(prog="python3 -m tools soak restore", description=__doc__)
-    parser.add_argument("--events", type=int, default=10_000, help="events of 2 kB in the first round (default 10000)")
-    parser.add_argument("--before", type=int, default=3, help="nodes of the backed-up cluster (default 3)")
-    parser.add_argument("--after", type=int, default=5, help="nodes of the restored cluster (default 5)")
-    parser.add_argument("--json", action="store_true", help="print one JSON object")
+    parser = RunParser("soak restore", __doc__)
+    parser.option("--events", 10_000, "events of 2 kB in the first round")
+    parser.option("--before", 3, "nodes of the backed-up cluster")
+    parser.option("--after", 5, "nodes of the restored cluster")
     options = parser.parse_args(arguments)
     small, large = rounds = [_round(options.events * factor, options.before, options.after) for factor in (1, 10)]
     faults = {name: small[name] + large[name] for name in _FAULTS}
@@ -76,15 +87,9 @@ def run(arguments: Sequence[str]) -> int:
         )
         for it in ("command", "node")
     }
-    is_met = (
-        not any(faults.values())
-        and max(ratios.values()) <= _TIME_RATIO_MAX
-        and growths["command_growth_mib"] <= _COMMAND_GROWTH_MIB_MAX
-        and growths["node_growth_mib"] <= _NODE_GROWTH_MIB_MAX
-    )
-    result = {**faults, **ratios, **growths, "met": is_met, "rounds": rounds}
-    print(json.dumps(result, indent=2) if options.json else "\n".join(f"{key}: {it}" for key, it in result.items()))
-    return int(not is_met)
+    result = {**faults, **ratios, **growths, "rounds": rounds}
+    misses = verdict(result)
+    return report(options.json, result | {"met": not misses}, misses)
 
 
 def _round(events: int, before: int, after: int) -> dict[str, Any]:
@@ -136,7 +141,7 @@ async def _back_up(cluster: ProcessCluster, file: Path, events: int) -> tuple[li
             await client.kv.put(f"ended/{writer}", str(step))
             steps[writer] = step
 
-    print(f"soak: storing {events} events", file=sys.stderr, flush=True)
+    say(f"soak: storing {events} events")
     async with _client(cluster) as client:
         for name in ("bulk", "live"):
             await client.streams.create(name, f"{name}.>")
@@ -203,7 +208,7 @@ async def _promised(client: fdn.Client, writer: int, expected: int) -> int:
 
 def _measured(cluster: ProcessCluster, verb: str, file: Path) -> dict[str, Any]:
     """Run `fdn backup` or `fdn restore`, and sample the memory of the command and of the nodes."""
-    print(f"soak: fdn {verb}", file=sys.stderr, flush=True)
+    say(f"soak: fdn {verb}")
     nodes, errors = [psutil.Process(node.pid) for node in cluster.nodes], cluster.folder / "errors"
     before, peak, growth = [it.memory_info().rss for it in nodes], 0, 0
     target = {"FDN_JOIN": cluster.nodes[-1].endpoint, "FDN_CLUSTER": cluster.name}

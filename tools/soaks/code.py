@@ -3,11 +3,9 @@
 It then plants incompatible and compatible changes in a small shop, and runs `fdn code breaks` on each build.
 """
 
-import argparse
 import contextlib
 import io
 import json
-import sys
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -18,6 +16,7 @@ import msgspec
 import fdn.sync
 from fdn.cli.root import run as run_command
 from fdn.testing import ProcessCluster
+from tools.runs import NONE, SOME, Misses, RunParser, Target, Targets, equal, report, say
 
 SHOP: Final = {
     "__init__": "",
@@ -186,11 +185,24 @@ def soak(cluster: ProcessCluster, include: str, names: Sequence[str]) -> dict[st
     }
 
 
-def is_shown(figures: dict[str, Any]) -> bool:
-    """Return whether the figures keep every promise."""
-    shares = figures["shares"], figures["shares_after_kill"]
-    is_spread = [*map(len, shares)] == [3, 2] and {*map(sum, shares)} == {figures["modules"]}
-    return is_spread and figures["equal_on_three"] and figures["equal_after_kill"] and not figures["wrong_builds"]
+def verdict(figures: Mapping[str, Any]) -> Misses:
+    """Demand equal answers from three and from two nodes that share all modules, and no wrongly judged build."""
+
+    def shared_by(nodes: int) -> Target:
+        modules = figures.get("modules")
+        return Target(f"{nodes} shares of {modules} modules", lambda it: (len(it), sum(it)) == (nodes, modules))
+
+    return Targets(
+        {
+            "modules": SOME,
+            "rows_compared": SOME,
+            "shares": shared_by(3),
+            "shares_after_kill": shared_by(2),
+            "equal_on_three": equal(True),
+            "equal_after_kill": equal(True),
+            "wrong_builds": NONE,
+        }
+    )(figures)
 
 
 def _answers(client: fdn.sync.Client, names: Sequence[str]) -> list[list[object]]:
@@ -212,16 +224,13 @@ def _judge(cluster: ProcessCluster, name: str, change: Planted) -> bool:
         for it in json.loads(printed.getvalue() or '{"breaks": []}')["breaks"]
     }
     if findings != change.findings:
-        print(f"{name}: expected {change.findings}, found {findings}", file=sys.stderr)
+        say(f"{name}: expected {change.findings}, found {findings}")
     return findings == change.findings and status == (9 if findings else 0)
 
 
 def run(arguments: Sequence[str]) -> int:
     """Run the soak. Returns 1 if an answer differs, or a build is judged wrongly."""
-    parser = argparse.ArgumentParser(prog="python3 -m tools soak code", description=__doc__)
-    parser.add_argument("--json", action="store_true", help="print JSON instead of a table")
-    options = parser.parse_args(arguments)
+    options = RunParser("soak code", __doc__).parse_args(arguments)
     with ProcessCluster() as cluster:
         figures = soak(cluster, "stdlib", NAMES)
-    print(json.dumps(figures, indent=2) if options.json else "\n".join(f"{k:28}{v}" for k, v in figures.items()))
-    return int(not is_shown(figures))
+    return report(options.json, figures, verdict(figures))

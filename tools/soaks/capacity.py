@@ -1,17 +1,17 @@
 """`soak capacity`: the knee that `fdn capacity` predicts, beside the knee that a ramp finds, on real processes."""
 
-import argparse
 import json
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from fdn.bench.worker import BenchProcess
+from tools.runs import Misses, RunParser, Target, Targets, report, say
 from tools.soaks.load_nodes import KINDS, SERVICE, pair
 
-__all__ = ("run",)
+__all__ = ("run", "verdict")
 
 _ERROR_MAX: Final = 0.2
 _LOADS: Final = (0.15, 0.55, 0.3, 0.55)  # of the ramp's knee; random arrivals must not exceed 60 %
@@ -20,36 +20,29 @@ _STEP_S: Final = 2.0
 _TIMEOUT_S: Final = 20.0
 
 
+def verdict(result: Mapping[str, Any]) -> Misses:
+    """Return the kinds of service whose prediction is more than 20 % off."""
+    errors = {row["kind"]: abs(row["error"]) for row in result.get("kinds", ())}
+    return Targets({"*": Target(f"an error of at most {_ERROR_MAX}", lambda it: it <= _ERROR_MAX)})(errors)
+
+
 def run(arguments: Sequence[str]) -> int:
     """Measure each kind of service. Returns 1 if a prediction is more than 20 % off."""
-    parser = argparse.ArgumentParser(
-        prog="python3 -m tools soak capacity",
-        description="For each kind of service, a ramp finds the rate at which answers stop following the calls. A "
+    parser = RunParser(
+        "soak capacity",
+        "For each kind of service, a ramp finds the rate at which answers stop following the calls. A "
         "fresh instance then gets 40 s of traffic at up to 60 % of that rate, and `fdn capacity` predicts the knee. "
         "A kind takes about 70 s. Kinds: " + "; ".join(f"{name} ({text})" for name, text in KINDS.items()),
     )
-    parser.add_argument("--kinds", default=",".join(KINDS), metavar="A,B", help="the kinds of service (all)")
-    parser.add_argument("--json", action="store_true", help="print JSON instead of the table")
+    parser.names("--kinds", KINDS, "the kinds of service (all)", KINDS)
     options = parser.parse_args(arguments)
-    kinds = options.kinds.replace(",", " ").split()
-    if not kinds or not set(kinds) <= KINDS.keys():
-        parser.error(f"--kinds takes some of {', '.join(KINDS)}")
-    rows = [_compare(kind) for kind in kinds]
-    missed = [row["kind"] for row in rows if abs(row["error"]) > _ERROR_MAX]
-    if options.json:
-        print(json.dumps({"kinds": rows, "missed": missed}, indent=2))
-    else:
-        print(f"{'kind':<12}{'ramp/s':>8}{'predicted/s':>13}{'error':>8}{'highest load':>14}  bottleneck")
-        for it in rows:
-            figures = (
-                f"{it['ramp_per_s']:>8.0f}{it['predicted_per_s']:>13.0f}{it['error']:>+8.0%}{it['load_max']:>14.0%}"
-            )
-            print(f"{it['kind']:<12}{figures}  {it['bottleneck']}{'  MISSED' if it['kind'] in missed else ''}")
-    return int(bool(missed))
+    result = {"kinds": [_compare(kind) for kind in options.kinds]}
+    misses = verdict(result)
+    return report(options.json, {**result, "missed": [*misses]}, misses)
 
 
 def _compare(kind: str) -> dict[str, Any]:
-    print(f"capacity: {kind}", file=sys.stderr, flush=True)
+    say(f"capacity: {kind}")
     with pair(kind) as (_, caller):
         knee = _ramp(caller)
     with pair(kind) as (instance, caller):

@@ -1,9 +1,6 @@
 """`soak tuning`: runs self-tuning on loads that it was not developed on, and measures it at the load's driver."""
 
-import argparse
-import json
 import statistics
-import sys
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
@@ -11,10 +8,11 @@ from typing import Any, Final
 
 from fdn.bench.worker import BenchProcess
 from fdn.services.tuning.settings import TuningSettings
+from tools.runs import MEASURED, RunParser, Targets, at_least, equal, report, say
 from tools.soaks.load_nodes import start
 from tools.soaks.tuning_loads import DEVELOPMENT, HELD_OUT
 
-__all__ = ("run",)
+__all__ = ("run", "verdict")
 
 _LOADS: Final = HELD_OUT | DEVELOPMENT
 _ADAPT_S_MAX: Final = 300.0
@@ -23,35 +21,33 @@ _WORSE: Final = 0.9  # of the slower measurement with the defaults
 _ANSWER_S: Final = 60.0
 
 
+verdict: Final = Targets(
+    {"loads.*.is_worse": equal(False), "loads.*.rest_s": MEASURED, "gain_mean": at_least(_GAIN_GOAL)}
+)
+
+
 def run(arguments: Sequence[str]) -> int:
     """Tune each load. Returns 1 if a load got worse, adapting took 5 minutes, or the mean gain is under 20 %."""
-    parser = argparse.ArgumentParser(
-        prog="python3 -m tools soak tuning",
-        description="Starts two real nodes for each load, and measures the work done with the defaults, after "
+    parser = RunParser(
+        "soak tuning",
+        "Starts two real nodes for each load, and measures the work done with the defaults, after "
         "self-tuning has come to rest, and with the defaults again. A load takes about 75 s. Loads: "
         + "; ".join(f"{name} ({load.about})" for name, load in _LOADS.items())
         + f". Self-tuning was developed on {', '.join(DEVELOPMENT)}.",
     )
-    parser.add_argument("--loads", default=",".join(HELD_OUT), metavar="A,B", help="the loads (the first five)")
-    parser.add_argument("--sample", type=float, default=1.0, metavar="SECONDS", help="tuning.sample_s (1)")
-    parser.add_argument("--measure", type=float, default=6.0, metavar="SECONDS", help="of each measurement (6)")
-    parser.add_argument("--json", action="store_true", help="print JSON instead of the table")
+    parser.names("--loads", _LOADS, "the loads (the first five)", HELD_OUT)
+    parser.option("--sample", 1.0, "tuning.sample_s")
+    parser.option("--measure", 6.0, "seconds of each measurement")
     options = parser.parse_args(arguments)
-    names = options.loads.replace(",", " ").split()
-    if not names or not set(names) <= _LOADS.keys():
-        parser.error(f"--loads takes some of {', '.join(_LOADS)}")
-    rows = [_tune(name, options.sample, options.measure) for name in names]
+    rows = [_tune(name, options.sample, options.measure) for name in options.loads]
     mean = statistics.geometric_mean(1 + row["gain"] for row in rows) - 1
-    missed = [f"{row['load']} got worse" for row in rows if row["is_worse"]]
-    missed += [f"{row['load']} did not come to rest in time" for row in rows if row["rest_s"] is None]
-    missed += [f"the mean gain is under {_GAIN_GOAL:.0%}"] * (mean < _GAIN_GOAL)
-    result = {"sample_s": options.sample, "loads": rows, "gain_mean": round(mean, 3), "missed": missed}
-    print(json.dumps(result, indent=2) if options.json else "\n".join(_table(result)))
-    return int(bool(missed))
+    result = {"sample_s": options.sample, "loads": rows, "gain_mean": round(mean, 3)}
+    misses = verdict(result)
+    return report(options.json, result | {"missed": [*misses]}, misses)
 
 
 def _tune(name: str, sample_s: float, measure_s: float) -> dict[str, Any]:
-    print(f"tuning: {name}", file=sys.stderr, flush=True)
+    say(f"tuning: {name}")
     limit_s = _ADAPT_S_MAX * min(1.0, sample_s / TuningSettings().sample_s)  # shorter samples get less time
     with (
         tempfile.TemporaryDirectory(prefix="fdn-tuning-") as folder,
@@ -105,17 +101,3 @@ def _rate(driver: BenchProcess, seconds: float) -> float:
 
 def _between(first: Mapping[str, float], last: Mapping[str, float]) -> float:
     return (last["done"] - first["done"]) / (last["at"] - first["at"])
-
-
-def _table(result: Mapping[str, Any]) -> list[str]:
-    titles = ("defaults/s", "again/s", "adapting/s", "tuned/s", "gain", "adapted", "at rest", "failed")
-    lines = [f"{'load':<11}" + "".join(f"{title:>11}" for title in titles)]
-    for row in result["loads"]:
-        rates = (f"{it:,.0f}" for it in (*row["default_per_s"], row["adapting_per_s"], row["tuned_per_s"]))
-        times = (f"{it:.0f} s" if it else "-" for it in (row["adapt_s"], row["rest_s"]))
-        cells = (*rates, f"{row['gain']:+.0%}", *times, row["failed"])
-        lines.append(f"{row['load']:<11}" + "".join(f"{cell:>11}" for cell in cells))
-    for row in result["loads"]:
-        lines += ["", f"{row['load']}: {row['summary']}", *(f"  {attempt}" for attempt in row["attempts"])]
-    lines += ["", f"Geometric mean of the gains: {result['gain_mean']:+.0%}, with samples of {result['sample_s']:g} s."]
-    return lines + [f"MISSED: {it}" for it in result["missed"]]

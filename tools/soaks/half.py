@@ -5,12 +5,10 @@ It reports what went on meanwhile, what was refused and how, how long it took un
 everywhere, and whether anything that had been acknowledged is lost.
 """
 
-import argparse
 import asyncio
 import collections
 import contextlib
 import itertools
-import json
 import signal
 import threading
 import time
@@ -20,9 +18,10 @@ from typing import Any, Final
 from fdn import Client
 from fdn.errors import Error, NoQuorum, Unreachable
 from fdn.testing import NodeProcess, ProcessCluster, eventually
+from tools.runs import MEASURED, NONE, SOME, RunParser, Targets, equal, report
 from tools.soaks.power_cuts import ask, voters
 
-__all__ = ("lose_half", "run")
+__all__ = ("lose_half", "run", "verdict")
 
 _APP: Final = "import fdn\n\napp = fdn.App('half')\n\n\n@app.service('echo')\ndef echo(value):\n    return value\n"
 _VOTERS: Final = 5
@@ -34,18 +33,28 @@ _READY_S: Final = 120.0
 _SHARE: Final = 0.999
 
 
+verdict: Final = Targets(
+    {
+        "gone": SOME,
+        "meanwhile.calls.ok": SOME,
+        "eventual_writes": SOME,
+        "all_visible_s": MEASURED,
+        "lost.*": NONE,
+        "equal": equal(True),
+    }
+)
+
+
 def run(arguments: Sequence[str]) -> int:
     """Lose half, and print what came of it; 1 if anything acknowledged was lost, or the nodes are not equal."""
-    parser = argparse.ArgumentParser(prog="python3 -m tools soak half", description=__doc__)
-    parser.add_argument("--nodes", type=int, default=10, metavar="N", help="how many processes (10)")
-    parser.add_argument("--seconds", type=float, default=10.0, metavar="S", help="how long half of them are gone (10)")
-    parser.add_argument("--cut", action="store_true", help="cut them off from the others instead of killing them")
-    parser.add_argument("--json", action="store_true", help="for programs")
+    parser = RunParser("soak half", __doc__)
+    parser.option("--nodes", 10, "number of processes")
+    parser.option("--seconds", 10.0, "for which half of the nodes are gone")
+    parser.option("--cut", False, "cut the nodes off instead of killing them")
     options = parser.parse_args(arguments)
     with ProcessCluster(faults=options.cut) as cluster:
         result = lose_half(cluster, options.nodes, options.seconds, cut=options.cut)
-    print(json.dumps(result, indent=2) if options.json else "\n".join(_table(result)))
-    return 0 if result["equal"] and not any(result["lost"].values()) else 1
+    return report(options.json, result, verdict(result))
 
 
 def lose_half(cluster: ProcessCluster, count: int, seconds: float, *, cut: bool = False) -> dict[str, Any]:
@@ -252,20 +261,3 @@ def _compare(nodes: Sequence[NodeProcess], use: Use, replicas: Sequence[str]) ->
             rows = ask(clients[0], "fdn.kv.get", {"key": f"half/{name}", "timeout_s": 20.0})["rows"]
             lost["consistent"] += int(rows[0]["value"] if rows else 0) < number
     return {"lost": lost, "equal": all(each == contents[0] for each in contents)}
-
-
-def _table(result: Mapping[str, Any]) -> list[str]:
-    how = "cut off" if result["cut"] else "killed at once"
-    lines = [f"{len(result['gone'])} of {result['nodes']} nodes {how}, for {result['seconds']:g} s; at the others:"]
-    lines += [
-        f"  {kind:<12} {figures['ok']:>6} ok, longest gap {figures['gap_s']:.2f} s"
-        for kind, figures in result["meanwhile"].items()
-    ]
-    lost = ", ".join(f"{kind} {count}" for kind, count in result["lost"].items())
-    return [
-        *lines,
-        f"  writes to the consistent store were told: {result['refused'] or 'nothing'}",
-        f"all back, with {result['eventual_writes']} eventual writes acknowledged:",
-        f"  99.9 % seen by all after {result['visible_s']:.2f} s, all of them after {result['all_visible_s']:.2f} s",
-        f"acknowledged and lost: {lost}; all nodes {'hold the same' if result['equal'] else 'DIFFER'}",
-    ]

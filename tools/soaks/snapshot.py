@@ -5,7 +5,6 @@ Measured are single writes, and the way to the spare and back on `coordination`,
 and whether leadership was lost.
 """
 
-import argparse
 import json
 import threading
 import time
@@ -29,9 +28,10 @@ from fdn.consensus.raft import Configuration, Entry, EntryKind, Persist, Snapsho
 from fdn.consensus.raft.interface import Compact
 from fdn.consensus.storage import SqliteStorage
 from fdn.testing import NodeProcess, ProcessCluster, eventually
+from tools.runs import NONE, SOME, RunParser, Targets, report
 from tools.soaks.power_cuts import ask, voters
 
-__all__ = ("install", "prepare", "run")
+__all__ = ("install", "prepare", "run", "verdict")
 
 _MIB: Final = 1 << 20
 _NAMES: Final = ("n1", "n2", "n3")
@@ -41,17 +41,18 @@ _SHARES: Final = {"p50": 0.5, "p99": 0.99, "max": 1.0}
 _PAUSE_S: Final = 0.01  # between two writes, and two round trips
 
 
+verdict: Final = Targets({"mib": SOME, "before.*.count": SOME, "during.*.count": SOME, "elections": NONE})
+
+
 def run(arguments: Sequence[str]) -> int:
     """Have one installed, and print how that went; 1 if leadership was lost."""
-    parser = argparse.ArgumentParser(prog="python3 -m tools soak snapshot", description=__doc__)
-    parser.add_argument("--mib", type=int, default=1024, metavar="N", help="how large (1024)")
-    parser.add_argument("--json", action="store_true", help="for programs")
+    parser = RunParser("soak snapshot", __doc__)
+    parser.option("--mib", 1024, "the size of the snapshot")
     options = parser.parse_args(arguments)
     with ProcessCluster() as cluster:
         prepare(cluster.folder, options.mib)
         result = install(cluster)
-    print(json.dumps(result, indent=2) if options.json else "\n".join(f"{key:<14}{it}" for key, it in result.items()))
-    return 1 if result["elections"] else 0
+    return report(options.json, result, verdict(result))
 
 
 def prepare(folder: Path, mib: int) -> None:

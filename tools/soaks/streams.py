@@ -5,13 +5,10 @@ in every kind of stored file; restores an older directory; and replaces all mach
 without an acknowledgement for each kind of fault. It includes the time for which the soak keeps a majority down.
 """
 
-import argparse
 import collections
 import contextlib
 import itertools
-import json
 import random
-import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -20,13 +17,28 @@ from typing import Any, Final
 from fdn.services.log.incidents import read_incidents
 from fdn.services.log.store import FILE, StreamStore
 from fdn.testing import ProcessCluster, eventually
-from tools.soaks.durable_faults import ENVIRONMENT, StoreFaults, StreamFaults
+from tools.runs import NONE, SOME, RunParser, Targets, report, say
+from tools.soaks.store_faults import ENVIRONMENT, StoreFaults, StreamFaults
 
-__all__ = ("lines_of", "run", "soak", "tally")
+__all__ = ("lines_of", "run", "soak", "tally", "verdict")
 
 _STALL_S: Final = 60.0  # without progress; after that, the missing events are lost
-_FAULTS: Final = ("lost", "diverged", "stored_twice", "out_of_order", "again_unmarked", "begun_stale")
+
 _Lines = Sequence[str]
+
+
+verdict: Final = Targets(
+    {
+        "acknowledged": SOME,
+        "faults": SOME,
+        "lost": NONE,
+        "diverged": NONE,
+        "stored_twice": NONE,
+        "out_of_order": NONE,
+        "again_unmarked": NONE,
+        "begun_stale": NONE,
+    }
+)
 
 
 def run(arguments: Sequence[str]) -> int:
@@ -35,8 +47,7 @@ def run(arguments: Sequence[str]) -> int:
     def judge(cluster: ProcessCluster, faults: StoreFaults) -> dict[str, Any]:
         return _wait_for_handlers(cluster, faults) | {"diverged": _diverged(faults)}
 
-    result = soak(arguments, "streams", __doc__, StreamFaults, ENVIRONMENT, judge)
-    return int(any(result[name] for name in _FAULTS))
+    return soak(arguments, "streams", __doc__, StreamFaults, ENVIRONMENT, judge, verdict)
 
 
 def soak(
@@ -46,18 +57,16 @@ def soak(
     faults_kind: type[StoreFaults],
     environment: Mapping[str, str],
     judge: Callable[[ProcessCluster, StoreFaults], dict[str, Any]],
-) -> dict[str, Any]:
-    """Cause the faults that the arguments select, stop the publishers, and print and return the figures."""
-    parser = argparse.ArgumentParser(prog=f"python3 -m tools soak {name}", description=description)
-    parser.add_argument("--minutes", type=float, default=5.0, help="of traffic; each fault happens at least once (5)")
+    verdict: Targets,
+) -> int:
+    """Cause the faults that the arguments select, stop the publishers, print the figures, and return the status."""
+    parser = RunParser(f"soak {name}", description)
+    parser.option("--minutes", 5.0, "of traffic; each fault happens at least once")
     parser.add_argument("--only", action="append", metavar="KIND", help="cause only this kind of fault; repeatable")
     parser.add_argument("--seed", type=int, default=random.randrange(10**6), help="selects victims and bits")
-    parser.add_argument("--json", action="store_true", help="print JSON instead of a table")
-    parser.add_argument("--folder", type=Path, help="keep logs, records and data in this new folder")
+    parser.new_folder()
     options = parser.parse_args(arguments)
-    if options.folder is not None and options.folder.exists():
-        parser.error(f"{options.folder} exists; name a new folder")
-    with ProcessCluster(options.folder and options.folder.resolve(), environment=environment) as cluster:
+    with ProcessCluster(options.folder, environment=environment) as cluster:
         faults = faults_kind(cluster, random.Random(options.seed))
         kinds = list(dict.fromkeys(kind for kind, _ in faults.lap()))
         if unknown := set(options.only or ()) - set(kinds):
@@ -73,8 +82,7 @@ def soak(
             "handling_pause_s": _pauses(lines_of(cluster, "handled"), windows),
             "flipped": sorted(faults.flipped),
         }
-    print(json.dumps(result, indent=2) if options.json else _table(result))
-    return result
+    return report(options.json, result, verdict(result))
 
 
 def tally(acknowledged: _Lines, stored: _Lines, handled: _Lines, begun: _Lines = ()) -> dict[str, int]:
@@ -115,7 +123,7 @@ def _cause_in_laps(
                 return windows
             if kind in kinds:
                 start, count = time.monotonic(), len(lines_of(cluster, "acknowledged"))
-                print(f"soak: {start - began:.0f} s, {count} acknowledged; {kind}", file=sys.stderr)
+                say(f"soak: {start - began:.0f} s, {count} acknowledged; {kind}")
                 cause()
                 faults.mend()
                 _wait_for_progress(cluster)
@@ -176,11 +184,3 @@ def _pauses(lines: _Lines, windows: Sequence[tuple[str, float, float]]) -> dict[
         within = [start, *(at for at in times if start < at < end), end]
         longest[kind] = round(max(longest.get(kind, 0.0), *(b - a for a, b in itertools.pairwise(within))), 1)
     return longest
-
-
-def _table(result: dict[str, Any]) -> str:
-    rows = [f"{name:20}{value:8}" for name, value in result.items() if isinstance(value, int | float)]
-    rows.append(f"\n{'fault':20}{'count':>8}{'pause_s':>10}{'handling_pause_s':>18}")
-    for kind, count in result["faults"].items():
-        rows.append(f"{kind:20}{count:8}{result['pause_s'][kind]:10}{result['handling_pause_s'][kind]:18}")
-    return "\n".join([*rows, f"\nflipped: {' '.join(result['flipped'])}"])

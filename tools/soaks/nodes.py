@@ -1,7 +1,10 @@
-"""`soak`: a cluster of many real nodes on this machine, measured, paused and killed in part. It reports."""
+"""`soak`, or `soak nodes`: a cluster of many real nodes, several in each process, on real sockets of this machine.
+
+It measures the formation, the cost of an idle node, the spread of news, and the recovery from a stopped and from a
+killed process. It fails if the cluster does not form or recover in time, or if news does not reach every node.
+"""
 
 import argparse
-import json
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -9,12 +12,20 @@ from typing import Any
 
 from fdn.bench.soak import SoakPlan, soak
 from fdn.errors import Error
+from tools.runs import MEASURED, Misses, RunParser, Targets, at_least, report
+from tools.soaks import SOAKS
 
-__all__ = ("run", "table")
+__all__ = ("run", "table", "verdict")
+
+
+def verdict(result: Mapping[str, Any]) -> Misses:
+    """Demand a formed cluster, news at every node, and the recovery from each fault that was chosen."""
+    recoveries = {f"{fault}.recovery_s": MEASURED for fault in ("pause", "kill") if fault in result}
+    return Targets({"formation_s": MEASURED, "news.coverage": at_least(1.0), **recoveries})(result)
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Soak, and print the table or JSON; 1 when the nodes did not all find each other, 2 when it could not begin."""
+    """Soak, and print the table or JSON; 1 for a miss, and 2 if the soak could not begin."""
     options = _parse(arguments)
     live = sys.stderr.isatty()
 
@@ -43,10 +54,7 @@ def run(arguments: Sequence[str]) -> int:
     finally:
         if live:
             print("\r\x1b[K", end="", file=sys.stderr)
-    if options.out is not None:
-        options.out.write_text(json.dumps(result, indent=2) + "\n", encoding="utf-8")
-    print(json.dumps(result, indent=2) if options.json else "\n".join(table(result)))
-    return 0 if result["formation_s"] is not None else 1
+    return report(options.json, result, verdict(result), table, options.out)
 
 
 def table(result: Mapping[str, Any]) -> list[str]:
@@ -84,34 +92,16 @@ def table(result: Mapping[str, Any]) -> list[str]:
 
 
 def _parse(arguments: Sequence[str]) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(
-        prog="python3 -m tools soak",
-        description="Starts a cluster of real nodes, many in a process, on real sockets of this machine. Tells how "
-        "long it takes until all see all, what a node costs, how fast news travels, and how long it takes to recover "
-        "when one of the processes is stopped for a while, and when one is killed.",
-    )
-    parser.add_argument("--nodes", type=_count, default=100, metavar="N", help="how many nodes (100)")
-    parser.add_argument(
-        "--processes", type=int, default=0, metavar="N", help="(as many as open files ask for, 4 or more)"
-    )
-    parser.add_argument("--topology", default="full-mesh", metavar="NAME", help="of the cluster (full-mesh)")
-    parser.add_argument("--transport", choices=("tcp", "ipc"), default="tcp", help="(tcp)")
-    parser.add_argument(
-        "--preset", choices=("local", "lan", "wan"), default="lan", help="of the failure detector (lan)"
-    )
-    parser.add_argument("--idle", type=float, default=10.0, metavar="SECONDS", help="of measuring an idle cluster (10)")
-    parser.add_argument(
-        "--pause", type=float, default=10.0, metavar="SECONDS", help="one process is stopped; 0: none (10)"
-    )
-    parser.add_argument("--no-kill", action="store_true", help="kill no process in the end")
-    parser.add_argument("--timeout", type=float, default=120.0, metavar="SECONDS", help="to form, and to recover (120)")
-    parser.add_argument("--json", action="store_true", help="for programs instead of the table")
+    parser = RunParser("soak", __doc__)
+    parser.epilog = "\n  ".join(("Each of these soaks has its own --help:", *SOAKS, "tests"))
+    parser.option("--nodes", 100, "number of nodes", least=2)
+    parser.option("--processes", 0, "0: as many as the limit on open files needs, at least 4")
+    parser.option("--topology", "full-mesh", "of the cluster")
+    parser.option("--transport", "tcp", "between the nodes", choices=("tcp", "ipc"))
+    parser.option("--preset", "lan", "of the failure detector", choices=("local", "lan", "wan"))
+    parser.option("--idle", 10.0, "seconds of measuring an idle cluster")
+    parser.option("--pause", 10.0, "seconds for which one process is stopped; 0: none")
+    parser.option("--no-kill", False, "kill no process in the end")
+    parser.option("--timeout", 120.0, "seconds to form, and to recover")
     parser.add_argument("--out", type=Path, metavar="FILE", help="write the JSON there too")
     return parser.parse_args(arguments)
-
-
-def _count(text: str) -> int:
-    number = int(text)
-    if number < 2:
-        raise ValueError(text)
-    return number

@@ -1,17 +1,16 @@
 """`soak metrics`: quantiles merged over real nodes beside those of the raw samples, also with two nodes missing."""
 
-import argparse
 import json
 import math
 import random
-import sys
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 import fdn
 from fdn.testing import ProcessCluster
+from tools.runs import NONE, SOME, Misses, RunParser, Target, Targets, at_most, equal, report, say
 
-__all__ = ("app", "run")
+__all__ = ("app", "run", "verdict")
 
 _QUANTILES: Final = {"p50": 0.5, "p90": 0.9, "p99": 0.99, "p999": 0.999}
 _ERROR_MAX: Final = 0.01
@@ -31,18 +30,26 @@ def draw(seed: int, count: int, node: fdn.Node) -> list[float]:
     return samples
 
 
+def verdict(result: Mapping[str, Any]) -> Misses:
+    """Demand every sample and close quantiles in both phases, and that exactly the two absent nodes are named."""
+    absent = {result.get("killed"), result.get("stopped")}
+    targets = {"whole.missing": NONE, "degraded.missing": Target(f"{absent}", lambda names: set(names) == absent)}
+    for phase in ("whole", "degraded"):
+        targets[f"{phase}.raw_count"] = SOME
+        targets[f"{phase}.count"] = equal(result.get(phase, {}).get("raw_count"))
+        targets[f"{phase}.error_max"] = at_most(_ERROR_MAX)
+    return Targets(targets)(result)
+
+
 def run(arguments: Sequence[str]) -> int:
     """Print the comparison; 1 when a quantile is off by more than 1 %, or the wrong nodes are named as missing."""
-    parser = argparse.ArgumentParser(prog="python3 -m tools soak metrics", description=__doc__)
-    parser.add_argument("--nodes", type=int, default=20, metavar="N", help="processes (20)")
-    parser.add_argument("--samples", type=int, default=50_000, metavar="N", help="of each node (50000)")
-    parser.add_argument("--json", action="store_true", help="for programs")
+    parser = RunParser("soak metrics", __doc__)
+    parser.option("--nodes", 20, "number of processes", least=3)
+    parser.option("--samples", 50_000, "of each node", least=1)
     options = parser.parse_args(arguments)
-    if options.nodes < 3 or options.samples < 1:
-        parser.error("expected at least 3 nodes and 1 sample")
-    print(f"soak: starting {options.nodes} nodes", file=sys.stderr)
+    say(f"soak: starting {options.nodes} nodes")
     with ProcessCluster() as cluster:
-        *_, killed, stopped = nodes = cluster.start(options.nodes, app="tools.soaks.merged_metrics:app")
+        *_, killed, stopped = nodes = cluster.start(options.nodes, app="tools.soaks.metrics:app")
         raw = {}
         for seed, node in enumerate(nodes):
             with node.client() as client:
@@ -54,20 +61,9 @@ def run(arguments: Sequence[str]) -> int:
         del raw[killed.name], raw[stopped.name]
         degraded = _compare(cluster, raw)
         stopped.resume()
-    phases = {"whole": whole, "degraded": degraded}
-    is_exact = all(each["error_max"] <= _ERROR_MAX and each["count"] == each["raw_count"] for each in phases.values())
-    is_named = not whole["missing"] and set(degraded["missing"]) == {killed.name, stopped.name}
-    result = {
-        "nodes": len(nodes),
-        "killed": killed.name,
-        "stopped": stopped.name,
-        "ok": is_exact and is_named,
-        **phases,
-    }
-    line = "{}: {count} of {raw_count} samples, quantiles within {error_max:.2%}, missing: {missing}"
-    lines = (line.format(name, **each) for name, each in phases.items())
-    print(json.dumps(result, indent=2) if options.json else "\n".join(lines))
-    return 0 if result["ok"] else 1
+    result = {"nodes": len(nodes), "killed": killed.name, "stopped": stopped.name, "whole": whole, "degraded": degraded}
+    misses = verdict(result)
+    return report(options.json, result | {"ok": not misses}, misses)
 
 
 def _compare(cluster: ProcessCluster, raw: Mapping[str, list[float]]) -> dict[str, Any]:

@@ -14,7 +14,7 @@ from typing import Any, ClassVar, Final
 from fdn.errors import Error
 from fdn.sync import Client
 from fdn.testing import NodeProcess, ProcessCluster, eventually
-from tools.soaks.durable_app import FROZEN
+from tools.soaks.streams_app import FROZEN
 
 __all__ = ("ENVIRONMENT", "StoreFaults", "StreamFaults")
 
@@ -248,7 +248,7 @@ class StoreFaults:
 class StreamFaults(StoreFaults):
     """The faults around the stream `orders`."""
 
-    STORE, APPS = "streams", "tools.soaks.durable_app"
+    STORE, APPS = "streams", "tools.soaks.streams_app"
 
     def _create(self, client: Client) -> None:
         client.streams.create("orders", ["orders.>"], copies=3, dedup_window="10m")

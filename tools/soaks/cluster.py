@@ -26,9 +26,10 @@ import psutil
 import fdn
 from fdn.errors import Error
 from fdn.values.durations import to_seconds
-from tools.soaks.large_cluster_nodes import Crowd
+from tools.runs import MEASURED, NONE, SOME, RunParser, Targets, report, say
+from tools.soaks.cluster_nodes import Crowd
 
-__all__ = ("run",)
+__all__ = ("run", "verdict")
 
 _POLL_S: Final = 0.25
 _PROCESS_BYTES: Final = 32e6  # not shared with other processes
@@ -55,9 +56,9 @@ class _Host:
         environment = {name: value for name, value in os.environ.items() if not name.startswith("FDN_")}
         environment.pop("PYTHONDONTWRITEBYTECODE", None)  # otherwise every process compiles fdn
         environment |= {"HOME": str(folder), "XDG_STATE_HOME": str(folder)}
-        command = [sys.executable, "-P", str(Path(__file__).with_name("large_cluster_nodes.py")), json.dumps(plan)]
-        with self.log.open("w") as log, self._report.open("w") as report:
-            streams = {"stdin": subprocess.DEVNULL, "stdout": report, "stderr": log}
+        command = [sys.executable, "-P", str(Path(__file__).with_name("cluster_nodes.py")), json.dumps(plan)]
+        with self.log.open("w") as log, self._report.open("w") as views:
+            streams = {"stdin": subprocess.DEVNULL, "stdout": views, "stderr": log}
             self.process = psutil.Popen(command, env=environment, cwd=folder, **streams)
 
     def report(self) -> dict[str, Any]:
@@ -72,8 +73,8 @@ class _Host:
             AssertionError: The process has ended.
         """
         assert self.process.poll() is None, f"n{self.numbers[0]} has ended: {self.log.read_text()[-1000:]}"
-        report = self.report()
-        return bool(report) and report["whole"] and set(report["seen"]) == {count}
+        view = self.report()
+        return bool(view) and view["whole"] and set(view["seen"]) == {count}
 
 
 def _settings(folder: Path, number: int, seed: str, options: argparse.Namespace) -> dict[str, Any]:
@@ -84,6 +85,18 @@ def _settings(folder: Path, number: int, seed: str, options: argparse.Namespace)
     if options.features and not number:
         settings["parts"] = {"dashboard": {"listen": "127.0.0.1:0"}}
     return settings
+
+
+verdict: Final = Targets(
+    {
+        "failure": NONE,
+        "formed_s": MEASURED,
+        "idle_cpu": MEASURED,
+        "false_deaths": NONE,
+        "killed": SOME,
+        "agreed_s": MEASURED,
+    }
+)
 
 
 def run(arguments: Sequence[str]) -> int:
@@ -103,8 +116,7 @@ def run(arguments: Sequence[str]) -> int:
         finally:
             _kill(hosts)
             signal.signal(signal.SIGTERM, former)
-    print(json.dumps(result, indent=2) if options.json else "\n".join(f"{k:<18}{v}" for k, v in result.items()))
-    return 1 if result["failure"] else 0
+    return report(options.json, result, verdict(result))
 
 
 def _measure(folder: Path, hosts: list[_Host], options: argparse.Namespace, result: dict[str, Any]) -> None:
@@ -219,36 +231,31 @@ def _idle_costs(hosts: Sequence[_Host], idle_s: float, count: int) -> dict[str, 
 
 
 def _say(text: str) -> None:
-    print(f"soak cluster: {text}", file=sys.stderr, flush=True)
+    say(f"soak cluster: {text}")
 
 
 def _parse(arguments: Sequence[str]) -> argparse.Namespace:
     def duration(text: str) -> float:
         return to_seconds("the duration", text, error=ValueError, required=True)
 
-    parser = argparse.ArgumentParser(prog="python3 -m tools soak cluster", description=__doc__)
-    parser.add_argument("--nodes", type=int, default=200, metavar="N", help="number of nodes (200)")
-    parser.add_argument("--per-process", type=int, default=1, metavar="N", help="nodes in each process (1)")
+    parser = RunParser("soak cluster", __doc__)
+    parser.option("--nodes", 200, "number of nodes")
+    parser.option("--per-process", 1, "nodes in each process", least=1)
     parser.add_argument("--kill", type=int, metavar="N", help="number of nodes to kill, in whole processes (a quarter)")
-    parser.add_argument("--topology", choices=("auto", "hyparview", "full-mesh"), default="auto", help="(auto)")
-    parser.add_argument("--preset", choices=("local", "lan", "wan"), default="lan", help="failure detector (lan)")
-    parser.add_argument("--features", action="store_true", help="try tasks, streams, configuration and the dashboard")
-    parser.add_argument("--settle", type=duration, default=10.0, help="pause before the idle measurement (10s)")
-    parser.add_argument("--idle", type=duration, default=10.0, help="length of the idle measurement (10s)")
-    parser.add_argument("--timeout", type=duration, default=100.0, help="limit for the formation (100s)")
-    parser.add_argument("--agree-timeout", type=duration, default=10.0, help="limit for agreeing on the deaths (10s)")
-    parser.add_argument("--join-timeout", type=duration, default=100.0, help="the nodes' join_timeout_s (100s)")
-    parser.add_argument("--json", action="store_true", help="print JSON")
-    parser.add_argument("--folder", type=Path, help="keep logs and data in this new folder")
+    parser.option("--topology", "auto", "of the cluster", choices=("auto", "hyparview", "full-mesh"))
+    parser.option("--preset", "lan", "of the failure detector", choices=("local", "lan", "wan"))
+    parser.option("--features", False, "try tasks, streams, configuration and the dashboard")
+    parser.option("--settle", "10s", "pause before the idle measurement", type=duration)
+    parser.option("--idle", "10s", "length of the idle measurement", type=duration)
+    parser.option("--timeout", "100s", "limit for the formation", type=duration)
+    parser.option("--agree-timeout", "10s", "limit for agreeing on the deaths", type=duration)
+    parser.option("--join-timeout", "100s", "the nodes' join_timeout_s", type=duration)
+    parser.new_folder()
     options = parser.parse_args(arguments)
-    if options.folder is not None and options.folder.exists():
-        parser.error(f"{options.folder} exists; name a new folder")
     if options.kill is None:
         options.kill = max(1, options.nodes // 4)
     if not 0 < options.kill < options.nodes:
         parser.error(f"cannot kill {options.kill} of {options.nodes} nodes: at least one must die, and one survive")
-    if options.per_process < 1:
-        parser.error(f"--per-process is {options.per_process}; expected at least 1")
     needed = options.nodes * (_PROCESS_BYTES / options.per_process + _NODE_BYTES * (options.per_process > 1))
     if needed > psutil.virtual_memory().available:
         parser.error(f"{options.nodes} nodes need {needed / 1e9:.1f} GB of free memory")

@@ -4,20 +4,18 @@ Each case runs in a new process, whose one node leads the stream and runs the co
 wait on disk before the first consumer starts.
 """
 
-import argparse
 import asyncio
 import concurrent.futures
-import json
 import resource
-import sys
 import tempfile
 import time
 from collections.abc import Sequence
 from typing import Final
 
 import fdn
+from tools.runs import SOME, RunParser, Targets, report, say
 
-__all__ = ("measure", "run")
+__all__ = ("measure", "run", "verdict")
 
 # Groups, consumers in each group, and waiting events.
 _CASES: Final = (
@@ -32,21 +30,22 @@ _UNDER_WAY: Final = 500
 _IDLE_S: Final = 10.0
 
 
+verdict: Final = Targets({"*.handled": SOME, "*.cpu_us_per_event": SOME, "*.peak_rss_mib": SOME})
+
+
 def run(arguments: Sequence[str]) -> int:
     """Measure every case, and print the figures."""
-    parser = argparse.ArgumentParser(prog="python3 -m tools soak consumers", description=__doc__)
-    parser.add_argument("--scale", type=float, default=1.0, help="factor for the events and the idle time (1)")
-    parser.add_argument("--json", action="store_true", help="print JSON instead of a table")
-    options, rows = parser.parse_args(arguments), []
+    parser = RunParser("soak consumers", __doc__)
+    parser.option("--scale", 1.0, "factor for the events and the idle time")
+    options = parser.parse_args(arguments)
+    rows = []
     with concurrent.futures.ProcessPoolExecutor(1, max_tasks_per_child=1) as pool:
         for groups, consumers, events in _CASES:
             waiting = max(1, round(events * options.scale))
-            print(f"soak: {groups} group(s) of {consumers} consumer(s), {waiting} waiting events", file=sys.stderr)
+            say(f"soak: {groups} group(s) of {consumers} consumer(s), {waiting} waiting events")
             rows.append(pool.submit(measure, groups, consumers, waiting, _IDLE_S * options.scale).result())
-            print(f"soak: {rows[-1]}", file=sys.stderr)
-    table = "\n".join("".join(f"{cell:>18}" for cell in line) for line in (rows[0], *map(dict.values, rows)))
-    print(json.dumps(rows, indent=2) if options.json else table)
-    return 0
+            say(f"soak: {rows[-1]}")
+    return report(options.json, rows, verdict(rows))
 
 
 def measure(groups: int, consumers: int, waiting: int, idle_s: float) -> dict[str, float]:

@@ -4,6 +4,8 @@ Each run of a task returns a token of its own. `lost` counts the acknowledged ta
 one of their runs. `two_results` counts the tasks for which the submitter and the final reading got different tokens.
 `resumed_s` is the time from a node's SIGKILL until an interrupted task begins again. `diverged` counts the partitions
 whose copies hold different rows, and the incidents that the nodes report.
+
+A run must acknowledge 1,000 tasks, and a kill must interrupt at least one task.
 """
 
 import collections
@@ -22,24 +24,24 @@ from fdn.services.partitions.store import FILE, PartitionStore
 from fdn.services.partitions.tenant import partition_of
 from fdn.sync import Client
 from fdn.testing import ProcessCluster
-from tools.soaks.durable import lines_of, soak
-from tools.soaks.durable_faults import ENVIRONMENT, StoreFaults
-from tools.soaks.task_soak_app import NAMES
+from tools.runs import NONE, SOME, Targets, at_least, at_most
+from tools.soaks.store_faults import ENVIRONMENT, StoreFaults
+from tools.soaks.streams import lines_of, soak
+from tools.soaks.tasks_app import NAMES
 
-__all__ = ("resumptions", "run", "tally")
+__all__ = ("resumptions", "run", "tally", "verdict")
 
 # A short log makes returning copies take snapshots, and a short wait makes the leaders move often.
 _ENVIRONMENT: Final = {**ENVIRONMENT, "FDN_PARTITIONS__LOG_BYTES": "20000", "FDN_PARTITIONS__BALANCE_AFTER_S": "3"}
 _STALL_S: Final = 60.0  # without progress; after that, the missing tasks are lost
 _QUIET_S: Final = 3.0  # for the followers to get the last batches
 _RUN_S_MAX: Final = 2.0  # an unfinished run that began earlier was not interrupted by this kill
-_RESUMED_S_MAX: Final = 2.0
 
 
 class _TaskFaults(StoreFaults):
     """The faults around the partitions. The storing nodes run tasks too, so a leader's death also interrupts runs."""
 
-    STORE, APPS = "partitions", "tools.soaks.task_soak_app"
+    STORE, APPS = "partitions", "tools.soaks.tasks_app"
 
     def _create(self, client: Client) -> None:
         client.submit(NAMES[0], 0, b"")
@@ -48,11 +50,23 @@ class _TaskFaults(StoreFaults):
         return sorted(ask(client, ListPartitions()), key=lambda it: it.number != partition_of(NAMES[0]))
 
 
+verdict: Final = Targets(
+    {
+        "acknowledged": at_least(1000),
+        "results_compared": SOME,
+        "faults": SOME,
+        "resumed": SOME,
+        "resumed_s_p50": at_most(2.0),
+        "lost": NONE,
+        "two_results": NONE,
+        "diverged": NONE,
+    }
+)
+
+
 def run(arguments: Sequence[str]) -> int:
     """Run the soak and print its figures. Returns 1 if a guarantee was broken."""
-    result = soak(arguments, "tasks", __doc__, _TaskFaults, _ENVIRONMENT, _judge)
-    is_slow = (result["resumed_s_p50"] or 0.0) > _RESUMED_S_MAX
-    return int(bool(result["lost"] or result["two_results"] or result["diverged"] or is_slow))
+    return soak(arguments, "tasks", __doc__, _TaskFaults, _ENVIRONMENT, _judge, verdict)
 
 
 def tally(
