@@ -1,4 +1,4 @@
-"""`test --coverage`: measures the lines that the tests run, in every process that they start, and reports by package."""
+"""`test --coverage`: measures the lines that the tests run, in every process they start, and reports by package."""
 
 import collections
 import json

@@ -1,3 +1,5 @@
+import pytest
+
 from fdn.bench.worker import BenchProcess
 
 
