@@ -71,6 +71,7 @@ from fdn.transports.wire.handshake import Identity
 if TYPE_CHECKING:
     from fdn.access import Access
     from fdn.kernel import KernelNode
+    from fdn.problems import Problem
 
 __all__ = ("Assembly", "TransportFactory")
 
@@ -473,8 +474,15 @@ class Assembly:
     def _host_parts(self, kept: NodeIdentity) -> None:
         from fdn.coordination.raft_group.lazy_consensus import LazyConsensus
         from fdn.kernel import Kernel
+        from fdn.workers.site import worker_site
 
         parts = self._parts
+        workers = worker_site(self._loop)
+        workers.settings = self.settings.workers
+
+        async def problems(plane: str) -> "list[Problem]":
+            return [*await parts.problems(plane), *(workers.problems(kept.name) if plane == "data" else ())]
+
         self._consensus = LazyConsensus(self._control, self.settings, kept, self._host.loop, parts.load)
         parts.attach(
             Kernel(
@@ -492,7 +500,7 @@ class Assembly:
                 loop_lag=self._loop_lag,
                 load=parts.load,
                 started=parts.get,
-                problems=parts.problems,
+                problems=problems,
                 access=self._access,
                 allows=None if self._access is None else self._access.permissions.allows,
                 control=self._control,

@@ -145,6 +145,7 @@ class SettingOverrides(TypedDict, total=False):
     federation: Any
     streams: Any
     parts: Any
+    workers: Any
 
 class NodeOptions(SettingOverrides, total=False):
     settings: Settings | None

@@ -7,6 +7,7 @@ import sys
 import click
 
 from fdn.errors import Error, RemoteError
+from fdn.values.text import indented
 
 __all__ = ("ExitCode", "report")
 
@@ -51,5 +52,5 @@ def report(error: Error | click.ClickException, as_json: bool) -> int:
         return status
     # Messages may quote what a peer has sent; no byte of it may drive the terminal.
     lines = [f"error: {message}"] + ([f"hint: {hint}"] if hint else []) + list(notes)
-    sys.stderr.write("".join(c if c.isprintable() or c in "\n\t" else "\ufffd" for c in "\n".join(lines)) + "\n")
+    sys.stderr.write("".join(f"{indented(line)}\n" for line in lines))
     return status

@@ -9,10 +9,10 @@ import logging
 import sys
 from typing import Any, Final, TextIO
 
-from fdn.cli.output import printable
 from fdn.runtime.diagnostics.log_limit import ROOMS, LogLimit
 from fdn.runtime.diagnostics.redaction import redacted
 from fdn.settings import LogSettings
+from fdn.values.text import indented
 
 __all__ = ("configure",)
 
@@ -61,13 +61,16 @@ class _LineFormatter(logging.Formatter):
         fields["timestamp"] = f"{datetime.datetime.fromtimestamp(record.created, datetime.UTC):%Y-%m-%dT%H:%M:%S.%fZ}"
         if record.stack_info:
             fields["stack_info"] = record.stack_info
-        exception = redacted(self.formatException(record.exc_info)) if record.exc_info and record.exc_info[0] else ""
+        exception = record.exc_text or ""  # a worker's record has only this text
+        if record.exc_info:
+            exception = self.formatException(record.exc_info) if record.exc_info[0] else ""
+        exception = redacted(exception)
         if self._is_json:
             return json.dumps(fields | {"exception": exception} if exception else fields, default=str)
-        return f"{self._console_line(fields)}\n{exception}" if exception else self._console_line(fields)
+        return self._console_line(fields) + indented(f"\n{exception}") if exception else self._console_line(fields)
 
     def _console_line(self, fields: dict[str, Any]) -> str:
-        at, level, event, logger = (_shown(str(fields.pop(key))) for key in ("timestamp", "level", "event", "logger"))
+        at, level, event, logger = (indented(str(fields.pop(key))) for key in ("timestamp", "level", "event", "logger"))
         words = [
             self._styled(at, "2"),
             f"[{self._styled(level.ljust(9), _LEVEL_STYLES.get(level, '1;32'))}]",
@@ -75,7 +78,7 @@ class _LineFormatter(logging.Formatter):
             f"[{self._styled(logger, '1;34')}]",
         ]
         for key, value in sorted(fields.items()):
-            text = _shown(value if isinstance(value, str) else repr(value))
+            text = indented(value if isinstance(value, str) else repr(value))
             if isinstance(value, str) and not _NEEDS_QUOTES.isdisjoint(text):
                 text = repr(text)
             words.append(f"{self._styled(key, '36')}={self._styled(text, '35')}")
@@ -83,10 +86,3 @@ class _LineFormatter(logging.Formatter):
 
     def _styled(self, text: str, style: str) -> str:
         return f"\x1b[{style}m{text}\x1b[0m" if self._is_colored else text
-
-
-def _shown(text: str) -> str:
-    """Escape text that a peer may have chosen, so that it cannot control the terminal or forge a line."""
-    if text.isprintable():
-        return text
-    return "\n    ".join(printable(line.replace("\t", "    ")) for line in text.split("\n"))

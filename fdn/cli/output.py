@@ -8,6 +8,7 @@ import enum
 import io
 import json
 import math
+import re
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, TextIO
@@ -15,6 +16,7 @@ from typing import Any, Final, TextIO
 import click
 
 from fdn._dataclass import dataclass
+from fdn.values.text import indented
 
 __all__ = ("Column", "Output", "Printer", "escape_unencodable", "jsonable", "note", "printable")
 
@@ -47,6 +49,8 @@ class Column:
 
 _WIDTH_MAX: Final = 100  # a longer cell is printed whole, and widens only its own row
 _ESCAPE: Final = "fdn.escape"
+# JSON allows these raw, but they control a terminal, break a line or reverse its direction.
+_CONTROLS: Final = re.compile(r"[\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]")
 
 # Words for a state have the same colour in every table.
 _COLOURS: Final = {
@@ -83,7 +87,7 @@ class Printer:
         """
         stream = self._stream or sys.stdout
         if self.is_json:
-            text = _json(data, self._output)
+            text = _CONTROLS.sub(lambda found: json.dumps(found[0])[1:-1], _json(data, self._output))
             is_utf8 = codecs.lookup(getattr(stream, "encoding", None) or "utf-8").name == "utf-8"
             stream.write(text if is_utf8 else text.encode("ascii", _ESCAPE).decode())
         else:
@@ -99,7 +103,7 @@ class Printer:
 
 def note(text: str) -> None:
     """Tell the person, on standard error, what is no part of the result."""
-    sys.stderr.write(text + "\n")
+    sys.stderr.write(indented(text) + "\n")
     sys.stderr.flush()
 
 

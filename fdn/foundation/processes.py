@@ -107,6 +107,7 @@ def in_worker_processes(function: Callable[..., Any], calls: Iterable[tuple[Any,
     async def run() -> None:
         pool = WorkerPool(function, processes=processes)
         try:
+            await pool.warm()  # it raises where `run` would wait
             await asyncio.gather(*(work(pool) for _ in range(processes)))
         finally:
             await pool.close()

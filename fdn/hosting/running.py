@@ -31,6 +31,7 @@ from fdn.hosting.stop_signals import StopSignals, ignore_sigterm_at_exit
 from fdn.node import Node
 from fdn.runtime.diagnostics.log_limit import LogLimit
 from fdn.runtime.loops.fork import ForkGuard
+from fdn.values.text import indented
 
 if TYPE_CHECKING:
     from fdn.app import App
@@ -81,9 +82,8 @@ def run(*apps: "App", **settings: Any) -> None:
     settle_process()
     handler = logging.StreamHandler()
     handler.addFilter(LogLimit())
-    logging.basicConfig(
-        level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s", handlers=[handler]
-    )
+    handler.setFormatter(_TextFormatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
+    logging.basicConfig(level=logging.INFO, handlers=[handler])
     try:
         status = run_node(Node(*apps, **settings))
     except Error as error:
@@ -92,6 +92,11 @@ def run(*apps: "App", **settings: Any) -> None:
         status = error.code
     if status:
         raise SystemExit(status)
+
+
+class _TextFormatter(logging.Formatter):
+    def format(self, record: logging.LogRecord) -> str:
+        return indented(super().format(record))
 
 
 def _check_place() -> None:

@@ -26,6 +26,7 @@ from fdn.settings.messages import (
     SharedSettings,
 )
 from fdn.settings.node import TABLES, FactSettings, LogSettings, Settings, setting_fields, value_of
+from fdn.settings.workers import WorkerSettings
 
 __all__ = (
     "TABLES",
@@ -46,6 +47,7 @@ __all__ = (
     "ReplicaSettings",
     "Settings",
     "SharedSettings",
+    "WorkerSettings",
     "check_value",
     "setting_fields",
     "value_of",

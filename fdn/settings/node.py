@@ -30,6 +30,7 @@ from fdn.settings.messages import (
 )
 from fdn.settings.policy import Policy
 from fdn.settings.streams import StreamSettings, checked_streams
+from fdn.settings.workers import WorkerSettings
 from fdn.transports.channel import Channel
 from fdn.values.addresses import Bind, parse_advertise, parse_bind, parse_join, parse_listen
 from fdn.values.sources import parse_source
@@ -194,6 +195,8 @@ class Settings:
 
     # The sections that entries of `fdn.parts` add, by part name. `section` reads one, with its defaults.
     parts: Mapping[str, Any] = dataclasses.field(default_factory=dict)
+
+    workers: WorkerSettings = dataclasses.field(default_factory=WorkerSettings)
 
     def __post_init__(self) -> None:
         if isinstance(self.join, str):

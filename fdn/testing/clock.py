@@ -26,6 +26,7 @@ __all__ = ("STARTS_AT", "VirtualLoop", "until", "virtual")
 _BUSY_S_MAX: Final = 20.0
 _THREAD_S_MAX: Final = 120.0  # for a thread that the loop waits for
 _JOB_S_MAX: Final = 1.0  # for which the loop blocks on a job of the library
+_RESOLUTION_S: Final = time.get_clock_info("monotonic").resolution
 _SAMPLES: Final = 3
 _SAMPLE_S: Final = 60.0
 STARTS_AT: Final = 1000.0
@@ -89,6 +90,14 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         """Virtual seconds."""
         return self._jumping.now
+
+    def call_at(
+        self, when: float, callback: Callable[[*_Ts], object], *args: *_Ts, context: contextvars.Context | None = None
+    ) -> asyncio.TimerHandle:
+        """Schedule a callback. asyncio fires a timer up to a nanosecond early, so such a time arrives at once."""
+        if 0 < when - self._jumping.now <= _RESOLUTION_S:
+            self._jumping.now = when  # a callback that waits for this time would otherwise arm its timer for ever
+        return super().call_at(when, callback, *args, context=context)
 
     def stand_still(self, seconds: float) -> None:
         """Let time pass in which nothing runs: what the loop sees of a process that was stopped, or not scheduled."""

@@ -7,7 +7,7 @@ import codecs
 import re
 from typing import Final
 
-__all__ = ("check_encoding", "decode", "full_address", "split_list", "trim", "unprintable", "unquote")
+__all__ = ("check_encoding", "decode", "full_address", "indented", "split_list", "trim", "unprintable", "unquote")
 
 # UTF-32 comes first: its little-endian mark begins with that of UTF-16.
 _MARKS: Final = {
@@ -76,6 +76,14 @@ def full_address(text: str) -> str:
         host, percent, zone = rest.rstrip("/").partition("%")  # the name of an interface keeps its case
         rest = host.lower() + percent + zone
     return f"{scheme.lower()}://{rest}"
+
+
+def indented(text: str) -> str:
+    """Return text that can neither control a terminal nor forge a line: each line after the first is indented."""
+    if text.isprintable():
+        return text
+    lines = text.replace("\r\n", "\n").replace("\t", "    ").split("\n")
+    return "\n    ".join("".join(it if it.isprintable() else "\ufffd" for it in line) for line in lines)
 
 
 def unprintable(text: str) -> str:

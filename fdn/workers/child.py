@@ -1,7 +1,7 @@
 """A worker process: it runs one call at a time, and forwards logs, metrics and the node's verbs to its node.
 
 The node sends the pool's function first, and then a `WorkerCall` for each piece of work. The worker answers each
-message with `("result", value)` or `("error", exception)`. Meanwhile it may send `log`, `tell` and `ask`.
+message with `("result", value)` or `("error", exception)`. Meanwhile it may send `log`, `tell`, `ask` and `code`.
 """
 
 import asyncio
@@ -14,15 +14,16 @@ import os
 import sys
 import threading
 import time
-import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from fdn.errors import BadRequest, ConfigError, Error, RemoteError
-from fdn.failures import drop_own_frames
+from fdn.errors import BadRequest, ConfigError, Error
+from fdn.failures import drop_own_frames, traceback_text
+from fdn.runtime.diagnostics.loaded_code import ModuleSource
 from fdn.scopes.context import Scope, clock_var, scope_var
 from fdn.transports.offload import offload
-from fdn.workers.pickling import dumps, loads
+from fdn.workers.pickling import PortableError, dumps, loads
+from fdn.workers.pinned_code import PINNED
 from fdn.workers.pipe import WorkerPipe
 
 __all__ = ("CallbackProxy", "MetricProxy", "NodeProxy", "WorkerCall", "flush_output", "work")
@@ -80,6 +81,10 @@ class _NodeLink(logging.Handler):
         if told and os.getpid() == self.pid:
             self._told_at = time.monotonic()
             self.pipe.send(dumps(("tell", told)))
+
+    def report_import(self, source: ModuleSource) -> None:
+        if os.getpid() == self.pid:
+            self.pipe.send(dumps(("code", source)))
 
     def ask(self, key: int, method: str, /, *arguments: Any, **keywords: Any) -> Any:
         """Call a method of an object in the node's process, and return its result."""
@@ -204,12 +209,14 @@ def work(pipe: WorkerPipe) -> None:
     """Answer the node's messages until it closes the socket."""
     global _link
     _link, runner = _NodeLink(pipe), _CallRunner()
+    PINNED.report = _link.report_import
     step: Callable[[Sequence[bytes | memoryview]], Any] = runner.load
     while (message := pipe.receive()) is not None:
         _link.is_working = True
         answer = contextvars.Context().run(_answer, step, message.buffers)
         if os.getpid() != _link.pid:  # the function has forked, and its child has returned
-            return
+            flush_output()
+            os._exit(0)
         with _link.asking:
             _link.is_working = False
         _link.flush()
@@ -220,7 +227,7 @@ def work(pipe: WorkerPipe) -> None:
 
 
 def flush_output() -> None:
-    """Write what `print` has buffered, because a worker ends without Python's clean-up."""
+    """Write what `print` has buffered of an unfinished line."""
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(OSError, ValueError, AttributeError):
             stream.flush()
@@ -235,20 +242,13 @@ def _answer(step: Callable[..., Any], buffers: Sequence[bytes | memoryview]) -> 
         return dumps(("result", result))
     except Exception as error:
         hint = "return plain data, such as numbers, bytes, lists, dataclasses or arrays"
-        return dumps(("error", BadRequest(f"the result cannot leave its worker process: {error}", hint=hint)))
+        refusal = BadRequest(f"the result cannot leave its worker process: {error}", hint=hint, bad_result=True)
+        return dumps(("error", refusal))
 
 
 def _error_answer(error: BaseException) -> list[bytes | memoryview]:
     drop_own_frames(error)
-    text = "".join(traceback.format_exception(error)).rstrip()
+    text = traceback_text(error).rstrip()
     if not isinstance(error, Exception) or isinstance(error, StopIteration):  # either would break the node's task
         error = RuntimeError(f"the function raised {error!r}")
-    try:
-        notes = getattr(error, "__notes__", [])
-        vars(error)["__notes__"] = [*notes, f"In worker process {os.getpid()}:\n{text}"]
-        answer = dumps(("error", error))
-        vars(error)["__notes__"] = notes  # the function may raise the same object again
-    except Exception:
-        name = type(error).__qualname__
-        return dumps(("error", RemoteError(str(error), remote_type=name, remote_traceback=text)))
-    return answer
+    return dumps(("error", PortableError(error, f"In worker process {os.getpid()}:\n{text}")))

@@ -1,9 +1,11 @@
 """`node.executor()`: a `concurrent.futures.Executor` over the cluster's workers, or over this machine's."""
 
 import asyncio
+import collections
 import concurrent.futures
 import contextlib
 import functools
+import logging
 import threading
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
@@ -17,6 +19,7 @@ if TYPE_CHECKING:
 
 __all__ = ("NodeExecutor",)
 
+_log = logging.getLogger("fdn.workers")
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
 Job = tuple[Callable[..., Any], Sequence[Any], Mapping[str, Any]]
@@ -24,14 +27,17 @@ Work = Callable[[Callable[[], bool]], Awaitable[Any]]  # takes the function that
 
 
 class _ExecutorFuture(concurrent.futures.Future[_T]):
-    def __init__(self, check_thread: Callable[[], None]) -> None:
+    def __init__(self, executor: "NodeExecutor") -> None:
         super().__init__()
-        self._check_thread = check_thread
+        self._executor = executor
 
     def result(self, timeout: float | None = None) -> _T:
         if not self.done():
-            self._check_thread()
+            self._executor._check_thread()
         return super().result(timeout)
+
+    def add_done_callback(self, fn: Callable[[concurrent.futures.Future[_T]], object]) -> None:
+        super().add_done_callback(functools.partial(self._executor._call_back, fn))
 
 
 class NodeExecutor(concurrent.futures.Executor):
@@ -45,6 +51,10 @@ class NodeExecutor(concurrent.futures.Executor):
         self._tasks: dict[concurrent.futures.Future[Any], asyncio.Task[None] | None] = {}
         self._lock = threading.Lock()
         self._is_shut = False
+        # One thread runs the callbacks in order, as in a `ProcessPoolExecutor`. It ends when none is left.
+        self._callbacks: collections.deque[Callable[[], object]] = collections.deque()
+        self._callback_thread: threading.Thread | None = None
+        self._settled = threading.Condition(self._lock)
 
     @property
     def _max_workers(self) -> int:
@@ -82,6 +92,9 @@ class NodeExecutor(concurrent.futures.Executor):
         if wait and unfinished:
             self._check_thread()
             concurrent.futures.wait(unfinished)
+        if wait and threading.get_ident() != self._thread and threading.current_thread() is not self._callback_thread:
+            with self._settled:
+                self._settled.wait_for(self._has_called_back)
 
     def abort(self) -> None:
         """Cancel all calls, and kill the workers that run them."""
@@ -92,6 +105,33 @@ class NodeExecutor(concurrent.futures.Executor):
                 with contextlib.suppress(RuntimeError):  # the loop is closed
                     self._loop.call_soon_threadsafe(task.cancel)
 
+    def _has_called_back(self) -> bool:
+        return self._callback_thread is None and all(future.cancelled() for future in self._tasks)
+
+    def _call_back(self, callback: Callable[[Any], object], future: concurrent.futures.Future[Any]) -> None:
+        """Run a future's callback here, unless this is the node's loop."""
+        if threading.get_ident() != self._thread:
+            callback(future)
+            return
+        with self._lock:
+            self._callbacks.append(functools.partial(callback, future))
+            if self._callback_thread is None:
+                self._callback_thread = threading.Thread(target=self._run_callbacks, name="fdn-callbacks", daemon=False)
+                self._callback_thread.start()
+
+    def _run_callbacks(self) -> None:
+        while True:
+            with self._settled:
+                if not self._callbacks:
+                    self._callback_thread = None
+                    self._settled.notify_all()
+                    return
+                callback = self._callbacks.popleft()
+            try:
+                callback()
+            except BaseException:
+                _log.exception("a done callback of an executor's future failed")
+
     def _check_thread(self) -> None:
         if threading.get_ident() == self._thread:
             raise Error(
@@ -100,7 +140,7 @@ class NodeExecutor(concurrent.futures.Executor):
             )
 
     def _schedule(self, work: Work) -> concurrent.futures.Future[Any]:
-        future = _ExecutorFuture[Any](self._check_thread)
+        future = _ExecutorFuture[Any](self)
         with self._lock:
             if self._is_shut or self._node._state != "running":
                 raise RuntimeError("cannot schedule new futures after shutdown")
@@ -112,12 +152,13 @@ class NodeExecutor(concurrent.futures.Executor):
         begin = functools.cache(future.set_running_or_notify_cancel)
 
         def settle(task: "asyncio.Task[Any]") -> None:
-            with self._lock:
-                del self._tasks[future]
             stopped = Cancelled("the call was stopped with its executor or node", hint="keep the node running")
             error = stopped if task.cancelled() else task.exception()
             if begin():
                 future.set_result(task.result()) if error is None else future.set_exception(error)
+            with self._settled:
+                del self._tasks[future]
+                self._settled.notify_all()
 
         task = asyncio.ensure_future(work(begin))
         with self._lock:

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import itertools
+import logging
 import os
 import signal
 import socket
@@ -12,13 +13,16 @@ from collections.abc import Callable, Collection
 from typing import Final
 
 from fdn.errors import Cancelled
+from fdn.runtime.diagnostics.loaded_code import LOADED, ModuleSource
 from fdn.runtime.loops.fork import ForkGuard
 from fdn.workers.pickling import dumps, loads
 from fdn.workers.pipe import WorkerPipe
-from fdn.workers.server import ForkOrder
+from fdn.workers.server import ForkOrder, ServerRestart, UnsafeImport
+from fdn.workers.site import worker_site
 
 __all__ = ("ForkServer",)
 
+_log = logging.getLogger("fdn.workers")
 # Each worker takes one core. A variable that the user has set wins.
 _ONE_THREAD: Final = dict.fromkeys(
     (
@@ -28,8 +32,8 @@ _ONE_THREAD: Final = dict.fromkeys(
     "1",
 )
 _PROGRAM: Final = (
-    "import gc, sys; gc.disable(); sys.path[:] = sys.argv[3:]; from fdn.workers.server import serve; "
-    "serve(int(sys.argv[1]), int(sys.argv[2]))"
+    "import gc, sys; gc.disable(); sys.path[:] = sys.argv[4:]; from fdn.workers.server import serve; "
+    "serve(*sys.argv[1:4])"
 )
 
 _servers: dict[asyncio.AbstractEventLoop, "ForkServer"] = {}
@@ -46,6 +50,13 @@ class ForkServer:
         self._reports: dict[int, Callable[[int, int | None], None]] = {}
         self._ordering = asyncio.Lock()
         self._forked: asyncio.Future[None] | None = None
+        self._order: tuple[ForkOrder, socket.socket] | None = None  # until the server has answered it
+        self._unsafe: dict[str, UnsafeImport] = {}
+        self._code: dict[str, ModuleSource] = {}  # replaced at each change, so that identity tells its version
+        self._sent_code: object = None
+        self._imports_seen: object = None
+        self._changed_libraries: set[str] = set()
+        LOADED.watch()
         self._guard = ForkGuard("this pool")
         self._guard.on_fork = self._disown
 
@@ -64,6 +75,19 @@ class ForkServer:
             _servers.pop(self._loop, None)
             self._stop()
 
+    def code(self) -> dict[str, ModuleSource]:
+        """Return the application's modules as the node runs them. The result is the same object until one changes."""
+        if self._imports_seen != (imports := (LOADED.imports, len(sys.modules))):
+            self._imports_seen = imports
+            if (code := self._code | LOADED.importable()) != self._code:
+                self._code = code
+        return self._code
+
+    def keep(self, source: ModuleSource) -> None:
+        """Give all workers the version of a module that one worker has imported, unless the node has its own."""
+        if source.name not in self._code:
+            self._code = self._code | {source.name: source}
+
     async def fork(self, modules: Collection[str], report: Callable[[int, int | None], None]) -> WorkerPipe:
         """Order a worker that has `modules` imported, and return the connection to it.
 
@@ -79,25 +103,62 @@ class ForkServer:
                 raise Cancelled("the worker processes have stopped", hint="their node is stopping")
             if self._running is not None and self._running[0].poll() is not None:
                 self._stop()
-            _, pipe = self._running = self._running or self._start()
-            names = {it: getattr(sys.modules.get(it), "__file__", None) for it in modules if it != "__main__"}
-            order = ForkOrder(next(self._numbers), names, sys.path, sys.argv, os.getcwd(), dict(os.environ))
+            self._running = self._running or self._start()
+            order = self._make_order(modules)
             ours, theirs = socket.socketpair()
-            with theirs, contextlib.suppress(ConnectionError):  # `_read` reports the server's death
-                pipe.send(dumps(order), theirs.fileno())
-            self._reports[order.number], self._forked = report, self._loop.create_future()
+            self._order = order, theirs
+            self._reports[order.number] = report
+            self._forked = self._loop.create_future()
+            self._send_order()
             return WorkerPipe(ours)
+
+    def _make_order(self, modules: Collection[str]) -> ForkOrder:
+        for name in LOADED.changed_libraries() - self._changed_libraries - self.code().keys():
+            self._changed_libraries.add(name)
+            _log.warning("the installed package %s has changed since the node started; restart the node", name)
+        try:
+            directory = os.getcwd()
+        except OSError:
+            directory = ""
+        settings = worker_site(self._loop).settings
+        return ForkOrder(
+            number=next(self._numbers),
+            modules={it: getattr(sys.modules.get(it), "__file__", None) for it in modules if it and it != "__main__"},
+            path=LOADED.search_path(),
+            argv=sys.argv,
+            directory=directory,
+            environment=dict(os.environ),
+            started_at=LOADED.watched_since,
+            imports=settings.imports,
+            exit_timeout_s=settings.exit_timeout_s,
+        )
+
+    def _send_order(self) -> None:
+        assert self._running is not None
+        assert self._order is not None
+        pipe = self._running[1]
+        order, theirs = self._order
+        try:
+            if self._sent_code is not (code := self.code()):
+                pipe.send(dumps((code, self._unsafe)))
+                self._sent_code = code
+            pipe.send(dumps(order), theirs.fileno())
+        except OSError:
+            self._loop.call_soon(self._stop)
 
     def _start(self) -> tuple["subprocess.Popen[bytes]", WorkerPipe]:
         ours, theirs = socket.socketpair()
-        with theirs:
+        with theirs, contextlib.ExitStack() as on_failure:
+            on_failure.enter_context(ours)
             process = subprocess.Popen(
-                [sys.executable, "-c", _PROGRAM, str(theirs.fileno()), str(os.getpid()), *map(str, sys.path)],
+                [sys.executable, "-c", _PROGRAM, str(theirs.fileno()), str(os.getpid()), "", *LOADED.search_path()],
                 stdin=subprocess.DEVNULL,
                 pass_fds=[theirs.fileno()],
                 env=_ONE_THREAD | dict(os.environ),
                 start_new_session=True,  # Ctrl-C reaches only the node, which lets running work finish
             )
+            on_failure.pop_all()
+        self._sent_code = None
         self._loop.add_reader(ours, self._read)
         return process, WorkerPipe(ours)
 
@@ -105,14 +166,27 @@ class ForkServer:
         assert self._running is not None
         pipe = self._running[1]
         while (message := pipe.receive(wait=False)) is not None:
-            number, pid, code = loads(message.buffers)
-            if code is None:
+            if isinstance(report := loads(message.buffers), ServerRestart):
+                self._on_restart(report)
+                continue
+            number, pid, code = report
+            if code is None or not pid:
                 self._end_order()
             (self._reports[number] if code is None else self._reports.pop(number))(pid, code)
         if pipe.is_ended:
             self._stop()
 
+    def _on_restart(self, restart: ServerRestart) -> None:
+        for name, found in restart.unsafe.items():
+            _log.info("each worker process imports %s itself, because its import leaves %s", name, found.leftover)
+        self._unsafe |= restart.unsafe
+        self._sent_code = None
+        self._send_order()
+
     def _end_order(self) -> None:
+        if self._order is not None:
+            self._order[1].close()
+            self._order = None
         if self._forked is not None and not self._forked.done():
             self._forked.set_result(None)
 

@@ -42,7 +42,7 @@ class JoblibBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mis
         except Exception as error:
             future = concurrent.futures.Future()
             future.set_exception(error)
-        if callback is not None:  # it reads the user's iterator, which must not run on the node's loop
+        if callback is not None:  # it reads the user's iterator, which may block or submit
             future.add_done_callback(lambda done: EXECUTOR.submit(callback, done))
         return future
 

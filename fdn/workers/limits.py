@@ -1,7 +1,9 @@
 """The size and the limits of a pool, checked. This module is light, so that a decorator can use it."""
 
+import math
 import os
 import re
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from fdn.errors import ConfigError
@@ -28,14 +30,11 @@ class PoolLimits(NamedTuple):
 
 
 def cores() -> int:
-    """Return the number of cores that this process may use, within its affinity and its cgroup's quota."""
+    """Return the number of cores that this process may use, within its affinity and the quotas of its cgroups."""
+    from fdn.metrics.control_group import container_values
+
     count = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    try:
-        with open("/sys/fs/cgroup/cpu.max", encoding="ascii") as file:
-            quota, period = map(int, file.read().split())
-    except (OSError, ValueError):
-        return count
-    return min(count, -(-quota // period))
+    return min(count, math.ceil(container_values(Path("/")).get("container_cpu_limit_cores", count)))
 
 
 def pool_limits(

@@ -4,6 +4,7 @@ A worker never imports `__main__`, so a script needs no guard. cloudpickle sends
 value, like lambdas and closures. A class that was sent by value returns as a token, so results have the node's class.
 """
 
+import contextlib
 import dataclasses
 import functools
 import inspect
@@ -11,6 +12,7 @@ import io
 import marshal
 import os
 import pickle
+import re
 import types
 import typing
 import weakref
@@ -20,20 +22,23 @@ from typing import Any, Final
 import cloudpickle
 import msgspec
 
+from fdn.failures import message_of
 from fdn.workers.pipe import INLINE_BYTES_MAX
 
-__all__ = ("dumps", "loads")
+__all__ = ("PortableError", "adopt_script", "dumps", "loads")
 
 _STRUCT_OPTIONS: Final = (
     *("frozen", "eq", "order", "array_like", "gc", "repr_omit_defaults", "omit_defaults", "forbid_unknown_fields"),
     *("weakref", "dict", "cache_hash", "tag", "tag_field"),
 )
 _GENERATED: Final = ("__struct_", "__msgspec_", "__slots__", "__match_args__", "__dict__", "__weak", "__orig", "_abc_")
+_ADDRESS: Final = r" at 0x[0-9a-f]+"  # differs between a value and its copy
 _CACHED: Final[Any] = type(functools.cache(print))
 
 _classes: "weakref.WeakValueDictionary[bytes, type]" = weakref.WeakValueDictionary()  # sent or received by value
 _sent: "weakref.WeakKeyDictionary[type, bytes]" = weakref.WeakKeyDictionary()
 _received: dict[type, bytes] = {}
+_script: types.ModuleType | None = None  # in a worker, the module that stands in for the node's script
 
 
 def dumps(
@@ -65,6 +70,38 @@ def loads(buffers: Sequence[bytes | memoryview]) -> Any:
     return pickle.loads(buffers[0], buffers=buffers[1:])  # noqa: S301  (from the own parent or child)
 
 
+def adopt_script(main: types.ModuleType) -> None:
+    """Put the script's functions and classes into `main` as they arrive, where `multiprocessing` looks them up."""
+    global _script
+    _script = main
+
+
+class PortableError:
+    """Pickles as a copy of an exception with one more note. Neither side fails, whatever the exception holds.
+
+    The copy has the exception's class and text. An attribute that cannot travel becomes a text. If the receiver
+    cannot rebuild the class, the copy has a class of the same name, below the nearest base class that it can rebuild.
+    """
+
+    def __init__(self, error: BaseException, note: str = "") -> None:
+        self._error = error
+        self._note = note
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        error = self._error
+        kind = type(error)
+        arguments, attributes = _error_state(error)
+        if isinstance(error, BaseExceptionGroup):
+            parts = [_part(error.message), _part([PortableError(it) for it in error.exceptions])]
+        else:
+            parts = [_part(it) for it in arguments]
+        named = {name: _part(it) for name, it in attributes.items()}
+        bases = [_try_dumps(it) for it in kind.__mro__ if issubclass(it, BaseException)]
+        whole = None if _has_native_reduce(kind) else _try_dumps(error)
+        names = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
+        return _load_error, (whole, bases, parts, named, names, message_of(error), self._note)
+
+
 class _WorkerPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has no types
     replace: Callable[[Any], Any] | None
     modules: set[str]
@@ -79,7 +116,7 @@ class _WorkerPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle 
             if (reduced := super().reducer_override(value)) is not NotImplemented:
                 attributes, slots = reduced[2]  # a declaration that a decorator has attached stays with the node
                 kept = {name: it for name, it in attributes.items() if not name.startswith("__fdn_")}
-                reduced = (*reduced[:2], (kept, slots), *reduced[3:])
+                reduced = (*reduced[:2], (reduced[5], (kept, slots)), None, None, _complete)
             return reduced
         elif isinstance(value, types.CodeType):  # cloudpickle drops the file's name, which tracebacks need
             return marshal.loads, (marshal.dumps(value),)
@@ -87,8 +124,8 @@ class _WorkerPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle 
             return getattr, (dataclasses, "MISSING")
         elif isinstance(value, _CACHED) and (value.__module__ == "__main__" or "<" in value.__qualname__):
             return _make_cached, (value.__wrapped__, value.cache_parameters())
-        elif isinstance(value, BaseException) and type(value).__reduce__ is BaseException.__reduce__:
-            return _make_error, (type(value), value.args, vars(value))
+        elif isinstance(value, BaseException) and _has_native_reduce(type(value)):
+            return _make_error, (type(value), *_error_state(value))
         elif self.replace is not None and (replaced := self.replace(value)) is not None:
             return replaced
         return super().reducer_override(value)
@@ -100,9 +137,18 @@ class _WorkerPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle 
         if reduced is NotImplemented or len(reduced) < 6:
             return reduced
         make, arguments, state, _, _, set_state = _reduce_struct(kind) if issubclass(kind, msgspec.Struct) else reduced
+        if isinstance(state, tuple):  # msgspec keeps a cache on each class that it has decoded
+            state = {name: it for name, it in state[0].items() if not name.startswith("__msgspec_")}, *state[1:]
         token = _sent.setdefault(kind, os.urandom(16))
         _classes[token] = kind
-        return _make_class, (token, make, arguments), state, None, None, set_state
+        return _make_class, (token, make, arguments), (set_state, state), None, None, _complete
+
+
+def _complete(made: Any, setter_and_state: tuple[Callable[[Any, Any], None], Any]) -> None:
+    set_state, state = setter_and_state
+    set_state(made, state)
+    if _script is not None and made.__module__ == "__main__" and made.__qualname__.isidentifier():
+        setattr(_script, made.__qualname__, made)
 
 
 def _known_class(token: bytes) -> type:
@@ -120,16 +166,105 @@ def _make_cached(function: Callable[..., Any], parameters: dict[str, Any]) -> An
     return functools.lru_cache(**parameters)(function)
 
 
-def _make_error(kind: type[BaseException], arguments: tuple[Any, ...], attributes: dict[str, Any]) -> BaseException:
+def _has_native_reduce(kind: type[BaseException]) -> bool:
+    """Return whether an exception class pickles as the built-in ones do: by calling its constructor with `args`."""
+    owners = (base for base in kind.__mro__ if {"__reduce__", "__reduce_ex__"} & vars(base).keys())
+    return next(owners).__module__ == "builtins"
+
+
+def _error_state(error: BaseException) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Return the arguments of an exception's built-in constructor, and its attributes, also those in slots."""
+    kind = type(error)
+    native = next(base for base in kind.__mro__ if base.__module__ == "builtins" and "__reduce__" in vars(base))
+    _, arguments, *state = vars(native)["__reduce__"](error)
+    attributes = dict(state[0] or {}) if state else {}
+    attributes.pop("args", None)  # `AttributeError` repeats them since Python 3.12
+    for name in ("errno", "strerror", "filename") if isinstance(error, OSError) else ():
+        if (value := vars(OSError)[name].__get__(error)) is not None:
+            attributes[name] = value
+    for base in kind.__mro__:
+        for name, slot in vars(base).items() if "__slots__" in vars(base) else ():
+            if isinstance(slot, types.MemberDescriptorType):
+                with contextlib.suppress(AttributeError):
+                    attributes[name] = slot.__get__(error)
+    return arguments, attributes
+
+
+def _make_error(kind: type[BaseException], arguments: Sequence[Any], attributes: dict[str, Any]) -> BaseException:
     """Rebuild an exception. A constructor written in Python does not run: its parameters often differ from `args`."""
-    error = kind.__new__(kind, *arguments)
     native = next(base for base in kind.__mro__ if isinstance(vars(base).get("__init__"), types.WrapperDescriptorType))
+    allocator: Any = kind
+    while not isinstance(vars(allocator).get("__new__"), types.BuiltinFunctionType):
+        allocator = allocator.__base__
+    error: BaseException = allocator.__new__(kind, *arguments)
     try:
         vars(native)["__init__"](error, *arguments)
     except TypeError:
-        error.args = arguments
-    vars(error).update(attributes)
+        object.__setattr__(error, "args", tuple(arguments))
+    for name, value in attributes.items():
+        if isinstance(slot := getattr(kind, name, None), types.MemberDescriptorType):
+            slot.__set__(error, value)
+        else:
+            vars(error)[name] = value
     return error
+
+
+def _try_dumps(value: Any) -> list[bytes]:
+    """Return the pickle of `value`, or an empty list, which `loads` refuses."""
+    try:
+        return [bytes(it) for it in dumps(value)]
+    except Exception:
+        return []
+
+
+def _part(value: Any) -> tuple[list[bytes], str]:
+    """Return the pickle of a value, and the text that replaces the value if it does not arrive."""
+    if not (buffers := _try_dumps(value)) and type(value) is dict:  # such as the facts of an `fdn.Error`
+        buffers = _try_dumps({key: it if _try_dumps(it) else _placeholder(it) for key, it in value.items()})
+    return buffers, _placeholder(value)
+
+
+def _placeholder(value: Any) -> str:
+    return f"<{type(value).__qualname__} in another process>"
+
+
+def _load_part(buffers: list[bytes], shown: str) -> Any:
+    try:
+        return loads(buffers)
+    except Exception:
+        return shown
+
+
+def _load_error(
+    whole: list[bytes] | None,
+    bases: list[list[bytes]],
+    parts: list[tuple[list[bytes], str]],
+    named: dict[str, tuple[list[bytes], str]],
+    names: dict[str, str],
+    text: str,
+    note: str,
+) -> BaseException:
+    def rebuilt(base: list[bytes], *, is_stand_in: bool) -> BaseException:
+        kind = loads(base)
+        if is_stand_in:
+            kind = type(names["__qualname__"].rpartition(".")[2], (kind,), {**names, "__str__": lambda _: text})
+        return _make_error(kind, [_load_part(*it) for it in parts], {key: _load_part(*it) for key, it in named.items()})
+
+    attempts = [functools.partial(loads, whole or []), functools.partial(rebuilt, bases[0], is_stand_in=False)]
+    attempts += [functools.partial(rebuilt, base, is_stand_in=True) for base in bases]
+    for attempt in attempts:
+        with contextlib.suppress(Exception):
+            error: BaseException = attempt()
+            if type(error).__qualname__ == names["__qualname__"] and _same_text(message_of(error), text):
+                break
+    if note:
+        notes = vars(error).get("__notes__")
+        vars(error)["__notes__"] = [*notes, note] if isinstance(notes, list) else [note]
+    return error
+
+
+def _same_text(one: str, other: str) -> bool:
+    return re.sub(_ADDRESS, "", one) == re.sub(_ADDRESS, "", other)
 
 
 def _reduce_struct(kind: type[msgspec.Struct]) -> tuple[Any, ...]:

@@ -1,7 +1,8 @@
 """A pool of worker processes or threads that runs one function for an event loop.
 
 Workers start on demand. A worker that dies, exceeds a limit or is cancelled fails only its own call, and the next call
-starts a replacement. The pool does not bound its waiting calls: the mailbox or queue in front of it does.
+starts a replacement. While no worker can start, calls wait, and the pool tries again with back-off. The pool does not
+bound its waiting calls: the mailbox or queue in front of it does.
 """
 
 import asyncio
@@ -18,20 +19,26 @@ from typing import Any, Final
 import msgspec
 
 from fdn.errors import BadRequest, Cancelled, ConfigError, Error, WorkerDied, WorkerTimeout
+from fdn.failures import message_of
 from fdn.scopes.context import Scope, scope_var
+from fdn.settings.workers import WorkerSettings
 from fdn.values.durations import Duration
 from fdn.values.units import format_duration, format_size
 from fdn.workers.child import WorkerCall
 from fdn.workers.forkserver import ForkServer
 from fdn.workers.limits import pool_limits
 from fdn.workers.pickling import dumps
+from fdn.workers.pinned_code import pin
 from fdn.workers.process import Callback, LentObjects, WorkerProcess
+from fdn.workers.site import worker_site
 
 __all__ = ("Callback", "WorkerPool")
 
 _log = logging.getLogger("fdn.workers")
 _MEMORY_CHECK_S: Final = 0.05
-_CLOSE_S: Final = 5.0
+_CLOSE_S: Final = 5.0  # for a killed process to end
+_RETRY_MIN_S: Final = 0.1
+_EXITING_MAX: Final = 8  # processes beyond the pool's size, which still run their exit handlers
 _IDLE_S: Final = 60.0  # after which a process above the lower bound ends
 
 
@@ -50,6 +57,7 @@ class WorkerPool:
 
     Attributes:
         size: The number of calls that run at once.
+        start_failure: The reason why no further worker process can start, or empty.
 
     Raises:
         ConfigError: An option is invalid.
@@ -87,14 +95,29 @@ class WorkerPool:
         self._lent = LentObjects()
         self._counts = dict.fromkeys(("waiting", "running", "runs", "started", "died", "timed_out", "recycled"), 0)
         self._is_closed = False
+        self.start_failure = ""
+        self._recovery: asyncio.Task[None] | None = None
+        self._changed = asyncio.Event()  # a worker has become idle, or `start_failure` has ended
+
+    @property
+    def capacity(self) -> int:
+        """The number of calls that can run at once now: `size`, or the living workers while no other can start."""
+        return sum(it.is_usable and it.runs > 0 for it in self._workers) if self.start_failure else self.size
+
+    async def wait_startable(self) -> None:
+        """Return when `start_failure` is empty, or the pool is closed."""
+        if self._recovery is not None:
+            await asyncio.wait([self._recovery])
 
     async def run(self, /, *arguments: Any, **keywords: Any) -> Any:
         """Run the pool's function, and return its result or raise its exception. Cancellation kills the process.
 
+        While no worker can start, the call waits. That time does not count against `timeout`.
+
         Raises:
             WorkerDied: The process ended, or exceeded `memory`.
             WorkerTimeout: The call exceeded `timeout`.
-            BadRequest: An argument or the result cannot be pickled.
+            BadRequest: An argument or the result cannot be pickled. For a result, the fact `bad_result` is true.
             ConfigError: The function cannot be sent to a process.
         """
         return await self.apply(None, arguments, keywords)
@@ -127,11 +150,11 @@ class WorkerPool:
             counts["runs"] += 1
 
     async def warm(self) -> None:
-        """Start the processes now, up to the lower bound of a range. Raises the errors of `run`."""
+        """Start the processes now, up to the lower bound of a range. Unlike `run`, it raises if one cannot start."""
         for _ in range(self._kept):
             async with self._slots:
                 if sum(worker.is_usable for worker in self._workers) < self._kept:
-                    self._idle.append(await self._start_worker())
+                    self._idle.append(await self._start_worker(self._pack_function()))
 
     def grow(self, threads: int) -> None:
         """Let a pool of threads run at least this number of calls at once."""
@@ -153,7 +176,7 @@ class WorkerPool:
         return {"size": self.size, **self._counts, "pids": sorted(it.pid for it in self._workers if it.is_usable)}
 
     async def close(self) -> None:
-        """Kill the processes, and wait for their end. Running and waiting calls raise `Cancelled`. Idempotent."""
+        """Stop the idle processes, kill the others, and wait for their end. Calls raise `Cancelled`. Idempotent."""
         self._is_closed = True
         if self._shrinking is not None:
             self._shrinking.cancel()
@@ -161,11 +184,15 @@ class WorkerPool:
             self._threads.shutdown(wait=False, cancel_futures=True)
         server, self._server = self._server, None
         try:
+            if self._recovery is not None:
+                self._recovery.cancel()
+            self._set_start_failure("")
             for worker in self._workers:
-                worker.kill(self._closed_error())
+                if worker.is_usable:
+                    self._stop(worker) if worker in self._idle else worker.kill(self._closed_error())
             if ends := [worker.ended for worker in self._workers if worker.pid]:
                 with _outside_the_loop(is_timed=True):
-                    await asyncio.wait(ends, timeout=_CLOSE_S)
+                    await asyncio.wait(ends, timeout=_settings().exit_timeout_s + _CLOSE_S)
         finally:
             if server is not None:
                 server.release()
@@ -200,12 +227,10 @@ class WorkerPool:
         loop, lent, worker = asyncio.get_running_loop(), LentObjects(), None
         timers: dict[str, asyncio.TimerHandle] = {}
         try:
-            while self._idle and not self._idle[-1].is_usable:
-                self._idle.pop()
             call = WorkerCall(function, arguments, keywords, _plain_scope(), 0.0, _log_levels())
             if not self._idle:
                 self._pack(call, LentObjects())  # names the modules to preload
-            worker = self._idle.pop() if self._idle else await self._start_worker()
+            worker = await self._take_worker()
             buffers = self._pack(call._replace(clock_offset_s=loop.time() - time.monotonic()), lent)
             self._lent.update(lent)
             if self.limits.timeout is not None:
@@ -233,24 +258,92 @@ class WorkerPool:
                 hint="pass plain data, and open connections, files and locks inside the function",
             ) from error
 
-    async def _start_worker(self) -> WorkerProcess:
-        if self._is_closed:
-            raise self._closed_error()
+    async def _take_worker(self) -> WorkerProcess:
+        """Return an idle or a new worker with the node's present code. Wait while none can start."""
+        while not self._is_closed:
+            if self._idle:
+                worker = self._idle.pop()
+                assert self._server is not None
+                if worker.is_usable and (worker.code is self._server.code() or await self._update(worker)):
+                    return worker
+            elif self.start_failure:
+                self._changed.clear()
+                await self._changed.wait()
+            elif (started := await self._try_start(self._pack_function())) is not None:
+                return started
+        raise self._closed_error()
+
+    async def _update(self, worker: WorkerProcess) -> bool:
+        """Send a worker the modules that the node has imported since. Stop it if the node has reloaded one."""
+        assert self._server is not None
+        worker.code = self._server.code()
+        call = WorkerCall(pin, [worker.code], {}, None, 0.0, _log_levels())
+        with contextlib.suppress(Error), _outside_the_loop(is_timed=False):
+            if await worker.exchange(dumps(tuple(call))):
+                return True
+        self._stop(worker)
+        return False
+
+    async def _try_start(self, function: Sequence[bytes | memoryview]) -> WorkerProcess | None:
         try:
-            buffers = dumps(self.function, self._lent.replace, self._modules)
+            return await self._start_worker(function)
+        except (Error, OSError) as error:
+            if not self._is_closed:
+                self._set_start_failure(error.message if isinstance(error, Error) else message_of(error))
+                if self._recovery is None:
+                    self._recovery = asyncio.create_task(self._recover(function), context=contextvars.Context())
+            return None
+
+    async def _recover(self, function: Sequence[bytes | memoryview]) -> None:
+        """Try to start a worker until one starts, also while no call waits."""
+        pause_s = _RETRY_MIN_S
+        try:
+            while sum(worker.is_usable for worker in self._workers) < self.size:
+                await asyncio.sleep(pause_s)
+                pause_s = min(2 * pause_s, _settings().retry_max_s)
+                if (worker := await self._try_start(function)) is not None:
+                    _log.info("worker processes of %s start again", self.name)
+                    self._put_back(worker)
+                    break
+        finally:
+            self._recovery = None
+            self._set_start_failure("")
+
+    def _set_start_failure(self, reason: str) -> None:
+        failures = worker_site(asyncio.get_running_loop()).failures
+        if not reason:
+            failures.pop(self, None)
+            self._changed.set()
+        elif self in failures:
+            failures[self] = self.name, reason, failures[self][2]
+        else:
+            _log.warning("no worker process of %s can start, so its work waits: %s", self.name, reason)
+            failures[self] = self.name, reason, time.time()
+        self.start_failure = reason
+
+    def _pack_function(self) -> list[bytes | memoryview]:
+        try:
+            return dumps(self.function, self._lent.replace, self._modules)
         except Exception as error:
             raise ConfigError(
                 f"{self.name} cannot be sent to a worker process, because of an object that it refers to: {error}",
-                hint="open connections, files and locks inside the function, or move it to an imported module",
+                hint="open connections, files and locks inside the function, or at the top of an imported module",
             ) from error
+
+    async def _start_worker(self, function: Sequence[bytes | memoryview]) -> WorkerProcess:
+        if len(self._workers) >= self.size + _EXITING_MAX:
+            with _outside_the_loop(is_timed=True):
+                await asyncio.wait([it.ended for it in self._workers], return_when=asyncio.FIRST_COMPLETED)
+        if self._is_closed:
+            raise self._closed_error()
         self._server = self._server or ForkServer.acquire()
-        worker = WorkerProcess(self.name, self._lent)
+        worker = WorkerProcess(self.name, self._lent, self._server)
         self._workers.add(worker)
         worker.ended.add_done_callback(lambda _: self._workers.discard(worker), context=contextvars.Context())
         try:
             with _outside_the_loop(is_timed=False):
-                await worker.fork(self._server, self._modules)
-                await worker.exchange(buffers)
+                await worker.fork(self._modules)
+                await worker.exchange(function)
         except BaseException:
             worker.kill()
             raise
@@ -273,10 +366,18 @@ class WorkerPool:
         if (runs_max and worker.runs >= runs_max) or (limit and worker.memory_bytes() > 0.8 * limit):
             _log.debug("recycled worker process %d of %s after %d calls", worker.pid, self.name, worker.runs)
             self._counts["recycled"] += 1
-            worker.kill()
+            self._stop(worker)
         else:
             self._idle.append(worker)
+            self._changed.set()
             self._shrink_later()
+
+    def _stop(self, worker: WorkerProcess) -> None:
+        if not worker.ended.done():
+            held = contextlib.ExitStack()
+            held.enter_context(_outside_the_loop(is_timed=True))
+            worker.ended.add_done_callback(lambda _: held.close(), context=contextvars.Context())
+            worker.stop(_settings().exit_timeout_s)
 
     def _shrink_later(self) -> None:
         if self._shrinking is None and len(self._workers) > self._kept and self._kept < self.size:
@@ -290,8 +391,12 @@ class WorkerPool:
         self._idle = [worker for worker in self._idle if worker.is_usable]
         spare = sum(worker.is_usable for worker in self._workers) - max(self._kept, self._busy_max)
         for _ in range(min(spare, len(self._idle))):
-            self._idle.pop(0).kill()
+            self._stop(self._idle.pop(0))
         self._shrink_later()
+
+
+def _settings() -> WorkerSettings:
+    return worker_site(asyncio.get_running_loop()).settings
 
 
 def _outside_the_loop(*, is_timed: bool) -> contextlib.AbstractContextManager[None]:

@@ -7,6 +7,7 @@ import inspect
 import logging
 import os
 import signal
+import socket
 import sys
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final
@@ -17,7 +18,7 @@ from fdn.metrics.histogram import HistogramMetric
 from fdn.transports.offload import offload
 from fdn.workers.child import CallbackProxy, MetricProxy, NodeProxy
 from fdn.workers.forkserver import ForkServer
-from fdn.workers.pickling import dumps, loads
+from fdn.workers.pickling import PortableError, dumps, loads
 from fdn.workers.pipe import WorkerPipe
 
 __all__ = ("Callback", "LentObjects", "WorkerProcess")
@@ -66,10 +67,14 @@ class WorkerProcess:
         pid: The process id, or 0 before the fork.
         runs: The number of calls that the worker was given.
         ended: Resolves to the exit code when the process has ended.
-        is_usable: False after the worker was killed or has died.
+        is_usable: False after the worker was stopped or killed, or has died.
+        code: The version of the application's modules that the worker has, from `ForkServer.code`.
     """
 
-    def __init__(self, name: str, lent: LentObjects) -> None:
+    def __init__(self, name: str, lent: LentObjects, server: ForkServer) -> None:
+        self._server = server
+        self.code = server.code()
+        self._exit_timer: asyncio.TimerHandle | None = None
         self._name, self._lent = name, lent
         self._loop = asyncio.get_running_loop()
         self.pid = self.runs = 0
@@ -80,10 +85,10 @@ class WorkerProcess:
         self._context = contextvars.Context()
         self._asked: asyncio.Task[None] | None = None
 
-    async def fork(self, server: ForkServer, modules: Collection[str]) -> None:
-        """Order the process from `server`."""
+    async def fork(self, modules: Collection[str]) -> None:
+        """Order the process from the server."""
         try:
-            self._pipe = await server.fork(modules, self._on_report)
+            self._pipe = await self._server.fork(modules, self._on_report)
         except BaseException:
             self._on_report(0, 1)
             raise
@@ -109,6 +114,18 @@ class WorkerProcess:
         if kind == "error":
             raise value
         return value
+
+    def stop(self, timeout_s: float) -> None:
+        """Let an idle worker exit in order, and kill it after `timeout_s`."""
+        self.is_usable = False
+        if self._pipe is not None:
+            self._exit_timer = self._loop.call_later(timeout_s, self._kill_late, context=contextvars.Context())
+            with contextlib.suppress(OSError):
+                self._pipe.socket.shutdown(socket.SHUT_WR)
+
+    def _kill_late(self) -> None:
+        _log.warning("a worker process of %s is killed, as its exit exceeds workers.exit_timeout_s", self._name)
+        self.kill()
 
     def kill(self, error: Error | None = None) -> None:
         """Kill the process with the programs that it has started. A running call raises `error`, if one is given."""
@@ -148,7 +165,11 @@ class WorkerProcess:
                 kind, value = loads(message.buffers)
             except Exception as error:
                 hint = "return plain data, such as numbers, bytes, lists, dataclasses or arrays"
-                self.kill(BadRequest(f"a message of the worker of {self._name} cannot be read: {error!r}", hint=hint))
+                self.kill(
+                    BadRequest(
+                        f"a message of the worker of {self._name} cannot be read: {error!r}", hint=hint, bad_result=True
+                    )
+                )
                 continue
             if kind not in ("result", "error"):
                 self._context.run(self._serve, kind, value)
@@ -159,11 +180,14 @@ class WorkerProcess:
                 self._loop.call_soon(self._read, pipe)
         if pipe.is_ended:
             self._loop.remove_reader(pipe.socket)
-            self.kill()
+            if self._exit_timer is None:
+                self.kill()
 
     def _serve(self, kind: str, value: Any) -> None:
         if kind == "log":
             logging.getLogger(value["name"]).handle(logging.makeLogRecord(value))
+        elif kind == "code":
+            self._server.keep(value)
         elif kind == "ask":
             self._asked = self._loop.create_task(self._reply(*value))
         else:
@@ -179,7 +203,7 @@ class WorkerProcess:
             result = getattr(self._lent[key], method)(*arguments, **keywords)
             reply = dumps(("result", await result if inspect.isawaitable(result) else result), self._lent.replace)
         except Exception as error:
-            reply = dumps(("error", error))
+            reply = dumps(("error", PortableError(error)))
         await self._send(reply)
 
     def _on_report(self, pid: int, code: int | None) -> None:
@@ -197,6 +221,8 @@ class WorkerProcess:
             self._pipe = None
             self._loop.remove_reader(pipe.socket)
             pipe.close()
+        if self._exit_timer is not None:
+            self._exit_timer.cancel()
         if self._asked is not None:
             self._asked.cancel()
         self._fail(self._death())

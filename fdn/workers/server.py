@@ -1,30 +1,45 @@
 """The forkserver's process: it imports the modules of the node's functions once, and forks workers from that state.
 
-It has no thread, event loop or ZeroMQ context. `gc.freeze` keeps a worker's collector from writing to the shared
-pages. It reports each worker's end, and kills all workers when the node's process ends.
+It has no thread, event loop or connection. An import that leaves one is unsafe: the server then executes itself anew,
+keeps its workers, and lets each further worker import that module. `gc.freeze` keeps a worker's collector from writing
+to the shared pages. The server reports each worker's end, and kills all workers when the node's process ends.
 """
 
+import atexit
 import contextlib
 import ctypes
 import gc
-import importlib
-import importlib.util
 import os
+import random
 import select
 import signal
 import socket
 import sys
-import traceback
 import types
+from collections.abc import Mapping
 from typing import Final, NamedTuple, NoReturn
 
-from fdn.workers import child
+from fdn.runtime.diagnostics.loaded_code import is_library_name
+from fdn.runtime.loops.fork import ForkGuard
+from fdn.workers import child, pickling
+from fdn.workers.exiting import WorkerExit, guard_deletions
+from fdn.workers.imports import ImportWatch
 from fdn.workers.pickling import dumps, loads
+from fdn.workers.pinned_code import PINNED, pin
 from fdn.workers.pipe import WorkerPipe
 
-__all__ = ("ForkOrder", "serve")
+__all__ = ("ForkOrder", "ServerRestart", "UnsafeImport", "serve")
 
 _PR_SET_PDEATHSIG: Final = 1  # prctl(2)
+_LINE_BUFFERED: Final = 1  # setvbuf(3)
+_SIGNALS: Final = (signal.SIGHUP, signal.SIGCHLD, signal.SIGTERM, signal.SIGINT)
+
+
+class UnsafeImport(NamedTuple):
+    """What a module's import leaves, and the libraries below it, which workers may still share."""
+
+    leftover: str
+    libraries: list[str]
 
 
 class ForkOrder(NamedTuple):
@@ -34,101 +49,190 @@ class ForkOrder(NamedTuple):
     modules: dict[str, str | None]  # each with its file
     path: list[str]
     argv: list[str]
-    directory: str
+    directory: str  # empty if it was deleted
     environment: dict[str, str]
+    started_at: float
+    imports: str  # `workers.imports`
+    exit_timeout_s: float
 
 
-def serve(descriptor: int, parent: int) -> NoReturn:
-    """Fork a worker for each `ForkOrder`. Report `(number, pid, None)`, and later `(number, pid, exit code)`."""
-    pipe, workers = WorkerPipe(socket.socket(fileno=descriptor)), dict[int, int]()
+class ServerRestart(NamedTuple):
+    """The server starts anew, and needs the node's code and the last order again."""
 
-    def end(*_: object) -> NoReturn:
-        for pid in workers:
-            _kill_group(pid)
-        os._exit(0)
-
-    woken, wake = os.pipe()
-    os.set_blocking(wake, False)
-    signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
-    signal.signal(signal.SIGHUP, end)
-    for caught in (signal.SIGCHLD, signal.SIGTERM, signal.SIGINT):  # systemd signals every process of a draining node
-        signal.signal(caught, lambda *_: None)
-    _signal_at_end_of(parent, signal.SIGHUP)
-    with contextlib.suppress(ConnectionError):
-        while not pipe.is_ended:
-            if woken in select.select([pipe.socket.fileno(), woken], [], [])[0]:
-                os.read(woken, 4096)
-            while (message := pipe.receive(wait=False)) is not None:
-                order, server = loads(message.buffers), os.getpid()
-                _preload(order)
-                if not (pid := os.fork()):
-                    signal.set_wakeup_fd(-1)
-                    pipe.close()
-                    os.close(woken)
-                    os.close(wake)
-                    _become_worker(message.descriptor, server)
-                with contextlib.suppress(OSError):
-                    os.setpgid(pid, pid)
-                os.close(message.descriptor)
-                workers[pid] = order.number
-                pipe.send(dumps((order.number, pid, None)))
-            while workers and (ended := os.waitpid(-1, os.WNOHANG))[0]:
-                if (pid := ended[0]) in workers:
-                    _kill_group(pid)
-                    pipe.send(dumps((workers.pop(pid), pid, os.waitstatus_to_exitcode(ended[1]))))
-    end()
+    unsafe: dict[str, UnsafeImport]
 
 
-def _preload(order: ForkOrder) -> None:
-    sys.path[:], sys.argv[:] = order.path, order.argv
-    os.environ.update(order.environment)
-    with contextlib.suppress(OSError):
-        os.chdir(order.directory)
-    for name, file in order.modules.items():
-        if name not in sys.modules:
-            importlib.invalidate_caches()
-            with contextlib.suppress(Exception, SystemExit):  # the worker repeats the import, and reports the error
-                _import(name, file)
-    child.flush_output()
-    gc.freeze()
+class _Server:
+    def __init__(self, descriptor: int, workers: dict[int, int]) -> None:
+        self._pipe = WorkerPipe(socket.socket(fileno=descriptor))
+        self._workers = workers  # the order's number by pid
+        self._environment = dict(os.environ)
+        self._unsafe: dict[str, UnsafeImport] = {}
+        self._is_current = True
+        self._exit = WorkerExit()
+        self._woken, self._wake = os.pipe()
 
+    def run(self, parent: int) -> tuple[ForkOrder, int]:
+        """Serve until the node is gone. Only a new worker returns, with its order and its socket."""
+        os.set_blocking(self._wake, False)
+        signal.set_wakeup_fd(self._wake, warn_on_full_buffer=False)
+        for caught in _SIGNALS:  # systemd signals every process of a draining node
+            signal.signal(caught, self._end if caught == signal.SIGHUP else _ignore)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
+        _signal_at_end_of(parent, signal.SIGHUP)
+        with contextlib.suppress(ConnectionError):
+            while not self._pipe.is_ended:
+                self._reap()
+                if self._woken in select.select([self._pipe.socket.fileno(), self._woken], [], [])[0]:
+                    os.read(self._woken, 4096)
+                while (message := self._pipe.receive(wait=False)) is not None:
+                    if message.descriptor < 0:
+                        sources, self._unsafe = loads(message.buffers)
+                        self._is_current = pin(sources)
+                    elif self._fork(order := loads(message.buffers), message.descriptor):
+                        return order, message.descriptor
+        return self._end()
 
-def _import(name: str, file: str | None) -> None:
-    """Import a module by name. A module that the node has loaded from a path, as pytest may, is loaded from there."""
-    try:
-        importlib.import_module(name)
-    except ModuleNotFoundError as error:
-        spec = importlib.util.spec_from_file_location(name, file) if file else None
-        if spec is None or spec.loader is None or not f"{name}.".startswith(f"{error.name}."):
-            raise
-        sys.modules[name] = module = importlib.util.module_from_spec(spec)
+    def work(self, order: ForkOrder, descriptor: int) -> NoReturn:
+        """In a new worker: import what the server has not, answer the node, and exit as a program does."""
+        gc.enable()
+        made: set[str] = set()
+        if missing := {name: file for name, file in order.modules.items() if name not in sys.modules}:
+            watch = ImportWatch()
+            watch.run(missing)
+            made = watch.made
+            random.seed()  # as the fork does after a shared import
+        if (numpy_random := sys.modules.get("numpy.random")) is not None:
+            numpy_random.seed()  # all workers would draw the same numbers
+        atexit.register(guard_deletions, made)  # it runs after the calls' handlers, and before those of the imports
+        pipe = WorkerPipe(socket.socket(fileno=descriptor))
+        with contextlib.suppress(ConnectionError):  # the node is gone
+            child.work(pipe)
+        self._exit.begin(descriptor, order.exit_timeout_s)
+
+    def _fork(self, order: ForkOrder, descriptor: int) -> bool:
+        """Start a worker. Return True in that worker."""
+        if not self._is_current:
+            self._restart({})
+        self._preload(order)
+        server = os.getpid()
         try:
-            spec.loader.exec_module(module)
-        except BaseException:
-            del sys.modules[name]
-            raise
-        top = name.partition(".")[0]  # pickle imports it too
-        sys.modules.setdefault(top, types.ModuleType(top))
+            pid = os.fork()
+        except OSError as error:
+            with contextlib.closing(WorkerPipe(socket.socket(fileno=descriptor))) as pipe, contextlib.suppress(OSError):
+                pipe.send(dumps(("error", error)))
+            self._pipe.send(dumps((order.number, 0, 1)))
+            return False
+        if not pid:
+            self._leave(server)
+            return True
+        with contextlib.suppress(OSError):
+            os.setpgid(pid, pid)
+        os.close(descriptor)
+        self._workers[pid] = order.number
+        self._pipe.send(dumps((order.number, pid, None)))
+        return False
 
+    def _preload(self, order: ForkOrder) -> None:
+        sys.path[:] = order.path
+        sys.argv[:] = order.argv
+        os.environ.update(order.environment)
+        PINNED.started_at = order.started_at
+        with contextlib.suppress(OSError):
+            os.chdir(order.directory)
+        gc.freeze()
+        for name, file in order.modules.items() if order.imports != "each" else ():
+            if name not in self._unsafe:
+                self._share(name, file, order)
+                continue
+            for library in self._unsafe[name].libraries:
+                if library in self._unsafe:  # the later libraries may import it
+                    break
+                self._share(library, None, order)
+        child.flush_output()
 
-def _become_worker(descriptor: int, server: int) -> NoReturn:
-    code = 1
-    try:
+    def _share(self, name: str, file: str | None, order: ForkOrder) -> None:
+        if name in sys.modules:
+            return
+        known = set(sys.modules)
+        watch = ImportWatch()
+        watch.run({name: file})
+        if order.imports == "auto" and (leftover := watch.leftover()):
+            # A library's submodule may need the application's set-up first, as Django's models do.
+            new = [it for it in list(sys.modules) if it not in known and it != name and it not in PINNED.sources]
+            libraries = [it for it in new if is_library_name(it)]
+            libraries += [it for it in new if "." not in it and not is_library_name(it)]
+            atexit.register(guard_deletions, watch.made)
+            self._restart({name: UnsafeImport(leftover, libraries)})
+        gc.freeze()
+
+    def _restart(self, unsafe: Mapping[str, UnsafeImport]) -> NoReturn:
+        """Drop all imports. The process keeps its id, and so its workers."""
+        atexit._run_exitfuncs()
+        child.flush_output()
+        signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
+        self._pipe.send(dumps(ServerRestart(dict(unsafe))))
+        self._pipe.socket.set_inheritable(True)
+        workers = ",".join(f"{pid}:{number}" for pid, number in self._workers.items())
+        os.execve(sys.executable, [*sys.orig_argv[:5], workers, *sys.orig_argv[6:]], self._environment)
+
+    def _leave(self, server: int) -> None:
+        """In a new worker: give up the server's descriptors and signals."""
+        signal.set_wakeup_fd(-1)
+        self._pipe.close()
+        os.close(self._woken)
+        os.close(self._wake)
         os.setpgid(0, 0)  # so that the programs which a worker starts end with it
         signal.signal(signal.SIGHUP, signal.SIG_DFL)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         _signal_at_end_of(server, signal.SIGKILL)
-        if (random := sys.modules.get("numpy.random")) is not None:
-            random.seed()  # all workers would draw the same numbers
-        gc.enable()
-        child.work(WorkerPipe(socket.socket(fileno=descriptor)))
-        code = 0
-    except ConnectionError:  # the node is gone
-        pass
-    except BaseException:
-        traceback.print_exc()
-    finally:
-        os._exit(code)
+        self._guard = ForkGuard("this worker")
+        self._guard.on_fork = _hand_back_sigterm
+
+    def _reap(self) -> None:
+        while self._workers and (ended := os.waitpid(-1, os.WNOHANG))[0]:
+            if (pid := ended[0]) in self._workers:
+                _kill_group(pid)
+                self._pipe.send(dumps((self._workers.pop(pid), pid, os.waitstatus_to_exitcode(ended[1]))))
+
+    def _end(self, *_: object) -> NoReturn:
+        for pid in self._workers:
+            _kill_group(pid)
+        os._exit(0)
+
+
+def serve(descriptor: str, parent: str, workers: str) -> NoReturn:
+    """Fork a worker for each `ForkOrder`. Report `(number, pid, None)`, and later `(number, pid, exit code)`.
+
+    Args:
+        descriptor: The socket to the node.
+        parent: The node's process id.
+        workers: The workers from before a restart, as `pid:number` with commas between them.
+    """
+    _buffer_by_line()
+    sys.meta_path.insert(0, PINNED)
+    pickling.adopt_script(sys.modules["__main__"])
+    pairs = (it.split(":") for it in workers.split(",") if it)
+    server = _Server(int(descriptor), {int(pid): int(number) for pid, number in pairs})
+    server.work(*server.run(int(parent)))
+
+
+def _buffer_by_line() -> None:
+    """Let printed lines survive a crash, also those of C libraries."""
+    with contextlib.suppress(AttributeError):  # the node has no standard output
+        sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
+    if sys.platform == "linux" and not os.environ.get("PYTHONUNBUFFERED"):
+        libc = ctypes.CDLL(None)
+        libc.setvbuf(ctypes.c_void_p.in_dll(libc, "stdout"), None, _LINE_BUFFERED, ctypes.c_size_t(0))
+
+
+def _ignore(number: int, frame: types.FrameType | None) -> None:
+    """Unlike `SIG_IGN`, a handler does not pass to the programs that a worker starts."""
+
+
+def _hand_back_sigterm() -> None:
+    if signal.getsignal(signal.SIGTERM) is _ignore:
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
 
 def _signal_at_end_of(parent: int, number: int) -> None:

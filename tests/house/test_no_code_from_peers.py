@@ -38,7 +38,8 @@ BY_NAME = {
     "fdn/sync/__init__.py": "a name of ours",
     "fdn/testing/__init__.py": "a name of ours",
     "fdn/types.py": "a name of ours",
-    "fdn/workers/server.py": "the modules of the node's own functions, named over a private socket",
+    "fdn/workers/imports.py": "the modules of the node's own functions, named over a private socket",
+    "fdn/workers/pinned_code.py": "the source of the node's own modules, sent over a private socket",
 }
 # A node pickles only for its own worker processes, over a socket pair.
 MAY_IMPORT = {

@@ -70,6 +70,8 @@ class ChangeRecorder:
         handlers += [each.handler for app in apps for each in app.subscriptions]
         handlers += [each.handler for app in apps for each in app.timers]
         handlers += [each.target for app in apps for each in app.models]
+        handlers += [each.target for app in apps for each in app.actors]
+        handlers += [each.function for app in apps for each in (*app.tasks.values(), *app.children)]
         modules = {getattr(getattr(each, "func", each), "__module__", None) or "fdn" for each in handlers}
         packages = frozenset(module.partition(".")[0] for module in modules) - {"fdn"}
         shared = [getattr(settings, each.name) for each in dataclasses.fields(settings) if each.name not in _PER_NODE]

@@ -1,17 +1,19 @@
 """The source of this process's modules as it was when a node started. A later deployment may replace the files."""
 
+import contextlib
+import importlib.machinery
 import os
 import sys
 import time
 import zlib
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import Any, Final
 
 import msgspec
 
 import fdn
 
-__all__ = ("LOADED", "LoadedCode", "ModuleSource", "module_name", "read_source")
+__all__ = ("LOADED", "LoadedCode", "ModuleSource", "is_library_name", "is_own_file", "module_name", "read_source")
 
 _FDN: Final = os.path.dirname(fdn.__file__) + os.sep
 _STANDARD_LIBRARY: Final = os.path.dirname(os.__file__) + os.sep
@@ -62,17 +64,65 @@ def read_source(name: str, path: str, unchanged_since: float = float("inf")) -> 
 
 
 class LoadedCode:
-    """Keeps each module's source from its first reading. Any thread may use it."""
+    """Keeps each module's source from its first reading. Any thread may use it.
+
+    Attributes:
+        watched_since: When `watch` was first called, in seconds since 1970, or 0.
+        imports: The number of imports and reloads of the application's modules since then.
+    """
 
     def __init__(self) -> None:
+        self.watched_since = 0.0
+        self.imports = 0
+        self._at_import: dict[str, ModuleSource] = {}  # by path, until the module's first reading
+        self._packages: set[str] = set()
+        self._real_paths: dict[str, str] = {}
         self._kept: dict[str, tuple[object, ModuleSource]] = {}  # by path; a reload gives a module a new spec
         self._started_at = float("inf")
         # Further nodes of this process skip the scan while no module was imported or reloaded.
         self._checksums: dict[tuple[frozenset[str], int], tuple[list[tuple[str, object]], int]] = {}
 
+    def watch(self) -> None:
+        """From now on, read each module of the application at its import."""
+        if not self.watched_since:
+            self.watched_since = time.time()
+            self._real_paths = {it: os.path.realpath(it) for it in map(str, sys.path) if os.path.isabs(it)}
+            sys.meta_path.insert(0, self)
+
+    def find_spec(self, name: str, path: Sequence[str] | None = None, target: object = None) -> None:
+        """As a finder in `sys.meta_path`, read the file that Python is about to import."""
+        if not is_library_name(name):
+            file = getattr(importlib.machinery.PathFinder.find_spec(name, path), "origin", None) or ""
+            is_own = is_own_file(file) or (file.endswith(".py") and name.partition(".")[0] in self._packages)
+            if is_own and (source := read_source(name, file)) is not None:
+                self._at_import[file] = source
+                self.imports += 1
+
+    def search_path(self) -> list[str]:
+        """Return `sys.path`. An entry whose symbolic link has moved to another release becomes its old target."""
+        entries = [(it, self._real_paths.get(it)) for it in map(str, sys.path)]
+        return [old if old and old != os.path.realpath(it) and os.path.exists(old) else it for it, old in entries]
+
+    def importable(self) -> dict[str, ModuleSource]:
+        """Return the application's modules by name, without the main program."""
+        chosen = (each for each in self._application(self._packages) if each[0] == each[1]["__name__"])
+        return {it.name: it for each in chosen if (it := self._source(*each, float("inf")))}
+
+    def changed_libraries(self) -> set[str]:
+        """Return the loaded top-level modules whose files were written since `watch`."""
+        changed = set()
+        for name, module in sys.modules.copy().items():
+            if "." not in name and type(module) is type(sys) and name not in sys.stdlib_module_names:
+                with contextlib.suppress(OSError, KeyError, TypeError):
+                    if name != "__main__" and os.path.getmtime(vars(module)["__file__"]) > self.watched_since:
+                        changed.add(name)
+        return changed
+
     def remember(self, packages: Collection[str]) -> int:
         """Read the application's modules at a node's start, and return their checksum."""
         self._started_at = min(self._started_at, time.time())
+        self._packages.update(it for it in packages if not is_library_name(it))
+        self.watch()
         key = frozenset(packages), len(sys.modules)
         specs, checksum = self._checksums.get(key, (None, 0))
         if specs is None or any(getattr(sys.modules.get(name), "__spec__", None) is not it for name, it in specs):
@@ -104,7 +154,7 @@ class LoadedCode:
         path, spec = module["__file__"], module.get("__spec__")
         if (kept := self._kept.get(path)) is not None and kept[0] is spec:
             return kept[1]
-        if (source := read_source(name, path, unchanged_since)) is not None:
+        if (source := self._at_import.pop(path, None) or read_source(name, path, unchanged_since)) is not None:
             self._kept[path] = spec, source
         return source
 
@@ -129,10 +179,20 @@ def _modules() -> list[tuple[str, dict[str, Any]]]:
     return sorted(found.items())
 
 
-def _is_own(name: str, module: dict[str, Any]) -> bool:
-    path = module["__file__"]
+def is_library_name(name: str) -> bool:
+    """Return whether a module belongs to Python or to fdn."""
+    package = name.partition(".")[0]
+    return package in sys.stdlib_module_names or package in _ALIASES
+
+
+def is_own_file(path: str) -> bool:
+    """Return whether a path is a source file that is neither installed nor part of Python or fdn."""
     is_installed = "site-packages" in path or "dist-packages" in path or path.startswith((_FDN, _STANDARD_LIBRARY))
-    return not is_installed and name not in _ALIASES
+    return path.endswith(".py") and not is_installed
+
+
+def _is_own(name: str, module: dict[str, Any]) -> bool:
+    return is_own_file(module["__file__"]) and name not in _ALIASES
 
 
 LOADED: Final = LoadedCode()

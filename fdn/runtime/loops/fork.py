@@ -9,8 +9,10 @@ import asyncio
 import contextlib
 import os
 import select
+import signal
 import socket
 import stat
+import threading
 import weakref
 from collections.abc import Callable, Iterable
 from pathlib import Path
@@ -20,6 +22,7 @@ from fdn.errors import Error
 __all__ = ("ForkGuard", "detach_loop", "drop_inherited")
 
 _guards: "weakref.WeakSet[ForkGuard]" = weakref.WeakSet()
+_forking = threading.local()
 
 
 class ForkGuard:
@@ -112,4 +115,14 @@ def _mark() -> None:
             guard.on_fork()
 
 
+def _hold_sigterm() -> None:
+    """A child must not get SIGTERM before its guards have handed the signal back: Python would drop it."""
+    _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+
+
+def _release_sigterm() -> None:
+    signal.pthread_sigmask(signal.SIG_SETMASK, _forking.mask)
+
+
 os.register_at_fork(after_in_child=_mark)
+os.register_at_fork(before=_hold_sigterm, after_in_parent=_release_sigterm, after_in_child=_release_sigterm)

@@ -24,7 +24,7 @@ KINDS: Final = (
     *("partition_copies", "partition_majority", "partition_stuck", "partition_diverged", "partition_rolled_back"),
     *("task_backlog", "task_failures", "task_without_node", "task_node_refused", "thread_blocked"),
     *("model_load_failed", "model_load_slow", "model_run_slow", "model_fallback"),
-    *("node_frozen", "config_drift", "healing_stopped"),
+    *("node_frozen", "config_drift", "healing_stopped", "worker_start_failed"),
     *("backup_failed", "backup_old", "restore_unfinished"),
     *("restart_storm", "tree_failed", "child_without_node"),
     *("actor_mailbox_full", "actor_state_full", "actor_state_unreadable", "actor_node_full", "actor_alarm_failing"),

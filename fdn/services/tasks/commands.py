@@ -208,7 +208,7 @@ def show(invocation: Invocation, /, task_id: str, name: str) -> None:
     if steps:
         echo("", *_time_line(steps))
     if task.traceback:
-        echo("", *task.traceback.splitlines())
+        echo("", *(f"    {line}" for line in task.traceback.splitlines()))
 
 
 def _time_line(steps: Sequence[StepInfo]) -> list[str]:

@@ -64,7 +64,10 @@ def test_a_remote_traceback_is_shown(capsys: pytest.CaptureFixture[str]) -> None
         RemoteError("boom", remote_type="ValueError", remote_traceback="Traceback ...\nValueError: boom", node="n2"),
         False,
     )
-    assert capsys.readouterr().err == ("error: ValueError: boom\nTraceback on n2:\nTraceback ...\nValueError: boom\n")
+    assert (
+        capsys.readouterr().err
+        == "error: ValueError: boom\nTraceback on n2:\n    Traceback ...\n    ValueError: boom\n"
+    )
 
 
 def test_nothing_that_a_peer_says_drives_the_terminal(capsys: pytest.CaptureFixture[str]) -> None:

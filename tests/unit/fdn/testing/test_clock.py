@@ -108,3 +108,12 @@ async def test_the_speed_of_a_disk_does_not_change_the_order_of_events():
             job.add_done_callback(order.append)
         await asyncio.wait(jobs)
     assert order == jobs
+
+
+@virtual
+async def test_a_timer_within_the_clocks_resolution_sees_its_time():
+    loop = asyncio.get_running_loop()
+    due, fired = loop.time() + 1e-11, loop.create_future()
+    loop.call_at(due, lambda: fired.set_result(loop.time()))
+    loop.call_soon(int)  # a busy loop does not wait, and so would not move the clock
+    assert await fired >= due

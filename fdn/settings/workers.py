@@ -1,0 +1,24 @@
+"""The `workers` section of the settings."""
+
+import dataclasses
+
+from fdn.settings.fields import Seconds, duration, one_of
+
+__all__ = ("WorkerSettings",)
+
+
+@dataclasses.dataclass(frozen=True)
+class WorkerSettings:
+    """`workers`: the worker processes behind `processes=`."""
+
+    KEY = "workers"
+
+    # Where a worker's modules are imported. "shared" imports them once, and forks the workers. "each" imports them in
+    # each worker. "auto" shares an import unless it leaves a connection, file, thread, random generator or id.
+    imports: str = one_of("auto", "shared", "each")
+
+    # Time that a recycled or stopped worker gets for its threads and exit handlers, before it is killed.
+    exit_timeout_s: Seconds = duration(5.0, 0.1, 3600.0)
+
+    # Longest pause between two attempts to start a worker, while none can start.
+    retry_max_s: Seconds = duration(5.0, 0.1, 3600.0)

@@ -1,0 +1,71 @@
+"""In the forkserver and its workers: import the application's modules as the node has read them."""
+
+import importlib.machinery
+import importlib.util
+import linecache
+import os
+import sys
+import types
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
+
+from fdn.runtime.diagnostics.loaded_code import ModuleSource, is_library_name, is_own_file, read_source
+
+__all__ = ("PINNED", "pin")
+
+
+class _PinnedLoader(importlib.machinery.SourceFileLoader):
+    def __init__(self, source: ModuleSource) -> None:
+        super().__init__(source.name, source.path)
+        self._source = source
+
+    def get_code(self, fullname: str) -> types.CodeType:
+        lines = self._source.text.splitlines(keepends=True)
+        linecache.cache[self.path] = len(lines), None, lines, self.path  # tracebacks show the lines that ran
+        return compile(self._source.content, self.path, "exec", dont_inherit=True)
+
+
+class PinnedCode:
+    """A finder that takes over where a module's file differs from the node's source, or is gone.
+
+    Attributes:
+        sources: The application's modules by name.
+        started_at: When the node started, in seconds since 1970. A younger file is no part of its release.
+        report: Gets each module of the release that this process imports before the node does.
+    """
+
+    def __init__(self) -> None:
+        self.sources: dict[str, ModuleSource] = {}
+        self.started_at = 0.0
+        self.report: Callable[[ModuleSource], None] = lambda source: None
+
+    def find_spec(
+        self, name: str, path: Sequence[str] | None = None, target: types.ModuleType | None = None
+    ) -> importlib.machinery.ModuleSpec | None:
+        """Return the spec of a pinned module, or None to let Python import from the disk."""
+        source = self.sources.get(name)
+        is_library = source is None and is_library_name(name)
+        if is_library or target is not None:  # a reload asks for the file
+            return None
+        found = importlib.machinery.PathFinder.find_spec(name, path)
+        file = (found and found.origin) or ""
+        if source is None:
+            if found is None and any(it.startswith(f"{name}.") for it in self.sources):
+                return importlib.machinery.ModuleSpec(name, None, is_package=True)  # a deleted namespace package
+            if is_own_file(file) and os.path.getmtime(file) < self.started_at and (first := read_source(name, file, 0)):
+                self.report(first)
+            return None
+        if file == source.path and (on_disk := read_source(name, file)) and on_disk.checksum == source.checksum:
+            return None
+        if file not in ("", source.path) and not source.is_exact:  # a function has changed `sys.path`
+            return None
+        return importlib.util.spec_from_file_location(name, source.path, loader=_PinnedLoader(source))
+
+
+PINNED: Final = PinnedCode()
+
+
+def pin(sources: Mapping[str, ModuleSource]) -> bool:
+    """Take over the node's sources. Return False if this process has imported another version of one of them."""
+    former, PINNED.sources = PINNED.sources, dict(sources)
+    return all(sources[name].checksum == it.checksum for name, it in former.items() if name in sys.modules)

@@ -1,0 +1,44 @@
+"""What the pools of one event loop share with its node: the settings, and the reasons why workers do not start."""
+
+import asyncio
+import weakref
+from collections.abc import Iterator
+
+from fdn.problems import Problem
+from fdn.settings.workers import WorkerSettings
+
+__all__ = ("WorkerSite", "worker_site")
+
+
+class WorkerSite:
+    """The meeting point of a node and the pools that its parts make.
+
+    Attributes:
+        settings: The settings of the node that has started last on this loop.
+        failures: For each pool that cannot start a worker: its name, the reason, and the time of the first failure.
+    """
+
+    def __init__(self) -> None:
+        self.settings = WorkerSettings()
+        self.failures: dict[object, tuple[str, str, float]] = {}
+
+    def problems(self, node: str) -> Iterator[Problem]:
+        """Yield one problem for each name whose workers cannot start. Any thread may call it."""
+        for name, reason, since in {it[0]: it for it in self.failures.copy().values()}.values():
+            yield Problem(
+                kind="worker_start_failed",
+                subject=f"{name}@{node}",
+                sentence=f"{node} cannot start a worker process of {name}, so its work waits",
+                reason=reason,
+                look=f"fdn logs {node}",
+                since=since,
+                node=node,
+            )
+
+
+_sites: "weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, WorkerSite]" = weakref.WeakKeyDictionary()
+
+
+def worker_site(loop: asyncio.AbstractEventLoop) -> WorkerSite:
+    """Return the site of a loop."""
+    return _sites.get(loop) or _sites.setdefault(loop, WorkerSite())
