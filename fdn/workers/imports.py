@@ -12,6 +12,7 @@ import random
 import stat
 import subprocess
 import sys
+import tempfile
 import threading
 import types
 import uuid
@@ -23,6 +24,7 @@ from fdn.workers.pinned_code import PINNED
 __all__ = ("ImportWatch", "open_descriptors")
 
 _ENTROPY: Final = ((os, "urandom"), (random, "_urandom"), (random.Random, "seed"), (uuid, "uuid1"))
+_TEMPORARY_NAMES: Final = vars(tempfile)["_RandomNameSequence"]
 
 
 class ImportWatch:
@@ -55,6 +57,8 @@ class ImportWatch:
         """Return what the imports have left that workers must not share, or empty. It ignores frozen objects."""
         if self._has_id or random.getstate() != self._random_state:
             return "a random generator or an id"
+        if any(map(os.path.exists, self.made)):
+            return "a temporary file"
         if _thread._count() or threading.active_count() > 1:
             return "a thread"
         if self._leftover_object():
@@ -64,11 +68,14 @@ class ImportWatch:
     def _leftover_object(self) -> str:
         numpy_random = sys.modules.get("numpy.random")
         generators = (random.Random, numpy_random.BitGenerator) if numpy_random else (random.Random,)
-        reseeded = numpy_random and numpy_random.mtrand._rand._bit_generator
+        objects = gc.get_objects()
+        # Each worker seeds numpy's global generator anew, and `tempfile` does so with its own.
+        reseeded = {id(vars(it).get("_rng")) for it in objects if type(it) is _TEMPORARY_NAMES}
+        reseeded.add(id(numpy_random and numpy_random.mtrand._rand._bit_generator))
         opened = open_descriptors() - self._descriptors
-        for it in gc.get_objects():
+        for it in objects:
             kind = type(it)  # `isinstance` would wake a lazy proxy
-            if issubclass(kind, generators) and it is not reseeded and not issubclass(kind, random.SystemRandom):
+            if issubclass(kind, generators) and id(it) not in reseeded and not issubclass(kind, random.SystemRandom):
                 return "a random generator"
             if issubclass(kind, subprocess.Popen) and it.poll() is None:
                 return "a child process"

@@ -57,8 +57,8 @@ class PinnedCode:
             return None
         if file == source.path and (on_disk := read_source(name, file)) and on_disk.checksum == source.checksum:
             return None
-        if file not in ("", source.path) and not source.is_exact:  # a function has changed `sys.path`
-            return None
+        if file not in ("", source.path) and not source.is_exact and os.path.exists(source.path):
+            return None  # a function has changed `sys.path`
         return importlib.util.spec_from_file_location(name, source.path, loader=_PinnedLoader(source))
 
 

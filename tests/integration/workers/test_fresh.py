@@ -41,7 +41,7 @@ def module(tmp_path, monkeypatch):
 
 
 LEFT_BY_IMPORT = {
-    "": "import atexit, logging, numpy, fdn; atexit.register(int); app = fdn.App('a'); app.task(name='a')(lambda: 1)",
+    "": "import atexit, joblib, numpy, fdn; atexit.register(int); app = fdn.App('a'); app.task(name='a')(lambda: 1)",
     "a connection or an open file": "import sqlite3; held = sqlite3.connect(__file__ + '.db')",
     "a thread": "import threading; done = threading.Event(); threading.Thread(target=done.wait, daemon=True).start()",
     "a random generator": "import numpy; held = {'nested': [numpy.random.default_rng(1)]}",
