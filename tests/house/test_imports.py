@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from fdn import _moved
+from fdn import _old_names
 
 ROOT = Path(__file__).parents[2]
 
@@ -50,11 +50,11 @@ def test_top_level_alias_works_before_fdn_is_imported(tmp_path):
 
 
 def test_every_alias_gives_the_objects_of_its_target():
-    for old in {*_moved.MODULES, *_moved.CLASSES}:
+    for old in {*_old_names.MODULES, *_old_names.CLASSES}:
         alias = importlib.import_module(old)
         target = importlib.import_module(alias.__alias_of__)
         for name in alias.__all__:
-            assert getattr(alias, name) is getattr(target, _moved.CLASSES.get(old, {}).get(name, name))
+            assert getattr(alias, name) is getattr(target, _old_names.CLASSES.get(old, {}).get(name, name))
 
 
 @pytest.mark.parametrize("name", ["fdn.nothing", "fdn.messaging.nothing", "transports.nothing"])
