@@ -39,7 +39,7 @@ class OverloadPlan:
         work_s: Processor seconds that a request costs the handler.
         deadline_s: Deadline of a call.
         clients: How many processes ask.
-        handlers: `def`, `async`, or both; the first is reported at the top level.
+        handlers: Any of `def`, `async` and `actor`; the first is reported at the top level.
         say: Told what begins.
     """
 
@@ -48,7 +48,7 @@ class OverloadPlan:
     work_s: float = 200e-6
     deadline_s: float = 1.0
     clients: int = 2
-    handlers: tuple[str, ...] = ("def", "async")
+    handlers: tuple[str, ...] = ("def", "async", "actor")
     say: Callable[[str], None] = lambda text: None
 
 
@@ -59,7 +59,8 @@ def measure_overload(plan: OverloadPlan) -> dict[str, Any]:
         For the first kind of handler `capacity_per_s`, `offered_per_s`, `goodput_per_s` (answered in time), their ratio
         `goodput_to_capacity`; `outcomes` of all calls offered; `wasted`, requests carried out for nobody; the latencies
         of those answered; `memory` of each process during it; and under `casts` how many were `offered`, `accepted`
-        (the promised ones), `handled`, `lost`, and `memory`. The same for a second kind under `async`.
+        (the promised ones), `handled`, `lost`, and `memory`. Each further kind has its name as key.
+        An actor takes no casts.
     """
     reports = {}
     with _cluster(plan) as (server, clients):
@@ -93,6 +94,20 @@ def _measure(handler: str, plan: OverloadPlan, server: BenchProcess, clients: Se
             asked += rounds[-1]["answered"]
     executed = run.settled() - before
 
+    report = {
+        **{key: round(statistics.median(one[key] for one in rounds)) for key in _RATES},
+        "goodput_to_capacity": round(
+            statistics.median(one["goodput_per_s"] / one["capacity_per_s"] for one in rounds), 3
+        ),
+        "outcomes": _outcomes(rounds),
+        **tail([duration_s for one in rounds for duration_s in one["durations_s"]]),
+        "wasted": max(0, executed - asked),
+        "memory": watch.report(started + plan.deadline_s),
+        "rounds": [{key: round(one[key]) for key in _RATES} for one in rounds],
+    }
+    if handler == "actor":
+        return report
+
     plan.say(f"{handler}: casts at {plan.factor:g} times that")
     rate = plan.factor * rounds[-1]["capacity_per_s"]
     before = run.settled()
@@ -102,24 +117,14 @@ def _measure(handler: str, plan: OverloadPlan, server: BenchProcess, clients: Se
         outcomes = _outcomes(run.all_clients("casts", rate=rate / len(clients), seconds=2 * plan.duration_s))
     accepted = outcomes.get("answered", 0)
     handled = run.done(before + accepted) - before
-    return {
-        **{key: round(statistics.median(one[key] for one in rounds)) for key in _RATES},
-        "goodput_to_capacity": round(
-            statistics.median(one["goodput_per_s"] / one["capacity_per_s"] for one in rounds), 3
-        ),
-        "outcomes": _outcomes(rounds),
-        **tail([duration_s for one in rounds for duration_s in one["durations_s"]]),
-        "wasted": max(0, executed - asked),
-        "memory": watch.report(started + plan.deadline_s),
-        "casts": {
-            "offered": sum(outcomes.values()),
-            "accepted": accepted,
-            "handled": handled,
-            "lost": accepted - handled,
-            "memory": casting.report(cast_at + plan.duration_s),
-        },
-        "rounds": [{key: round(one[key]) for key in _RATES} for one in rounds],
+    report["casts"] = {
+        "offered": sum(outcomes.values()),
+        "accepted": accepted,
+        "handled": handled,
+        "lost": accepted - handled,
+        "memory": casting.report(cast_at + plan.duration_s),
     }
+    return report
 
 
 class _Run:

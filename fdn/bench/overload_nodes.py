@@ -48,6 +48,13 @@ def server(endpoint: str, work_s: float) -> None:
         done["async"] += 1
         return number
 
+    @app.actor("bench.actor")
+    class Worker:
+        async def work(self, number: int) -> int:
+            spin(work_s)
+            done["actor"] += 1
+            return number
+
     @app.service("bench.done")
     async def tally(handler: str, expected: int) -> int:
         """Requests carried out since the start, when all have been, or no more are."""
@@ -82,14 +89,22 @@ def client(endpoint: str, join: str, seed: int) -> None:
     run_loop(main)
 
 
+def _caller(node: Node, handler: str, timeout_s: float | None) -> Callable[[int], Any]:
+    if handler == "actor":
+        work: Callable[[int], Any] = node.actor("bench.actor", "hot", timeout=timeout_s).work
+        return work
+    return functools.partial(node.call, f"bench.{handler}", returns=int, timeout=timeout_s)
+
+
 async def _capacity(node: Node, handler: str, seconds: float, in_flight: int) -> dict[str, Any]:
     """A closed loop: so many always under way."""
     numbers, answered = until(1 << 62, seconds, 1), 0
+    call = _caller(node, handler, None)
 
     async def keep_calling() -> None:
         nonlocal answered
         for number in numbers:
-            await node.call(f"bench.{handler}", number, returns=int)
+            await call(number)
             answered += 1
 
     started = time.perf_counter()
@@ -103,7 +118,7 @@ async def _calls(
     node: Node, handler: str, rate: float, seconds: float, deadline_s: float, rng: random.Random
 ) -> dict[str, Any]:
     """What counts begins after a deadline's time: until then queues fill, and that is no steady state yet."""
-    request = functools.partial(node.call, f"bench.{handler}", 1, returns=int, timeout=deadline_s)
+    request = functools.partial(_caller(node, handler, deadline_s), 1)
     offered = await offer(request, poisson(rate, deadline_s + seconds, rng), window=(deadline_s, deadline_s + seconds))
     return {"outcomes": dict(offered.outcomes), "durations_s": offered.durations_s}
 

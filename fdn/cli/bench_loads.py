@@ -15,7 +15,8 @@ from fdn.values.units import format_size
 __all__ = ("COMMANDS",)
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
-_HANDLERS: Final = {"def": ("def",), "async": ("async",), "both": ("def", "async")}
+_KINDS: Final = ("def", "async", "actor")
+_HANDLERS: Final = {**{kind: (kind,) for kind in _KINDS}, "both": ("def", "async"), "all": _KINDS}
 _DURATION_S_MAX: Final = 600.0
 _SIZE_MAX: Final = 1024 * 1024 * 1024
 
@@ -113,7 +114,7 @@ def _show_mixed(invocation: Invocation, result: Mapping[str, Any]) -> None:
 @click.option(
     "--clients", type=click.IntRange(1, 64), default=2, show_default=True, help="Number of calling processes."
 )
-@click.option("--handler", type=click.Choice(list(_HANDLERS)), default="both", show_default=True)
+@click.option("--handler", type=click.Choice(list(_HANDLERS)), default="all", show_default=True)
 @click.pass_obj
 def _overload(
     invocation: Invocation,
@@ -150,10 +151,10 @@ def _overload(
 
 
 def _show_overload(invocation: Invocation, result: Mapping[str, Any]) -> None:
-    rows = [result, *([{"handler": "async", **result["async"]}] if "async" in result else [])]
+    rows = [result, *({"handler": kind, **result[kind]} for kind in _KINDS if kind in result)]
     keys = ("capacity_per_s", "offered_per_s", "goodput_per_s", "goodput_to_capacity", "p50_us", "p99_us", "wasted")
     invocation.emit(rows, Column("handler"), *(Column(key, show=_figure) for key in keys))
-    for row in rows:
+    for row in (row for row in rows if "casts" in row):
         casts = row["casts"]
         memory = {**row["memory"], **{f"{name}, casts": of for name, of in casts["memory"].items()}}
         worst = max(memory, key=lambda name: memory[name]["slope_kib_s"])

@@ -34,6 +34,7 @@ from fdn.scopes.context import get_scope, scope_var, set_scope
 __all__ = ("Run", "WorkItem", "Workers", "loop_pass")
 
 _JOBS_PER_PASS_MAX = 256  # jobs that one worker may finish without waiting before the loop gets its turn
+_SLICE_S = 0.005  # the same in seconds, while calls wait: their replies leave only in the loop's turn
 # The caller is told of its deadline by its own timer, a tick late at most. The handler's end comes after that.
 _GRACE_S = 2 * TICK_S
 
@@ -148,6 +149,8 @@ class Workers:
         self._running: dict[WorkItem, _Waiting] = {}  # jobs whose handler waits
         self._deadlines: Deadlines[_Waiting] = Deadlines(_Waiting.expire, loop)
         self._closing = False
+        self._slice_ends_at = 0.0
+        self._must_pass = False
         # A task inherits the context of whoever makes it. That may be a caller on this node, whose trace and deadline
         # every later job would then see.
         self._context = contextvars.copy_context()
@@ -216,6 +219,12 @@ class Workers:
         self._concurrency = concurrency
         if self._jobs and not self._awake:
             self._wake_one()
+
+    def hurry(self, now: float) -> None:
+        """Note that a job has waited long. If jobs have kept the loop for `_SLICE_S`, it gets a turn after this one."""
+        if now > self._slice_ends_at:
+            self._slice_ends_at = now + _SLICE_S
+            self._must_pass = True
 
     def cancel(self, job: WorkItem) -> bool:
         """Cancel a job's handler at the point where it waits. False if it does not wait now."""
@@ -357,6 +366,8 @@ class Workers:
                     break
             if scope() is not None:
                 set_scope(None)
+                if self._must_pass:
+                    self._must_pass, left = False, 0
         series.left = left
         return None
 

@@ -8,7 +8,7 @@ from fdn.handlers.services import Method
 from fdn.handlers.stream_flow import StreamReceiver, StreamSender
 from fdn.messages.observers import Activity, Observer, instant
 from fdn.messages.receipt import Receipt
-from fdn.runner.admission import WAITED_SHARE, refusal
+from fdn.runner.admission import refusal
 from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.scopes.context import Scope, new_span, new_trace, received_scope, scope_var
 from fdn.transports.wire.envelope import Envelope, Kind
@@ -61,13 +61,13 @@ class CallJob(Job, eq=False):
     admitted_at: float = 0.0
 
     def admit(self, now: float) -> None:
-        """Judge a call that is about to begin. A call that has hardly waited, and a stream, always begin.
+        """Judge a call that is about to begin. A stream always begins.
 
         Raises:
             DeadlineExceeded: Calls queue, and this call cannot finish in time.
         """
         method, left_s, budget_s = self.method, self.deadline_at - now, self.envelope.deadline_ms / 1000
-        if left_s >= (1 - WAITED_SHARE) * budget_s or self.sender is not None or self.incoming is not None:
+        if not method.admission.judges(left_s, budget_s, now) or self.sender is not None or self.incoming is not None:
             return
         assert method.workers is not None
         has_queue = method.workers.queued or (method.place and method.place.slots and method.place.slots.waiting)

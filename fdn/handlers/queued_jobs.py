@@ -199,8 +199,11 @@ class QueuedJobs:
             return None
         if job.deadline_at:
             left_s = job.deadline_at - job.began
-            has_waited = left_s * _UNWAITED_MS_PER_S < envelope.deadline_ms
-            if (has_waited or left_s < _BEGIN_S) and self._drops(job, left_s):
+            if (  # `CallAdmission.judges`, without the cost of a call
+                left_s * _UNWAITED_MS_PER_S < envelope.deadline_ms
+                or job.began < method.admission.overloaded_until
+                or left_s < _BEGIN_S
+            ) and self._drops(job, left_s):
                 return None
         scope = job.scope = scope_of(envelope, job.deadline_at)
         set_scope(scope)
@@ -219,8 +222,10 @@ class QueuedJobs:
     def _drops(self, job: Job, left_s: float) -> bool:
         """End a job that is too late to begin, and return whether it was."""
         method, envelope = job.method, job.envelope
+        assert method.workers is not None
+        method.workers.hurry(job.began)
         # The first job of a long queue is always nearly too late: what is begun must come in time.
-        if left_s <= 0.0 or (left_s < _BEGIN_S and method.workers is not None and method.workers.queued > _LONG):
+        if left_s <= 0.0 or (left_s < _BEGIN_S and method.workers.queued > _LONG):
             late = DeadlineExceeded(f"{envelope.to} expired in the mailbox")  # the caller has its own timer
             method.counts.expired += 1
             method.admission.on_missed(job.began)

@@ -17,42 +17,55 @@ _SAMPLES: Final = 32
 _QUANTILE: Final = 0.95
 _OVERLOAD_S: Final = 10.0  # after the last miss or refusal
 _REPLY_SHARE: Final = 0.1  # of a call's time, kept for the way of its reply
+_REPLY_S_MIN: Final = 0.02
 _REPLY_S_MAX: Final = 0.2
 _CUT_FACTOR: Final = 1.25  # a run that its deadline has cut would have taken longer
 
 
 class CallAdmission:
-    """The recent run times of one method, and the time of its last missed deadline."""
+    """The recent run times of one method, and its overload.
 
-    __slots__ = ("_missed_at", "_need_s", "_seconds")
+    Attributes:
+        overloaded_until: The loop time until which every call is judged, because a call has missed its deadline.
+    """
+
+    __slots__ = ("_need_s", "_seconds", "overloaded_until")
 
     def __init__(self) -> None:
         self._seconds = collections.deque([0.0], _SAMPLES)  # with this sample, one slow run decides nothing
         self._need_s: float | None = 0.0
-        self._missed_at = -math.inf
+        self.overloaded_until = -math.inf
+
+    def judges(self, left_s: float, budget_s: float, now: float) -> bool:
+        """Return whether to time and judge a call. Under overload, it may have waited before it arrived."""
+        return left_s < (1 - WAITED_SHARE) * budget_s or now < self.overloaded_until
 
     def refuses(self, left_s: float, budget_s: float, now: float) -> bool:
         """Return whether to refuse a call with `left_s` of its `budget_s`. Ask only while other calls wait."""
-        if now - self._missed_at > _OVERLOAD_S:
+        if now > self.overloaded_until:
             return False
         if self._need_s is None:
             self._need_s = sorted(self._seconds)[int(_QUANTILE * (len(self._seconds) - 1))]
-        if left_s >= self._need_s + min(_REPLY_SHARE * budget_s, _REPLY_S_MAX):
+        if left_s >= self._need_s + _reply_s(budget_s):
             return False
-        self._missed_at = now
+        self.on_missed(now)
         return True
 
     def on_missed(self, now: float) -> None:
         """Note that a call has missed its deadline in the queue."""
-        self._missed_at = now
+        self.overloaded_until = now + _OVERLOAD_S
 
     def on_ended(self, began: float, deadline_at: float, budget_s: float, now: float) -> None:
         """Note the end of a call that has waited. A call that ends with its time has missed its deadline."""
-        is_late = now >= deadline_at - min(_REPLY_SHARE * budget_s, _REPLY_S_MAX) / 10
+        is_late = now >= deadline_at - _reply_s(budget_s) / 10
         if is_late:
-            self._missed_at = now
+            self.on_missed(now)
         self._seconds.append((now - began) * (_CUT_FACTOR if is_late else 1.0))
         self._need_s = None
+
+
+def _reply_s(budget_s: float) -> float:
+    return min(max(_REPLY_SHARE * budget_s, _REPLY_S_MIN), _REPLY_S_MAX)
 
 
 def refusal(target: str, left_s: float) -> DeadlineExceeded:

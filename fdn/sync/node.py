@@ -457,7 +457,11 @@ def _in_worker(proxy: Any, timeout_s: float) -> Node:
     return worker_node
 
 
-add_blocking_forms(Node, async_node.Node, Node._forward, of="fdn.Node", without=("aclose",))
+def _forward(node: Node, /, *arguments: Any, **options: Any) -> Any:
+    return node._forward(*arguments, **options)  # a subclass has its own
+
+
+add_blocking_forms(Node, async_node.Node, _forward, of="fdn.Node", without=("aclose",))
 
 
 @atexit.register

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import msgspec
 
 from fdn.errors import BadRequest, Cancelled, Conflict, Corrupt, DeadlineExceeded, Error, Overloaded, VersionMismatch
-from fdn.runner.admission import WAITED_SHARE, CallAdmission, refusal
+from fdn.runner.admission import CallAdmission, refusal
 from fdn.scopes.context import Context, Scope, new_span, new_trace, scope_var
 from fdn.services.actors.context import TurnEffects
 from fdn.services.actors.instance import TurnInput
@@ -41,6 +41,7 @@ _NAMING_S: Final = 0.1  # a call fails this much before its deadline, so that th
 _CALL_COST_S: Final = 50e-6  # of a call outside its method
 _ALARM_PAUSE_S_MAX: Final = 300.0
 _SLICE_S: Final = 0.005  # of plain methods in a row, before the event loop gets its turn
+_UNLOADED: Final = CallAdmission()  # stands for each method whose calls have never waited
 _Answer = CallOutcome | ActorRedirect
 _Ending = TurnEffects | Exception
 _T = TypeVar("_T")
@@ -192,8 +193,7 @@ class Activation:
                     self._run_method = None
                     slice_ends_at = self._loop.time() + _SLICE_S
                 elif not (turn := self._mailbox.popleft()).answer.done():
-                    has_waited = turn.context.deadline_at - self._loop.time() < (1 - WAITED_SHARE) * turn.budget_s
-                    await (self._take_waited if has_waited and not turn.alarm else self._take)(turn, run)
+                    await (self._take_waited if self._is_judged(turn) else self._take)(turn, run)
                     if self._next.outbox and self._committing and _size(self._next) > self._bytes_max // 2:
                         await asyncio.wait([self._committing])
             await self._release(*self._leaving)
@@ -256,6 +256,11 @@ class Activation:
             return await turn.answer
         finally:
             del self._open[turn]
+
+    def _is_judged(self, turn: ActorTurn) -> bool:
+        now = self._loop.time()
+        admission = self._admissions.get(turn.method, _UNLOADED)
+        return not turn.alarm and admission.judges(turn.context.deadline_at - now, turn.budget_s, now)
 
     async def _take_waited(self, turn: ActorTurn, run: Callable[[TurnInput], Awaitable[TurnEffects]]) -> None:
         """Run a call that has waited, or refuse it if calls queue and it cannot finish in time."""
