@@ -58,6 +58,7 @@ class Place:
         self.pool: WorkerPool | None = None
         self._runner = runner
         self._function = function
+        self._is_async = function is not None and is_async_handler(function)
         self._threads = WorkerThreads(f"fdn-{name}")
         self._counts = dict.fromkeys(("runs", "started", "died", "timed_out", "recycled"), 0)
         self._is_closed = False
@@ -89,7 +90,7 @@ class Place:
         if self.pool is not None:
             sent = None if function is self._function else function
             return await self._in_process(self.pool, (run, sent, args, kwargs), limits)
-        if not is_async_handler(function):
+        if not (self._is_async if function is self._function else is_async_handler(function)):
             return await self._on_thread(run, function, args, kwargs, limits)
         if run is None or not (hooks := self._runner.hooks):
             work = function(*args, **kwargs)

@@ -193,7 +193,7 @@ class Activation:
                     self._run_method = None
                     slice_ends_at = self._loop.time() + _SLICE_S
                 elif not (turn := self._mailbox.popleft()).answer.done():
-                    await (self._take_waited if self._is_judged(turn) else self._take)(turn, run)
+                    await (self._take_waited if self._mailbox and self._is_judged(turn) else self._take)(turn, run)
                     if self._next.outbox and self._committing and _size(self._next) > self._bytes_max // 2:
                         await asyncio.wait([self._committing])
             await self._release(*self._leaving)
@@ -263,10 +263,10 @@ class Activation:
         return not turn.alarm and admission.judges(turn.context.deadline_at - now, turn.budget_s, now)
 
     async def _take_waited(self, turn: ActorTurn, run: Callable[[TurnInput], Awaitable[TurnEffects]]) -> None:
-        """Run a call that has waited, or refuse it if calls queue and it cannot finish in time."""
+        """Run a call that has others behind it, or refuse it if it cannot finish in time."""
         admission, now, deadline_at = self._admission(turn), self._loop.time(), turn.context.deadline_at
         is_repeated = turn.call.id in self._replies and self._replies[turn.call.id].number >= turn.call.number
-        if self._mailbox and not is_repeated and admission.refuses(deadline_at - now, turn.budget_s, now):
+        if not is_repeated and admission.refuses(deadline_at - now, turn.budget_s, now):
             _settle(turn, refusal(f"{self.actor}.{turn.method}", deadline_at - now))
         else:
             await self._take(turn, run)

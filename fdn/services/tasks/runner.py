@@ -244,7 +244,7 @@ class TaskRunner:
 
     def _capacity(self) -> int:
         """Return the number of tasks that this node can hold. A blocked thread without a grant still has its slot."""
-        return self._slots.size + self._slots.lent - len(self._blocked - self._held.keys())
+        return self._slots.size + self._slots.lent - sum(it not in self._held for it in self._blocked)
 
     def _room(self) -> int | None:
         if self._offered <= 0 or (self._turn is not None and not self._is_reserved):

@@ -41,6 +41,8 @@ class TaskSignature:
         self.stored = self._whole.replace(parameters=[it for it in parameters.values() if it.name not in self.supplied])
         self._decoders = {key: self._decoder(key, hints.get(key, Any)) for key in self.stored.parameters}
         self._is_positional = all(it.kind <= it.POSITIONAL_OR_KEYWORD for it in self.stored.parameters.values())
+        is_positional = all(it.kind <= it.POSITIONAL_OR_KEYWORD for it in parameters.values())
+        self._places = tuple(parameters) if is_positional else None
         self._result = self._decoder("return", hints.get("return", Any))
 
     @property
@@ -84,6 +86,8 @@ class TaskSignature:
 
     def call_with(self, values: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Return the positional and keyword arguments for the values of the stored and the supplied parameters."""
+        if self._places is not None and len(values) == len(self._places):
+            return tuple([values[key] for key in self._places]), {}
         bound = inspect.BoundArguments(self._whole, values)
         return bound.args, bound.kwargs
 
