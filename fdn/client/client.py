@@ -160,8 +160,7 @@ class Client(ClientVerbs):
         import asyncio
 
         await asyncio.gather(*tasks, return_exceptions=True)
-        context = self._wires.release()
-        if context is not None:
+        while (context := self._wires.release()) is not None:  # a call under way may have dialled again
             await _terminate(self._loop or asyncio.get_running_loop(), context)
         _open.discard(self)
         self._alarms.stop()

@@ -1,7 +1,6 @@
 """Runs functions in one place: on the event loop, on threads, or in worker processes."""
 
 import asyncio
-import contextlib
 import functools
 import inspect
 import logging
@@ -11,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 from fdn.errors import Cancelled, Error, WorkerTimeout
 from fdn.messages.interceptors import FunctionRun
 from fdn.messages.payloads import is_async_handler
+from fdn.runner.clock import outside_the_loop
 from fdn.runner.limits import RunLimits
 from fdn.runner.runner import Runner
 from fdn.runner.slots import Holding, Slots
@@ -22,11 +22,10 @@ from fdn.values.units import format_duration
 if TYPE_CHECKING:
     from fdn.workers.pool import WorkerPool
 
-__all__ = ("Place", "outside_the_loop")
+__all__ = ("Place",)
 
 _log = logging.getLogger(__name__)
 _NO_KEYWORDS: Final[Mapping[str, Any]] = {}
-_NO_HOLD: Final = contextlib.nullcontext()
 _NO_LIMITS: Final = RunLimits()
 
 
@@ -152,9 +151,7 @@ class Place:
 
     async def _in_process(self, pool: "WorkerPool", arguments: tuple[Any, ...], limits: RunLimits) -> Any:
         try:
-            return await self._within(
-                limits.timeout_s if pool.limits.timeout is None else None, pool.run(*arguments), limits
-            )
+            return await pool.apply(None, arguments, None, limits.timeout_s)
         except WorkerTimeout:
             if limits.on_timeout is None:
                 raise
@@ -184,7 +181,7 @@ class Place:
             call, began = ThreadRun(self.name, bound, loop), loop.time()
             self._counts["runs"] += 1
             self._threads.submit(call, call.announce)
-            with outside_the_loop(loop, is_timed=limits.timeout_s is not None):
+            with outside_the_loop(is_timed=limits.timeout_s is not None):
                 result = await self._outcome(call, holding, limits)
             if not inspect.iscoroutine(result):
                 return result
@@ -222,16 +219,10 @@ class Place:
         call.ended.add_done_callback(lambda _: self._runner.abandoned.discard(call))
 
 
-def outside_the_loop(loop: asyncio.AbstractEventLoop, *, is_timed: bool) -> contextlib.AbstractContextManager[None]:
-    """Keep a virtual clock from jumping while a worker is busy. `is_timed` lets it run at real speed."""
-    hold = getattr(loop, "hold_clock", None)
-    return _NO_HOLD if hold is None else hold(real_speed=is_timed)
-
-
 def _new_pool(function: Callable[..., Any], name: str, options: Mapping[str, Any]) -> "WorkerPool":
     from fdn.workers.pool import WorkerPool
 
-    return WorkerPool(function, name=name, **options)
+    return WorkerPool(function, name=name, **{key: it for key, it in options.items() if key != "threads"})
 
 
 def _in_worker(

@@ -26,7 +26,7 @@ from fdn.messages.blob import Blob, Progress
 from fdn.messages.rerun_pauses import subscription_retries
 from fdn.parts import resolve
 from fdn.registry.check import Looking
-from fdn.runner.place import outside_the_loop
+from fdn.runner.clock import outside_the_loop
 from fdn.runtime.data.send_options import Key
 from fdn.runtime.diagnostics.call_site import call_site
 from fdn.settings import Settings
@@ -364,7 +364,7 @@ class Node(BlockingNodeVerbs):
         """Run a coroutine on the loop, with the context of this thread, and wait for its result."""
 
         async def run() -> T:
-            with outside_the_loop(loop, is_timed=True):  # in a test, the answer may need virtual time to pass
+            with outside_the_loop(is_timed=True):  # in a test, the answer may need virtual time to pass
                 return await make()
 
         with self._gate:

@@ -7,10 +7,8 @@ from typing import Any, Final, NoReturn
 from fdn.errors import Error
 from fdn.node import HANDLES
 from fdn.port import Port
-from fdn.runner.lending import is_waiting_var
-from fdn.scopes.context import plain_scope
 from fdn.sync.node import Node
-from fdn.workers import child
+from fdn.workers.child import NodeProxy
 
 __all__ = ("WorkerNode",)
 
@@ -21,18 +19,17 @@ _KEPT: Final = ("name", "id", "metrics")
 class _Member:
     """A member of the node, such as `kv.get`. A call runs it in the node's process."""
 
-    def __init__(self, key: int, path: str) -> None:
-        self._key = key
+    def __init__(self, proxy: NodeProxy, path: str) -> None:
+        self._proxy = proxy
         self._path = path
 
     def __getattr__(self, name: str) -> "_Member":
         if name.startswith("__"):
             raise AttributeError(name)
-        return _Member(self._key, f"{self._path}.{name}")
+        return _Member(self._proxy, f"{self._path}.{name}")
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        surroundings = plain_scope(), is_waiting_var.get()
-        return child._link.ask(self._key, "_act_for_worker", *surroundings, self._path, args, kwargs)
+        return self._proxy._act(self._path, *args, **kwargs)
 
 
 class _WorkerPort(Port):
@@ -63,9 +60,9 @@ class _WorkerPort(Port):
 class WorkerNode(Node):
     """Has the verbs that send, `kv`, and the handles of the parts. A verb that holds something on the node raises."""
 
-    def __init__(self, proxy: child.NodeProxy, timeout_s: float) -> None:
+    def __init__(self, proxy: NodeProxy, timeout_s: float) -> None:
         self._proxy = proxy
-        vars(self).update(config=proxy.config, _port=_WorkerPort(_Member(proxy._key, "_port"), timeout_s))
+        vars(self).update(config=proxy.config, _port=_WorkerPort(_Member(proxy, "_port"), timeout_s))
 
     def __repr__(self) -> str:
         return f"<blocking node {self._proxy.name} in a worker process>"
@@ -82,7 +79,7 @@ class WorkerNode(Node):
             return getattr(self._proxy, name)
         if name not in _SENT:
             _refuse()
-        member = _Member(self._proxy._key, name)
+        member = _Member(self._proxy, name)
         return member if name == "kv" else member(*arguments, **options)
 
 

@@ -133,7 +133,7 @@ class WorkVerbs(Assembly):
     def _pools(self) -> "PoolHost":
         from fdn.workers.host import PoolHost
 
-        return PoolHost(self._injected, self._own_work)
+        return PoolHost(self._injected, self._own_work, self._runner)
 
     @functools.cached_property
     def _work(self) -> set["asyncio.Task[Any]"]:

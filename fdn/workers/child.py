@@ -19,8 +19,9 @@ from typing import Any, Final, NamedTuple
 
 from fdn.errors import BadRequest, ConfigError, Error
 from fdn.failures import drop_own_frames, traceback_text
+from fdn.runner.lending import is_waiting_var
 from fdn.runtime.diagnostics.loaded_code import ModuleSource
-from fdn.scopes.context import Scope, clock_var, scope_var
+from fdn.scopes.context import Scope, clock_var, plain_scope, scope_var
 from fdn.transports.offload import offload
 from fdn.workers.pickling import PortableError, dumps, loads
 from fdn.workers.pinned_code import PINNED
@@ -160,11 +161,15 @@ class NodeProxy:
             return functools.partial(self._send, name)
         raise AttributeError(
             f"node.{name} is not available in a worker process; use name, id, config, metrics, call, cast or publish, "
-            "or connect an fdn.sync.Client"
+            "or take fdn.sync.Node"
         )
 
+    def _act(self, path: str, /, *arguments: Any, **keywords: Any) -> Any:
+        """Let the node call a member such as `kv.get`, with this worker's trace, deadline and headers."""
+        return _link.ask(self._key, "_act_for_worker", plain_scope(), is_waiting_var.get(), path, arguments, keywords)
+
     def _send(self, verb: str, /, *arguments: Any, **keywords: Any) -> Any:
-        ask = functools.partial(_link.ask, self._key, verb, *arguments, **keywords)
+        ask = functools.partial(self._act, verb, *arguments, **keywords)
 
         async def on_thread() -> Any:
             return await offload(contextvars.copy_context().run, ask)
@@ -201,8 +206,9 @@ class _CallRunner:
             self._levels = levels
         scope_var.set(scope)
         clock_var.set(lambda: time.monotonic() + offset_s)
-        result = (self._function if function is None else function)(*arguments, **keywords)
-        return self._loop.run(result, context=contextvars.copy_context()) if inspect.iscoroutine(result) else result
+        context = contextvars.copy_context()  # a hook that the call has entered leaves in the coroutine
+        result = context.run(self._function if function is None else function, *arguments, **keywords)
+        return self._loop.run(result, context=context) if inspect.iscoroutine(result) else result
 
 
 def work(pipe: WorkerPipe) -> None:

@@ -10,9 +10,12 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 from fdn.errors import ConfigError, to_wire
+from fdn.messages.interceptors import FunctionRun
 from fdn.messages.payloads import is_async_handler
+from fdn.runner.limits import RunLimits
+from fdn.runner.place import Place
+from fdn.runner.runner import Runner
 from fdn.workers.limits import PoolLimits
-from fdn.workers.pool import WorkerPool
 
 __all__ = ("ChunkOutcome", "PooledTarget")
 
@@ -51,12 +54,23 @@ class PooledTarget:
         target: The function, class or instance.
         limits: The pool's options. Without processes and threads, only chunks of an `async def` can run.
         injected: The values that a constructor may ask for, by annotation.
+        runner: The node's runner.
+        about: What hooks are told of the target's runs.
 
     Attributes:
         functions: The functions by method name, for their signatures. A plain function has the empty name.
     """
 
-    def __init__(self, name: str, target: Any, limits: PoolLimits, injected: Mapping[type, object]) -> None:
+    def __init__(
+        self,
+        name: str,
+        target: Any,
+        limits: PoolLimits,
+        injected: Mapping[type, object],
+        runner: Runner,
+        about: FunctionRun,
+    ) -> None:
+        self._about = about
         self.name, self.limits = name, limits
         if inspect.isclass(target):
             hints = typing.get_type_hints(target.__init__) if inspect.isfunction(target.__init__) else {}
@@ -65,7 +79,11 @@ class PooledTarget:
             make = functools.partial(_identity, target)
         self.functions = _functions_of(target)
         self._run = _Functions(make)
-        self.pool = WorkerPool(self._run, name=name, **limits._asdict()) if limits.processes or limits.threads else None
+        self._run_limits = RunLimits(limits.timeout)
+        self.pool: Place | None = None
+        if limits.size:
+            options = limits._asdict() if limits.processes else None
+            self.pool = Place(runner, name, threads=limits.threads, pool=options, function=self._run)
 
     def front(self) -> Any:
         """Return the function or object that the node serves in the target's place."""
@@ -79,12 +97,15 @@ class PooledTarget:
         if self.pool is None:
             async with asyncio.timeout(self.limits.timeout):
                 return await _run_async_chunk(self.functions[method], calls)
-        outcome: ChunkOutcome = await self.pool.run(method, calls, is_chunk=True)
+        outcome: ChunkOutcome = await self._in_pool(method, calls, is_chunk=True)
         return outcome
 
+    async def _in_pool(self, method: str, calls: Sequence[Call], *, is_chunk: bool) -> Any:
+        assert self.pool is not None
+        about = FunctionRun(self._about.kind, f"{self._about.name}.{method}") if method else self._about
+        return await self.pool.run(about, self._run, (method, calls), {"is_chunk": is_chunk}, self._run_limits)
+
     def _front(self, method: str, function: Callable[..., Any]) -> Callable[..., Any]:
-        pool = self.pool
-        assert pool is not None
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise ConfigError(
                 f"handler {self.name}{method and '.'}{method} is a generator, which cannot run in a pool",
@@ -92,7 +113,7 @@ class PooledTarget:
             )
 
         async def front(*arguments: Any, **keywords: Any) -> Any:
-            return await pool.run(method, [(arguments, keywords)], is_chunk=False)
+            return await self._in_pool(method, [(arguments, keywords)], is_chunk=False)
 
         functools.update_wrapper(front, function)
         if not inspect.isroutine(function):

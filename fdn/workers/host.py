@@ -6,7 +6,10 @@ import inspect
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from fdn.messages.interceptors import FunctionRun
 from fdn.messages.payloads import is_async_handler
+from fdn.runner.place import Place
+from fdn.runner.runner import Runner
 from fdn.workers.handlers import PooledTarget
 from fdn.workers.limits import PoolLimits, cores
 from fdn.workers.map_service import MappedFunction
@@ -21,18 +24,22 @@ class PoolHost:
     Args:
         injected: The values that functions may ask for, by annotation.
         keep: Keeps a task until its end.
+        runner: The node's runner.
     """
 
-    def __init__(self, injected: Mapping[type, object], keep: Callable[["asyncio.Task[Any]"], None]) -> None:
+    def __init__(
+        self, injected: Mapping[type, object], keep: Callable[["asyncio.Task[Any]"], None], runner: Runner
+    ) -> None:
+        self._runner = runner
         self._injected, self._keep = injected, keep
-        self._pools: set[WorkerPool] = set()
+        self._pools: set[WorkerPool | Place] = set()
         self._services: dict[str, PooledTarget] = {}
         self._functions: dict[str, MappedFunction] = {}
         self._local: dict[int, WorkerPool] = {}
 
-    def pooled(self, name: str, target: Any, limits: PoolLimits) -> PooledTarget:
-        """Return a target with a pool that ends with the node."""
-        pooled = PooledTarget(name, target, limits, self._injected)
+    def pooled(self, name: str, target: Any, limits: PoolLimits, about: FunctionRun | None = None) -> PooledTarget:
+        """Return a target with a pool that ends with the node. Without `about`, the target is a service."""
+        pooled = PooledTarget(name, target, limits, self._injected, self._runner, about or FunctionRun("service", name))
         if pooled.pool is not None:
             self._pools.add(pooled.pool)
         return pooled
@@ -40,7 +47,12 @@ class PoolHost:
     def handler(self, pattern: str, handler: Any, limits: PoolLimits) -> PooledTarget:
         """Return the handler of a subscription with its pool."""
         is_function = inspect.isroutine(handler) or isinstance(handler, functools.partial)
-        return self.pooled(f"the handler of {pattern}", handler if is_function else handler.__call__, limits)
+        return self.pooled(
+            f"the handler of {pattern}",
+            handler if is_function else handler.__call__,
+            limits,
+            FunctionRun("subscription", pattern),
+        )
 
     def close_with(self, subscription: Any, handler: PooledTarget) -> None:
         """End a handler's pool when its subscription is closed, and the running handlers have finished."""
@@ -95,7 +107,7 @@ class PoolHost:
         """End all pools."""
         await asyncio.gather(*map(self._close, list(self._pools)))
 
-    async def _close(self, pool: WorkerPool | None, *, wait: bool = False) -> None:
+    async def _close(self, pool: WorkerPool | Place | None, *, wait: bool = False) -> None:
         if pool is not None:
             if wait:
                 await pool.wait_idle()
@@ -110,4 +122,9 @@ class PoolHost:
         for kind in task.signature.supplied.values():
             if hasattr(kind, "progress"):  # `fdn.TaskContext`; a mapped call has no record that takes its progress
                 supplied[kind] = kind("", task.name)
-        return MappedFunction(self.pooled(task.name, task.function, limits), "", f"fdn.task.{task.name}", supplied)
+        return MappedFunction(
+            self.pooled(task.name, task.function, limits, FunctionRun("task", task.name)),
+            "",
+            f"fdn.task.{task.name}",
+            supplied,
+        )

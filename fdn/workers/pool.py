@@ -1,4 +1,4 @@
-"""A pool of worker processes or threads that runs one function for an event loop.
+"""A pool of worker processes that runs one function for an event loop.
 
 Workers start on demand. A worker that dies, exceeds a limit or is cancelled fails only its own call, and the next call
 starts a replacement. While no worker can start, calls wait, and the pool tries again with back-off. The pool does not
@@ -8,19 +8,15 @@ bound its waiting calls: the mailbox or queue in front of it does.
 import asyncio
 import contextlib
 import contextvars
-import functools
-import inspect
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
-
-import msgspec
 
 from fdn.errors import BadRequest, Cancelled, ConfigError, Error, WorkerDied, WorkerTimeout
 from fdn.failures import message_of
-from fdn.scopes.context import Scope, scope_var
+from fdn.runner.clock import outside_the_loop
+from fdn.scopes.context import plain_scope
 from fdn.settings.workers import WorkerSettings
 from fdn.values.durations import Duration
 from fdn.values.units import format_duration, format_size
@@ -43,13 +39,12 @@ _IDLE_S: Final = 60.0  # after which a process above the lower bound ends
 
 
 class WorkerPool:
-    """Runs `function` in worker processes or on threads. Use it on one event loop, and close it.
+    """Runs `function` in worker processes. Use it on one event loop, and close it.
 
     Args:
         function: Any callable. Each process gets a copy once, so a callable object keeps its state there.
         processes: The number of worker processes, or "auto" for one on each core, or a range such as "2..8".
-        threads: The number of threads, instead of `processes`.
-        timeout: The time limit of a call, from the moment that a worker has it. A thread cannot be stopped.
+        timeout: The time limit of a call, from the moment that a worker has it.
         memory: The limit of a process's resident memory.
         recycle_after: The number of calls after which a process is replaced.
         processes_min: The lower bound of `processes`. Further processes end after a minute without a call.
@@ -68,7 +63,6 @@ class WorkerPool:
         function: Callable[..., Any],
         *,
         processes: int | str = 0,
-        threads: int | str = 0,
         timeout: Duration | None = None,
         memory: int | str | None = None,
         recycle_after: int | None = None,
@@ -77,7 +71,7 @@ class WorkerPool:
     ) -> None:
         self.function = function
         self.name = name or getattr(function, "__qualname__", type(function).__qualname__)
-        self.limits = pool_limits(self.name, processes, threads, timeout, memory, recycle_after)
+        self.limits = pool_limits(self.name, processes, 0, timeout, memory, recycle_after)
         if processes_min is not None:
             self.limits = self.limits._replace(processes_min=processes_min)
         self.size = self.limits.size
@@ -85,9 +79,8 @@ class WorkerPool:
         self._shrinking: asyncio.TimerHandle | None = None
         self._busy_max = 0  # the most calls at once since the last look at the demand
         if not self.size:
-            raise ConfigError(f"the pool of {self.name} has no workers", hint="pass processes=N or threads=N")
+            raise ConfigError(f"the pool of {self.name} has no workers", hint="pass processes=N")
         self._slots = asyncio.Semaphore(self.size)
-        self._threads = ThreadPoolExecutor(self.size, f"fdn-{self.name}") if self.limits.threads else None
         self._server: ForkServer | None = None
         self._workers: set[WorkerProcess] = set()
         self._idle: list[WorkerProcess] = []
@@ -127,8 +120,9 @@ class WorkerPool:
         function: Callable[..., Any] | None,
         arguments: Sequence[Any] = (),
         keywords: Mapping[str, Any] | None = None,
+        timeout_s: float | None = None,
     ) -> Any:
-        """Run another function on the pool's workers, as `run` does. The function is sent with each call."""
+        """Run another function, which is sent with each call, as `run` does. `timeout_s` replaces `timeout`."""
         counts = self._counts
         counts["waiting"] += 1
         try:
@@ -138,8 +132,7 @@ class WorkerPool:
         counts["running"] += 1
         self._busy_max = max(self._busy_max, counts["running"])
         try:
-            run = self._run_in_process if self._threads is None else self._run_on_thread
-            return await run(function, arguments, keywords or {})
+            return await self._run_in_process(function, arguments, keywords or {}, timeout_s or self.limits.timeout)
         except (WorkerDied, WorkerTimeout) as error:
             counts[kind := "died" if isinstance(error, WorkerDied) else "timed_out"] += 1
             if counts[kind].bit_count() == 1:  # the first, second, fourth and so on
@@ -156,15 +149,6 @@ class WorkerPool:
                 if sum(worker.is_usable for worker in self._workers) < self._kept:
                     self._idle.append(await self._start_worker(self._pack_function()))
 
-    def grow(self, threads: int) -> None:
-        """Let a pool of threads run at least this number of calls at once."""
-        if self._threads is not None and threads > self.size and not self._is_closed:
-            self._threads.shutdown(wait=False)
-            self._threads = ThreadPoolExecutor(threads, f"fdn-{self.name}")
-            for _ in range(threads - self.size):
-                self._slots.release()
-            self.size = threads
-
     async def wait_idle(self) -> None:
         """Return when the running and waiting calls have ended."""
         async with contextlib.AsyncExitStack() as held:
@@ -180,8 +164,6 @@ class WorkerPool:
         self._is_closed = True
         if self._shrinking is not None:
             self._shrinking.cancel()
-        if self._threads is not None:
-            self._threads.shutdown(wait=False, cancel_futures=True)
         server, self._server = self._server, None
         try:
             if self._recovery is not None:
@@ -191,7 +173,7 @@ class WorkerPool:
                 if worker.is_usable:
                     self._stop(worker) if worker in self._idle else worker.kill(self._closed_error())
             if ends := [worker.ended for worker in self._workers if worker.pid]:
-                with _outside_the_loop(is_timed=True):
+                with outside_the_loop(is_timed=True):
                     await asyncio.wait(ends, timeout=_settings().exit_timeout_s + _CLOSE_S)
         finally:
             if server is not None:
@@ -200,45 +182,28 @@ class WorkerPool:
     def _closed_error(self) -> Error:
         return Cancelled(f"the workers of {self.name} have stopped", hint="their node is stopping")
 
-    def _timeout_error(self) -> WorkerTimeout:
-        limit = format_duration(self.limits.timeout or 0)
+    def _timeout_error(self, timeout_s: float) -> WorkerTimeout:
+        limit = format_duration(timeout_s)
         return WorkerTimeout(f"{self.name} ran longer than its timeout of {limit}", hint="raise timeout=")
 
-    async def _run_on_thread(self, function: Any, arguments: Sequence[Any], keywords: Mapping[str, Any]) -> Any:
-        if self._is_closed:
-            self._slots.release()
-            raise self._closed_error()
-        call = functools.partial(self.function if function is None else function, *arguments, **keywords)
-        loop = asyncio.get_running_loop()
-        running = loop.run_in_executor(self._threads, contextvars.copy_context().run, _on_thread, call)
-        running.add_done_callback(self._on_thread_done)  # an abandoned thread keeps its slot
-        with contextlib.nullcontext() if self.limits.timeout is None else _outside_the_loop(is_timed=True):
-            await asyncio.wait([running], timeout=self.limits.timeout)
-        if not running.done():
-            raise self._timeout_error()
-        return running.result()
-
-    def _on_thread_done(self, running: "asyncio.Future[Any]") -> None:
-        self._slots.release()
-        if not running.cancelled():
-            running.exception()  # an abandoned call has no reader
-
-    async def _run_in_process(self, function: Any, arguments: Sequence[Any], keywords: Mapping[str, Any]) -> Any:
+    async def _run_in_process(
+        self, function: Any, arguments: Sequence[Any], keywords: Mapping[str, Any], timeout_s: float | None
+    ) -> Any:
         loop, lent, worker = asyncio.get_running_loop(), LentObjects(), None
         timers: dict[str, asyncio.TimerHandle] = {}
         try:
-            call = WorkerCall(function, arguments, keywords, _plain_scope(), 0.0, _log_levels())
+            call = WorkerCall(function, arguments, keywords, plain_scope(), 0.0, _log_levels())
             if not self._idle:
                 self._pack(call, LentObjects())  # names the modules to preload
             worker = await self._take_worker()
             buffers = self._pack(call._replace(clock_offset_s=loop.time() - time.monotonic()), lent)
             self._lent.update(lent)
-            if self.limits.timeout is not None:
-                timers["time"] = loop.call_later(self.limits.timeout, lambda: worker.kill(self._timeout_error()))
+            if timeout_s is not None:
+                timers["time"] = loop.call_later(timeout_s, lambda: worker.kill(self._timeout_error(timeout_s)))
             if self.limits.memory is not None:
                 timers["memory"] = loop.call_later(_MEMORY_CHECK_S, self._check_memory, worker, timers)
             worker.runs += 1
-            with _outside_the_loop(is_timed=True):
+            with outside_the_loop(is_timed=True):
                 return await worker.exchange(buffers)
         finally:
             for timer in timers.values():
@@ -278,7 +243,7 @@ class WorkerPool:
         assert self._server is not None
         worker.code = self._server.code()
         call = WorkerCall(pin, [worker.code], {}, None, 0.0, _log_levels())
-        with contextlib.suppress(Error), _outside_the_loop(is_timed=False):
+        with contextlib.suppress(Error), outside_the_loop(is_timed=False):
             if await worker.exchange(dumps(tuple(call))):
                 return True
         self._stop(worker)
@@ -332,7 +297,7 @@ class WorkerPool:
 
     async def _start_worker(self, function: Sequence[bytes | memoryview]) -> WorkerProcess:
         if len(self._workers) >= self.size + _EXITING_MAX:
-            with _outside_the_loop(is_timed=True):
+            with outside_the_loop(is_timed=True):
                 await asyncio.wait([it.ended for it in self._workers], return_when=asyncio.FIRST_COMPLETED)
         if self._is_closed:
             raise self._closed_error()
@@ -341,7 +306,7 @@ class WorkerPool:
         self._workers.add(worker)
         worker.ended.add_done_callback(lambda _: self._workers.discard(worker), context=contextvars.Context())
         try:
-            with _outside_the_loop(is_timed=False):
+            with outside_the_loop(is_timed=False):
                 await worker.fork(self._modules)
                 await worker.exchange(function)
         except BaseException:
@@ -375,7 +340,7 @@ class WorkerPool:
     def _stop(self, worker: WorkerProcess) -> None:
         if not worker.ended.done():
             held = contextlib.ExitStack()
-            held.enter_context(_outside_the_loop(is_timed=True))
+            held.enter_context(outside_the_loop(is_timed=True))
             worker.ended.add_done_callback(lambda _: held.close(), context=contextvars.Context())
             worker.stop(_settings().exit_timeout_s)
 
@@ -397,28 +362,6 @@ class WorkerPool:
 
 def _settings() -> WorkerSettings:
     return worker_site(asyncio.get_running_loop()).settings
-
-
-def _outside_the_loop(*, is_timed: bool) -> contextlib.AbstractContextManager[None]:
-    """Keep a virtual clock from jumping while a worker is busy. `is_timed` lets it run at real speed."""
-    hold = getattr(asyncio.get_running_loop(), "hold_clock", None)
-    return contextlib.nullcontext() if hold is None else hold(real_speed=is_timed)
-
-
-def _on_thread(call: Callable[[], Any]) -> Any:
-    try:
-        result = call()
-        return asyncio.run(result) if inspect.iscoroutine(result) else result
-    except (StopIteration, GeneratorExit, SystemExit) as error:  # a future cannot deliver them
-        raise RuntimeError(f"the function raised {error!r}") from error
-
-
-def _plain_scope() -> Scope | None:
-    scope = scope_var.get()
-    if scope is None:
-        return None
-    plain = Scope(*(getattr(scope, name) for name in Scope.__struct_fields__))
-    return msgspec.structs.replace(plain, headers=dict(scope.headers)) if scope.headers else plain
 
 
 def _log_levels() -> dict[str, int]:

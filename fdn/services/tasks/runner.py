@@ -10,7 +10,7 @@ import logging
 import math
 import random
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -43,6 +43,9 @@ from fdn.services.tasks.requests import INLINE_BYTES_MAX, StoredFile, TaskProgre
 from fdn.services.tasks.settings import TaskSettings
 from fdn.services.tasks.values import chunks_of, file_of, joined, pack_value, too_large
 from fdn.transports.offload import offload
+
+if TYPE_CHECKING:
+    from fdn.workers.pool import WorkerPool
 
 __all__ = ("HeldRun", "RunInterrupted", "RunnerHost", "TaskRunner")
 
@@ -148,6 +151,7 @@ class TaskRunner:
         self._offered = 0  # the slots of the open pull
         self._blocked: set[int] = set()  # the tokens of the ended runs whose threads go on
         self._turn: asyncio.Task[None] | None = None  # waits for a slot of the node
+        self._recovering: asyncio.Task[None] | None = None  # waits until worker processes start again
         self._is_reserved = False  # whether `_turn` has that slot
         self._held: dict[int, HeldRun] = {}
         self._is_empty = asyncio.Event()
@@ -244,7 +248,8 @@ class TaskRunner:
 
     def _capacity(self) -> int:
         """Return the number of tasks that this node can hold. A blocked thread without a grant still has its slot."""
-        return self._slots.size + self._slots.lent - sum(it not in self._held for it in self._blocked)
+        size = self._slots.size if self._place.pool is None else self._place.pool.capacity
+        return size + self._slots.lent - sum(it not in self._held for it in self._blocked)
 
     def _room(self) -> int | None:
         if self._offered <= 0 or (self._turn is not None and not self._is_reserved):
@@ -257,6 +262,11 @@ class TaskRunner:
         if self.held >= self._offered < self._capacity():
             self._renew_pull()
 
+    async def _await_workers(self, pool: "WorkerPool") -> None:
+        await pool.wait_startable()
+        self._recovering = None
+        self._offer_more()
+
     def _renew_pull(self) -> None:
         if self._takes_more and not self._is_closed:
             self._offered = self._capacity()
@@ -265,6 +275,8 @@ class TaskRunner:
     async def _pull_all(self) -> None:
         failures = 0
         while self._takes_more or not all(run.is_ending for run in self._held.values()):
+            if (pool := self._place.pool) is not None and pool.start_failure:
+                self._recovering = self._recovering or self._spawn(self._await_workers(pool))
             pull = self._next_pull()
             try:
                 answer = _decode_pull(await self._host.ask(pull, PULL_WAIT_S + _ASK_S))
@@ -341,7 +353,8 @@ class TaskRunner:
 
     def _take_slots(self, holding: Holding) -> bool:
         """Take a slot of the name and one of the node, and return whether both were free."""
-        if not self._slots.free:
+        pool = self._place.pool
+        if not self._slots.free or (pool is not None and self._slots.taken >= pool.capacity):
             return False
         if (shared := self._node_slots) is not None:
             if self._is_reserved and self._turn is not None:
@@ -489,7 +502,13 @@ class TaskRunner:
             tail = traceback_text(error).encode(errors="replace")[-TRACEBACK_BYTES_MAX:]
             body["traceback"] = tail.decode(errors="ignore")
         packed = _encode(body)
-        if may_retry and grant.errors < definition.retries and not isinstance(error, definition.no_retry):
+        is_unsendable = isinstance(error, BadRequest) and error.facts.get("bad_result")  # the function has succeeded
+        if (
+            may_retry
+            and not is_unsendable
+            and grant.errors < definition.retries
+            and not isinstance(error, definition.no_retry)
+        ):
             pause_s = definition.pause_s(grant.errors) * (1 + _JITTER * self._host.rng.random())
             kind = type(error).__name__
             _log.info(

@@ -10,7 +10,6 @@ import sys
 import threading
 import types
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from typing import Any
 
 import fdn
@@ -85,7 +84,7 @@ def act(order: dict[str, Any], node: Any = None) -> None:
             tell(address, "spoiled")
         case "block":
             tell(address, "blocked")
-            Path(order["pipe"]).read_bytes()
+            os.close(os.open(order["pipe"], os.O_RDONLY))
 
 
 def logged(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -117,6 +116,10 @@ for place, options in _OPTIONS.items():
     app.task(name=f"task-{place}", retries=0, **options)(function_for(place))
     if place != "thread":
         app.child(f"child-{place}")(function_for(place))
+
+
+app.task(name="task-awaits", processes=1)(logged(function_for("loop")))
+app.task(name="task-returns")(logged(function_for("loop")))
 
 
 @app.service("tenant")

@@ -1,8 +1,9 @@
-"""Kinds of handlers × places × the runner's rules. `docs/how-to/where-code-runs.md` has the same table."""
+"""Each rule of the runner, for each kind in each place. `docs/how-to/where-code-runs.md` has this table."""
 
 import json
 import os
 import re
+import select
 import socket
 import tempfile
 import time
@@ -91,6 +92,12 @@ def test_each_rule_holds_for_each_kind_in_each_place(stage: Stage, kind: str, pl
         assert (stage.ask(kind, place, "where"), stage.heard()) == ("closed", place)
 
 
+@pytest.mark.parametrize(("name", "place"), [("returns", "loop"), ("awaits", "worker")])
+def test_a_returned_coroutine_runs_on_a_loop_inside_the_hooks(stage: Stage, name: str, place: str):
+    assert stage.ask("task", name, "where") == place
+    assert stage.ask("task", name, "hook") == ["task", None]
+
+
 def test_the_manual_has_the_same_table():
     page = (Path(__file__).parents[3] / "docs/how-to/where-code-runs.md").read_text()
     rows = re.findall(r"^\| (\w+) \|(.*)\|(.*)\|(.*)\|$", page.partition("## Rules")[0], re.MULTILINE)[1:]
@@ -146,9 +153,7 @@ def test_a_blocked_thread_keeps_its_share_and_shows_its_stack(stage: Stage, tmp_
     while len(found) < len(starts) and time.monotonic() < ends_at:
         found = [it for it in node._do(lambda: node._node._parts.problems("data")) if it.kind == "thread_blocked"]
     assert [("act (" in it.reason) for it in found] == [True] * len(starts)
-    with pytest.raises(BlockingIOError), stage.inbox.dup() as peek:  # noqa: PT012
-        peek.setblocking(False)
-        peek.recv(1)
+    assert select.select([stage.inbox], [], [], 0)[0] == []
     for name in starts:
         (tmp_path / name).write_bytes(b"")
         assert stage.heard() == "thread"

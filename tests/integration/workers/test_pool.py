@@ -18,6 +18,7 @@ import pytest
 import fdn
 from fdn.errors import WorkerDied, WorkerTimeout
 from fdn.testing import virtual
+from fdn.workers.limits import pool_limits
 from fdn.workers.pool import Callback, WorkerPool
 
 
@@ -195,7 +196,7 @@ def test_a_script_needs_no_main_guard_and_its_workers_die_with_it(tmp_path):
 )
 def test_an_invalid_option_is_named(options, message):
     with pytest.raises(fdn.ConfigError, match=message):
-        WorkerPool(print, **options)
+        WorkerPool(print, **options) if "threads" not in options else pool_limits("print", **options)
 
 
 @pytest.mark.parametrize("written", ["1..3", " 1 - 3 ", (1, 3)])
