@@ -231,7 +231,7 @@ class QueuedJobs:
             method.admission.on_missed(job.began)
         else:
             try:
-                if type(job) is CallJob:
+                if type(job) is CallJob and method.service.sheds:
                     job.admit(job.began)
                 return False
             except DeadlineExceeded as refused:

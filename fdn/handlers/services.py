@@ -175,6 +175,7 @@ class Service:
         is_tunable: Whether `concurrency` is the node's default, which self-tuning may change.
         runner: Surrounds the methods. None gives them no hooks.
         has_node: Whether `target` has got the node.
+        sheds: Whether late calls are refused under overload. The service of an actor leaves that to each key.
 
     Raises:
         ConfigError: The name is not one, there is nothing to serve, or a handler's signature cannot be served.
@@ -197,6 +198,7 @@ class Service:
         is_tunable: bool = False,
         runner: Runner | None = None,
         has_node: bool = False,
+        sheds: bool = False,
     ) -> None:
         self.name = name if system else valid_name(name)
         self.system = system
@@ -218,6 +220,7 @@ class Service:
         self.threads = threads
         self.runner = runner or Runner()
         self.has_node = has_node
+        self.sheds = sheds
         # A thread that outlives its call keeps its share of `concurrency`, because no further thread starts.
         self.place = _threads(self.runner, name, min(threads, concurrency)) if threads else None
         self.callees: set[str] = set()  # see `fdn.handlers.callees`

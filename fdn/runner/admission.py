@@ -29,11 +29,11 @@ class CallAdmission:
         overloaded_until: The loop time until which every call is judged, because a call has missed its deadline.
     """
 
-    __slots__ = ("_need_s", "_seconds", "overloaded_until")
+    __slots__ = ("_estimates", "_runs", "overloaded_until")
 
     def __init__(self) -> None:
-        self._seconds = collections.deque([0.0], _SAMPLES)  # with this sample, one slow run decides nothing
-        self._need_s: float | None = 0.0
+        self._runs = collections.deque[tuple[float, bool]]((), _SAMPLES)  # seconds, and whether the deadline cut it
+        self._estimates: tuple[float, float] | None = None
         self.overloaded_until = -math.inf
 
     def judges(self, left_s: float, budget_s: float, now: float) -> bool:
@@ -44,9 +44,9 @@ class CallAdmission:
         """Return whether to refuse a call with `left_s` of its `budget_s`. Ask only while other calls wait."""
         if now > self.overloaded_until:
             return False
-        if self._need_s is None:
-            self._need_s = sorted(self._seconds)[int(_QUANTILE * (len(self._seconds) - 1))]
-        if left_s >= self._need_s + _reply_s(budget_s):
+        self._estimates = fastest_s, usual_s = self._estimates or self._estimate()
+        has_waited = left_s < (1 - WAITED_SHARE) * budget_s
+        if left_s >= (usual_s if has_waited else fastest_s) + _reply_s(budget_s):
             return False
         self.on_missed(now)
         return True
@@ -60,8 +60,14 @@ class CallAdmission:
         is_late = now >= deadline_at - _reply_s(budget_s) / 10
         if is_late:
             self.on_missed(now)
-        self._seconds.append((now - began) * (_CUT_FACTOR if is_late else 1.0))
-        self._need_s = None
+        self._runs.append(((now - began) * (_CUT_FACTOR if is_late else 1.0), is_late))
+        self._estimates = None
+
+    def _estimate(self) -> tuple[float, float]:
+        """Return the seconds of the fastest and of a slow run. Runs that hang count only if most runs do."""
+        ended = sorted(seconds for seconds, is_cut in self._runs if not is_cut) or [0.0]
+        median_s = sorted([0.0, *(seconds for seconds, _ in self._runs)])[len(self._runs) // 2]
+        return ended[0], max(ended[int(_QUANTILE * (len(ended) - 1))], median_s)
 
 
 def _reply_s(budget_s: float) -> float:

@@ -65,6 +65,30 @@ async def test_a_queue_that_misses_no_deadline_refuses_nothing(kind: str):
         assert await asyncio.gather(*tight) == [None] * 29
 
 
+@pytest.mark.parametrize("kind", ["service", "actor"])
+@virtual
+async def test_calls_that_hang_get_no_healthy_call_refused(kind: str):
+    app = fdn.App()
+
+    @app.service("work")
+    async def work(hangs: bool) -> None:
+        await asyncio.sleep(3600 if hangs else WORK_S)
+
+    @app.actor("cart")
+    class Cart:
+        async def work(self, hangs: bool) -> None:
+            await work(hangs)
+
+    async with Cluster(1, app=app) as cluster:
+        for _ in range(12):
+            ways = {
+                "service": lambda key: cluster[0].call("work", key < 3, timeout=1),
+                "actor": lambda key: cluster[0].actor("cart", key, timeout=1).work(key < 3),
+            }
+            ends = await asyncio.gather(*map(ways[kind], range(10)), return_exceptions=True)
+            assert ends[3:] == [None] * 7
+
+
 @pytest.mark.parametrize("limit", [1, 3])
 @virtual
 async def test_the_nodes_limit_holds_for_all_names_and_waiting_parents_lend_their_slots(limit: int):
