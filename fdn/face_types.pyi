@@ -1485,8 +1485,8 @@ class BlockingTaskRun(Generic[_R]):
         """Cancel the task, and stop its run. Return False if the task had ended."""
     def retry(self, *, step: str = ...) -> bool:
         """Run a failed, cancelled or scheduled task now, with all its retries. Return False in any other state."""
-    def resume(self, *, force: bool = ...) -> bool:
-        """Replay a parked workflow, as `retry` does. With `force`, a call with other arguments runs as a new step."""
+    def resume(self, *, force: bool = ..., keep: bool = ..., undo: bool = ...) -> bool:
+        """Replay a parked workflow, as `retry` does."""
     def signal(self, name: str, value: Any = ..., *, id: str | int | uuid.UUID | None = ...) -> None:
         """Store a signal for the workflow's `flow.signal`. A signal with a known `id` changes nothing."""
     def steps(self) -> list[StepInfo]:

@@ -140,9 +140,17 @@ class TaskRun(Handle, Generic[_R]):
         """
         return await (self._sender.ask(ResumeWorkflow(self.name, self.id, step)) if step else self._steer(RetryTasks))
 
-    async def resume(self, *, force: bool = False) -> bool:
-        """Replay a parked workflow, as `retry` does. With `force`, a call with other arguments runs as a new step."""
-        return await self._sender.ask(ResumeWorkflow(self.name, self.id, force=force))
+    async def resume(self, *, force: bool = False, keep: bool = False, undo: bool = False) -> bool:
+        """Replay a parked workflow, as `retry` does.
+
+        Args:
+            force: Run a call that differs from its history as a new step.
+            keep: Give a call that differs from its history the stored result.
+            undo: Run the workflow's undos, and end it as cancelled.
+        """
+        if force + keep + undo > 1:
+            raise BadRequest("force=, keep= and undo= exclude each other", hint="pass one of them")
+        return await self._sender.ask(ResumeWorkflow(self.name, self.id, force=force, keep=keep, undo=undo))
 
     async def signal(self, name: str, value: Any = None, *, id: str | int | uuid.UUID | None = None) -> None:
         """Store a signal for the workflow's `flow.signal`. A signal with a known `id` changes nothing.

@@ -42,6 +42,7 @@ class TaskLeader:
     Args:
         generation_of: Returns the current boot of a member, or 0 if that is unknown.
         allows: Returns whether a member may do an act to a subject. None in a cluster without keys.
+        is_upgraded: Returns whether the upgrade to version 0.3.0 is confirmed.
 
     Attributes:
         queues: The queue of each name.
@@ -55,13 +56,15 @@ class TaskLeader:
         wall: Callable[[], float],
         generation_of: Callable[[str], int],
         allows: Callable[[str, str, str], bool] | None = None,
+        is_upgraded: Callable[[], bool] = lambda: True,
     ) -> None:
+        self._is_upgraded = is_upgraded
         self._table, self._settings, self._wall = table, settings, wall
         self._generation_of, self._allows = generation_of, allows
         self._loop, self._context = asyncio.get_running_loop(), contextvars.Context()
         self._rows = PendingRows(table)
         names = [key.removeprefix("n/") for key in self._rows.scan("n/", end_of("n/"), 2**31)]
-        self.queues = {name: TaskQueue(name, self._rows, settings, self._checkpoint) for name in names}
+        self.queues = {name: TaskQueue(name, self._rows, settings, self._checkpoint, is_upgraded) for name in names}
         self._alive: frozenset[str] = frozenset()
         self._touched = dict.fromkeys(names)  # the names that the next turn steps
         self._step_at: dict[str, float] = {}
@@ -197,6 +200,7 @@ class TaskLeader:
                     raise NotFound(f"no task {name} has the id {message.id!r}")
                 page = flows.page(message.id, message.after)
                 page.head.submitted_at = record.submitted_at
+                page.head.has_bare_keys = record.has_bare_keys
                 return page
             case messages.RecordSteps():
                 record = queue.ledger.held.get(message.token)
@@ -213,11 +217,11 @@ class TaskLeader:
                 queue.signal(message, now)
             case messages.RewindFlow():
                 self._check(sender, "write", f"fdn.task/{name}")
-                return queue.retry(message.id, now, message.step, message.force)
+                return queue.retry(message.id, now, message)
             case messages.CancelChild():
                 self._check(sender, "call", f"fdn.task.{name}")
                 if (link := flows.head(message.id).parent) is not None and link.sequence == message.sequence:
-                    queue.cancel(message.id, now)
+                    queue.cancel(message.id, now, may_skip=False)
             case messages.EndChild():
                 self._check(sender, "call", f"fdn.task.{name}")
                 if flows.end_child(message, now):
@@ -235,7 +239,7 @@ class TaskLeader:
                     f"the partition of task {name} has tasks.names_max={self._settings.names_max} names",
                     hint="put ids into id= instead of the name, and remove old names with tasks.forget",
                 )
-            self.queues[name] = TaskQueue(name, self._rows, self._settings, self._checkpoint)
+            self.queues[name] = TaskQueue(name, self._rows, self._settings, self._checkpoint, self._is_upgraded)
             self.queues[name].ledger.is_changed, self._touched[name] = True, None
         return self.queues[name]
 

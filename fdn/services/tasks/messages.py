@@ -112,6 +112,7 @@ class PullTasks(_Message, tag="pull"):
         slots: The number of tasks that the node holds at most; 0 while it drains.
         running: The tokens of the runs that go on.
         ending: The tokens of the runs that are being stopped or reported.
+        build: The digest of a workflow's code. It is empty for a task, and on version 0.2.0.
         room: The number of further tasks that the node can begin now, or None if only `slots` limits them.
     """
 
@@ -124,6 +125,7 @@ class PullTasks(_Message, tag="pull"):
     running: list[int]
     ending: list[int]
     room: int | None = None
+    build: str = ""
 
 
 class TaskGrant(msgspec.Struct, array_like=True, gc=False):
@@ -209,6 +211,10 @@ class RecordSteps(_Message, tag="record"):
     awaited: list[str] = []
     causes: list[str] = []
     poll: int = 0  # counts a run's requests with `awaited`
+    build: str = ""
+    has_undo: bool = False  # changed code may have given an undo to a stored step
+    stops_children: bool = False
+    returned: list[str] = []  # the keys of received signals that become unread again
 
 
 class DeliverSignal(_Message, tag="signal"):
@@ -226,6 +232,8 @@ class RewindFlow(_Message, tag="rewind"):
     id: str
     step: str
     force: bool
+    keep: bool = False
+    undo: bool = False
 
 
 class AdoptChild(_Message, tag="adopt"):

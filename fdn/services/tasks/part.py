@@ -113,7 +113,10 @@ class TasksPart(Part):
         def allows(node: str, act: str, subject: str) -> bool:
             return kernel.allows is None or kernel.allows(node, act, subject)
 
-        return TaskLeader(table, self._settings, kernel.wall, self._generation_of, allows)
+        def is_upgraded() -> bool:
+            return kernel.identity.may_write("0.3.0")
+
+        return TaskLeader(table, self._settings, kernel.wall, self._generation_of, allows, is_upgraded)
 
     # -- self-tuning
 
@@ -257,7 +260,8 @@ class TasksPart(Part):
     @answers(requests.ResumeWorkflow)
     async def _resume(self, request: requests.ResumeWorkflow) -> bool:
         name, task_id = valid_task_name(request.name), valid_task_id(request.id)
-        answer = await self._send(messages.RewindFlow(name, task_id, request.step.strip(), request.force))
+        order = messages.RewindFlow(name, task_id, request.step.strip(), request.force, request.keep, request.undo)
+        answer = await self._send(order)
         return msgspec.msgpack.decode(answer, type=bool)
 
     @answers(requests.ForgetTaskName)

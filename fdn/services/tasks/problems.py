@@ -63,6 +63,24 @@ def _flow_problems(queue: TaskQueue, settings: TaskSettings) -> Iterator[Problem
             look=f"fdn task ls {name} --state scheduled --error parked",
             numbers={"parked_workflows": len(parked)},
         )
+    if skipping := [it for it in map(ledger.get, ledger.flows.marked("x", _COUNTED_MAX)) if it and it.error]:
+        yield Problem(
+            kind="workflow_undo_skipped",
+            subject=name,
+            sentence=f"{counted(len(skipping), 'workflow')} named {name} ended with effects that were not undone",
+            reason=f"{skipping[0].id} was {error_text(skipping[0].error).partition(': ')[2]}",
+            look=f"fdn task ls {name} --state cancelled --error undos",
+            numbers={"workflows": len(skipping)},
+        )
+    if timed := [it for it in map(ledger.get, ledger.flows.marked("t", _COUNTED_MAX)) if it and it.error]:
+        yield Problem(
+            kind="workflow_timer",
+            subject=name,
+            sentence=f"a timer of asyncio cannot fire in {counted(len(timed), 'waiting workflow')} named {name}",
+            reason="replace wait_for, timeout and sleep with flow.signal(timeout=), flow.sleep or flow.race",
+            look=f"fdn task show {timed[0].id} --name {name}",
+            numbers={"workflows": len(timed)},
+        )
     if long := ledger.flows.marked("l", _COUNTED_MAX):
         yield Problem(
             kind="workflow_history",

@@ -7,17 +7,19 @@ reports, dies, or shows by its next pull that it never saw the grant.
 import collections
 import dataclasses
 import heapq
+import itertools
 import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 import msgspec
 
-from fdn.errors import BadRequest, Cancelled, Conflict, Error, NotFound, Overloaded, to_wire
+from fdn.errors import BadRequest, Cancelled, Conflict, Error, NotFound, Overloaded, from_wire, to_wire
 from fdn.services.tasks import messages
 from fdn.services.tasks.arguments import NO_ARGUMENTS, has_arguments, key_of
 from fdn.services.tasks.ledger import TaskLedger
 from fdn.services.tasks.messages import ISOLATED_FROM_CRASHES, PullAnswer, PullTasks, RunReport, TaskGrant
+from fdn.services.tasks.misfits import Misfits, is_misfit, parking
 from fdn.services.tasks.records import NEVER, FlowRow, QueuePolicy, TaskRecord, stamp_of
 from fdn.services.tasks.requests import ENDED, INLINE_BYTES_MAX, STEP_BYTES_MAX, NewTask, TaskState
 from fdn.services.tasks.rows import PendingRows
@@ -52,6 +54,7 @@ class TaskQueue:
 
     Args:
         checkpoint: Called between the releases of tasks, where the driver may commit, so that no write grows too large.
+        is_upgraded: Returns whether the upgrade to version 0.3.0 is confirmed.
 
     Attributes:
         pullers: The nodes that run the tasks, by node id.
@@ -60,7 +63,14 @@ class TaskQueue:
         last_error: The wire form of the latest of those errors, as MessagePack.
     """
 
-    def __init__(self, name: str, rows: PendingRows, settings: TaskSettings, checkpoint: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        name: str,
+        rows: PendingRows,
+        settings: TaskSettings,
+        checkpoint: Callable[[], None],
+        is_upgraded: Callable[[], bool] = lambda: True,
+    ) -> None:
         self.ledger = TaskLedger(name, rows, settings)
         self.pullers: dict[str, Puller] = {}
         self.ended: list[TaskRecord] = []
@@ -69,6 +79,9 @@ class TaskQueue:
         self._by_key = collections.Counter(record.key for record in self.ledger.held.values())
         self._by_holder = collections.Counter(record.holder for record in self.ledger.held.values())
         self._grant_at = math.inf
+        self._is_upgraded = is_upgraded
+        parked = filter(None, map(self.ledger.get, self.ledger.flows.marked("p", 2**31)))
+        self._misfits = Misfits(it.id for it in parked if is_misfit(it.error))
 
     @property
     def policy(self) -> QueuePolicy:
@@ -103,10 +116,12 @@ class TaskQueue:
                 )
         if new and not is_promised:
             self._admit(new.values(), refusal)
+        is_upgraded = self._is_upgraded()
         for task in new.values():
             priority = self.policy.priority if task.priority is None else task.priority
             record = TaskRecord(task.id, "waiting", 0, priority, task.packed, task.file, task.trace, now)
             record.headers = task.headers
+            record.has_bare_keys = is_upgraded
             if task.file is not None:
                 ledger.files.claim(task.file)
             elif len(task.packed) > INLINE_BYTES_MAX:  # an outbox entry uploads no file
@@ -115,12 +130,12 @@ class TaskQueue:
             self._enter(record, "waiting", now, due_at=max(now + task.after_s, task.at))
             ledger.tally("submitted")
 
-    def cancel(self, task_id: str, now: float) -> bool:
-        """Cancel a task, and return whether it was unfinished."""
+    def cancel(self, task_id: str, now: float, *, may_skip: bool = True) -> bool:
+        """Cancel a task, and return whether it was unfinished. Only an operator may skip a workflow's undos."""
         record = self.ledger.get(task_id)
         if record is None or record.state in ENDED:
             return False
-        if self._begins_undoing(record, now):
+        if self._begins_undoing(record, now, may_skip):
             return True
         had_turn = record.state == "waiting" and not record.is_blocked
         self.ledger.take_out(record)
@@ -131,12 +146,12 @@ class TaskQueue:
             self._unblock(record.key)
         return True
 
-    def retry(self, task_id: str, now: float, step: str = "", force: bool = False) -> bool:
+    def retry(self, task_id: str, now: float, order: messages.RewindFlow | None = None) -> bool:
         """Make a failed, cancelled or scheduled task ready, and return whether it was one."""
         record = self.ledger.get(task_id)
         if record is None or record.state not in ("failed", "cancelled", "scheduled"):
             return False
-        self._rewind(record, step, force, now)
+        self._rewind(record, order or messages.RewindFlow(self.ledger.name, task_id, "", False), now)
         self.ledger.take_out(record)
         if record.state != "scheduled":
             record.errors, record.crashes, record.finished_at, record.progress = 0, 0, 0.0, None
@@ -187,6 +202,8 @@ class TaskQueue:
             self._unload(record, report, now)
         elif report.outcome == "succeeded":
             self._succeed(record, report, now)
+        elif self.ledger.flows.owed(record.id):
+            self._park_failed(record, report.packed, now, is_misfit=True)
         else:
             record.runs, record.errors, record.error = record.runs + 1, record.errors + 1, report.packed
             self.errors_in_a_row, self.last_error = self.errors_in_a_row + 1, report.packed
@@ -213,7 +230,12 @@ class TaskQueue:
             NotFound: No such workflow is stored.
             Conflict: The workflow has ended.
             Overloaded: The workflow has too many unread signals.
+            BadRequest: The value is not MessagePack.
         """
+        try:
+            msgspec.msgpack.decode(message.packed, type=msgspec.Raw)
+        except (ValueError, RecursionError) as error:
+            raise BadRequest(f"the value of the signal {message.signal} is not MessagePack: {error}") from None
         if (record := self.ledger.get(message.id)) is None:
             raise NotFound(f"no workflow {message.name} has the id {message.id!r}")
         if record.state in ENDED and not self.ledger.flows.has_signal(message):
@@ -250,6 +272,14 @@ class TaskQueue:
         head = flows.head(record.id)
         head.is_suspended, record.crashes, record.error = report.outcome == "suspended", 0, b""
         flows.own(record.id, head, record.key if self.policy.per else "")
+        flows.mark("t", record.id, head.is_suspended and bool(report.packed))
+        if report.outcome == "parked" and is_misfit(report.packed):
+            holder = self.pullers.get(record.holder)
+            self._misfits.park(record.id, holder.pull.build if holder else "", self._pulls())
+        else:
+            self._misfits.forget(record.id)
+        if head.is_suspended:
+            record.error = report.packed
         if report.outcome == "parked":
             record.error, due_at = report.packed, NEVER
             flows.mark("p", record.id, True)
@@ -264,39 +294,85 @@ class TaskQueue:
         flows.save(record.id, head)
         self._release(record, "cancelled" if report.outcome == "cancelled" else "waiting", now, due_at)
 
-    def _begins_undoing(self, record: TaskRecord, now: float) -> bool:
+    def _park_failed(self, record: TaskRecord, error: bytes, now: float, *, is_misfit: bool) -> None:
+        """Park a workflow that would fail without its undos."""
+        cause = from_wire(msgspec.msgpack.decode(error)).message
+        hint = "remove the cause and resume; resume(undo=True) runs the undos, and cancel skips them"
+        packed = parking(f"the workflow has failed before its undos: {cause}", hint, is_misfit=is_misfit)
+        self._unload(record, RunReport(record.stamp, "parked", packed), now)
+
+    def _pulls(self) -> list[PullTasks]:
+        return [it.pull for it in self.pullers.values() if it.pull.slots]
+
+    def _begins_undoing(self, record: TaskRecord, now: float, may_skip: bool) -> bool:
         """Have a workflow with compensations cancel itself. Return False for a task that must end at once."""
-        head = self.ledger.flows.find(record.id)
-        if head is None or not head.has_undo or self.ledger.flows.is_parked(record.id):
+        flows, pulls = self.ledger.flows, self._pulls()
+        if (head := flows.find(record.id)) is None:
+            return False
+        is_parked = flows.is_parked(record.id)
+        # Changed code may have given an undo to a stored step.
+        is_changed = head.steps and not is_parked and any(it.build not in ("", head.build) for it in pulls)
+        if not head.has_undo and not is_changed:
+            return False
+        if is_parked and may_skip and not self._misfits.is_untried(record.id, pulls):
             return False
         if head.is_cancelling:
-            return any(it.pull.slots for it in self.pullers.values())
+            return bool(pulls) or not may_skip
         head.is_cancelling = True
-        self.ledger.flows.save(record.id, head)
+        flows.stop_children(record.id, head)
+        flows.save(record.id, head)
+        flows.mark("p", record.id, False)
+        self._misfits.forget(record.id)
         self.ledger.take_out(record)
         self._enter(record, "waiting", now)
         if (puller := self.pullers.get(record.holder)) and puller.answer is not None:
             puller.answer.revoked.append(record.stamp)
         return True
 
-    def _rewind(self, record: TaskRecord, step: str, force: bool, now: float) -> None:
-        flows = self.ledger.flows
+    def _rewind(self, record: TaskRecord, order: messages.RewindFlow, now: float) -> None:
+        flows, step = self.ledger.flows, order.step
         if flows.find(record.id) is None and not step:
             return
         head = flows.head(record.id)
-        if head.is_suspended and not step:  # the workflow only looks at its waits again
+        if head.is_suspended and not step and not order.undo:  # the workflow only looks at its waits again
             return
-        if not flows.rewind(record.id, head, step, now):
+        if not flows.rewind(record.id, head, step, now, is_upgraded=self._is_upgraded()):
             hint = f"`fdn task show {record.id}` lists the steps"
             raise NotFound(f"{self.ledger.name} {record.id} has no step named {step!r}", hint=hint)
-        head.accepted, head.causes, record.error = head.sequence if force else head.accepted, [], b""
+        head.accepted = head.sequence if order.force else head.accepted
+        head.kept = head.sequence if order.keep else head.kept
+        head.is_cancelling |= order.undo
+        head.causes, record.error = [], b""
         flows.save(record.id, head)
+        self._misfits.forget(record.id)
+
+    def _route(self, now: float) -> None:
+        """Grant parked misfits to the nodes whose code has not tried them."""
+        policy, flows = self.policy, self.ledger.flows
+        for node, puller in self.pullers.items():
+            room = min(self._room_of(node), _STEP_MAX)
+            if policy.concurrency and not policy.per:  # with `per`, a parked workflow has kept its share
+                room = min(room, policy.concurrency - len(self.ledger.held))
+            for record in filter(
+                None, map(self.ledger.get, itertools.islice(self._misfits.take(puller.pull), max(room, 0)))
+            ):
+                flows.mark("p", record.id, False)
+                record.error = b""
+                self._give(record, node, now)
+                record.ready_stamp = record.stamp
 
     def _end_flow(self, record: TaskRecord, head: FlowRow) -> None:
-        key = head.key
-        self.ledger.flows.end(record.id, head)
-        self.ledger.flows.save(record.id, head)
-        self._tell_parent(record, head)
+        flows, key = self.ledger.flows, head.key
+        if record.state == "cancelled" and (skipped := flows.owed(record.id)):
+            names = ", ".join(dict.fromkeys(skipped))
+            hint = "undo these steps by hand, or resume(undo=True)"
+            record.error = _encode(to_wire(Error(f"cancelled without the undos of {names}", hint=hint)))
+            flows.mark("x", record.id, True)
+        flows.end(record.id, head)
+        flows.save(record.id, head)
+        self._misfits.forget(record.id)
+        if not record.holder:  # otherwise the parent learns of the end when the run has stopped
+            self._tell_parent(record, head)
         self._unblock(key)
 
     def _tell_parent(self, record: TaskRecord, head: FlowRow) -> None:
@@ -336,6 +412,8 @@ class TaskQueue:
                 self._checkpoint()
         if ledger.files.sweep_at <= now:
             ledger.files.sweep(now)
+        if self._misfits:
+            self._route(now)
         self._grant_at = self._grant(now)
 
     def next_step_at(self) -> float:
@@ -390,6 +468,8 @@ class TaskQueue:
             record.state, record.stamp = "waiting", record.ready_stamp
             self.ledger.put_in(record)
         else:
+            if record.state in ENDED and (head := self.ledger.flows.find(record.id)) is not None:
+                self._tell_parent(record, head)
             self._enter(record, state if record.state == "running" else record.state, now, due_at)
         self._unblock(record.key)
         self._checkpoint()
@@ -423,7 +503,10 @@ class TaskQueue:
                     hint="the task may exhaust the memory or crash the interpreter; processes= confines it",
                 )
                 record.error = _encode(to_wire(error))
-                self._release(record, "failed", now)
+                if self.ledger.flows.owed(record.id):
+                    self._park_failed(record, record.error, now, is_misfit=False)
+                else:
+                    self._release(record, "failed", now)
                 return
         self._release(record, "waiting", now)
 

@@ -12,6 +12,7 @@
 A space stands for `SEPARATOR`. A stamp is a time in microseconds since 1970, as 14 hex digits.
 """
 
+from collections.abc import Collection
 from typing import Annotated, Final, Literal
 
 import msgspec
@@ -19,6 +20,9 @@ import msgspec
 from fdn.services.tasks.requests import StoredFile, TaskProgress, TaskState
 
 __all__ = (
+    "BEFORE",
+    "FORMER",
+    "MARKER",
     "NEVER",
     "SEPARATOR",
     "STAMP_DIGITS",
@@ -29,6 +33,7 @@ __all__ = (
     "StepRow",
     "TaskRecord",
     "end_of",
+    "owed_undos",
     "position_of",
     "record_key",
     "stamp_of",
@@ -37,6 +42,10 @@ __all__ = (
 SEPARATOR: Final = "\x01"
 STAMP_DIGITS: Final = 14
 NEVER: Final = 2e10  # the due time of a workflow that is parked, or waits without a timeout
+# The prefixes of three kinds of keys in a history. Version 0.2.0 takes their entries for removed steps.
+BEFORE: Final = "before/"  # holds the undo that was registered before a step
+FORMER: Final = "former/"  # a step that an operator has repeated, and whose undo is still owed
+MARKER: Final = "marker:"  # the answer of `flow.patched`
 
 
 class QueuePolicy(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -99,6 +108,7 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
         is_begun: Whether the holder has announced the start of a task that is suspected of crashes.
         error: The MessagePack of the last error's wire form.
         headers: The submitter's headers, or None.
+        has_bare_keys: Whether the task was stored after the upgrade to 0.3.0 was confirmed; see `FlowRow`.
     """
 
     id: str
@@ -127,6 +137,7 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
     result_file: StoredFile | None = None
     error: bytes = b""
     headers: dict[str, str] | None = None
+    has_bare_keys: bool = False
 
 
 class ParentLink(msgspec.Struct, frozen=True, array_like=True):
@@ -143,7 +154,7 @@ class FlowRow(msgspec.Struct, omit_defaults=True):
 
     Attributes:
         submitted_at: The record's time, which tells the stable keys of two workflows with one id apart.
-        round: Grows when steps are forgotten, so that their repetitions get new stable keys.
+        round: A part of each stable key. It grows with a restart, and with a retry that version 0.2.0 may run.
         sequence: The last number given to a step or a signal.
         accepted: The steps up to this sequence number park the workflow no more.
         size: The bytes of the stored results.
@@ -154,6 +165,12 @@ class FlowRow(msgspec.Struct, omit_defaults=True):
         key: The `per` key that the workflow keeps while it waits.
         causes: The keys of the steps whose errors failed the workflow.
         poll: The token and the number of the last request for awaited steps.
+        rounds: The rounds that replace `round` for single entries, by key.
+        has_bare_keys: Whether the keys leave out the arguments' fields that have their default.
+        build: The code that has stored the entries after the sequence number `built_from`.
+        rewound: The last sequence number before a retry removed an outcome that older entries may depend on.
+        kept: A changed call may take the result of an entry up to this sequence number.
+        undoing_from: The last sequence number before the children were cancelled for the undos; 0 until then.
     """
 
     submitted_at: float = 0.0
@@ -173,6 +190,17 @@ class FlowRow(msgspec.Struct, omit_defaults=True):
     causes: list[str] = []
     parent: ParentLink | None = None
     poll: tuple[int, int] = (0, 0)
+    rounds: dict[str, int] = {}
+    has_bare_keys: bool = False
+    build: str = ""
+    built_from: int = 0
+    rewound: int = 0
+    kept: int = 0
+    undoing_from: int = 0
+
+    def round_of(self, key: str) -> int:
+        """Return the round in an entry's stable key. An undo has the round of its step."""
+        return self.rounds.get(key, self.rounds.get(key.removeprefix("undo/"), self.round))
 
 
 class StepRow(msgspec.Struct, array_like=True, gc=False):
@@ -183,6 +211,12 @@ class StepRow(msgspec.Struct, array_like=True, gc=False):
         attempts: The ended calls of a step's function. For a received signal, its sequence number.
         sequence: Orders the entries by their last change.
         is_read: Whether a run has got the end of a child, which then gets its final `sequence`. None for other entries.
+        function: The module and qualified name of a step's function; empty with `is_named`.
+        undo: The module and qualified name of the compensation.
+        alias: The other digest of the arguments, full or bare, if it differs from the one in `key`.
+        place: `inserted` if changed code has added the entry before older ones, and `astray` if it has skipped them.
+        is_named: Whether the code has chosen `name`.
+        is_undone: Whether the step was undone at once, because its result could not be stored.
     """
 
     key: str
@@ -198,11 +232,32 @@ class StepRow(msgspec.Struct, array_like=True, gc=False):
     has_undo: bool = False
     child_id: str = ""
     is_read: bool | None = None
+    function: str = ""
+    undo: str = ""
+    alias: str = ""
+    place: str = ""
+    is_named: bool = False
+    is_undone: bool = False
 
     @property
     def is_open(self) -> bool:
         """Whether a run must wait for the entry."""
         return self.state == "waiting" or self.is_read is False
+
+    @property
+    def is_owed_if_done(self) -> bool:
+        """Whether the entry is a child with an undo, which may succeed although it is being cancelled."""
+        return self.kind == "child" and self.has_undo
+
+    def is_lost_with(self, race: str) -> bool:
+        """Return whether the entry still waits inside a race."""
+        return self.state == "waiting" and self.key.startswith(f"{race}/")
+
+
+def owed_undos(steps: Collection[StepRow]) -> list[StepRow]:
+    """Return the entries of a history whose compensation has not succeeded."""
+    done = {it.key for it in steps if it.kind == "undo" and it.state == "succeeded"}
+    return [it for it in steps if it.has_undo and it.state == "succeeded" and f"undo/{it.key}" not in done]
 
 
 def record_key(task_id: str, name: str) -> str:

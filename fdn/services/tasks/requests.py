@@ -369,9 +369,14 @@ class SignalWorkflow(Request[None]):
 
 @request("fdn.task.resume", _STEER, audited=True)
 class ResumeWorkflow(Request[bool]):
-    """Retries a workflow. `step` repeats that step and all later ones. `force` accepts calls with other arguments."""
+    """Retries a workflow. `step` repeats that step and all later ones. `force` accepts calls with other arguments.
+
+    `keep` gives such a call the stored result instead. `undo` runs the undos, and ends the workflow as cancelled.
+    """
 
     name: str
     id: str
     step: str = ""
     force: bool = False
+    keep: bool = False
+    undo: bool = False

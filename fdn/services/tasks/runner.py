@@ -160,6 +160,7 @@ class TaskRunner:
         self._pulling: asyncio.Task[None] | None = None
         self._background: set[asyncio.Task[None]] = set()
         self._is_closed = False
+        self._build = ""  # of a workflow
         self.outcomes: collections.Counter[str] = collections.Counter()
         self._meter = Meter("task.in", self._name, self._loop.time, host.spans)
         self.run_s = 0.0
@@ -243,7 +244,7 @@ class TaskRunner:
         self._offered = self._capacity()
         slots = max(1, self._offered) if self._takes_more else 0  # to the leader, a node with 0 slots drains
         return messages.PullTasks(
-            self._name, *identity, self._policy, self._number, slots, running, ending, self._room()
+            self._name, *identity, self._policy, self._number, slots, running, ending, self._room(), self._build
         )
 
     def _capacity(self) -> int:
@@ -439,7 +440,7 @@ class TaskRunner:
         scope = Scope(grant.trace[:16] or new_trace(), new_span(), headers=grant.headers, parent_id=grant.trace[16:])
         try:
             packed = grant.packed if grant.file is None else await self._download(grant.file)
-            values = self._signature.read(packed)
+            values = self._read(packed)
             scope_var.set(scope)
             holding_var.set(run.holding)
             is_called = True
@@ -459,6 +460,9 @@ class TaskRunner:
             self.run_s += self._loop.time() - began
         self._meter.done(began, scope, "")
         return report
+
+    def _read(self, packed: bytes) -> dict[str, Any]:
+        return self._signature.read(packed)
 
     def _invoke(self, run: HeldRun, scope: Scope, values: dict[str, Any], packed: bytes) -> Awaitable[Any]:
         """Call the function. `values` are its stored arguments, read from `packed`."""

@@ -8,11 +8,13 @@
 | `d/NAME ID SIGNAL_ID` | the arrival time of a signal, so that a repeated signal is dropped |
 | `k/NAME KEY ID` | none; a workflow that keeps its `per` key while it waits |
 | `p/NAME ID`, `l/NAME ID` | none; a parked workflow, and a workflow near the limit of its history |
+| `x/NAME ID`, `t/NAME ID` | none; a workflow that has skipped undos, and one that waits under a timer of `asyncio` |
 
 A space stands for `SEPARATOR`. A plain task has none of these rows, except the `w/` row of a child.
 The rows belong to the store of tasks, because every node may lead it, also a node that runs no workflow.
 """
 
+import math
 from collections.abc import Iterable
 from typing import Final
 
@@ -20,7 +22,7 @@ import msgspec
 
 from fdn.errors import DeadlineExceeded, Overloaded, to_wire
 from fdn.services.tasks import messages
-from fdn.services.tasks.records import SEPARATOR, FlowRow, ParentLink, StepRow, end_of
+from fdn.services.tasks.records import BEFORE, FORMER, SEPARATOR, FlowRow, ParentLink, StepRow, end_of, owed_undos
 from fdn.services.tasks.rows import PendingRows
 from fdn.services.tasks.settings import TaskSettings
 
@@ -64,12 +66,17 @@ class FlowHistories:
         self._rows.put(self._key("w", task_id), _encode(head))
 
     def marked(self, mark: str, limit: int) -> list[str]:
-        """Return the ids of the parked workflows for `p`, and of those near their limit for `l`."""
+        """Return the ids of the workflows with a mark, such as `p` for the parked ones."""
         return self._under(mark, limit=limit) if self._is_used else []
 
     def is_parked(self, task_id: str) -> bool:
         """Return whether a workflow is parked."""
         return self._rows.get(self._key("p", task_id)) is not None
+
+    def owed(self, task_id: str) -> list[str]:
+        """Return the names of a workflow's steps whose undo has not succeeded."""
+        head = self.find(task_id)
+        return [it.name for it in owed_undos(self._steps(task_id))] if head is not None and head.has_undo else []
 
     def has_signal(self, message: messages.DeliverSignal) -> bool:
         """Return whether a signal is a repetition."""
@@ -102,6 +109,14 @@ class FlowHistories:
     def record(self, task_id: str, message: messages.RecordSteps, now: float) -> list[StepRow]:
         """Store a run's steps, and return them as stored, followed by the awaited steps that can go on."""
         head, stored = self.head(task_id), []
+        head.has_undo |= message.has_undo
+        if head.build != message.build:
+            head.build, head.built_from = message.build, head.sequence
+        if message.stops_children:
+            self.stop_children(task_id, head)
+        for returned in filter(None, (self._step(task_id, key) for key in message.returned)):
+            self._remove(task_id, head, returned)
+            self._post(task_id, head, returned.name, returned.attempts, now, returned.packed)
         for step in message.steps:
             known = self._step(task_id, step.key)
             if known is None or (known.state == "waiting" and step.attempts > known.attempts):
@@ -158,36 +173,65 @@ class FlowHistories:
         self.save(link.id, head)
         return True
 
+    def stop_children(self, task_id: str, head: FlowRow) -> None:
+        """Cancel a workflow's unfinished children. Their entries stay, so that the undos can wait for their ends."""
+        for step in self._steps(task_id) if head.has_children and not head.undoing_from else ():
+            if step.kind == "child" and step.is_open:
+                head.undoing_from = head.sequence
+                self.outbox.append(messages.CancelChild(step.name, step.child_id, step.sequence))
+
     def end(self, task_id: str, head: FlowRow) -> None:
         """Release what an ended or restarted workflow holds, and cancel its unfinished children."""
         for step in self._steps(task_id) if head.has_children else ():
-            if step.kind == "child" and step.state == "waiting":
+            is_stopped = step.state == "failed" and 0 < head.undoing_from < step.sequence
+            if step.kind == "child" and (step.state == "waiting" or is_stopped):
                 self._remove(task_id, head, step)
         self.own(task_id, head, "")
         head.is_suspended = head.is_cancelling = False
-        for mark in "pl":
+        head.undoing_from = 0
+        for mark in "plt":
             self.mark(mark, task_id, False)
 
-    def rewind(self, task_id: str, head: FlowRow, name: str, now: float) -> bool:
-        """Forget the steps that a retry must repeat. Return False, and change nothing, if no step has that name."""
+    def rewind(self, task_id: str, head: FlowRow, name: str, now: float, *, is_upgraded: bool) -> bool:
+        """Forget the steps that a retry must repeat. Return False, and change nothing, if no step has that name.
+
+        Args:
+            name: The step that an operator wants to repeat, or empty.
+            is_upgraded: Whether no node has version 0.2.0, which can only renew all stable keys at once.
+        """
         steps = self._steps(task_id)
-        starts = [it.sequence for it in steps if it.name == name][:1]
-        if name and not starts:
+        named = [it for it in steps if it.name == name and not it.key.startswith(FORMER)][:1]
+        if name and not named:
             return False
-        is_parked = self.is_parked(task_id)
+        is_parked, undone = self.is_parked(task_id), set[str]()
         if name or not is_parked:
             undone = {it.key.removeprefix("undo/") for it in steps if it.kind == "undo" and it.state == "succeeded"}
-            starts += [it.sequence for it in steps if it.key in undone]
-            head.is_cancelling = False
-        head.round += bool(starts)
+            undone |= {it.key for it in steps if it.is_undone and it.key in head.causes}
+            head.is_cancelling, head.undoing_from = False, 0
+        start = min((it.sequence for it in steps if it in named or it.key in undone), default=math.inf)
+        has_undos = any(it.kind == "undo" for it in steps)
+        owed = {it.key for it in owed_undos(steps)}
+        removed, kept = list[StepRow](), list[StepRow]()
         for step in steps:
-            is_cause = step.key in head.causes and not is_parked
+            is_cause = step.key in head.causes and (not is_parked or (step.place == "inserted" and not has_undos))
             is_stuck = step.kind == "undo" and step.state == "failed"
-            if is_cause or is_stuck or (starts and step.sequence >= min(starts)):
-                self._remove(task_id, head, step)
-                if step.kind == "signal" and step.state == "succeeded":
-                    self._post(task_id, head, step.name, step.attempts, now, step.packed)
-        self.mark("p", task_id, False)
+            is_repeated = step.sequence >= start and (step.key not in owed or step in named)
+            (removed if is_cause or is_stuck or is_repeated else kept).append(step)
+        for step in removed:
+            self._remove(task_id, head, step)
+            if step.kind == "signal" and step.state == "succeeded" and step.key not in head.causes:
+                self._post(task_id, head, step.name, step.attempts, now, step.packed)
+            elif step.key in owed:
+                former = msgspec.structs.replace(step, key=f"{FORMER}{step.sequence}/{step.key}")
+                self._put(task_id, head, former, step.finished_at, None)
+        if kept and any(it.kind != "undo" and it.sequence < kept[-1].sequence for it in removed):
+            head.rewound = head.sequence
+        renewed = undone | {it.key.removeprefix(BEFORE) for it in steps if it.key in undone}
+        renewed |= {it.key for it in named if it.state == "succeeded"}
+        renewed |= {it.key for it in removed if it.is_undone}
+        _renew(head, renewed, [it.key for it in steps if it.kind != "undo"], is_upgraded=is_upgraded)
+        for mark in "px":
+            self.mark(mark, task_id, False)
         return True
 
     def restart(self, task_id: str, head: FlowRow, now: float) -> None:
@@ -199,6 +243,7 @@ class FlowHistories:
             if msgspec.msgpack.decode(self._rows.get(key) or b"") < now - _SIGNAL_IDS_KEEP_S:
                 self._rows.put(key, None)
         head.round += 1
+        head.rounds = {}
         self.mark("l", task_id, False)
 
     def delete(self, task_id: str) -> None:
@@ -208,6 +253,7 @@ class FlowHistories:
                 for rest in self._under(kind, task_id):
                     self._rows.put(self._key(kind, task_id, rest), None)
             self._rows.put(self._key("w", task_id), None)
+            self.mark("x", task_id, False)
 
     # -- how
 
@@ -247,7 +293,10 @@ class FlowHistories:
         """Remove the waits inside a decided race, which also cancels their children."""
         prefix = self._key("s", task_id, f"{race}/")
         for key in self._rows.scan(prefix, end_of(prefix), _ALL):
-            if (step := _decode_step(self._rows.get(key) or b"")).state == "waiting":
+            step = _decode_step(self._rows.get(key) or b"")
+            if step.is_lost_with(race) and step.is_owed_if_done:
+                self.outbox.append(messages.CancelChild(step.name, step.child_id, step.sequence))
+            elif step.is_lost_with(race):
                 self._remove(task_id, head, step)
 
     def _post(self, task_id: str, head: FlowRow, signal: str, number: int, now: float, packed: bytes) -> None:
@@ -284,6 +333,15 @@ class FlowHistories:
             step.state, step.packed = "failed", _encode(to_wire(late))
         self._put(task_id, head, step, now, known)
         return [step]
+
+
+def _renew(head: FlowRow, renewed: set[str], keys: Iterable[str], *, is_upgraded: bool) -> None:
+    """Give the entries in `renewed` new stable keys, and let the other entries of `keys` keep theirs."""
+    if is_upgraded:
+        head.rounds = head.rounds | dict.fromkeys(renewed, -head.sequence)  # `round` is never negative
+    elif renewed:
+        head.rounds = {key: head.round_of(key) for key in (*head.rounds, *keys) if key not in renewed}
+        head.round += 1
 
 
 def _bounded(steps: Iterable[StepRow]) -> list[StepRow]:

@@ -26,9 +26,11 @@ _PARKED: Final = "Error: parked: "
 @name_option
 @click.option("--all", "every", is_flag=True, help="Resume every parked workflow, or those of --name.")
 @click.option("--force", is_flag=True, help="Run a call with changed arguments as a new step.")
+@click.option("--keep", is_flag=True, help="Give a call with changed arguments the stored result.")
+@click.option("--undo", is_flag=True, help="Run the undos, and end the workflow as cancelled.")
 @click.argument("ids", nargs=-1, metavar="[ID]...")
 @click.pass_obj
-def resume(invocation: Invocation, /, ids: Sequence[str], name: str, every: bool, force: bool) -> None:
+def resume(invocation: Invocation, /, ids: Sequence[str], name: str, every: bool, **how: bool) -> None:
     """Replay parked workflows with the present code."""
     if every == bool(ids):
         raise click.UsageError("give the ids of the workflows to resume, or --all")
@@ -39,10 +41,12 @@ def resume(invocation: Invocation, /, ids: Sequence[str], name: str, every: bool
         else:
             tasks = [client.tasks.get(each, name) for each in dict.fromkeys(ids)]
         parked = [it for it in tasks if it.state == "scheduled" and it.error.startswith(_PARKED)]
+        if how["undo"]:
+            parked += [it for it in tasks if it.state == "cancelled"]
         if ids and (other := next((it for it in tasks if it not in parked), None)):
             hint = "`fdn task retry` runs a failed or cancelled task again"
             raise Conflict(f"nothing was resumed: {other.id} is {other.state}, and not parked", hint=hint)
-        count = sum(client.tasks.run(it.name, it.id).resume(force=force) for it in parked)
+        count = sum(client.tasks.run(it.name, it.id).resume(**how) for it in parked)
     if invocation.is_json:
         invocation.emit({"resumed": count})
     else:

@@ -1,14 +1,13 @@
 """`fdn.Flow`: the durable operations of a workflow."""
 
 import asyncio
-import collections
 import contextvars
 import functools
 import hashlib
 import inspect
 import time
-from collections.abc import Callable, Coroutine, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, overload
+from collections.abc import Callable, Coroutine, Mapping
+from typing import Any, Final, NoReturn, TypeVar, overload
 
 import msgspec
 
@@ -17,16 +16,16 @@ from fdn.messages.payloads import MISFITS, PLAIN, decoder_of
 from fdn.runner.values import own_copies
 from fdn.services.tasks.context import TaskContext
 from fdn.services.tasks.definition import TaskDefinition, definition_of, valid_task_name
-from fdn.services.tasks.records import StepRow
-from fdn.services.tasks.requests import INLINE_BYTES_MAX, STEP_BYTES_MAX
+from fdn.services.tasks.records import BEFORE, MARKER, StepRow
+from fdn.services.tasks.requests import INLINE_BYTES_MAX, STEP_BYTES_MAX, NewTask
 from fdn.services.tasks.submission import new_task
 from fdn.services.tasks.values import pack_arguments, pack_value
+from fdn.services.workflows.calls import Call, digests_of, tag_of
+from fdn.services.workflows.playing import Pass, Undo
 from fdn.services.workflows.steps import StepWorkers, define_step, step_signature
+from fdn.services.workflows.timers import owner_var
 from fdn.values.durations import Duration, refuse_months, to_seconds
 from fdn.values.units import format_size
-
-if TYPE_CHECKING:
-    from fdn.services.workflows.replay import Replay
 
 __all__ = ("Flow",)
 
@@ -48,19 +47,23 @@ class Flow:
     """
 
     def __init__(
-        self, replay: "Replay", workflow: TaskDefinition, workers: StepWorkers, supply: Callable[[type], object]
+        self, replay: Pass, workflow: TaskDefinition, workers: StepWorkers, supply: Callable[[type], object]
     ) -> None:
         self.id, self.name = replay.id, replay.name
         self._replay, self._workflow, self._workers, self._supply = replay, workflow, workers, supply
-        self._calls: collections.Counter[str] = collections.Counter()
+        self._history = replay.history
+        self._markers: dict[str, bool] = {}
 
     def __repr__(self) -> str:
         return f"<Flow {self.name} {self.id}>"
 
     @property
     def steps(self) -> int:
-        """The number of steps, waits, children and races that the code has reached since its start."""
-        return self._calls.total()
+        """The number of steps, waits, children and races that the code has reached since its start.
+
+        A step that changed code inserts into the stored part of the history does not count.
+        """
+        return self._history.counted
 
     @overload
     async def step(self, function: Callable[..., Coroutine[Any, Any, _R]], /, *args: Any, **options: Any) -> _R: ...
@@ -77,37 +80,39 @@ class Flow:
             *args: The function's positional arguments.
             **options: The function's keyword arguments, and these options. `retries`, `backoff`, `backoff_max`,
                 `no_retry`, `timeout` and `processes` are those of `App.task`. `undo` is a function that gets the result
-                if the workflow fails or is cancelled. `name` replaces the function's name in the history. `kwargs`
-                holds keyword arguments whose names are those of options.
+                if the workflow fails or is cancelled. `undo_before` is a function that gets the step's stable key
+                instead, and also runs if the step has failed or was interrupted. `name` replaces the function's name in
+                the history. `kwargs` holds keyword arguments whose names are those of options.
         """
         self._replay.check()
         chosen = {key: options.pop(key) for key in _STEP_OPTIONS if key in options}
+        undo_before = _pop_function(options, "undo_before")
         kwargs = {**options.pop("kwargs", {}), **options}
-        policy = {key: value for key, value in chosen.items() if key not in ("name", "undo")}
+        policy: dict[str, Any] = {key: value for key, value in chosen.items() if key not in ("name", "undo")}
         step = define_step(function, chosen.get("name", ""), **policy)
         signature = step_signature(step.name, function)
         for key in chosen.keys() & list(signature.stored.parameters)[len(args) :] - kwargs.keys():
             hint = f"pass the parameter by position, or as kwargs={{{key!r}: ...}}"
             raise BadRequest(f"{key}= is both an option of flow.step and a parameter of {step.name}", hint=hint)
         values = signature.bind(args, kwargs)
-        row = self._next("step", step.name, values)
-        if (undo := chosen.get("undo")) is not None:
-            row.has_undo, undoing = True, define_step(undo, "", **policy)
-            stored = step_signature(undoing.name, undo).stored
-            try:
-                stored.bind(*[None][: len(stored.parameters)])
-            except TypeError:
-                hint = "take the step's result as the only argument"
-                raise BadRequest(f"undo={undoing.name} takes {stored}", hint=hint) from None
-            self._replay.undos[row.key] = functools.partial(self._undo, undoing, row.key, signature.read_result)
-        return await self._outcome(await self._attempts(row, step, values), signature.read_result)
+        if undo_before is not None and chosen.get("undo") is not None:
+            raise BadRequest(f"the step {step.name} has undo= and undo_before=", hint="pass one of the two")
+        call = self._next("step", step.name, values, function, is_named=bool(chosen.get("name")))
+        call.returns_nothing = getattr(function, "__annotations__", {}).get("return", Any) in (None, "None")
+        if chosen.get("undo") is not None:
+            self._register(call, chosen["undo"], signature.read_result, policy)
+        known = self._replay.find(call)
+        if undo_before is not None:
+            await self._register_before(call, undo_before, policy)
+        return await self._outcome(call, await self._attempts(call, known, step, values), signature.read_result)
 
     async def sleep(self, duration: Duration) -> None:
         """Wait for a time, such as `"1d"`, without a worker. An outage does not extend the wait."""
         seconds = _wait_s("duration", duration)
-        row = self._next("sleep", "sleep", seconds)
-        row.due_at = seconds
-        await self._waited(row)
+        call = self._next("sleep", "sleep", seconds)
+        call.row.due_at = seconds
+        call.returns_nothing = True
+        self._history.deliver(call, await self._waited(call))
 
     async def signal(self, name: str, *, timeout: Duration | None = None, type: Any = Any) -> Any:
         """Wait without a worker for the next signal of this name, and return its value as `type`.
@@ -116,15 +121,17 @@ class Flow:
 
         Raises:
             DeadlineExceeded: No signal has arrived within `timeout`.
-            BadRequest: The value does not fit `type`.
+            BadRequest: The value does not fit `type`. If that fails the workflow, a retry drops the signal.
         """
-        row = self._next("signal", valid_task_name(name), None)
-        row.due_at = 0.0 if timeout is None else _wait_s("timeout", timeout)
-        packed = await self._outcome(await self._waited(row), bytes)
+        call = self._next("signal", valid_task_name(name), None)
+        call.row.due_at = 0.0 if timeout is None else _wait_s("timeout", timeout)
+        packed = await self._outcome(call, await self._waited(call), bytes)
         try:
-            return (PLAIN if type is Any else decoder_of(type)).decode(packed)
+            return packed and (PLAIN if type is Any else decoder_of(type)).decode(packed)
         except MISFITS as error:
-            raise BadRequest(f"the value of the signal {name} does not fit: {error}") from None
+            misfit = BadRequest(f"the value of the signal {name} does not fit: {error}")
+        self._replay.raised[call.row.key] = misfit
+        raise misfit
 
     @overload
     async def child(self, task: Callable[..., Coroutine[Any, Any, _R]], /, *args: Any, **kwargs: Any) -> _R: ...
@@ -135,15 +142,19 @@ class Flow:
     async def child(self, task: Callable[..., Any] | str, /, *args: Any, **kwargs: Any) -> Any:
         """Submit a task or a workflow once, wait for it without a worker, and return its result or raise its error.
 
-        The end of this workflow cancels an unfinished child.
+        The end of this workflow cancels an unfinished child, and the undos wait for the child's end. A function as
+        `undo=` gets the result of a child that has succeeded, if this workflow fails or is cancelled.
         """
         name, definition = definition_of(task)
-        row = self._next("child", name, definition.signature.bind(args, kwargs) if definition else (args, kwargs))
-        child = new_task(name, definition, args, kwargs, time.time, id=self._stable_key(row))
+        undo = _pop_function(kwargs, "undo")
+        call = self._next("child", name, definition.signature.bind(args, kwargs) if definition else (args, kwargs))
+        child = new_task(name, definition, args, kwargs, time.time, id=self._stable_key(call.row))
         _check_size(f"the arguments of the child {name}", child.packed, STEP_BYTES_MAX)
-        row.child_id = child.id
+        call.row.child_id = child.id
         read = definition.signature.read_result if definition else PLAIN.decode
-        return await self._outcome(await self._waited(row, child), read)
+        if undo is not None:
+            self._register(call, undo, read, {})
+        return await self._outcome(call, await self._waited(call, child), read)
 
     async def race(self, *branches: Coroutine[Any, Any, Any]) -> tuple[int, Any]:
         """Return the position and the result of the branch that ends first, and cancel the other branches.
@@ -155,128 +166,208 @@ class Flow:
         """
         if not branches or not all(map(inspect.iscoroutine, branches)):
             raise BadRequest("flow.race takes coroutines", hint='such as flow.race(flow.signal("a"), flow.sleep("1d"))')
-        row, ended, tasks = self._next("race", "race", None), asyncio.Queue[int](), list[asyncio.Task[Any]]()
-        known = self._replay.steps.get(row.key)
+        call = self._next("race", "race", None)
+        row, known = call.row, self._replay.find(call)
         winner: int | None = None if known is None else PLAIN.decode(known.packed)
+        ended, tasks = asyncio.Queue[int](), list[asyncio.Task[Any]]()
         for place, branch in enumerate(branches):
             context = contextvars.copy_context()
             context.run(_branch.set, (f"{row.key}/{place}/", winner not in (None, place) or _branch.get()[1]))
             tasks.append(task := asyncio.get_running_loop().create_task(branch, context=context))
             task.add_done_callback(functools.partial(_note_end, ended, place))
         try:
-            if winner is None:
-                winner = await ended.get()
-                for task in tasks:
-                    task.cancel()
-                await self._admit(row)
-                row.state, row.packed = "succeeded", pack_value("the winner", winner)
-                await self._replay.write(row)
-            elif winner >= len(tasks):
-                await self._replay.park("the winner of a race is missing", "restore the race's branches, and resume")
-            if known is not None:
-                await self._replay.turn(known)
-            return winner, await tasks[winner]
+            if winner is not None and winner >= len(tasks):
+                await self._replay.park("the winner of a race is missing", "restore its branches", is_misfit=True)
+            while (first := await ended.get()) != winner and winner is not None:
+                pass
+            for task in tasks:  # each replay stops the losers where the first run did
+                task.cancel()
+            self._history.deliver(call, await self._decided(call, known, first))
+            return first, await tasks[first]
         finally:
             for task in tasks:
                 task.cancel()
+
+    async def patched(self, name: str) -> bool:
+        """Return False if the workflow had passed this point before the code got this marker, and else True.
+
+        The answer is stored, and holds for all markers of this name until `restart`.
+        """
+        self._replay.check()
+        if name not in self._markers:
+            row = StepRow(f"{MARKER}{valid_task_name(name)}::1", "step", name, is_named=True)
+            call = Call(row, MARKER, "", returns_nothing=True)
+            known = self._replay.find(call)
+            if known is None and (known := await self._admit(call)) is None:
+                row.state, row.packed = "succeeded", pack_value("the marker", not self._history.ahead())
+                known = await self._replay.write(row)
+            elif known.key in self._history.steps:
+                await self._replay.turn(known)
+            self._markers.setdefault(name, PLAIN.decode(known.packed))
+        return self._markers[name]
 
     async def restart(self, /, *args: Any, **kwargs: Any) -> NoReturn:
         """Continue afresh: run the workflow with new arguments and an empty history. The id and unread signals stay."""
         packed = pack_arguments(self.name, args, kwargs)
         _check_size("the arguments of flow.restart", packed, INLINE_BYTES_MAX)
         self._workflow.signature.read(packed)
-        await self._replay.leave("restarted", packed)
+        await self._replay.restart(packed)
 
     # -- how
 
-    def _next(self, kind: Any, name: str, arguments: Any) -> StepRow:
-        """Return a new row, whose key is made of the kind, the name, the arguments and the occurrence."""
+    def _next(self, kind: Any, name: str, arguments: Any, function: Any = None, *, is_named: bool = False) -> Call:
+        """Return a new call, whose key is made of the kind, the name, the arguments and the occurrence."""
         self._replay.check()
-        digest = hashlib.blake2b(_canonical(name, arguments), digest_size=10).hexdigest()
-        call = f"{_branch.get()[0]}{kind}:{name}:{digest}"
-        self._calls[call] += 1
-        row = StepRow(f"{call}:{self._calls[call]}", kind, name)
-        self._replay.unmatched.get((kind, name), {}).pop(row.key, None)
-        return row
+        digest, alias = digests_of(name, arguments)
+        if self._history.head.has_bare_keys:
+            digest, alias = alias, digest
+        row = StepRow("", kind, name, alias="" if alias == digest else alias, is_named=is_named)
+        if function is not None and not is_named:
+            row.function = tag_of(function)
+        call = Call(row, f"{_branch.get()[0]}{kind}:{name}:", digest, arguments, function)
+        self._history.enter(call)
+        return call
 
     def _stable_key(self, row: StepRow) -> str:
-        head = self._replay.head
-        text = "\n".join((self.name, self.id, repr(head.submitted_at), str(head.round), row.key))
+        head = self._history.head
+        text = "\n".join((self.name, self.id, repr(head.submitted_at), str(head.round_of(row.key)), row.key))
         return hashlib.blake2b(text.encode(), digest_size=16).hexdigest()
 
-    async def _admit(self, row: StepRow) -> None:
-        await (self._replay.stall() if _branch.get()[1] else self._replay.admit(row))
+    def _register(self, call: Call, function: Any, read: Callable[[bytes], Any], policy: Mapping[str, Any]) -> None:
+        undo = define_step(function, "", **policy)
+        stored = step_signature(undo.name, function).stored
+        try:
+            stored.bind(*[None][: len(stored.parameters)])
+        except TypeError:
+            hint = "take the step's result as the only argument"
+            raise BadRequest(f"undo={undo.name} takes {stored}", hint=hint) from None
+        call.row.has_undo = True
+        call.row.undo = tag_of(function)
+        self._replay.undos[call] = Undo(undo, read)
 
-    async def _wait(self, row: StepRow) -> StepRow:
-        return await (self._replay.stall() if _branch.get()[1] else self._replay.wait(row.key))
+    async def _register_before(self, step: Call, function: Any, policy: Mapping[str, Any]) -> None:
+        """Store an entry with an undo, whose result is the stable key of a step that is about to start."""
+        row = StepRow(BEFORE + step.row.key, "step", f"before-{step.row.name}", "succeeded", is_named=True)
+        row.packed = pack_value("the stable key", self._stable_key(step.row))
+        call = Call(row, BEFORE + step.stem, step.digest, step.arguments, position=step.position, returns_nothing=True)
+        row.alias = step.row.alias
+        self._register(call, function, PLAIN.decode, policy)
+        if (known := self._replay.find(call)) is not None:
+            await self._replay.turn(known)
+        elif await self._admit(call) is None:
+            await self._replay.write(row)
 
-    async def _waited(self, row: StepRow, child: Any = None) -> StepRow:
-        if (known := self._replay.find(row)) is None:
-            await self._admit(row)
-            known = await self._replay.write(row, child)
+    async def _admit(self, call: Call) -> StepRow | None:
+        return await (self._replay.stall() if _branch.get()[1] else self._replay.admit(call))
+
+    async def _wait(self, call: Call) -> StepRow:
+        return await (self._replay.stall() if _branch.get()[1] else self._replay.wait(call))
+
+    async def _decided(self, call: Call, known: StepRow | None, winner: int) -> StepRow:
+        if known is not None:
+            await self._replay.turn(known)
+            return known
+        call.row.state, call.row.packed = "succeeded", pack_value("the winner", winner)
+        return await self._admit(call) or await self._replay.write(call.row)
+
+    async def _waited(self, call: Call, child: NewTask | None = None) -> StepRow:
+        if (known := self._replay.find(call)) is None:
+            known = await self._admit(call) or await self._replay.write(call.row, child)
         elif not known.is_open:
             await self._replay.turn(known)
-        return await self._wait(known) if known.is_open else known
+        return await self._wait(call) if known.is_open else known
 
-    async def _attempts(self, row: StepRow, step: TaskDefinition, values: Mapping[str, Any]) -> StepRow:
-        known = self._replay.find(row)
+    async def _attempts(
+        self, call: Call, known: StepRow | None, step: TaskDefinition, values: Mapping[str, Any]
+    ) -> StepRow:
         if known is not None and known.state != "waiting":
             await self._replay.turn(known)
         while known is None or known.state == "waiting":
-            if known is not None:
-                await self._wait(known)
-            await self._admit(row)
-            attempt = msgspec.structs.replace(row, attempts=1 + (known.attempts if known else 0))
-            await self._attempt(attempt, step, own_copies(values))
+            if known is not None and (known := await self._wait(call)).state != "waiting":
+                break
+            if (stored := await self._admit(call)) is not None:
+                known = stored
+                continue
+            attempt = msgspec.structs.replace(call.row, attempts=1 + (known.attempts if known else 0))
+            await self._attempt(attempt, step, values, self._replay.undos.get(call))
             known = await self._replay.write(attempt)
         return known
 
-    async def _attempt(self, row: StepRow, step: TaskDefinition, values: dict[str, Any]) -> None:
+    async def _attempt(self, row: StepRow, step: TaskDefinition, values: Mapping[str, Any], undo: Undo | None) -> None:
         """Call a step's function once, and put the outcome into `row`."""
-        signature, loop = step_signature(step.name, step.function), asyncio.get_running_loop()
-        context, task, began = (
-            TaskContext(self._stable_key(row), step.name, row.attempts),
-            asyncio.current_task(),
-            loop.time(),
-        )
+        loop, task = asyncio.get_running_loop(), asyncio.current_task()
         assert task is not None
-        for key, kind in signature.supplied.items():
-            values[key] = context if kind is TaskContext else self._supply(kind)
-        may_retry = True
+        began, trouble = loop.time(), ""
         self._replay.working.add(task)
         try:
-            result = await self._workers.call(step, *signature.call_with(values), context)
-            may_retry, what = False, f"the result of step {step.name}"
-            row.state, row.packed = "succeeded", pack_value(what, result)
-            _check_size(what, row.packed, STEP_BYTES_MAX)
-            signature.read_result(row.packed)
+            result = await self._call(row, step, own_copies(values))
         except Exception as error:
             row.state, row.packed = "failed", msgspec.msgpack.encode(to_wire(error))
-            if may_retry and row.attempts <= step.retries and not isinstance(error, step.no_retry):
+            if row.attempts <= step.retries and not isinstance(error, step.no_retry):
                 row.state, row.due_at = "waiting", max(step.pause_s(row.attempts - 1), 1e-6)
+        else:
+            _store(row, step, result)
+            if row.state == "failed" and undo is not None:
+                trouble = await self._undo_at_once(row, undo.step, result)
         finally:
             row.started_at = loop.time() - began
             self._replay.working.discard(task)
             self._replay.stir()
+        if trouble:
+            await self._replay.park(trouble, "remove the cause and resume, which repeats the step with its key")
 
-    async def _outcome(self, row: StepRow, read: Callable[[bytes], Any]) -> Any:
+    async def _call(self, row: StepRow, step: TaskDefinition, values: dict[str, Any]) -> Any:
+        signature = step_signature(step.name, step.function)
+        context = TaskContext(self._stable_key(row), step.name, row.attempts)
+        for key, kind in signature.supplied.items():
+            values[key] = context if kind is TaskContext else self._supply(kind)
+        owner = owner_var.get()
+        owner_var.set(None)
+        try:
+            return await self._workers.call(step, *signature.call_with(values), context)
+        finally:
+            owner_var.set(owner)
+
+    async def _undo_at_once(self, row: StepRow, undo: TaskDefinition, result: Any) -> str:
+        """Undo a step whose result cannot be stored, while the result is in memory. Return why that has failed."""
+        try:
+            await self._call(StepRow(f"undo/{row.key}", "undo", undo.name, attempts=1), undo, _bound(undo, result))
+        except Exception as error:
+            return f"the result of the step {row.name} cannot be stored, and its undo has failed: {error!r:.200}"
+        row.is_undone = True
+        return ""
+
+    async def _outcome(self, call: Call, row: StepRow, read: Callable[[bytes], Any]) -> Any:
         """Decode a stored outcome. The first run does so too, so that a replay takes the same branch."""
+        self._history.deliver(call, row)
         if row.state == "failed":
             self._replay.raised[row.key] = error = from_wire(PLAIN.decode(row.packed))
             raise error
+        return await self._result(row, read)
+
+    async def _result(self, row: StepRow, read: Callable[[bytes], Any]) -> Any:
         try:
             return read(row.packed) if row.packed else None  # a rehearsal may lack a value
         except BadRequest:
             reason = f"the stored result of the step {row.name} does not fit its return annotation"
-        return await self._replay.park(reason, "restore the annotation and resume, or retry from that step")
+        return await self._replay.park(reason, "restore the annotation, or retry from that step", is_misfit=True)
 
-    async def _undo(self, undo: TaskDefinition, key: str, read: Callable[[bytes], Any]) -> None:
-        signature = step_signature(undo.name, undo.function)
-        results: Sequence[Any] = [await self._outcome(self._replay.steps[key], read)]
-        values = signature.bind(results[: len(signature.stored.parameters)], {})
-        row = await self._attempts(StepRow(f"undo/{key}", "undo", undo.name), undo, values)
-        if row.state == "failed":
-            reason = f"the undo {undo.name} has failed: {from_wire(PLAIN.decode(row.packed)).message}"
+    async def _undo(self, undo: Undo, done: StepRow) -> None:
+        step = undo.step
+        signature = step_signature(step.name, step.function)
+
+        def read(packed: bytes) -> dict[str, Any]:
+            if undo.read is not None:
+                return _bound(step, undo.read(packed))
+            results = [msgspec.Raw(packed)][: len(signature.stored.parameters)]
+            return signature.read(msgspec.msgpack.encode((results, {})))
+
+        call = Call(StepRow(f"undo/{done.key}", "undo", step.name), "", "")
+        known = self._history.steps.get(call.row.key)
+        if known is None or known.state == "waiting":
+            known = await self._attempts(call, known, step, await self._result(done, read))
+        if known.state == "failed":
+            reason = f"the undo {step.name} has failed: {from_wire(PLAIN.decode(known.packed)).message}"
             await self._replay.park(reason, "remove the cause and resume, or cancel to skip the remaining undos")
 
 
@@ -289,13 +380,25 @@ def _note_end(ended: "asyncio.Queue[int]", place: int, task: "asyncio.Task[Any]"
     ended.put_nowait(place)
 
 
-def _canonical(name: str, arguments: Any) -> bytes:
-    """Encode arguments so that the order of a set or a dict does not count."""
-    pack = functools.partial(pack_value, f"the arguments of step {name}")
+def _pop_function(options: dict[str, Any], key: str) -> Any:
+    """Take an option that is a function. Any other value is an argument, because a function cannot be one."""
+    return options.pop(key) if callable(options.get(key)) else None
+
+
+def _bound(undo: TaskDefinition, result: Any) -> dict[str, Any]:
+    signature = step_signature(undo.name, undo.function)
+    return signature.bind([result][: len(signature.stored.parameters)], {})
+
+
+def _store(row: StepRow, step: TaskDefinition, result: Any) -> None:
+    """Put a step's result into its entry, or the reason why a replay could not read it."""
+    what = f"the result of step {step.name}"
     try:
-        return msgspec.msgpack.encode(arguments, order="deterministic", enc_hook=pack)
-    except (TypeError, OverflowError):
-        return pack(arguments)
+        row.state, row.packed = "succeeded", pack_value(what, result)
+        _check_size(what, row.packed, STEP_BYTES_MAX)
+        step_signature(step.name, step.function).read_result(row.packed)
+    except Exception as error:
+        row.state, row.packed = "failed", msgspec.msgpack.encode(to_wire(error))
 
 
 def _wait_s(key: str, value: Duration) -> float:

@@ -2,281 +2,304 @@
 
 import asyncio
 import contextlib
-import heapq
-import math
-from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, Final, Literal, NoReturn
+import logging
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
 
 import msgspec
 
 from fdn.errors import Error, to_wire
 from fdn.services.tasks import messages
 from fdn.services.tasks.messages import RunReport, StepPage, TaskGrant
-from fdn.services.tasks.records import FlowRow, StepRow
+from fdn.services.tasks.misfits import parking
+from fdn.services.tasks.records import FORMER, FlowRow, StepRow, owed_undos
 from fdn.services.tasks.requests import STEP_BYTES_MAX, NewTask
 from fdn.services.tasks.runner import RunInterrupted
 from fdn.services.tasks.settings import TaskSettings
+from fdn.services.workflows.calls import Call, function_of
+from fdn.services.workflows.cursor import FlowCursor
+from fdn.services.workflows.playing import Body, Pass, Undo, is_cause
+from fdn.services.workflows.rehearsal import Rehearsal
+from fdn.services.workflows.steps import define_step
+from fdn.services.workflows.timers import has_timer, owner_var
 
 __all__ = ("Replay",)
 
-_IDLE_TURNS: Final = 12  # of the loop; a result needs a few to pass through nested `gather` calls
+_log = logging.getLogger(__name__)
 _POLL_S: Final = 0.25
 _BATCH_MAX: Final = 500
-_STAND_INS_MAX: Final = 1000  # in one rehearsal, whose code may loop until a step's result changes
-_Body = Callable[["Replay"], Coroutine[Any, Any, Any]]
+_AFTER_ALL_KEYS: Final = "\U0010ffff"
+_RESTORE: Final = "start a node with code that fits"
+_OVERRIDE: Final = f"{_RESTORE}; resume(keep=True) takes the stored result, and resume(force=True) runs a new step"
 
 
-class Replay:
-    """The state of one run. `Flow` calls it from the workflow's tasks, and `run` alone talks to the leader.
+class Replay(Pass):
+    """The pass that has effects. `run` alone talks to the leader.
 
     Args:
         ask: Repeats a message until the leader answers, and returns the plain answer.
-
-    Attributes:
-        steps: The history, by key.
-        unmatched: The stored steps that the code has not reached, by kind and name, and then by key.
-        undos: The compensation of each step that has one, by key.
-        raised: The errors that steps have raised into the workflow, by key.
-        working: The tasks that run a step's function now.
     """
 
     def __init__(
         self,
         name: str,
         grant: TaskGrant,
+        build: str,
         settings: TaskSettings,
         ask: Callable[[messages.ToTaskLeader], Awaitable[Any]],
     ) -> None:
-        self.name, self.id, self._token, self._settings, self._ask = name, grant.id, grant.token, settings, ask
-        self._grant = grant
-        self.head = FlowRow()
-        self.steps: dict[str, StepRow] = {}
-        self.unmatched: dict[tuple[str, str], dict[str, None]] = {}
-        self.undos: dict[str, Callable[[], Awaitable[None]]] = {}
-        self.raised: dict[str, BaseException] = {}
-        self.working: set[asyncio.Task[Any]] = set()
-        self._starts: list[tuple[StepRow, asyncio.Future[None]]] = []
+        super().__init__(name, grant.id, build, FlowCursor(FlowRow(), (), build))
+        self._token = grant.token
+        self._settings = settings
+        self._ask = ask
+        self._starts: list[tuple[Call, asyncio.Future[None]]] = []
         self._writes: list[tuple[StepRow, NewTask | None, asyncio.Future[None]]] = []
         self._waits: dict[str, asyncio.Future[None]] = {}
-        self._turns: list[tuple[float, int, asyncio.Future[None]]] = []  # a heap
-        self._body: asyncio.Task[Any] | None = None
-        self._added: set[str] = set()  # the keys of new calls that a rehearsal has found to replace no stored step
-        self._futures: set[asyncio.Future[None]] = set()
-        self._stirred = asyncio.Event()
-        self._end: RunReport | None = None
-        self._size = self._polls = 0
-        self._is_undoing = self._is_unloaded = self._has_undone = False
+        self._adopted: dict[str, str] = {}  # see `Rehearsal`
+        self._cleared: dict[str, bool] = {}  # the new calls that a rehearsal has found harmless: whether inserted
+        self._size = 0
+        self._polls = 0
+        self._must_undo = False
+        self._is_undoing = False
 
     # -- for the workflow's tasks
 
-    def check(self) -> None:
-        """Note activity. Raise `CancelledError` after the unloading, so that a `finally` block has no effect."""
-        if self._is_unloaded:
-            raise asyncio.CancelledError
-        self.stir()
+    def find(self, call: Call) -> StepRow | None:
+        return self.history.match(call, self._adopted.get(call.row.key, call.row.key))
 
-    def stir(self, *_: object) -> None:
-        """Make `run` look at the state again."""
-        self._stirred.set()
-
-    def find(self, step: StepRow) -> StepRow | None:
-        """Return the history's entry for a call."""
-        return self.steps.get(step.key)
-
-    async def turn(self, step: StepRow) -> None:
-        """Return when a stored outcome is the earliest that a branch waits for.
-
-        Equal calls in two branches differ only by occurrence, so branches must go on in the order of their first run.
-        """
-        if asyncio.current_task() is self._body:
-            await asyncio.sleep(0)  # a branch that the body has just created reaches its first operation
-            if not self._turns:
-                return
-        # Without `is_read`, the branches that a child's failure has cancelled may have stored later steps.
-        place = math.inf if (step.kind, step.state, step.is_read) == ("child", "failed", None) else step.sequence
-        heapq.heappush(self._turns, (place, step.sequence, future := self._future()))
+    async def admit(self, call: Call) -> StepRow | None:
+        key = call.row.key
+        self._starts.append((call, future := self._future()))
         await future
-
-    async def admit(self, step: StepRow) -> None:
-        """Return when a step may start: the replay is idle, and the step fits the history."""
-        self._starts.append((step, future := self._future()))
-        await future
+        if key not in self._adopted:
+            return None
+        known = self.find(call)
+        if known is not None and not known.is_open:
+            await self.turn(known)
+        return known
 
     async def write(self, step: StepRow, child: NewTask | None = None) -> StepRow:
-        """Commit a step, and return it as stored."""
         self._writes.append((step, child, future := self._future()))
         await future
-        return self.steps[step.key]
+        return self.history.steps[step.key]
 
-    async def wait(self, key: str) -> StepRow:
-        """Return a waiting step when it has ended, or when its pause is over."""
-        self._waits[key] = future = self._future()
+    async def wait(self, call: Call) -> StepRow:
+        self._waits[call.row.key] = future = self._future()
         await future
-        return self.steps[key]
-
-    async def stall(self) -> NoReturn:
-        """Wait for the unloading."""
-        await self._future()
-        raise AssertionError
-
-    async def leave(self, outcome: Literal["parked", "restarted"], packed: bytes) -> NoReturn:
-        """End the run as soon as the running steps are recorded."""
-        self._end = self._end or RunReport(self._token, outcome, packed)
-        await self.stall()
-
-    async def park(self, reason: str, hint: str) -> NoReturn:
-        """Set the workflow aside until an operator resumes or cancels it."""
-        await self.leave("parked", _parking(reason, hint))
+        return self.history.steps[call.row.key]
 
     # -- for the runner
 
-    async def run(self, call: _Body) -> Any:
+    async def run(self, body: Body) -> Any:
         """Return the workflow's result. After an error or a cancellation, run the compensations first.
-
-        Args:
-            call: Calls the workflow's function with a `Flow` of the given replay, and with arguments of its own.
 
         Raises:
             RunInterrupted: The workflow waits, is parked, restarts, or was cancelled.
         """
         await self._load()
-        self._has_undone = any(it.kind == "undo" for it in self.steps.values())
-        tasks = [body := asyncio.ensure_future(call(self))]
-        self._body = body
+        head = self.history.head
+        has_undone = bool(head.undoing_from) or any(it.kind == "undo" for it in self.history.steps.values())
+        self._must_undo = has_undone or head.is_cancelling
+        owning = owner_var.set(self)
+        tasks = [code := self._begin(body)]
+        owner_var.reset(owning)
         try:
-            await self._drive(body, call)
-            error = body.exception() if body.done() and not body.cancelled() else None
-            if error is None and self._has_undone:
+            await self._drive(code, body)
+            error = _error_of(code)
+            if not self._must_undo:
+                await self._check_end(code, error)
+                if error is None:
+                    return code.result()
+            elif error is None and has_undone:
                 hint = "retry it, which repeats the undone steps"
                 error = Error("the workflow had begun its undos before its code changed", hint=hint)
-            if body.done() and error is None and not self.head.is_cancelling:
-                return body.result()
-            if causes := [key for key, it in self.raised.items() if _is_cause(it, error)]:
-                await self._record(messages.RecordSteps(self.name, self._token, causes=causes))
-            self._is_undoing, self._end = True, None
-            tasks.append(undoing := asyncio.ensure_future(self._undo()))
-            await self._drive(undoing, call)
+            if causes := self._causes(error):
+                await self._record(causes=causes)
+            self._is_undoing = True
+            self._parking = ""
+            tasks.append(undoing := asyncio.ensure_future(self._undo(await self._prepare_undos(body))))
+            await self._drive(undoing, body)
             undoing.result()
-            if error is None or self.head.is_cancelling:
+            if error is None or head.is_cancelling:
                 raise RunInterrupted(RunReport(self._token, "cancelled"))
             raise error
         finally:
             await self._unload(*tasks)
 
-    # -- how
+    # -- ends
 
-    async def _unload(self, *tasks: "asyncio.Task[Any]") -> None:
-        self._is_unloaded = True
-        for each in (*tasks, *self.working, *self._futures):
-            each.cancel()
-        await asyncio.gather(*tasks, *self.working, return_exceptions=True)
+    def _causes(self, error: BaseException | None) -> list[str]:
+        return [key for key, it in self.raised.items() if is_cause(it, error)]
 
-    def _future(self) -> "asyncio.Future[None]":
-        self.check()
-        self._futures.add(future := asyncio.get_running_loop().create_future())
-        future.add_done_callback(self._futures.discard)
-        future.add_done_callback(self.stir)
-        return future
+    def _parked(self) -> RunInterrupted:
+        packed = parking(self._parking, self._hint, is_misfit=self._is_misfit)
+        return RunInterrupted(RunReport(self._token, "parked", packed))
+
+    async def _check_end(self, code: "asyncio.Task[Any]", error: BaseException | None) -> None:
+        """Return if the code has ended, and has followed its history.
+
+        Raises:
+            RunInterrupted: The workflow is parked, or restarts.
+        """
+        restarts = not code.done()
+        if reason := self._bug(error) or self.history.cut_short(restarts=restarts):
+            if causes := self._causes(error):  # a resume gives an inserted step another try
+                await self._record(causes=causes)
+            self._set_aside(reason, f"{_RESTORE}; resume(force=True) goes on without the entry", is_misfit=True)
+        self._check_determinism()
+        if self._parking:
+            raise self._parked()
+        if restarts:
+            unread = (it for it in self.history.unmatched.values() if (it.kind, it.state) == ("signal", "succeeded"))
+            if returned := [it.key for it in unread if it.sequence <= self.history.head.accepted]:
+                await self._record(returned=returned)
+            raise RunInterrupted(RunReport(self._token, "restarted", self._restart or b""))
+
+    def _check_determinism(self, reason: str = "") -> None:
+        if (skipped := self.history.skipped_own()) is not None:
+            reason = reason or f"the unchanged code does not reach the {skipped.kind} {skipped.name} of its history"
+            hint = "move what differs between runs into a step, and resume; resume(force=True) goes on without it"
+            # Other code could not tell this from a removed step, so the workflow does not go on by itself.
+            self._set_aside(reason, hint, is_misfit=False)
+
+    async def _prepare_undos(self, body: Body) -> dict[str, Undo]:
+        """Return the compensations by key, and have the leader cancel the children.
+
+        Raises:
+            RunInterrupted: The code lacks a compensation that the history needs.
+        """
+        steps, registered = self.history.steps, self.undos
+        if self.history.unmatched:  # the code has stopped at a new step, which must not run any more
+            await (rehearsal := Rehearsal(self)).run(body)
+            registered = rehearsal.undos | registered
+        undos = {call.row.key: undo for call, undo in registered.items() if call.row.key in steps}
+        children = [it for it in steps.values() if it.kind == "child" and it.is_open]
+        for step in (*owed_undos(steps.values()), *(it for it in children if it.has_undo)):
+            key = step.key.split("/", 2)[2] if step.key.startswith(FORMER) else step.key
+            if key in undos:
+                undos[step.key] = undos[key]
+            elif (function := function_of(step.undo)) is not None:
+                undos[step.key] = Undo(define_step(function, ""), None)
+            else:
+                reason = f"the code does not reach the step {step.name}, which needs its undo"
+                self._set_aside(reason, f"{_RESTORE}, or cancel to skip the undos", is_misfit=True)
+                raise self._parked()
+        if undos and children and not self.history.head.undoing_from:
+            await self._record(stops_children=True)
+            self.history.head.undoing_from = (await self._page(_AFTER_ALL_KEYS)).head.undoing_from
+            if not self.history.head.undoing_from:  # the leader has version 0.2.0
+                for child in children:
+                    await self._ask(messages.CancelChild(child.name, child.child_id, child.sequence))
+        return undos
+
+    async def _undo(self, undos: dict[str, Undo]) -> None:
+        steps = self.history.steps
+        if self.history.head.undoing_from:
+            for child in [it for it in steps.values() if it.kind == "child" and it.is_open]:
+                await self.wait(Call(child, "", ""))
+        done = [steps[key] for key in undos if steps[key].state == "succeeded"]
+        for step in sorted(done, key=lambda it: it.sequence, reverse=True):
+            assert self.flow is not None
+            await self.flow._undo(undos[step.key], step)
+
+    # -- driving
+
+    async def _page(self, after: str) -> StepPage:
+        return msgspec.convert(await self._ask(messages.LoadSteps(self.name, self.id, after)), StepPage)
 
     async def _load(self) -> None:
-        after, is_last = "", False
-        while not is_last:
-            page = msgspec.convert(await self._ask(messages.LoadSteps(self.name, self.id, after)), StepPage)
-            self.head, is_last, self._size = page.head, page.is_last, page.head.size
-            for step in page.steps:
-                self._take(step)
-                after = step.key
+        steps = (page := await self._page("")).steps
+        while not page.is_last:
+            steps += (page := await self._page(steps[-1].key)).steps
+        self.history = FlowCursor(page.head, steps, self.build)
+        self._size = page.head.size
 
-    def _take(self, step: StepRow) -> None:
-        self.steps[step.key] = step
-        if step.sequence > self.head.accepted and "/" not in step.key:
-            self.unmatched.setdefault((step.kind, step.name), {})[step.key] = None
-
-    async def _undo(self) -> None:
-        done = [it for it in self.steps.values() if it.has_undo and it.state == "succeeded"]
-        if missed := next((it for it in done if it.key not in self.undos), None):
-            reason = f"the code does not reach the step {missed.name}, which needs its undo"
-            await self.park(reason, "restore the code and resume, or cancel to skip the undos")
-        for step in sorted(done, key=lambda it: it.sequence, reverse=True):
-            await self.undos[step.key]()
-
-    async def _drive(self, task: "asyncio.Task[Any]", call: _Body) -> None:
-        """Serve a task until it has ended, or until the replay of a workflow that must be undone is over."""
+    async def _drive(self, task: "asyncio.Task[Any]", body: Body) -> None:
+        """Serve a task until it has ended or restarts, or until the replay of a workflow to be undone is over."""
         task.add_done_callback(self.stir)
+        if self._is_undoing:
+            self._waits.clear()  # the workflow's own branches go no further
         while True:
             await self._settle()
-            is_over = task.done() or ((self.head.is_cancelling or self._has_undone) and not self._is_undoing)
-            awaited = [
-                key
-                for key, future in self._waits.items()
-                if not future.done() and (self.steps[key].kind == "undo") == self._is_undoing
-            ]
+            is_replayed = self._must_undo and not self._is_undoing
+            restarts = self._restart is not None and not self._is_undoing
+            awaited = [key for key, future in self._waits.items() if not future.done() and self._is_served(key)]
             if self._writes:
                 await self._flush()
-            elif is_over or self._end is not None:
+            elif task.done() or is_replayed or restarts or self._parking:
                 if self.working:
                     await self._stirred.wait()
-                elif self._end is not None and (self._end.outcome == "parked" or not is_over):
-                    raise RunInterrupted(self._end)
+                elif self._parking and not is_replayed:
+                    raise self._parked()
                 else:
                     return
             elif self._starts:
-                await self._start_all(call)
+                await self._start_all(body)
             elif not awaited:
                 await self._stirred.wait()
             elif not await self._poll(awaited) and not self._stirred.is_set():
                 if not self.working:
-                    raise RunInterrupted(RunReport(self._token, "suspended"))
+                    raise RunInterrupted(RunReport(self._token, "suspended", self._timer_warning()))
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(self._stirred.wait(), _POLL_S)
 
-    async def _settle(self) -> None:
-        """Let the workflow's tasks run until all of them wait, and give them the stored outcomes one by one."""
-        while True:
-            turns = 0
-            while turns < _IDLE_TURNS:
-                self._stirred.clear()
-                await asyncio.sleep(0)
-                turns = 0 if self._stirred.is_set() else turns + 1
-            if not self._turns:
-                return
-            if not (turn := heapq.heappop(self._turns)[2]).done():
-                turn.set_result(None)
+    def _is_served(self, key: str) -> bool:
+        return not self._is_undoing or self.history.steps[key].kind in ("undo", "child")
+
+    def _timer_warning(self) -> bytes:
+        if not has_timer(self):
+            return b""
+        text = "a timer of asyncio, such as wait_for, timeout or sleep, cannot fire while the workflow waits"
+        hint = "use flow.signal(timeout=), flow.sleep or flow.race"
+        _log.warning("workflow %s %s: %s; %s", self.name, self.id, text, hint, extra={"task": self.name})
+        return msgspec.msgpack.encode(to_wire(Error(text, hint=hint)))
 
     def _resume(self, ended: "list[tuple[StepRow, asyncio.Future[None]]]") -> None:
         """Let branches go on one after another, as a replay will."""
         for step, future in ended:
             if len(ended) > 1:
-                heapq.heappush(self._turns, (step.sequence, step.sequence, future))
+                self._take_turn(step.sequence, step.sequence, future)
             elif not future.done():
                 future.set_result(None)
 
-    async def _misfit(self, new: list[StepRow], call: _Body) -> StepRow | None:
-        """Return a new call that takes the place of a stored step of its name."""
-        doubted = [it for it in new if self.unmatched.get((it.kind, it.name)) and it.key not in self._added]
-        if not doubted:
-            return None
-        rehearsal = _Rehearsal(self.name, self._grant, self._settings, self._ask)
-        self._added |= await rehearsal.rehearse(self, call)
-        return next((it for it in doubted if it.key not in self._added), None)
-
-    async def _start_all(self, call: _Body) -> None:
-        starts = [it for it in self._starts if not it[1].done() and (it[0].kind == "undo") == self._is_undoing]
+    async def _start_all(self, body: Body) -> None:
+        starts = [it for it in self._starts if not it[1].done() and (it[0].row.kind == "undo") == self._is_undoing]
         self._starts = []
-        new = [step for step, _ in starts if step.key not in self.steps and step.kind != "undo"]
-        limits = self._settings
-        if misfit := await self._misfit(new, call):
-            reason = f"the code calls the step {misfit.name} with other arguments than its history has"
-            hint = "restore the code and resume; resume(force=True) runs the call as a new step"
-        elif new and (len(self.steps) + len(new) > limits.steps_max or self._size > limits.history_bytes_max):
-            reason = f"the step {new[0].name} would exceed tasks.steps_max or tasks.history_bytes_max"
+        steps, limits = self.history.steps, self._settings
+        new = [call for call, _ in starts if call.row.key not in steps and call.row.kind != "undo"]
+        if new and self.history.unmatched:
+            await self._judge(new, body)
+            if adopting := [it for it in starts if it[0].row.key in self._adopted]:  # catch up before any effect
+                self._starts += [it for it in starts if it not in adopting]
+                starts, new = adopting, []
+        if new and (len(steps) + len(new) > limits.steps_max or self._size > limits.history_bytes_max):
+            reason = f"the step {new[0].row.name} would exceed tasks.steps_max or tasks.history_bytes_max"
             hint = "raise the setting and resume; flow.restart continues with an empty history"
-        else:
-            for _, future in starts:
-                if not future.done():
-                    future.set_result(None)
-            return
-        self._end = RunReport(self._token, "parked", _parking(reason, hint))
+            self._set_aside(reason, hint, is_misfit=False)
+        for _, future in () if self._parking else starts:
+            if not future.done():
+                future.set_result(None)
+
+    async def _judge(self, new: list[Call], body: Body) -> None:
+        """Decide for each new call whether it is a stored call, an addition, or a reason to park."""
+        history = self.history
+        doubted = [it for it in new if it.row.key not in self._cleared and (history.ahead() or history.namesakes(it))]
+        if doubted:
+            await (rehearsal := Rehearsal(self)).run(body)
+            self._adopted |= rehearsal.adopted
+            misfits = (rehearsal.misfit(it) for it in doubted if it.row.key not in self._adopted)
+            if reason := next(filter(None, misfits), "") or rehearsal.certain_misfit():
+                self._set_aside(reason, _OVERRIDE, is_misfit=True)
+                return
+            if rehearsal.history.skipped_own() is not None:
+                self._check_determinism(next(filter(None, map(rehearsal.misfit, rehearsal.new.values())), ""))
+            harmless = (it for it in rehearsal.new.values() if not rehearsal.misfit(it))
+            self._cleared |= {it.row.key: rehearsal.is_inserted(it) for it in harmless}
+        elif not history.ahead():
+            self._check_determinism()
+        for call in new:
+            is_inserted = self._cleared.get(call.row.key, False)
+            history.place(call, "inserted" if is_inserted else "astray" if history.is_astray() else "")
 
     async def _flush(self) -> None:
         size = count = 0
@@ -285,62 +308,38 @@ class Replay:
             size, count = size + len(step.packed) + (len(child.packed) if child else 0), count + 1
         batch, self._writes = self._writes[:count], self._writes[count:]
         children = {step.key: child for step, child, _ in batch if child is not None}
-        stored = await self._record(messages.RecordSteps(self.name, self._token, [it[0] for it in batch], children))
+        stored = await self._record(steps=[it[0] for it in batch], children=children)
+        steps = self.history.steps
         for (step, _, _), row in zip(batch, stored, strict=True):
-            self.steps[step.key] = msgspec.structs.replace(step, sequence=row.sequence)
+            steps[step.key] = msgspec.structs.replace(step, sequence=row.sequence)
             self._size += len(step.packed)
-        self._resume([(self.steps[step.key], future) for step, _, future in batch])
+            if step.kind == "race":
+                self._drop_losers(step.key)
+        self._resume([(steps[step.key], future) for step, _, future in batch if step.key in steps])
+
+    def _drop_losers(self, race: str) -> None:
+        """Forget the waits that the leader removes with the decision of a race."""
+        for step in [it for it in self.history.steps.values() if it.is_lost_with(race) and not it.is_owed_if_done]:
+            del self.history.steps[step.key]
+            self.history.unmatched.pop(step.key, None)
 
     async def _poll(self, keys: list[str]) -> bool:
         self._polls += 1
-        stored = await self._record(messages.RecordSteps(self.name, self._token, awaited=keys, poll=self._polls))
+        stored = await self._record(awaited=keys, poll=self._polls)
         for step in stored:
-            self.steps[step.key] = step
+            self.history.steps[step.key] = step
             self._size += len(step.packed)
         self._resume([(step, self._waits.pop(step.key)) for step in stored])
         return bool(stored)
 
-    async def _record(self, message: messages.RecordSteps) -> list[StepRow]:
+    async def _record(self, **fields: Any) -> list[StepRow]:
+        message = messages.RecordSteps(self.name, self._token, build=self.build, has_undo=bool(self.undos), **fields)
         if (answer := await self._ask(message)) is None:  # the grant is revoked
             raise RunInterrupted(RunReport(self._token, "stopped"))
         return msgspec.convert(answer, list[StepRow])
 
 
-class _Rehearsal(Replay):
-    """A replay that runs no step and stores nothing. It tells an added call from a call whose arguments have changed.
-
-    A new call gets a stored result of the same function, or None. The call is an addition if the code then reaches
-    every stored step of that name.
-    """
-
-    def find(self, step: StepRow) -> StepRow | None:
-        if step.key in self.steps or len(self._stand_ins) >= _STAND_INS_MAX:
-            return self.steps.get(step.key)
-        self._stand_ins.append(step)
-        packed, sequence = self._results.get((step.kind, step.name), b""), -len(self._stand_ins)
-        return msgspec.structs.replace(step, state="succeeded", packed=packed, sequence=sequence)
-
-    async def rehearse(self, real: Replay, call: _Body) -> set[str]:
-        """Return the keys of the added calls."""
-        self.head, self._stand_ins = real.head, list[StepRow]()
-        self._results = {(it.kind, it.name): it.packed for it in real.steps.values() if it.state == "succeeded"}
-        for step in real.steps.values():
-            self._take(step)
-        self._body = body = asyncio.ensure_future(call(self))
-        try:
-            await self._settle()
-        finally:
-            await self._unload(body)
-        # Steps that the real run has stored since its start lie on its path, and need no match.
-        missed = {name for name, keys in self.unmatched.items() if keys.keys() & real.unmatched.get(name, {}).keys()}
-        return {it.key for it in self._stand_ins if (it.kind, it.name) not in missed}
-
-
-def _parking(reason: str, hint: str) -> bytes:
-    return msgspec.msgpack.encode(to_wire(Error(f"parked: {reason}", hint=hint)))
-
-
-def _is_cause(cause: BaseException, error: BaseException | None) -> bool:
-    if isinstance(error, BaseExceptionGroup):
-        return any(_is_cause(cause, it) for it in error.exceptions)
-    return error is not None and (error is cause or _is_cause(cause, error.__context__))
+def _error_of(code: "asyncio.Task[Any]") -> BaseException | None:
+    if code.cancelled():
+        return Error("the workflow's code has raised CancelledError", hint="do not await a task that is cancelled")
+    return code.exception() if code.done() else None

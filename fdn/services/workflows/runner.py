@@ -1,13 +1,16 @@
 """Runs the workflows of one name on this node: each run is a replay of the workflow's history."""
 
-from collections.abc import Awaitable, Coroutine
+from collections.abc import Awaitable
 from typing import Any
 
 from fdn.errors import Denied
 from fdn.scopes.context import Scope
 from fdn.services.tasks.definition import TaskDefinition
 from fdn.services.tasks.runner import HeldRun, RunnerHost, TaskRunner
+from fdn.services.tasks.values import pack_value, too_large
+from fdn.services.workflows.calls import build_of
 from fdn.services.workflows.flow import Flow
+from fdn.services.workflows.playing import Pass
 from fdn.services.workflows.replay import Replay
 from fdn.services.workflows.steps import StepWorkers
 
@@ -19,21 +22,30 @@ class WorkflowRunner(TaskRunner):
 
     def __init__(self, definition: TaskDefinition, host: RunnerHost) -> None:
         super().__init__(definition, host)
+        self._build = build_of(definition.function)
         self._steps = StepWorkers(definition, host)
 
     async def close(self) -> None:
         await super().close()
         await self._steps.close()
 
+    def _read(self, packed: bytes) -> dict[str, Any]:
+        return {}  # each pass reads its own arguments, so that a misfit is an error of the replay
+
     def _invoke(self, run: HeldRun, scope: Scope, values: dict[str, Any], packed: bytes) -> Awaitable[Any]:
-        first = Replay(self._name, run.grant, self._host.settings, lambda message: self._insist(message, Denied))
+        settings = self._host.settings
 
-        def play(replay: Replay) -> Coroutine[Any, Any, Any]:
+        async def play(replay: Pass) -> Any:
             def supply(kind: type) -> object:
-                if kind is Flow:
-                    return Flow(replay, self._definition, self._steps, supply)
-                return self._supply(run, scope, kind)
+                return flow if kind is Flow else self._supply(run, scope, kind)
 
-            return self._call(run, values if replay is first else self._signature.read(packed), supply)
+            flow = replay.flow = Flow(replay, self._definition, self._steps, supply)
+            result = await self._call(run, self._signature.read(packed), supply)
+            if replay.undos:  # a result that cannot be stored fails the workflow while it can still undo
+                size = len(pack_value(f"the result of task {self._name}", result))
+                if size > settings.value_bytes_max:
+                    raise too_large(self._name, size, settings.value_bytes_max)
+            return result
 
+        first = Replay(self._name, run.grant, self._build, settings, lambda message: self._insist(message, Denied))
         return first.run(play)

@@ -15,7 +15,7 @@ const ID_SHOWN_MAX = 32;
 const FIRST_PAGE = { before: null };
 const RUNS = { runs: { title: "Runs a second", show: number } };
 const BACKLOG = { waiting: { title: "Waiting tasks", show: number, top: 10 } };
-const FROM_STEP = "This step and all later steps run again, with new stable keys.";
+const FROM_STEP = "This step and all later steps run again. A finished or undone step of this name gets a new stable key.";
 const RESUME = { label: "Resume", verb: "retry", effect: "The workflow replays with the present code." };
 const CHANGES = [
   {

@@ -1,0 +1,210 @@
+"""What identifies an operation of a workflow in its history: the arguments, the function, and the build."""
+
+import dataclasses
+import functools
+import hashlib
+import inspect
+import itertools
+import sys
+import types
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+import msgspec
+
+from fdn.runtime.diagnostics.loaded_code import LOADED
+from fdn.services.tasks.records import StepRow
+from fdn.services.tasks.values import pack_value
+
+__all__ = ("Call", "build_of", "digests_of", "former_digests", "function_of", "is_replaced", "is_same", "tag_of")
+
+_SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
+_FORMER_DIGESTS_MAX: Final = 256
+_NO_DEFAULT: Final = object()
+_Field = tuple[type, str]
+
+
+@dataclasses.dataclass(eq=False)
+class Call:
+    """One operation that the code has reached.
+
+    Attributes:
+        row: The entry that the operation would add to the history.
+        stem: The entry's key without the digest and the occurrence.
+        digest: The digest of `arguments` in the key.
+        position: The sequence number of the last stored outcome that the code had received before the call.
+        returns_nothing: Whether a rehearsal knows the outcome without running the operation.
+    """
+
+    row: StepRow
+    stem: str
+    digest: str
+    arguments: Any = None
+    function: Callable[..., Any] | None = None
+    position: int = 0
+    returns_nothing: bool = False
+
+
+def digests_of(name: str, arguments: Any) -> tuple[str, str]:
+    """Return the full digest of arguments, and the bare one, which leaves out each field that has its default.
+
+    Version 0.2.0 knows only the full digest. Only the bare digest is equal in all processes for every value.
+    """
+    full = _digest(name, arguments)
+    bare = _reduced(name, arguments, lambda field: True)
+    return full, full if bare is arguments else _digest(name, bare)
+
+
+def former_digests(name: str, arguments: Any) -> Iterator[str]:
+    """Yield the full digests that the arguments had before their classes got some of their fields with defaults."""
+    found: dict[_Field, bool] = {}
+    _reduced(name, arguments, lambda field: found.setdefault(field, False))
+    youngest_first = [*reversed(found)]
+    choices = (it for count in range(len(found)) for it in itertools.combinations(youngest_first, count + 1))
+    for added in itertools.islice(choices, _FORMER_DIGESTS_MAX):
+        yield _digest(name, _reduced(name, arguments, added.__contains__))
+
+
+def tag_of(function: Callable[..., Any]) -> str:
+    """Return a function's module and qualified name, with a digest of its body where the name tells nothing."""
+    name = getattr(function, "__qualname__", "")
+    if name.endswith("<lambda>"):
+        return f"<lambda>:{_body_of(function)}"
+    return f"{getattr(function, '__module__', '')}:{name}"
+
+
+def function_of(tag: str) -> Callable[..., Any] | None:
+    """Return the function with a tag, if its module is loaded, and if a call needs no instance."""
+    owner, found = _lookup(tag)
+    if isinstance(owner, type) and inspect.isfunction(inspect.getattr_static(owner, tag.rpartition(".")[2], None)):
+        return None
+    return found if callable(found) else None
+
+
+def is_replaced(tag: str, function: Callable[..., Any] | None) -> bool:
+    """Return whether a tag names a function that still exists beside `function`, which is then no moved copy."""
+    found = _lookup(tag)[1]
+    return found is not None and _body_of(found) != _body_of(function)
+
+
+def is_same(one: Any, other: Any) -> bool:
+    """Return whether two functions have the same code, the same instance and the same captured objects."""
+    if inspect.isfunction(one) and inspect.isfunction(other) and one.__code__ is other.__code__:
+        return all(mine is theirs for mine, theirs in zip(_captured(one), _captured(other), strict=True))
+    return bool(one == other)
+
+
+def build_of(workflow: Callable[..., Any]) -> str:
+    """Return a digest of the application's source, and of the workflow's function, which a factory may have made."""
+    checksum = LOADED.remember({(workflow.__module__ or "").partition(".")[0]})
+    function = inspect.unwrap(workflow)
+    captured = [it if type(it) in _SCALARS else getattr(it, "__qualname__", "") for it in _captured(function)]
+    return _hash(repr((checksum, tag_of(function), _body_of(function), function.__code__.co_code, captured)).encode())
+
+
+def _lookup(tag: str) -> tuple[Any, Any]:
+    """Return the object with a tag, after its module or class."""
+    module, _, name = tag.partition(":")
+    owner, found = None, sys.modules.get(module)
+    for part in name.split("."):
+        owner, found = found, getattr(found, part, None)
+    return owner, found
+
+
+def _captured(function: Callable[..., Any]) -> Iterator[Any]:
+    for cell in function.__closure__ or ():
+        try:
+            yield cell.cell_contents
+        except ValueError:  # the variable has no value yet
+            yield None
+
+
+def _body_of(function: Any) -> str:
+    """Return a digest of the names and the literals that a function uses."""
+
+    def words(code: types.CodeType) -> list[Any]:
+        inner = [words(it) for it in code.co_consts if isinstance(it, types.CodeType)]
+        return [code.co_names, code.co_freevars, [it for it in code.co_consts if type(it) in (str, int, float)], inner]
+
+    code = getattr(function, "__code__", None)
+    return _hash(repr(code and words(code)).encode())
+
+
+def _hash(data: bytes) -> str:
+    return hashlib.blake2b(data, digest_size=10).hexdigest()
+
+
+def _digest(name: str, arguments: Any) -> str:
+    return _hash(_canonical(name, arguments))
+
+
+def _canonical(name: str, value: Any) -> bytes:
+    """Encode a value so that the order of a set or a dict does not count, if their members can be sorted."""
+    pack = functools.partial(pack_value, f"the arguments of step {name}")
+    try:
+        return msgspec.msgpack.encode(value, order="deterministic", enc_hook=pack)
+    except (TypeError, OverflowError):
+        return pack(value)
+
+
+def _reduced(name: str, value: Any, omits: Callable[[_Field], bool]) -> Any:
+    """Return a value with a fixed order, and without those fields at their default that `omits` selects."""
+    kind: Any = type(value)
+    if kind in _SCALARS:
+        return value
+    if isinstance(value, dict):
+        if not all(type(key) is str for key in value):
+            pairs = [(_reduced(name, key, omits), _reduced(name, it, omits)) for key, it in value.items()]
+            return sorted(pairs, key=lambda pair: _canonical(name, pair[0]))
+        is_plain = _SCALARS.issuperset(map(type, value.values()))
+        return value if is_plain else {key: _reduced(name, it, omits) for key, it in value.items()}
+    if isinstance(value, set | frozenset):
+        if set(map(type, value)) in ({str}, {int}):
+            return value
+        return sorted((_reduced(name, it, omits) for it in value), key=functools.partial(_canonical, name))
+    if (fields := _fields_of(kind)) is None:
+        is_nested = isinstance(value, list | tuple) and not _SCALARS.issuperset(map(type, value))
+        return [_reduced(name, it, omits) for it in value] if is_nested else value
+    config = getattr(kind, "__struct_config__", None)
+    kept = {} if config is None or config.tag_field is None else {config.tag_field: config.tag}
+    is_array = isinstance(value, tuple) or (config is not None and config.array_like)
+    for attribute, key, default in fields:
+        held = getattr(value, attribute, msgspec.UNSET)
+        if held is not msgspec.UNSET and not (_is_default(name, held, default) and omits((kind, attribute))):
+            kept[key] = _reduced(name, held, omits)
+        elif is_array:
+            kept[key] = _NO_DEFAULT
+    kept.update(_reduced(name, getattr(value, "__pydantic_extra__", None) or {}, omits))
+    if is_array:
+        items = [*kept.values()]
+        while items and items[-1] is _NO_DEFAULT:
+            items.pop()
+        return [msgspec.msgpack.Ext(0, b"") if it is _NO_DEFAULT else it for it in items]
+    # A dict would be sorted, and the fields of a class keep their order.
+    return msgspec.Raw(msgspec.msgpack.encode({key: msgspec.Raw(_canonical(name, it)) for key, it in kept.items()}))
+
+
+def _is_default(name: str, value: Any, default: Any) -> bool:
+    return type(value) is type(default) and _canonical(name, value) == _canonical(name, default)
+
+
+@functools.lru_cache(maxsize=1024)
+def _fields_of(kind: Any) -> list[tuple[str, str, Any]] | None:
+    """Return the attribute, the encoded name and the default of each field, or None for a class without fields."""
+
+    def default(value: Any, factory: Any) -> Any:
+        # Another factory may give a new value each time. The mark of a missing default equals no field's value.
+        return factory() if factory in (list, dict, set, tuple, frozenset) else value
+
+    if issubclass(kind, msgspec.Struct):
+        names = kind.__struct_fields__
+        values = [_NO_DEFAULT] * (len(names) - len(kind.__struct_defaults__)) + [*kind.__struct_defaults__]
+        defaults = [default(it, getattr(it, "factory", None)) for it in values]
+        return [*zip(names, kind.__struct_encode_fields__, defaults, strict=True)]
+    if dataclasses.is_dataclass(kind):
+        return [(it.name, it.name, default(it.default, it.default_factory)) for it in dataclasses.fields(kind)]
+    if hasattr(kind, "_field_defaults"):
+        return [(it, it, kind._field_defaults.get(it, _NO_DEFAULT)) for it in kind._fields]
+    if hasattr(kind, "model_fields"):
+        return [(key, key, default(it.default, it.default_factory)) for key, it in kind.model_fields.items()]
+    return None

@@ -1,0 +1,185 @@
+"""Matches the operations of one pass through a workflow's code with the entries of its history.
+
+An entry is *unmatched* until the code calls it. It is *ahead* while it is younger than every outcome that the code has
+received. Unchanged code has matched every entry by the time that it waits for something new.
+"""
+
+import collections
+import contextvars
+import itertools
+import math
+from collections.abc import Iterable
+
+from fdn.services.tasks.records import FORMER, MARKER, FlowRow, StepRow
+from fdn.services.workflows.calls import Call, former_digests, function_of, is_replaced, is_same
+
+__all__ = ("FlowCursor",)
+
+# An inserted entry is younger than the entries after it. So its branch lags behind the others, and counts for itself.
+_lagging: contextvars.ContextVar[int | None] = contextvars.ContextVar("fdn_flow_position", default=None)
+
+
+class FlowCursor:
+    """The entries of one workflow, and how far one pass has followed them.
+
+    Attributes:
+        steps: The entries, by key.
+        unmatched: The entries that the code has not called, by key, the oldest first.
+        calls: The call that has taken each key.
+        counted: The number of calls, without those that changed code has inserted.
+    """
+
+    def __init__(self, head: FlowRow, steps: Iterable[StepRow], build: str) -> None:
+        self.head = head
+        self.steps = {it.key: it for it in sorted(steps, key=lambda it: it.sequence)}
+        self.unmatched = {key: it for key, it in self.steps.items() if not key.startswith(("undo/", FORMER))}
+        self.calls: dict[str, Call] = {}
+        self.counted = 0
+        self._first_free: collections.Counter[str] = collections.Counter()
+        # An operator has accepted the older entries, or a retry has removed an outcome that led to them.
+        self._excused = max(head.accepted, head.rewound)
+        self._own_from = max(self._excused, head.built_from) if head.build == build else math.inf
+        self._passed = 0  # by outcomes that were stored while nothing was ahead
+        self._reached = 0  # also by outcomes of code that has left the history's path
+
+    def begin(self) -> None:
+        """Prepare the present task for a pass."""
+        _lagging.set(None)
+
+    def enter(self, call: Call) -> None:
+        """Give a call the key of the first occurrence that neither an earlier call nor another function has."""
+        row, group = call.row, f"{call.stem}{call.digest}:"
+        while f"{group}{self._first_free[group] + 1}" in self.calls:
+            self._first_free[group] += 1
+        for occurrence in itertools.count(self._first_free[group] + 1):
+            row.key = f"{group}{occurrence}"
+            if row.key not in self.calls and _fits(self.steps.get(row.key, row), row):
+                break
+        self.calls[row.key] = call
+        call.position = self._passed if (own := _lagging.get()) is None else own
+        self.counted += 1
+
+    def match(self, call: Call, key: str) -> StepRow | None:
+        """Return the entry with a key, which from now on is the call's key."""
+        call.row.key = key
+        self.unmatched.pop(key, None)
+        if (known := self.steps.get(key)) is not None:
+            self.place(call, known.place)
+        return known
+
+    def place(self, call: Call, place: str) -> None:
+        """Note how a call lies to the history's path."""
+        self.counted += (call.row.place == "inserted") - (place == "inserted")
+        call.row.place = place
+
+    def deliver(self, call: Call, outcome: StepRow) -> None:
+        """Note that the code receives an outcome."""
+        own = _lagging.get()
+        if call.row.place == "inserted":
+            _lagging.set(call.position)
+            return
+        self._reached = max(self._reached, outcome.sequence)
+        if not call.row.place:
+            self._passed = max(self._passed, outcome.sequence)
+            if own is not None:
+                _lagging.set(max(own, outcome.sequence))
+
+    # -- judgements
+
+    def ahead(self) -> list[StepRow]:
+        """Return the entries that the code must still reach to catch up."""
+        return self._unmatched_after(self._reached)
+
+    def is_astray(self) -> bool:
+        """Return whether the code goes on without the youngest entries of its history."""
+        return bool(self._unmatched_after(self._passed))
+
+    def namesakes(self, call: Call) -> list[StepRow]:
+        """Return the unmatched entries with a call's kind and name."""
+        return [it for it in self.unmatched.values() if (it.kind, it.name) == (call.row.kind, call.row.name)]
+
+    def predecessor(self, call: Call) -> StepRow | None:
+        """Return an unmatched entry that is this call in another spelling, or whose result an operator has kept."""
+        namesakes = self.namesakes(call)
+        if namesakes:
+            digests = {call.digest, call.row.alias, *former_digests(call.row.name, call.arguments)} - {""}
+            for it in namesakes:
+                is_equal = it.key.startswith(call.stem) and not digests.isdisjoint((_digest_of(it), it.alias))
+                if is_equal and (_fits(it, call.row) or not is_replaced(it.function, call.function)):
+                    return it
+        kept = (it for it in (*namesakes, *self._renamed(call)) if call.position < it.sequence <= self.head.kept)
+        return next(kept, None)
+
+    def misfit(self, call: Call, *, is_inserted: bool) -> str:
+        """Return why a new call may repeat a stored one. Ask at the end of a rehearsal."""
+        name, accepted = call.row.name, self.head.accepted
+        for it in self.namesakes(call):
+            if it.sequence > accepted and (is_inserted or it.sequence > call.position):
+                what = "another function" if not _fits(it, call.row) else "other arguments"
+                return f"the code calls the step {name} with {what} than its history has"
+        if renamed := next((it for it in self._renamed(call) if it.sequence > accepted), None):
+            return f"the code calls the step {name} in place of {renamed.name}, with the same arguments"
+        if is_inserted and self._has_doubtful_twin(call):
+            return f"the code calls two functions as the step {name}, and the history does not tell which one has run"
+        skipped = self._unmatched_after(call.position)
+        marker = next((it for it in skipped if it.key.startswith(MARKER)), None)
+        if marker is not None and any(it.kind != "signal" and not it.key.startswith(MARKER) for it in skipped):
+            return f"the code lacks the marker {marker.name}, and does not call the steps behind it"
+        return ""
+
+    def cut_short(self, *, restarts: bool) -> str:
+        """Return why the code must not end here: it would drop a received signal, or repeat a step after a restart."""
+        called = {(it.row.kind, it.row.name) for it in self.calls.values()}
+        for it in self._unmatched_after(self._passed):
+            is_looped = (it.kind, it.name) in called
+            is_lost = (is_looped or restarts) if it.kind == "signal" else (is_looped and restarts)
+            if it.state == "succeeded" and is_lost:
+                return f"the code {'restarts' if restarts else 'ends'} before the {it.kind} {it.name} of its history"
+        return ""
+
+    def skipped_own(self) -> StepRow | None:
+        """Return an unmatched entry that this very build has stored. The code is then not deterministic."""
+        own = (it for it in self.unmatched.values() if it.sequence > self._own_from and it.is_read is not False)
+        return next(own, None)
+
+    def _unmatched_after(self, sequence: int) -> list[StepRow]:
+        return [it for it in self.unmatched.values() if it.sequence > max(sequence, self._excused)]
+
+    def _renamed(self, call: Call) -> list[StepRow]:
+        """Return the unmatched steps with a call's arguments whose function exists no more."""
+        if not call.row.function:
+            return []
+        module = call.row.function.partition(":")[0]
+        return [
+            it
+            for it in self.unmatched.values()
+            if it.kind == "step" and it.sequence > call.position and it.key.startswith(_branch_of(call) + "step:")
+            if it.name != call.row.name and _digest_of(it) == call.digest and not it.is_named
+            if function_of(it.function or f"{module}:{it.name}") in (None, call.function)
+            if not is_replaced(it.function, call.function)
+        ]
+
+    def _has_doubtful_twin(self, call: Call) -> bool:
+        """Whether another call with equal name and arguments has taken an entry that may belong to this call."""
+        for key, twin in self.calls.items():
+            stored = self.steps.get(twin.row.key)
+            if stored is not None and key.startswith(f"{call.stem}{call.digest}:"):
+                is_told = stored.function == twin.row.function != call.row.function
+                if not is_told and not is_same(twin.function, call.function):
+                    return True
+                if stored.alias == call.row.alias != twin.row.alias:
+                    return True
+        return False
+
+
+def _fits(stored: StepRow, new: StepRow) -> bool:
+    """Whether two entries may have the same function. Version 0.2.0 stores none, and `name=` replaces it."""
+    return not stored.function or not new.function or stored.function == new.function
+
+
+def _digest_of(step: StepRow) -> str:
+    return step.key.rsplit(":", 2)[1]
+
+
+def _branch_of(call: Call) -> str:
+    return call.stem[: call.stem.rfind("/") + 1]

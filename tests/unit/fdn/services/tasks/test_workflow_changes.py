@@ -1,0 +1,287 @@
+"""Stored workflows meet changed code, retries and cancellations. The tests see only effects."""
+
+import asyncio
+import contextlib
+import dataclasses
+from collections.abc import AsyncIterator
+from typing import Any
+
+import msgspec
+import pytest
+
+import fdn
+from fdn.runtime.membership.identity import NodeIdentity
+from fdn.testing import Cluster, virtual
+
+effects: list[Any] = []
+
+
+@pytest.fixture(autouse=True)
+def _no_effects():
+    effects.clear()
+
+
+async def do(what: Any) -> Any:
+    effects.append(what)
+    return what
+
+
+async def charge(amount: Any) -> str:
+    effects.append("charge")
+    return "payment"
+
+
+async def refund(payment: str) -> None:
+    effects.append(f"refund {payment}")
+
+
+async def screen() -> list[bool]:
+    effects.append("screen")
+    return [True]
+
+
+class Payments:
+    @staticmethod
+    async def create(user: str) -> None:
+        effects.append("charge")
+
+
+class Screenings:
+    @staticmethod
+    async def create(user: str) -> None:
+        effects.append("screen")
+
+
+class Order(msgspec.Struct):
+    id: str
+    count: int = 1
+
+
+class NotedOrder(Order):
+    note: str = ""
+
+
+@dataclasses.dataclass
+class Line:
+    item: str
+
+
+@dataclasses.dataclass
+class TaggedLine(Line):
+    tags: list[str] = dataclasses.field(default_factory=list)
+
+
+def app_of(lines: str) -> fdn.App:
+    """Make a build. A line such as `charge, 1` is a step, and the workflow ends with the signal `go`."""
+    body = [it if " " in it.split(",")[0] else f"await flow.step({it})" for it in lines.split("; ") if it]
+    body += [] if "'go'" in lines else ["await flow.signal('go')"]
+    names = dict(globals())
+    exec("async def order(flow: fdn.Flow):\n" + "".join(f"    {it}\n" for it in body), names)  # noqa: S102
+    app = fdn.App("shop")
+    app.workflow(names["order"])
+    return app
+
+
+@contextlib.asynccontextmanager
+async def rollout(old: str, new: str) -> AsyncIterator[tuple[Cluster, "fdn.TaskRun[Any]"]]:
+    async with Cluster(1) as cluster:
+        node = await cluster.start("old", app_of(old), stateless=True)
+        run = await cluster[0].submit("order")
+        await cluster.advance(2)
+        await node.stop()
+        await cluster.start("new", app_of(new), stateless=True)
+        await cluster.advance(1)
+        yield cluster, run
+
+
+MARKED = "await flow.step(charge, 2 if await flow.patched('price') else 1)"
+SAFE = {
+    "added": ("charge, 1", "screen; charge, 1", ["charge", "screen"]),
+    "removed": ("screen; charge, 1", "charge, 1", ["screen", "charge"]),
+    "reordered": ("screen; charge, 1", "charge, 1; screen", ["screen", "charge"]),
+    "namesake": ("Payments.create, 'a'", "Screenings.create, 'a'; Payments.create, 'a'", ["charge", "screen"]),
+    "lambda": ("lambda:effects.append(1)", "lambda:effects.append(2); lambda:effects.append(1)", [1, 2]),
+    "edited lambda": ("lambda:effects.append(1)", "lambda:effects.append(2)", [1]),
+    "field": ("charge, Order('7')", "charge, NotedOrder('7')", ["charge"]),
+    "field taken back": ("charge, [TaggedLine('tea')]", "charge, [Line('tea')]", ["charge"]),
+    "marker": ("charge, 1", MARKED, ["charge"]),
+    "marker dropped": (MARKED, "charge, 2", ["charge"]),
+    "call taken back": ("do, 'a'", "await flow.signal('go'); do, 'b'", ["a", "b"]),
+}
+
+
+@pytest.mark.parametrize(
+    ("edit", "is_confirmed"), [*((it, True) for it in SAFE), ("field", False), ("field taken back", False)]
+)
+@virtual
+async def test_a_safe_edit_repeats_nothing_and_parks_nothing(edit, is_confirmed, monkeypatch):
+    monkeypatch.setattr(NodeIdentity, "may_write", lambda _, version: is_confirmed or version < "0.3.0")
+    old, new, expected = SAFE[edit]
+    async with rollout(old, new) as (_, run):
+        await run.signal("go")
+        await run.result(10)
+        assert effects == expected
+
+
+MISFITS = {
+    "arguments": ("charge, 1, undo=refund", "charge, 2, undo=refund"),
+    "arguments behind an added wait": ("charge, 1", "await flow.sleep(1); charge, 2"),
+    "another function": ("Payments.create, 'a'", "Screenings.create, 'a'"),
+    "early error": ("charge, 1, undo=refund", "charge, 1, undo=refund; raise ValueError"),
+    "late NameError": ("charge, 1, undo=refund", "charge, 1, undo=refund; await flow.signal('go'); return unknown"),
+    "marker rolled back": (MARKED, "charge, 1"),
+}
+
+
+@pytest.mark.parametrize("edit", MISFITS)
+@virtual
+async def test_a_misfit_parks_without_an_effect_and_goes_on_when_a_fitting_build_starts(edit):
+    old, new = MISFITS[edit]
+    async with rollout(old, new) as (cluster, run):
+        await run.signal("go")
+        await cluster.advance(3)
+        assert (await run.info()).error.startswith("Error: parked")
+        await cluster.start("old")
+        await run.result(10)
+        assert effects == ["charge"]
+
+
+@pytest.mark.parametrize(
+    ("how", "expected"), [("keep", ["charge"]), ("force", ["charge"] * 2), ("undo", ["charge", "refund payment"])]
+)
+@virtual
+async def test_an_operator_decides_for_a_misfit(how, expected):
+    async with rollout(*MISFITS["arguments"]) as (cluster, run):
+        await run.signal("go")
+        await cluster.advance(1)
+        await run.resume(**{how: True})
+        await cluster.advance(1)
+        assert (effects, await run.status()) == (expected, "cancelled" if how == "undo" else "succeeded")
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("charge, 1", "charge, 1, undo=refund"),
+        ("charge, 1, undo=refund", ""),
+        ("charge, 1, undo=refund", "assert (await flow.step(screen))[0]; charge, 1, undo=refund"),
+    ],
+)
+@virtual
+async def test_a_cancellation_refunds_under_changed_code(old, new):
+    async with rollout(old, new) as (cluster, run):
+        await run.cancel()
+        await cluster.advance(1)
+        assert (effects, await run.status()) == (["charge", "refund payment"], "cancelled")
+
+
+@virtual
+async def test_skipped_undos_are_named_and_can_run_later():
+    async with rollout(*MISFITS["arguments"]) as (cluster, run):
+        await run.signal("go")
+        await cluster.advance(1)
+        await run.cancel()
+        await cluster.advance(15)
+        assert "without the undos of charge" in (await run.info()).error
+        assert "workflow_undo_skipped" in str(await cluster[0].problems.ls())
+        await run.resume(undo=True)
+        await cluster.advance(1)
+        assert (effects, (await run.info()).error) == (["charge", "refund payment"], "")
+
+
+@virtual
+async def test_unchanged_code_that_takes_another_branch_parks():
+    async with Cluster(1, app=app_of("await (flow.step(do, 'card') if effects else flow.step(screen))")) as cluster:
+        run = await cluster[0].submit("order")
+        await cluster.advance(2)
+        await run.signal("go")
+        await cluster.advance(1)
+        assert "unchanged code does not reach the step screen" in (await run.info()).error
+        assert effects == ["screen"]
+
+
+@virtual
+async def test_a_step_added_to_a_restarting_loop_loses_no_signal():
+    def version(has_audit: bool) -> fdn.App:
+        app = fdn.App()
+
+        @app.workflow
+        async def collect(total: int, flow: fdn.Flow) -> int:
+            while flow.steps < 10:
+                if not (amount := await flow.signal("deposit")):
+                    return total
+                total += amount
+                if has_audit:
+                    await flow.step(do, total)
+            return await flow.restart(total)
+
+        return app
+
+    async with Cluster(1) as cluster:
+        old = await cluster.start("old", version(False), stateless=True)
+        run = await cluster[0].submit("collect", 0)
+        for _ in range(8):
+            await run.signal("deposit", 1)
+        await cluster.advance(1)
+        await old.stop()
+        await cluster.start("new", version(True), stateless=True)
+        for amount in (1, 1, 0):
+            await run.signal("deposit", amount)
+            await cluster.advance(1)
+        assert (await run.result(10), effects) == (10, [*range(1, 11)])
+
+
+@virtual
+async def test_only_an_undone_step_gets_a_new_key_and_an_unknown_outcome_is_undone():
+    app, keys = fdn.App(), dict[str, list[str]]()
+
+    async def note(what: str, task: fdn.TaskContext) -> None:
+        keys.setdefault(what, []).append(task.id)
+        assert what != "pay"
+
+    @app.workflow
+    async def order(flow: fdn.Flow) -> None:
+        await flow.step(note, "reserve", undo=do)
+        await flow.step(note, "mail")
+        await flow.step(note, "pay", undo_before=do)
+
+    async with Cluster(1, app=app) as cluster:
+        run = await cluster[0].submit(order)
+        await cluster.advance(2)
+        await run.retry()
+        await cluster.advance(2)
+        assert {what: len(set(it)) for what, it in keys.items()} == {"reserve": 2, "mail": 1, "pay": 2}
+        assert effects == [keys["pay"][0], None, keys["pay"][1], None]
+
+
+@virtual
+async def test_children_end_before_their_parent_undoes_and_an_unstorable_result_is_undone():
+    app = fdn.App()
+
+    async def odd() -> str:
+        return 7  # type: ignore[return-value]
+
+    async def slowly(what: str) -> None:
+        await asyncio.sleep(3)
+        effects.append(f"undo {what}")
+
+    @app.workflow
+    async def part(what: str, flow: fdn.Flow) -> str:
+        if what == "ship":
+            await flow.step(do, what, undo=slowly)
+            await flow.signal("never")
+        return what
+
+    @app.workflow
+    async def order(flow: fdn.Flow) -> None:
+        with contextlib.suppress(fdn.BadRequest):
+            await flow.step(odd, undo=refund)
+        await flow.child(part, "book", undo=refund)
+        await flow.child(part, "ship")
+
+    async with Cluster(1, app=app) as cluster:
+        run = await cluster[0].submit(order)
+        await cluster.advance(3)
+        await run.cancel()
+        await cluster.advance(5)
+        assert (effects, await run.status()) == (["refund 7", "ship", "undo ship", "refund book"], "cancelled")
