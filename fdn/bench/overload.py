@@ -48,7 +48,7 @@ class OverloadPlan:
     work_s: float = 200e-6
     deadline_s: float = 1.0
     clients: int = 2
-    handlers: tuple[str, ...] = ("def", "async", "actor")
+    handlers: tuple[str, ...] = ("def", "async")
     say: Callable[[str], None] = lambda text: None
 
 

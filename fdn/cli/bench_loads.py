@@ -114,7 +114,13 @@ def _show_mixed(invocation: Invocation, result: Mapping[str, Any]) -> None:
 @click.option(
     "--clients", type=click.IntRange(1, 64), default=2, show_default=True, help="Number of calling processes."
 )
-@click.option("--handler", type=click.Choice(list(_HANDLERS)), default="all", show_default=True)
+@click.option(
+    "--handler",
+    type=click.Choice(list(_HANDLERS)),
+    default="both",
+    show_default=True,
+    help="`both` is def and async; `all` adds an actor.",
+)
 @click.pass_obj
 def _overload(
     invocation: Invocation,

@@ -76,10 +76,12 @@ def test_mixed(plans: list[Any], tmp_path: Path, capsys: pytest.CaptureFixture[s
 def test_overload(plans: list[Any], capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["bench", "overload", "--work", "1ms", "--deadline", "500ms", "--factor", "4", "--clients", "3"]) == 0
     out, err = capsys.readouterr()
-    assert [line.split()[0] for line in out.splitlines()[1:]] == ["def", "async", "actor"]
+    assert [line.split()[0] for line in out.splitlines()[1:]] == ["def", "async"]
     assert "of 1,000 casts accepted 0 lost" in err
     plan = plans[-1]
     assert (plan.work_s, plan.deadline_s, plan.factor, plan.clients) == (0.001, 0.5, 4.0, 3)
+    assert run(["bench", "overload", "--handler", "all"]) == 0
+    assert [line.split()[0] for line in capsys.readouterr().out.splitlines()[1:]] == ["def", "async", "actor"]
     assert run(["bench", "overload", "--handler", "async", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["handler"] == "async"
 
