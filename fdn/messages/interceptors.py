@@ -125,8 +125,12 @@ class Interceptor:
 
 def sees_messages(interceptor: Interceptor) -> bool:
     """Return whether an interceptor belongs in the chains. One that only wraps runs leaves the inline path on."""
-    names = ("on_send", "on_dispatch")
-    return any(getattr(getattr(interceptor, it, None), "__func__", None) is not vars(Interceptor)[it] for it in names)
+    overridden = [
+        name
+        for name in ("on_send", "on_dispatch", "on_run")
+        if getattr(getattr(interceptor, name, None), "__func__", None) is not vars(Interceptor)[name]
+    ]
+    return overridden != ["on_run"]
 
 
 def compose_send(interceptors: Sequence[Interceptor], last: Send) -> Send:

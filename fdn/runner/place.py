@@ -58,7 +58,7 @@ class Place:
         self._runner = runner
         self._function = function
         self._is_async = function is not None and is_async_handler(function)
-        self._threads = WorkerThreads(f"fdn-{name}")
+        self._threads = WorkerThreads(f"fdn-{name}", starts_daemons=False)
         self._counts = dict.fromkeys(("runs", "started", "died", "timed_out", "recycled"), 0)
         self._is_closed = False
         if pool is not None:

@@ -9,6 +9,20 @@ __all__ = ("WorkerThreads",)
 _Act = Callable[[], object]
 
 
+class _ParentOfLastingThreads(threading.Thread):
+    """A daemon thread whose own code sees an ordinary thread, because each thread that it starts inherits that flag."""
+
+    _is_running = False
+
+    @property
+    def daemon(self) -> bool:  # type: ignore[override]
+        return not (self._is_running and threading.current_thread() is self)
+
+    def run(self) -> None:
+        self._is_running = True
+        super().run()
+
+
 class WorkerThreads:
     """As many threads as there were acts at once; whoever submits bounds them.
 
@@ -16,10 +30,12 @@ class WorkerThreads:
 
     Args:
         name: Of the threads.
+        starts_daemons: Whether a thread that an act starts is a daemon by default, and so is cut off at the exit.
     """
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, *, starts_daemons: bool = True) -> None:
         self._name = name
+        self._kind = threading.Thread if starts_daemons else _ParentOfLastingThreads
         self._acts: queue.SimpleQueue[tuple[_Act, _Act | None] | None] = queue.SimpleQueue()
         self._lock = threading.Lock()
         self._idle = 0
@@ -39,7 +55,7 @@ class WorkerThreads:
                 self._idle -= 1
                 return
             self._threads += 1
-            threading.Thread(target=self._work, name=f"{self._name}-{self._threads}", daemon=True).start()
+            self._kind(target=self._work, name=f"{self._name}-{self._threads}", daemon=True).start()
 
     def end(self) -> None:
         """No further acts: each thread ends when it has finished its own. Idempotent."""

@@ -43,6 +43,7 @@ from fdn.values.moments import Moment, read_moment
 if TYPE_CHECKING:
     from fdn.node import Node
     from fdn.services.workflows.flow import Flow
+    from fdn.sync.node import Node as BlockingNode
 
 __all__ = ("TaskRun", "Tasks", "submit")
 
@@ -50,8 +51,8 @@ _log = logging.getLogger(__name__)
 _R = TypeVar("_R")
 _P = ParamSpec("_P")
 _Ts = TypeVarTuple("_Ts")
-_Given = TypeVar("_Given", TaskContext, "Node", Context, "Flow")
-_AlsoGiven = TypeVar("_AlsoGiven", TaskContext, "Node", Context, "Flow")
+_Given = TypeVar("_Given", TaskContext, "Node", "BlockingNode", Context, "Flow")
+_AlsoGiven = TypeVar("_AlsoGiven", TaskContext, "Node", "BlockingNode", Context, "Flow")
 _OPTIONS: Final = ("id", "after", "at", "priority")
 
 

@@ -1,3 +1,5 @@
+import subprocess
+import sys
 import threading
 
 from fdn.runner.threads import WorkerThreads
@@ -41,3 +43,21 @@ def test_the_end_waits_for_nothing_and_ends_the_threads():
     go.set()
     threads[0].join(10)
     assert not threads[0].is_alive()
+
+
+def test_the_exit_waits_for_a_thread_that_a_handler_has_started_but_not_for_the_handler():
+    program = """
+import threading
+from fdn.runner.threads import WorkerThreads
+def send():
+    threading.main_thread().join()
+    print("sent")
+def handler():
+    threading.Thread(target=send).start()
+    started.set()
+    threading.Event().wait()
+started = threading.Event()
+WorkerThreads("test", starts_daemons=False).submit(handler)
+started.wait()
+"""
+    assert subprocess.check_output([sys.executable, "-c", program], text=True, timeout=60) == "sent\n"
