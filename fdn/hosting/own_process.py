@@ -4,6 +4,7 @@ These are settings of the whole process, so the library leaves them alone in pro
 `settle_process` themselves: once, when everything is imported, and before the node starts.
 """
 
+import atexit
 import contextlib
 import ctypes
 import gc
@@ -56,6 +57,7 @@ def settle_process() -> None:
     importlib.import_module("fdn.kernel")  # most of what a node would import at its start
     gc.collect()
     gc.freeze()
+    atexit.register(gc.unfreeze)  # the globals of the app may hold a file, which only their collection flushes
     if sys.platform == "linux":
         mallopt = getattr(ctypes.CDLL(None), "mallopt", None)  # other C libraries have none, or one that does nothing
         if mallopt is not None:

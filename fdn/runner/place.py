@@ -13,7 +13,7 @@ from fdn.messages.payloads import is_async_handler
 from fdn.runner.clock import outside_the_loop
 from fdn.runner.limits import RunLimits
 from fdn.runner.runner import Runner
-from fdn.runner.slots import Holding, Slots
+from fdn.runner.slots import Holding, RunTimeout, Slots
 from fdn.runner.surroundings import Hooks, call_off_loop, call_surrounded
 from fdn.runner.thread_run import GRACE_S, ThreadRun
 from fdn.runner.threads import WorkerThreads
@@ -139,8 +139,9 @@ class Place:
         limit = format_duration(limits.timeout_s or 0)
         return WorkerTimeout(f"{self.name} ran longer than its timeout of {limit}", hint="raise timeout=")
 
-    async def _within(self, seconds: float | None, work: Any, limits: RunLimits) -> Any:
-        limit = asyncio.timeout(seconds)
+    async def _within(self, seconds: float, work: Any, limits: RunLimits) -> Any:
+        limit = asyncio.timeout(None)
+        timer = RunTimeout(seconds, limits.holding, functools.partial(limit.reschedule, 0))
         try:
             async with limit:
                 return await work
@@ -148,10 +149,12 @@ class Place:
             if not limit.expired():
                 raise
             raise self._late(limits) from None
+        finally:
+            timer.cancel()
 
     async def _in_process(self, pool: "WorkerPool", arguments: tuple[Any, ...], limits: RunLimits) -> Any:
         try:
-            return await pool.apply(None, arguments, None, limits.timeout_s)
+            return await pool.apply(None, arguments, None, limits.timeout_s, limits.holding)
         except WorkerTimeout:
             if limits.on_timeout is None:
                 raise
@@ -178,23 +181,27 @@ class Place:
                 bound = functools.partial(function, *args, **kwargs)
             else:
                 bound = functools.partial(call_off_loop, self._runner.hooks, run, function, args, kwargs)
-            call, began = ThreadRun(self.name, bound, loop), loop.time()
+            call, began = ThreadRun(self.name, bound, loop), holding.time()
             self._counts["runs"] += 1
             self._threads.submit(call, call.announce)
             with outside_the_loop(is_timed=limits.timeout_s is not None):
-                result = await self._outcome(call, holding, limits)
+                result = await self._outcome(call, began, holding, limits)
             if not inspect.iscoroutine(result):
                 return result
-            left_s = None if limits.timeout_s is None else began + limits.timeout_s - loop.time()
-            return await self._within(left_s, loop.create_task(result, context=call.context), limits)
+            work = loop.create_task(result, context=call.context)
+            if limits.timeout_s is None:
+                return await work
+            return await self._within(began + limits.timeout_s - holding.time(), work, limits)
         finally:
             if limits.holding is None:
                 holding.release()
 
-    async def _outcome(self, call: ThreadRun, holding: Holding, limits: RunLimits) -> Any:
+    async def _outcome(self, call: ThreadRun, began: float, holding: Holding, limits: RunLimits) -> Any:
         must_stop = limits.holding is not None
         try:
             await asyncio.wait([call.ended], timeout=limits.timeout_s)
+            while not call.ended.done() and (left_s := holding.left_s(began + (limits.timeout_s or 0))):
+                await asyncio.wait([call.ended], timeout=left_s)
         except asyncio.CancelledError:
             self._abandon(call, holding)
             if must_stop:

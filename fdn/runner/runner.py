@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from fdn.messages.interceptors import FunctionRun, Interceptor, RunKind
 from fdn.messages.payloads import is_async_handler
-from fdn.runner.surroundings import call_surrounded, entered, wraps_async
+from fdn.runner.surroundings import bad_hook, call_surrounded, entered, wraps_async
 
 if TYPE_CHECKING:
     from fdn.problems import Problem
@@ -23,11 +23,17 @@ class Runner:
     Attributes:
         hooks: The method `on_run` of each interceptor that has its own.
         abandoned: The calls on threads that have passed their timeout or were cancelled, and go on.
+
+    Raises:
+        ConfigError: A hook is an `async def`.
     """
 
     def __init__(self, interceptors: Sequence[Interceptor] = ()) -> None:
         plain = Interceptor.on_run
         self.hooks = tuple(it.on_run for it in interceptors if getattr(type(it), "on_run", plain) is not plain)
+        for hook in self.hooks:
+            if inspect.iscoroutinefunction(hook) or inspect.isasyncgenfunction(inspect.unwrap(hook)):
+                raise bad_hook(hook, "is an async def")
         self.abandoned: set[ThreadRun] = set()
 
     def on_loop(self, kind: RunKind, name: str, function: Callable[..., Any], *, has_node: bool) -> Callable[..., Any]:

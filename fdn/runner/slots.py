@@ -4,9 +4,12 @@ import asyncio
 import collections
 import contextlib
 from collections.abc import AsyncIterator, Callable
-from typing import Any
+from typing import Any, Final
 
-__all__ = ("Holding", "Slots")
+__all__ = ("Holding", "RunTimeout", "Slots")
+
+_TICK_S: Final = 0.002  # by which a loop's timer may fire early
+_LOOK_S: Final = 0.01  # the shortest time between two looks at a clock that stands still
 
 
 class Slots:
@@ -73,15 +76,26 @@ class Holding:
         blocked: The end of the run's thread, if that thread has outlived the run.
     """
 
-    __slots__ = ("_held", "_is_released", "_lent", "_loop", "_waits", "blocked")
+    __slots__ = ("_held", "_is_released", "_lent", "_loop", "_queued_at", "_queued_s", "_waits", "blocked")
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._held: list[Slots] = []
         self._lent: list[Slots] = []
         self._waits = 0
+        self._queued_at: float | None = None
+        self._queued_s = 0.0
         self._is_released = False
         self.blocked: asyncio.Future[Any] | None = None
+
+    def time(self) -> float:
+        """Return the time of the run's clock, which stands still while the run queues for a slot that it has lent."""
+        return (self._loop.time() if self._queued_at is None else self._queued_at) - self._queued_s
+
+    def left_s(self, ends_at: float) -> float:
+        """Return the seconds to wait before the run's clock can show `ends_at`, or 0 if it does."""
+        left_s = ends_at - self.time()
+        return max(left_s, _LOOK_S) if self._queued_at is not None or left_s > _TICK_S else 0.0
 
     async def take(self, slots: Slots) -> None:
         """Wait for one of the slots."""
@@ -142,6 +156,7 @@ class Holding:
             if not (slots.is_strict and may_wait):
                 self.take_now(slots)
                 continue
+            self._queued_at = queued_at = self._loop.time()
             try:
                 await slots.take(is_first=True)
                 self._held.append(slots)
@@ -149,8 +164,33 @@ class Holding:
                 self.take_now(slots)
                 raise
             finally:
+                self._queued_at = None
+                self._queued_s += self._loop.time() - queued_at
                 if self._is_released:  # the wait was in a task that the run has left behind
                     self.release()
                 elif self._waits:  # another wait has begun meanwhile
                     self._waits -= 1
                     self._lend()
+
+
+class RunTimeout:
+    """Calls `on_end` after `seconds` on the clock of `holding`, or of the loop without one."""
+
+    __slots__ = ("_handle",)
+
+    def __init__(self, seconds: float, holding: Holding | None, on_end: Callable[[], object]) -> None:
+        loop = asyncio.get_running_loop()
+        if holding is None:
+            self._handle = loop.call_later(seconds, on_end)
+        else:
+            self._handle = loop.call_later(seconds, self._look, holding, holding.time() + seconds, on_end)
+
+    def cancel(self) -> None:
+        """Do not call `on_end`."""
+        self._handle.cancel()
+
+    def _look(self, holding: Holding, ends_at: float, on_end: Callable[[], object]) -> None:
+        if left_s := holding.left_s(ends_at):
+            self._handle = asyncio.get_running_loop().call_later(left_s, self._look, holding, ends_at, on_end)
+        else:
+            on_end()

@@ -12,12 +12,12 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
-from fdn.errors import Error
+from fdn.errors import ConfigError, Error
 from fdn.messages.interceptors import FunctionRun
 from fdn.messages.payloads import is_async_handler
 from fdn.scopes.context import get_scope
 
-__all__ = ("Hooks", "call_off_loop", "call_surrounded", "entered", "node_classes", "wraps_async")
+__all__ = ("Hooks", "bad_hook", "call_off_loop", "call_surrounded", "entered", "node_classes", "wraps_async")
 
 Hooks: TypeAlias = Sequence[Callable[[FunctionRun], Any]]
 _NODE_MODULES: Final = ("fdn.node", "fdn.sync.node")
@@ -48,8 +48,23 @@ def entered(hooks: Hooks, run: FunctionRun) -> contextlib.ExitStack:
     with _HookStack() as stack:
         for hook in hooks:
             block = hook(run)
-            stack.enter_context(contextlib.contextmanager(iter)(block) if inspect.isgenerator(block) else block)
+            if inspect.isgenerator(block):
+                block = contextlib.contextmanager(iter)(block)
+            elif not hasattr(block, "__enter__"):
+                raise bad_hook(hook, "does not yield")
+            try:
+                stack.enter_context(block)
+            except RuntimeError as error:
+                if error.args != ("generator didn't yield",):
+                    raise
+                raise bad_hook(hook, "does not yield") from None
         return stack.pop_all()
+
+
+def bad_hook(hook: Callable[..., Any], fault: str) -> ConfigError:
+    """Return the error of a hook that has the wrong form."""
+    name = getattr(hook, "__qualname__", "on_run")
+    return ConfigError(f"the hook {name} {fault}", hint="write on_run as a plain def that yields once on every path")
 
 
 def call_surrounded(

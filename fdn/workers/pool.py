@@ -11,11 +11,12 @@ import contextvars
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from fdn.errors import BadRequest, Cancelled, ConfigError, Error, WorkerDied, WorkerTimeout
 from fdn.failures import message_of
 from fdn.runner.clock import outside_the_loop
+from fdn.runner.slots import Holding, RunTimeout
 from fdn.scopes.context import plain_scope
 from fdn.settings.workers import WorkerSettings
 from fdn.values.durations import Duration
@@ -36,6 +37,7 @@ _CLOSE_S: Final = 5.0  # for a killed process to end
 _RETRY_MIN_S: Final = 0.1
 _EXITING_MAX: Final = 8  # processes beyond the pool's size, which still run their exit handlers
 _IDLE_S: Final = 60.0  # after which a process above the lower bound ends
+_Timers: TypeAlias = dict[str, asyncio.TimerHandle | RunTimeout]
 
 
 class WorkerPool:
@@ -121,8 +123,12 @@ class WorkerPool:
         arguments: Sequence[Any] = (),
         keywords: Mapping[str, Any] | None = None,
         timeout_s: float | None = None,
+        holding: Holding | None = None,
     ) -> Any:
-        """Run another function, which is sent with each call, as `run` does. `timeout_s` replaces `timeout`."""
+        """Run another function, which is sent with each call, as `run` does. `timeout_s` replaces `timeout`.
+
+        `holding` has the clock of the timeout, and the slots that the call lends while no worker can start.
+        """
         counts = self._counts
         counts["waiting"] += 1
         try:
@@ -132,7 +138,8 @@ class WorkerPool:
         counts["running"] += 1
         self._busy_max = max(self._busy_max, counts["running"])
         try:
-            return await self._run_in_process(function, arguments, keywords or {}, timeout_s or self.limits.timeout)
+            timeout_s = timeout_s or self.limits.timeout
+            return await self._run_in_process(function, arguments, keywords or {}, timeout_s, holding)
         except (WorkerDied, WorkerTimeout) as error:
             counts[kind := "died" if isinstance(error, WorkerDied) else "timed_out"] += 1
             if counts[kind].bit_count() == 1:  # the first, second, fourth and so on
@@ -187,19 +194,24 @@ class WorkerPool:
         return WorkerTimeout(f"{self.name} ran longer than its timeout of {limit}", hint="raise timeout=")
 
     async def _run_in_process(
-        self, function: Any, arguments: Sequence[Any], keywords: Mapping[str, Any], timeout_s: float | None
+        self,
+        function: Any,
+        arguments: Sequence[Any],
+        keywords: Mapping[str, Any],
+        timeout_s: float | None,
+        holding: Holding | None,
     ) -> Any:
         loop, lent, worker = asyncio.get_running_loop(), LentObjects(), None
-        timers: dict[str, asyncio.TimerHandle] = {}
+        timers: _Timers = {}
         try:
             call = WorkerCall(function, arguments, keywords, plain_scope(), 0.0, _log_levels())
             if not self._idle:
                 self._pack(call, LentObjects())  # names the modules to preload
-            worker = await self._take_worker()
+            worker = await self._take_worker(holding)
             buffers = self._pack(call._replace(clock_offset_s=loop.time() - time.monotonic()), lent)
             self._lent.update(lent)
             if timeout_s is not None:
-                timers["time"] = loop.call_later(timeout_s, lambda: worker.kill(self._timeout_error(timeout_s)))
+                timers["time"] = RunTimeout(timeout_s, holding, lambda: worker.kill(self._timeout_error(timeout_s)))
             if self.limits.memory is not None:
                 timers["memory"] = loop.call_later(_MEMORY_CHECK_S, self._check_memory, worker, timers)
             worker.runs += 1
@@ -223,7 +235,7 @@ class WorkerPool:
                 hint="pass plain data, and open connections, files and locks inside the function",
             ) from error
 
-    async def _take_worker(self) -> WorkerProcess:
+    async def _take_worker(self, holding: Holding | None) -> WorkerProcess:
         """Return an idle or a new worker with the node's present code. Wait while none can start."""
         while not self._is_closed:
             if self._idle:
@@ -233,7 +245,8 @@ class WorkerPool:
                     return worker
             elif self.start_failure:
                 self._changed.clear()
-                await self._changed.wait()
+                async with contextlib.nullcontext() if holding is None else holding.lend():
+                    await self._changed.wait()
             elif (started := await self._try_start(self._pack_function())) is not None:
                 return started
         raise self._closed_error()
@@ -315,7 +328,7 @@ class WorkerPool:
         self._counts["started"] += 1
         return worker
 
-    def _check_memory(self, worker: WorkerProcess, timers: dict[str, asyncio.TimerHandle]) -> None:
+    def _check_memory(self, worker: WorkerProcess, timers: _Timers) -> None:
         used, limit = worker.memory_bytes(), self.limits.memory or 0
         if used <= limit:
             timers["memory"] = asyncio.get_running_loop().call_later(

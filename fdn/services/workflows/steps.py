@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from fdn.errors import BadRequest
+from fdn.errors import BadRequest, from_wire, to_wire
 from fdn.messages.interceptors import FunctionRun
 from fdn.messages.payloads import is_async_handler
 from fdn.runner.lending import holding_var
@@ -74,6 +74,10 @@ class StepWorkers:
             limits = limits_of("step", step, holding, functools.partial(setattr, context, "is_cancelled", True))
             about = FunctionRun("step", step.name, context.id, context.attempt)
             return await place.run(about, step.function, args, kwargs, limits)
+        except asyncio.CancelledError as error:
+            if (task := asyncio.current_task()) is None or task.cancelling():
+                raise
+            raise from_wire(to_wire(error)) from error  # the step's own error, which must not cancel the workflow
         finally:
             holding_var.set(of_workflow)
             holding.release()

@@ -112,3 +112,17 @@ def test_a_process_that_is_never_calm_gives_back_all_the_same(monkeypatch: pytes
     with pytest.raises(Done):
         own_process._give_back_now_and_then()
     assert len(asked) == own_process._PATIENCE_S
+
+
+def test_a_file_of_an_imported_module_is_flushed_at_exit(tmp_path) -> None:
+    (tmp_path / "noting.py").write_text("LOG = open('log', 'w')\ndef note(): LOG.write('line')\n")
+    code = """
+import sys
+from noting import note
+from fdn.hosting.own_process import settle_process
+del sys.modules["noting"]
+settle_process()
+note()
+"""
+    subprocess.run([sys.executable, "-c", code], cwd=tmp_path, check=True, timeout=60)
+    assert (tmp_path / "log").read_text() == "line"

@@ -148,3 +148,31 @@ async def test_a_full_node_leaves_its_tasks_to_another_node():
         assert not await cluster[0]._parts.problems("data")
         await cluster.start("n2")
         assert await run.result(timeout=30) == "n2"
+
+
+@pytest.mark.parametrize(("own_s", "status"), [(0.5, "succeeded"), (1.5, "failed")])
+@virtual
+async def test_a_parents_timeout_pauses_while_it_waits_for_its_lent_slot(own_s: float, status: str):
+    app = fdn.App()
+
+    @app.task
+    async def child() -> None:
+        await asyncio.sleep(1)
+
+    @app.task
+    async def other() -> None:
+        await asyncio.sleep(60)
+
+    @app.task(timeout=2, retries=0)
+    async def parent(node: fdn.Node) -> None:
+        await (await node.submit(child)).result()
+        await asyncio.sleep(own_s)
+
+    async with Cluster(1, app=app, parts={"tasks": {"concurrency": 1}}) as cluster:
+        run = await cluster[0].submit(parent)
+        await cluster.advance(0.5)
+        await cluster[0].submit(other)
+        await cluster.advance(30)
+        assert await run.status() == "running"
+        await cluster.advance(60)
+        assert await run.status() == status
