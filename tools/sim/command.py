@@ -225,6 +225,7 @@ def _summary(scenario: Scenario, runs: Sequence[Run]) -> dict[str, Any]:
         "seeds": [it.seed for it in runs],
         "violations": len(runs) - len(good),
         **{key: sum(it.startswith(text) for it in reasons) for key, text in scenario.counted.items()},
+        **{key: sum(it.figures[key] for it in good) for key in scenario.summed},
         "steps": sum(it.event_count for it in runs),
         "virtual_hours": sum(it.virtual_s for it in runs) / 3600.0,
         "figures_virtual": figures,

@@ -33,6 +33,7 @@ class Scenario:
         plan: Draws the faults, given a simulation that has only just begun and the number of nodes.
         play: Plays, given simulation, number of nodes and faults. Raises what is wrong; returns what it measured.
         counted: Keys of the JSON summary; each counts the failed runs whose reason begins with its text.
+        summed: Keys of the JSON summary; each is the sum of a figure over the runs that did not fail.
     """
 
     name: str
@@ -41,6 +42,7 @@ class Scenario:
     plan: Callable[[Simulation, int], tuple[Fault, ...]]
     play: Callable[[Simulation, int, Sequence[Fault]], Figures]
     counted: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    summed: Sequence[str] = ()
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

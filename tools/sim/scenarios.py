@@ -12,6 +12,7 @@ from tools.sim.hyparview_study import HYPARVIEW
 from tools.sim.overhead_study import OVERHEAD
 from tools.sim.partition_study import PARTITION
 from tools.sim.plumtree_study import PLUMTREE
+from tools.sim.program_scenario import PROGRAMS
 from tools.sim.raft_deaths import RAFT_DEATHS
 from tools.sim.report import Scenario
 from tools.sim.sites_study import SITES
@@ -35,6 +36,7 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         CONFIG,
         STREAMS,
         TASKS,
+        PROGRAMS,
     )
 }
 

@@ -1,0 +1,145 @@
+"""The steps of generated workflows, and the oracle of `sim programs`, which sees only what these steps do."""
+
+import asyncio
+import collections
+import dataclasses
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+import fdn
+
+__all__ = ("BOOKS", "Book", "Payments", "Screenings", "charge", "decline", "got", "hold", "mark", "part", "refund")
+
+
+@dataclasses.dataclass
+class _Effect:
+    key: str
+    detail: Any
+    has_undo: bool
+    round: int
+    is_stored: bool  # False if the step may run again, and if its undo may be unknown
+
+
+@dataclasses.dataclass
+class Book:
+    """What an outside provider knows of one workflow.
+
+    Attributes:
+        can_store: Whether a result that a step returns now is sure to reach the history.
+        dead: The killed nodes. They have no effects.
+        round: The number of retries.
+        findings: Each begins with its kind.
+    """
+
+    note: Callable[..., None]
+    can_store: Callable[[], bool]
+    dead: list[fdn.Node]
+    round: int = 0
+    findings: list[str] = dataclasses.field(default_factory=list)
+    live: dict[str, _Effect] = dataclasses.field(default_factory=dict)
+    undone: dict[str, bool] = dataclasses.field(default_factory=dict)  # by key: whether the undo was stored
+    signals: dict[str, set[int]] = dataclasses.field(default_factory=lambda: collections.defaultdict(set))
+
+    def do(self, what: str, key: str, detail: Any = 0, *, has_undo: bool = False, has_ended: bool = True) -> None:
+        """Note an effect. It may come again only with its key, and only after a retry or an unstored attempt."""
+        self.note(what, key[:6], detail)
+        if key in self.undone:
+            self.findings.append(f"stale_keys: {what} has the key of an effect that was undone")
+        if (former := self.live.get(what)) is not None:
+            is_retried = former.round < self.round
+            if former.key != key and not (is_retried and former.detail != detail):
+                if former.is_stored or former.detail == detail:
+                    self.findings.append(f"repeated: {what} has a second key")
+            elif former.is_stored and not is_retried:
+                self.findings.append(f"repeated: {what} had finished")
+        self.live[what] = _Effect(key, detail, has_undo, self.round, has_ended and self.can_store())
+
+    def undo(self, key: str) -> None:
+        """Note the undo of the effect with a key."""
+        self.note("undo", key[:6])
+        if self.undone.get(key):
+            self.findings.append(f"repeated: the undo of {key[:6]} had finished")
+        self.undone[key] = self.can_store()
+        self.live = {what: it for what, it in self.live.items() if it.key != key}
+
+    def judge(self, state: str) -> Iterator[str]:
+        """Yield what is wrong with the effects of a workflow that has reached a state."""
+        if state in ("failed", "cancelled"):
+            yield from (f"skipped_undos: {what} stands" for what, it in self.live.items() if it.has_undo)
+        for name, seen in self.signals.items() if state == "succeeded" else ():
+            if missing := sorted({*range(1, max(seen))} - seen):
+                yield f"lost_signals: {name} lacks {missing}"
+
+
+BOOKS: Final[dict[str, Book]] = {}  # by workflow; a step has only its arguments to find its book
+
+
+async def _book(run: str, node: fdn.Node, seconds: float = 0) -> Book:
+    await asyncio.sleep(seconds)
+    if node in BOOKS[run].dead:
+        await asyncio.Event().wait()
+    return BOOKS[run]
+
+
+async def charge(run: str, what: str, detail: Any, has_undo: bool, node: fdn.Node, task: fdn.TaskContext) -> str:
+    """Have an effect at the end of the step, which takes up to a second."""
+    book = await _book(run, node, sum(what.encode()) % 3 / 2)
+    book.do(what, task.id, getattr(detail, "count", detail), has_undo=has_undo and book.can_store())
+    return task.id
+
+
+async def hold(run: str, what: str, node: fdn.Node, task: fdn.TaskContext) -> None:
+    """Have an effect at the start of a long step, which needs `undo_before`."""
+    (await _book(run, node)).do(what, task.id, has_undo=True, has_ended=False)
+    await asyncio.sleep(1.5)
+
+
+async def decline(run: str, what: str, node: fdn.Node, task: fdn.TaskContext) -> None:
+    """Have an effect whose answer gets lost, until the workflow is retried."""
+    book = await _book(run, node)
+    book.do(what, task.id, has_ended=False)
+    if not book.round:
+        raise TimeoutError
+
+
+async def got(run: str, name: str, value: int, node: fdn.Node, task: fdn.TaskContext) -> None:
+    """Pass on a received signal."""
+    book = await _book(run, node)
+    book.do(f"{name}={value}", task.id)
+    book.signals[name].add(value)
+
+
+async def mark(box: list[int]) -> None:
+    """Change the argument."""
+    box.append(1)
+
+
+async def refund(key: str, node: fdn.Node) -> None:
+    """Undo an effect. `undo_before` may bring a key without one."""
+    await asyncio.sleep(0.5)
+    for run, book in BOOKS.items():
+        if key in book.undone or any(it.key == key for it in book.live.values()):
+            (await _book(run, node)).undo(key)
+
+
+async def part(run: str, what: str, flow: fdn.Flow) -> str:
+    """Be a child that undoes its effect if it is cancelled. After its success, its parent owes the undo."""
+    key = await flow.step(charge, run, what, 0, True, undo=refund)
+    await flow.sleep(1)
+    return key
+
+
+class Payments:
+    """Has a function with a common name."""
+
+    @staticmethod
+    async def create(run: str, what: str, node: fdn.Node, task: fdn.TaskContext) -> None:
+        (await _book(run, node)).do(f"pay {what}", task.id)
+
+
+class Screenings:
+    """Has another function with that name."""
+
+    @staticmethod
+    async def create(run: str, what: str, node: fdn.Node, task: fdn.TaskContext) -> None:
+        (await _book(run, node)).do(f"screen {what}", task.id)

@@ -1,0 +1,131 @@
+"""Generates the source of a workflow, and of an edited version."""
+
+import dataclasses
+import itertools
+import random
+from typing import Final
+
+__all__ = ("SAFE_EDITS", "SIGNALS", "Program", "generate")
+
+SIGNALS: Final = ("a", "b")
+SAFE_EDITS: Final = ("add", "remove", "reorder", "field")
+_EDITS: Final = (*SAFE_EDITS, *SAFE_EDITS[:3], "add", "none", "argument", "parameter", "bug")
+_Lines = list[tuple[str, str]]  # each line follows its builds: "old", "new", or "" for both
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Program:
+    """Two modules, each with the workflow `main`. `edit` is "none" if they are equal."""
+
+    edit: str
+    old: str
+    new: str
+
+
+def generate(rng: random.Random) -> Program:
+    """Return a program with one kind of edit, in several places."""
+    edit = rng.choice(_EDITS)
+    writer = _Writer(rng, edit)
+    body = writer.restarting() if rng.random() < 0.15 else writer.block(2, "", 4, 7)
+    lines = [
+        ("", "class Order(msgspec.Struct):"),
+        ("", "    count: int"),
+        *[("new", "    note: str = ''")] * (edit == "field"),
+        ("old", "async def main(run: str, done: int, flow: fdn.Flow):"),
+        ("new", f"async def main(run: str, done: int, {'more: int, ' * (edit == 'parameter')}flow: fdn.Flow):"),
+        *_indented([*body, *[("new", "unknown")] * (edit == "bug")]),
+    ]
+    old, new = ("\n".join(text for only, text in lines if only in ("", build)) for build in ("old", "new"))
+    return Program(edit if old != new else "none", old, new)
+
+
+def _indented(lines: _Lines) -> _Lines:
+    return [(only, f"    {text}") for only, text in lines]
+
+
+def _both(*texts: str) -> _Lines:
+    return [("", text) for text in texts]
+
+
+class _Writer:
+    """Each effect gets a label of its own. `turn` is the part of the label that tells the turns of loops apart."""
+
+    def __init__(self, rng: random.Random, edit: str) -> None:
+        self._rng, self._edit, self._numbers = rng, edit, itertools.count()
+        self._may_undo = True
+
+    def restarting(self) -> _Lines:
+        self._may_undo = False  # a restart forgets the undos
+        turn = [
+            *_both("value = await flow.signal('a')", "await flow.step(got, run, 'a', value)"),
+            *self._steps("-{value}"),
+            *self._steps("-{value}"),
+            *_both("if (done := done + 1) == 9: return"),
+        ]
+        head = f"while flow.steps < {self._rng.randint(6, 16)}:"
+        return [("", head), *_indented(turn), ("", "await flow.restart(run, done)")]
+
+    def block(self, depth: int, turn: str, least: int = 1, most: int = 2, *, may_lose: bool = False) -> _Lines:
+        count = self._rng.randint(least, most)
+        return [line for _ in range(count) for line in self._statement(depth, turn, may_lose)]
+
+    def _label(self, turn: str) -> str:
+        return f"f's{next(self._numbers)}{turn}'"
+
+    def _step(self, turn: str, detail: str = "Order(1)") -> str:
+        label = self._label(turn)
+        calls = [f"charge, run, {label}, {detail}, False", f"Payments.create, run, {label}"]
+        if self._may_undo:
+            calls += [f"charge, run, {label}, {detail}, True, undo=refund"] * 2
+            calls += [f"hold, run, {label}, undo_before=refund"]
+        return f"await flow.step({self._rng.choice(calls)})"
+
+    def _steps(self, turn: str) -> _Lines:
+        """Return a step, and perhaps an edit of it."""
+        step, other = self._step(turn), self._step(turn)
+        if "Payments" in step and self._edit != "reorder":
+            other = step.replace("Payments", "Screenings")
+        match self._edit if self._rng.random() < 0.6 else "none":
+            case "add":
+                return self._rng.sample([("new", other), ("", step)], 2)
+            case "remove":
+                return self._rng.sample([("old", other), ("", step)], 2)
+            case "reorder":
+                return [("old", other), ("", step), ("new", other)]
+            case "argument":
+                return [("old", step), ("new", step.replace("Order(1)", "Order(2)"))]
+        return _both(step)
+
+    def _statement(self, depth: int, turn: str, may_lose: bool) -> _Lines:
+        """`may_lose` is set in a race, whose loser may have taken a signal without passing it on."""
+        rng, name = self._rng, f"x{next(self._numbers)}"
+        kinds = ["steps"] * 4 + ["sleep", "child", "mark"] + ["signal", "signal", "timed"] * (not may_lose)
+        kinds += ["decline"] * (rng.random() < 0.4) + ["if", "loop", "gather", "race"] * bool(depth)
+        signal = rng.choice(SIGNALS)
+        match kind := rng.choice(kinds):
+            case "steps":
+                return self._steps(turn)
+            case "sleep":
+                return _both(f"await flow.sleep({rng.randint(1, 3)})")
+            case "child":
+                return _both(f"await flow.child(part, run, {self._label(turn)}, undo=refund)")
+            case "mark":
+                return _both(f"await flow.step(mark, {name} := [])", self._step(turn, f"len({name})"))
+            case "decline":
+                return _both(f"await flow.step(decline, run, {self._label(turn)}, retries={rng.randint(0, 1)})")
+            case "signal":
+                return _both(f"await flow.step(got, run, '{signal}', await flow.signal('{signal}'))")
+            case "timed":
+                race = f"{name} = await flow.race(flow.signal('{signal}'), flow.sleep(1))"
+                return _both(race, f"if {name}[0] == 0: await flow.step(got, run, '{signal}', {name}[1])")
+            case "loop":
+                body = self.block(depth - 1, f"{turn}-{{{name}}}", may_lose=may_lose)
+                return [("", f"for {name} in range(2):"), *_indented(body)]
+        one, two = (_indented(self.block(depth - 1, turn, may_lose=may_lose or kind == "race")) for _ in range(2))
+        if kind == "if":
+            test = f"if await flow.step(charge, run, {self._label(turn)}, 0, False) < '8':"
+            return [("", test), *one, ("", "else:"), *two]
+        branches = [("", f"async def {name}a():"), *one, ("", f"async def {name}b():"), *two]
+        if kind == "gather":
+            return [*branches, ("", f"await asyncio.gather({name}a(), {name}b())")]
+        return [*branches, *_both(f"{name} = await flow.race({name}a(), {name}b())", self._step(turn, f"{name}[0]"))]
