@@ -29,6 +29,7 @@ _STORY_S: Final = 20
 _CALM_S: Final = 120  # for the ends, after the last rollout and the last kill
 _RECOVERY_S: Final = 10  # after the store's start, a run may lose its grant
 _ENDED: Final = ("succeeded", "failed", "cancelled")
+_FAILURES: Final = ("TimeoutError", "had begun its undos before its code changed")
 _KINDS: Final = ("repeated", "skipped_undos", "lost_signals", "parked_needlessly", "stale_keys", "stuck")
 
 
@@ -120,7 +121,8 @@ class _Story:
             if info.state in _ENDED:
                 note(info.state, info.error)
                 book.findings += book.judge(info.state)
-                if info.state == "failed" and "TimeoutError" not in info.error and program.edit != "parameter":
+                is_planned = program.edit == "parameter" or any(it in info.error for it in _FAILURES)
+                if info.state == "failed" and not is_planned:
                     book.findings.append(f"stuck: it has failed with {info.error}")
                 if info.state == "succeeded" or book.round or rng.random() < 0.3:
                     break
@@ -140,7 +142,10 @@ class _Story:
                     await run.signal(signal, sent[signal])
                     continue
                 sent[signal] -= 1
-        if is_parked and program.edit in (*SAFE_EDITS, "none"):
+        # A removed step and a new call of its name look like changed arguments, for which every version parks.
+        has_removed = program.edit == ("add" if "old" in self._builds.values() else "remove")
+        is_doubtful = has_removed and "than its history has" in info.error
+        if is_parked and program.edit in (*SAFE_EDITS, "none") and not is_doubtful:
             book.findings.append(f"parked_needlessly: {info.error}")
         elif not is_parked and info.state not in _ENDED:
             book.findings.append(f"stuck: it is {info.state}")

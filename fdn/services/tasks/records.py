@@ -171,6 +171,7 @@ class FlowRow(msgspec.Struct, omit_defaults=True):
         rewound: The last sequence number before a retry removed an outcome that older entries may depend on.
         kept: A changed call may take the result of an entry up to this sequence number.
         undoing_from: The last sequence number before the children were cancelled for the undos; 0 until then.
+        origins: What the stable keys of the steps that a retry repeats are made of, by `StepRow.identity`.
     """
 
     submitted_at: float = 0.0
@@ -197,10 +198,15 @@ class FlowRow(msgspec.Struct, omit_defaults=True):
     rewound: int = 0
     kept: int = 0
     undoing_from: int = 0
+    origins: dict[str, str] = {}
 
     def round_of(self, key: str) -> int:
         """Return the round in an entry's stable key. An undo has the round of its step."""
         return self.rounds.get(key, self.rounds.get(key.removeprefix("undo/"), self.round))
+
+    def origin_of(self, step: "StepRow") -> str:
+        """Return the lines that tell an entry's stable key from the others: a round and a key, then any text."""
+        return step.origin or f"{self.round_of(step.key)}\n{step.key}"
 
 
 class StepRow(msgspec.Struct, array_like=True, gc=False):
@@ -217,6 +223,7 @@ class StepRow(msgspec.Struct, array_like=True, gc=False):
         place: `inserted` if changed code has added the entry before older ones, and `astray` if it has skipped them.
         is_named: Whether the code has chosen `name`.
         is_undone: Whether the step was undone at once, because its result could not be stored.
+        origin: Replaces the round and `key` in the stable key.
     """
 
     key: str
@@ -238,6 +245,12 @@ class StepRow(msgspec.Struct, array_like=True, gc=False):
     place: str = ""
     is_named: bool = False
     is_undone: bool = False
+    origin: str = ""
+
+    @property
+    def identity(self) -> str:
+        """A step's name, digest and function, in lines. Unlike `key`, they do not depend on other calls."""
+        return f"{self.name}\n{self.key.rsplit(':', 2)[1]}\n{self.function}"
 
     @property
     def is_open(self) -> bool:

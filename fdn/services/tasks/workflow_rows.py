@@ -14,6 +14,7 @@ A space stands for `SEPARATOR`. A plain task has none of these rows, except the 
 The rows belong to the store of tasks, because every node may lead it, also a node that runs no workflow.
 """
 
+import collections
 import math
 from collections.abc import Iterable
 from typing import Final
@@ -31,6 +32,7 @@ __all__ = ("FlowHistories",)
 _ALL: Final = 2**31
 _PAGE_ROWS_MAX: Final = 500
 _PAGE_BYTES_MAX: Final = 256 * 1024
+_ORIGINS_MAX: Final = 100  # each write of a step also writes them
 _WARNING_SHARE: Final = 0.8
 _SIGNAL_IDS_KEEP_S: Final = 3600.0
 _encode = msgspec.msgpack.Encoder().encode
@@ -229,6 +231,8 @@ class FlowHistories:
         renewed = undone | {it.key.removeprefix(BEFORE) for it in steps if it.key in undone}
         renewed |= {it.key for it in named if it.state == "succeeded"}
         renewed |= {it.key for it in removed if it.is_undone}
+        if is_upgraded:
+            renewed |= _keep_origins(head, steps, removed, renewed)
         _renew(head, renewed, [it.key for it in steps if it.kind != "undo"], is_upgraded=is_upgraded)
         for mark in "px":
             self.mark(mark, task_id, False)
@@ -243,7 +247,7 @@ class FlowHistories:
             if msgspec.msgpack.decode(self._rows.get(key) or b"") < now - _SIGNAL_IDS_KEEP_S:
                 self._rows.put(key, None)
         head.round += 1
-        head.rounds = {}
+        head.rounds, head.origins = {}, {}
         self.mark("l", task_id, False)
 
     def delete(self, task_id: str) -> None:
@@ -333,6 +337,23 @@ class FlowHistories:
             step.state, step.packed = "failed", _encode(to_wire(late))
         self._put(task_id, head, step, now, known)
         return [step]
+
+
+def _keep_origins(head: FlowRow, steps: list[StepRow], removed: list[StepRow], renewed: set[str]) -> set[str]:
+    """Let removed steps keep their stable keys under other entry keys. Return the keys of the origins that end.
+
+    An entry's key counts equal calls and races, which may come in another order after a retry.
+    """
+    calls = [it for it in steps if it.kind == "step" and not it.key.startswith((BEFORE, FORMER))]
+    counts = collections.Counter(it.identity for it in calls)
+    gone = {it.key for it in removed} - renewed
+    origins = head.origins | {
+        it.identity: head.origin_of(it) for it in calls if it.key in gone and counts[it.identity] == 1
+    }
+    spent = {head.origin_of(it) for it in steps if it.key in renewed}
+    ended = [origins.pop(identity) for identity, origin in [*origins.items()] if origin in spent]
+    head.origins = dict([*origins.items()][-_ORIGINS_MAX:])
+    return {it.split("\n")[1] for it in ended}
 
 
 def _renew(head: FlowRow, renewed: set[str], keys: Iterable[str], *, is_upgraded: bool) -> None:

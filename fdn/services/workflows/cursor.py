@@ -35,6 +35,8 @@ class FlowCursor:
         self.unmatched = {key: it for key, it in self.steps.items() if not key.startswith(("undo/", FORMER))}
         self.calls: dict[str, Call] = {}
         self.counted = 0
+        self._unclaimed = dict(head.origins)
+        self._owners = {origin: identity.rpartition("\n")[2] for identity, origin in head.origins.items()}
         self._first_free: collections.Counter[str] = collections.Counter()
         # An operator has accepted the older entries, or a retry has removed an outcome that led to them.
         self._excused = max(head.accepted, head.rewound)
@@ -58,6 +60,8 @@ class FlowCursor:
         self.calls[row.key] = call
         call.position = self._passed if (own := _lagging.get()) is None else own
         self.counted += 1
+        if self._owners and row.kind == "step":
+            row.origin = self._unclaimed.pop(row.identity, "") or self._own_origin(call)
 
     def match(self, call: Call, key: str) -> StepRow | None:
         """Return the entry with a key, which from now on is the call's key."""
@@ -141,6 +145,12 @@ class FlowCursor:
         """Return an unmatched entry that this very build has stored. The code is then not deterministic."""
         own = (it for it in self.unmatched.values() if it.sequence > self._own_from and it.is_read is not False)
         return next(own, None)
+
+    def _own_origin(self, call: Call) -> str:
+        """Return a new origin if a call's usual one was another call's before a retry, and else an empty text."""
+        owner = self._owners.get(usual := self.head.origin_of(call.row))
+        is_taken = owner is not None and (owner == call.row.function or is_replaced(owner, call.function))
+        return f"{usual}\n{call.row.function}" if is_taken else ""
 
     def _unmatched_after(self, sequence: int) -> list[StepRow]:
         return [it for it in self.unmatched.values() if it.sequence > max(sequence, self._excused)]

@@ -230,7 +230,7 @@ class Flow:
 
     def _stable_key(self, row: StepRow) -> str:
         head = self._history.head
-        text = "\n".join((self.name, self.id, repr(head.submitted_at), str(head.round_of(row.key)), row.key))
+        text = "\n".join((self.name, self.id, repr(head.submitted_at), head.origin_of(row)))
         return hashlib.blake2b(text.encode(), digest_size=16).hexdigest()
 
     def _register(self, call: Call, function: Any, read: Callable[[bytes], Any], policy: Mapping[str, Any]) -> None:
@@ -250,7 +250,7 @@ class Flow:
         row = StepRow(BEFORE + step.row.key, "step", f"before-{step.row.name}", "succeeded", is_named=True)
         row.packed = pack_value("the stable key", self._stable_key(step.row))
         call = Call(row, BEFORE + step.stem, step.digest, step.arguments, position=step.position, returns_nothing=True)
-        row.alias = step.row.alias
+        row.alias, row.origin = step.row.alias, step.row.origin
         self._register(call, function, PLAIN.decode, policy)
         if (known := self._replay.find(call)) is not None:
             await self._replay.turn(known)

@@ -285,3 +285,36 @@ async def test_children_end_before_their_parent_undoes_and_an_unstorable_result_
         await run.cancel()
         await cluster.advance(5)
         assert (effects, await run.status()) == (["refund 7", "ship", "undo ship", "refund book"], "cancelled")
+
+
+async def keyed(what: str, task: fdn.TaskContext) -> None:
+    effects.append((what, task.id))
+
+
+class Audits:
+    @staticmethod
+    async def keyed(what: str, task: fdn.TaskContext) -> None:
+        effects.append(("audit", task.id))
+
+
+RACES = (
+    "async def one(what, pause): await flow.sleep(pause);await flow.race(flow.step(keyed, what), flow.sleep(9)); "
+    "await asyncio.gather(one('a', {}), one('b', {}))"
+)
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [("keyed, 'a'", "Audits.keyed, 'a'; keyed, 'a'"), (RACES.format(0.1, 0.2), RACES.format(0.2, 0.1))],
+    ids=["namesake", "races"],
+)
+@virtual
+async def test_a_retried_step_keeps_its_key_when_calls_come_in_another_order(old, new):
+    failing = "charge, 1, undo=refund; {}; raise ValueError('go')"
+    async with rollout(failing.format(old), failing.format(new)) as (cluster, run):
+        for _ in range(2):
+            await run.retry()
+            await cluster.advance(2)
+        keys = [it for it in effects if isinstance(it, tuple)]
+        assert len(keys) >= 5
+        assert len({*keys}) == len({what for what, _ in keys}) == len({key for _, key in keys}) == 2
