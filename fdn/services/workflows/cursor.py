@@ -10,7 +10,8 @@ import itertools
 import math
 from collections.abc import Iterable
 
-from fdn.services.tasks.records import FORMER, MARKER, FlowRow, StepRow
+from fdn.messages.payloads import PLAIN
+from fdn.services.tasks.records import BEFORE, FORMER, MARKER, FlowRow, StepRow
 from fdn.services.workflows.calls import Call, former_digests, function_of, is_replaced, is_same
 
 __all__ = ("FlowCursor",)
@@ -117,7 +118,11 @@ class FlowCursor:
     def misfit(self, call: Call, *, is_inserted: bool) -> str:
         """Return why a new call may repeat a stored one. Ask at the end of a rehearsal."""
         name, accepted = call.row.name, self.head.accepted
+        if self._has_lost(call.row):  # the call never starts
+            return ""
         for it in self.namesakes(call):
+            if self._has_lost(it) and _digest_of(it) != call.digest:  # a loser stops at an added step
+                continue
             if it.sequence > accepted and (is_inserted or it.sequence > call.position):
                 what = "another function" if not _fits(it, call.row) else "other arguments"
                 return f"the code calls the step {name} with {what} than its history has"
@@ -145,6 +150,12 @@ class FlowCursor:
         """Return an unmatched entry that this very build has stored. The code is then not deterministic."""
         own = (it for it in self.unmatched.values() if it.sequence > self._own_from and it.is_read is not False)
         return next(own, None)
+
+    def _has_lost(self, step: StepRow) -> bool:
+        """Whether an entry lies in a branch that has lost a race."""
+        parts = step.key.removeprefix(BEFORE).split("/")
+        races = ((self.steps.get("/".join(parts[:at])), parts[at]) for at in range(1, len(parts), 2))
+        return any(race and race.kind == "race" and str(PLAIN.decode(race.packed)) != place for race, place in races)
 
     def _own_origin(self, call: Call) -> str:
         """Return a new origin if a call's usual one was another call's before a retry, and else an empty text."""

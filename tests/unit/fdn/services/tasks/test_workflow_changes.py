@@ -95,7 +95,12 @@ async def rollout(old: str, new: str) -> AsyncIterator[tuple[Cluster, "fdn.TaskR
 
 
 MARKED = "await flow.step(charge, 2 if await flow.patched('price') else 1)"
+LOSER = (
+    "async def slow(): {}await flow.step(do, 'a');await flow.sleep(9); "
+    "await flow.race(slow(), flow.sleep(1)); {}await flow.signal('go')"
+)
 SAFE = {
+    "added to a loser": (LOSER.format("", ""), LOSER.format("await flow.step(do, 'b');", "do, 'c'; "), ["a", "c"]),
     "added": ("charge, 1", "screen; charge, 1", ["charge", "screen"]),
     "removed": ("screen; charge, 1", "charge, 1", ["screen", "charge"]),
     "reordered": ("screen; charge, 1", "charge, 1; screen", ["screen", "charge"]),
