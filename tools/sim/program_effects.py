@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import fdn
 
-__all__ = ("BOOKS", "Book", "Payments", "Screenings", "charge", "decline", "got", "hold", "mark", "part", "refund")
+__all__ = ("BOOKS", "Book", "part")  # generated code uses every name
 
 
 @dataclasses.dataclass
@@ -107,6 +107,12 @@ async def got(run: str, name: str, value: int, node: fdn.Node, task: fdn.TaskCon
     book = await _book(run, node)
     book.do(f"{name}={value}", task.id)
     book.signals[name].add(value)
+
+
+async def tally(run: str, count: int) -> None:
+    """Report how many signals the workflow has added up."""
+    if (seen := sum(map(len, BOOKS[run].signals.values()))) != count:
+        BOOKS[run].findings.append(f"lost_signals: it has received {seen}, and counted {count}")
 
 
 async def mark(box: list[int]) -> None:

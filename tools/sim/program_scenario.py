@@ -25,6 +25,7 @@ from tools.sim.simulation import Simulation
 __all__ = ("PROGRAMS",)
 
 _WORKFLOWS: Final = 10
+_BACKLOG: Final = 4  # signals for a restarting loop, so that an edit meets several stored turns
 _STORY_S: Final = 20
 _CALM_S: Final = 120  # for the ends, after the last rollout and the last kill
 _RECOVERY_S: Final = 10  # after the store's start, a run may lose its grant
@@ -113,6 +114,9 @@ class _Story:
         run = await self._client.submit(name, name, 0, id=name)
         cancels_at = self._now() + rng.uniform(2, _STORY_S) if rng.random() < 0.35 else math.inf
         sent, is_edited, parked_s = dict.fromkeys(SIGNALS, 0), False, 0.0
+        for _ in range(_BACKLOG if "flow.restart" in program.old else 0):
+            sent["a"] += 1
+            await run.signal("a", sent["a"])
         while True:
             await asyncio.sleep(pause_s := rng.choice((0.5, 1, 2)))
             info = await run.info()

@@ -60,9 +60,10 @@ class _Writer:
             *_both("value = await flow.signal('a')", "await flow.step(got, run, 'a', value)"),
             *self._steps("-{value}"),
             *self._steps("-{value}"),
-            *_both("if (done := done + 1) == 9: return"),
+            *[("new", "await flow.step(mark, [value])")] * 4 * (self._edit == "add"),  # `flow.steps` grows faster
+            *_both("if (done := done + 1) == 12: return await flow.step(tally, run, done)"),
         ]
-        head = f"while flow.steps < {self._rng.randint(6, 16)}:"
+        head = f"while flow.steps < {self._rng.randint(12, 30)}:"
         return [("", head), *_indented(turn), ("", "await flow.restart(run, done)")]
 
     def block(self, depth: int, turn: str, least: int = 1, most: int = 2, *, may_lose: bool = False) -> _Lines:
