@@ -68,7 +68,7 @@ class ThreadRun:
                 with self._lock:
                     self._thread = 0
                     if self._is_interrupted:
-                        _raise_in(threading.get_ident(), None)  # an undelivered interrupt must not hit the next call
+                        _absorb_interrupt()
         except BaseException as error:
             self._error = error
 
@@ -81,7 +81,7 @@ class ThreadRun:
         """End the call at its next Python instruction. A call that blocks in C code goes on until it returns."""
         with self._lock:
             if self._thread and not self._is_interrupted:
-                _raise_in(self._thread, _Interrupted)
+                _interrupt(self._thread)
             self._is_interrupted = True
 
     def result(self) -> Any:
@@ -131,8 +131,20 @@ def blocked_problems(abandoned: Collection[ThreadRun], node: str) -> Iterator[Pr
         )
 
 
-def _raise_in(thread: int, kind: type[BaseException] | None) -> None:
-    """Raise an exception in a thread. None withdraws one that has not been raised yet."""
+def _absorb_interrupt() -> None:
+    """Take an undelivered interrupt of this thread, which must not hit its next call.
+
+    Withdrawing it would leave CPython 3.11 expecting one for ever. Under a debugger, every thread would then spin.
+    """
+    try:
+        _interrupt(threading.get_ident())
+        while True:  # the interpreter delivers it at the next jump
+            pass
+    except _Interrupted:
+        pass
+
+
+def _interrupt(thread: int) -> None:
     import ctypes
 
-    ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread), kind and ctypes.py_object(kind))
+    ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread), ctypes.py_object(_Interrupted))

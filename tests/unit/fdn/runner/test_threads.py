@@ -61,3 +61,25 @@ WorkerThreads("test", starts_daemons=False).submit(handler)
 started.wait()
 """
     assert subprocess.check_output([sys.executable, "-c", program], text=True, timeout=60) == "sent\n"
+
+
+def test_an_interrupted_call_leaves_a_traced_process_running():
+    program = """
+import asyncio, sys, threading
+from fdn.runner.thread_run import ThreadRun
+def spin():
+    started.set()
+    while True:
+        pass
+def traced():
+    print("alive")
+started = threading.Event()
+thread = threading.Thread(target=(call := ThreadRun("spin", spin, asyncio.new_event_loop())))
+thread.start()
+started.wait()
+call.interrupt()
+thread.join()
+sys.settrace(lambda *_: None)
+traced()
+"""
+    assert subprocess.check_output([sys.executable, "-c", program], text=True, timeout=60) == "alive\n"
