@@ -79,4 +79,5 @@ def refusal(target: str, left_s: float) -> DeadlineExceeded:
     return DeadlineExceeded(
         f"{target} was not begun: calls queue, and it cannot finish in the {left_s * 1000:.0f} ms that it has left",
         hint="call less often, allow more time, or add capacity",
+        refused_early=True,
     )

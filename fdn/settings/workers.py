@@ -2,6 +2,7 @@
 
 import dataclasses
 
+from fdn.settings.checking import check_section
 from fdn.settings.fields import Seconds, duration, one_of
 
 __all__ = ("WorkerSettings",)
@@ -22,3 +23,6 @@ class WorkerSettings:
 
     # Longest pause between two attempts to start a worker, while none can start.
     retry_max_s: Seconds = duration(5.0, 0.1, 3600.0)
+
+    def __post_init__(self) -> None:
+        check_section(self, self.KEY)

@@ -24,7 +24,8 @@ from fdn.settings.policy import Policy
 __all__ = ("Balancing",)
 
 _NO_POLICY: Final = Policy()
-# What speaks against an instance. An `Overloaded` one is not left out: the others would have to do its work as well.
+# What speaks against an instance. One that is `Overloaded`, or refuses late calls early, is not left out: the others
+# would have to do its work as well.
 _FAILURES: Final = (DeadlineExceeded, RemoteError, Unreachable, WorkerDied)
 
 
@@ -169,5 +170,7 @@ class _Watched(Choice):
 
     def _on_answer(self, backend: Backend, began_at: float, answer: "asyncio.Future[Any]") -> None:
         now = self._clock()
-        failed = None if answer.cancelled() else isinstance(answer.exception(), _FAILURES)
+        failed = None
+        if not answer.cancelled() and "refused_early" not in getattr(answer.exception(), "facts", ()):
+            failed = isinstance(answer.exception(), _FAILURES)
         self._pool.end(backend, now - began_at, now, failed)

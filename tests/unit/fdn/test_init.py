@@ -16,6 +16,7 @@ PUBLIC_API = {
     "Models": "fdn.services.models.api",
     "ProblemReader": "fdn.services.alerts.api",
     "SelfTuning": "fdn.services.tuning.api",
+    "FunctionRun": "fdn.messages.interceptors",
     "Add": "fdn.consensus.machine.commands",
     "App": "fdn.app",
     "BadRequest": "fdn.errors",

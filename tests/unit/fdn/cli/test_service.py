@@ -141,7 +141,7 @@ def test_errors_have_their_status_and_traceback(serving: FakeCluster, capsys: py
     assert run(["service", "call", "crash"]) == 1
     out, err = capsys.readouterr()
     assert out == ""
-    assert err == "error: ValueError: boom\nTraceback on n1:\nFile x, line 1\n"
+    assert err == "error: ValueError: boom\nTraceback on n1:\n    File x, line 1\n"
     assert run(["service", "call", "late"]) == 5
     assert run(["service", "call", "nobody.knows"]) == 4
     assert run(["service", "call"]) == 2

@@ -28,8 +28,10 @@ from fdn.settings import (
 )
 from fdn.settings.node import part_sections
 from fdn.settings.policy import Policy
+from fdn.settings.workers import WorkerSettings
 
 SECTIONS: dict[str, Any] = {
+    "workers": WorkerSettings,
     "links": LinkSettings,
     "data": DataSettings,
     "calls": CallSettings,

@@ -66,7 +66,15 @@ async def storm(**policy: Any) -> dict[str, float]:
 
 
 @virtual
-async def test_what_ends_a_storm_and_what_keeps_work_going() -> None:
+async def test_a_service_that_refuses_late_calls_keeps_its_goodput_and_ends_the_storm() -> None:
+    seen = await storm(**POLICIES["no budget"])
+    assert seen["storm_per_s"] >= 0.9 * 2 * PLAN.workers / (PLAN.work_s * PLAN.slow)
+    assert seen["recovery_s"] <= 0.5
+
+
+@virtual
+async def test_what_ends_a_storm_at_a_service_that_refuses_nothing(monkeypatch) -> None:
+    monkeypatch.setattr("fdn.runner.admission.CallAdmission.refuses", lambda *_: False)  # as in version 0.2.0
     seen = {name: await storm(**policy) for name, policy in POLICIES.items() if name != "no retries"}
     free, budget, breaker = seen["no budget"], seen["budget"], seen["budget, breaker"]
     assert free["recovery_s"] == AFTER_S, "it goes on when its cause is gone, for all that was measured"
