@@ -37,8 +37,14 @@ def define_step(function: Callable[..., Any], name: str, **options: Any) -> Task
     name = name or getattr(function, "__name__", "").strip("<>")
     if not name:
         raise BadRequest(f"{function!r:.80} has no name", hint="pass name= to flow.step")
-    checked = define_task(lambda: None, name=name, **options)
+    checked = define_task(lambda: None, name=name, **options) if options or type(name) is not str else _plain_step(name)
     return TaskDefinition(**vars(checked) | {"function": function})
+
+
+@functools.lru_cache(maxsize=1024)
+def _plain_step(name: str) -> TaskDefinition:
+    """Return the default options, whose check would otherwise run at each step of each replay."""
+    return define_task(lambda: None, name=name)
 
 
 @functools.lru_cache(maxsize=1024)
