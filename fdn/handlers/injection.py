@@ -13,7 +13,7 @@ __all__ = ("NodeGivens", "given", "wants")
 
 
 class NodeGivens(Mapping[type, object]):
-    """What a node gives by annotation: itself as `fdn.Node`, and its blocking form as `fdn.sync.Node`."""
+    """A node gives two objects by annotation: itself as `fdn.Node`, and its blocking form as `fdn.sync.Node`."""
 
     def __init__(self, node: object) -> None:
         self._node = node

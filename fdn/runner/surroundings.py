@@ -1,4 +1,4 @@
-"""What surrounds a user's function in every place: hooks, clean-up, and the check for a dropped coroutine."""
+"""The surroundings of a user's function in every place: hooks, clean-up, and the check for a dropped coroutine."""
 
 import contextlib
 import contextvars

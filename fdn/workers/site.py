@@ -1,4 +1,4 @@
-"""What the pools of one event loop share with its node: the settings, and the reasons why workers do not start."""
+"""The state that an event loop's pools share with its node: the settings, and the reasons why workers do not start."""
 
 import asyncio
 import weakref

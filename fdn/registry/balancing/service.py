@@ -24,8 +24,8 @@ from fdn.settings.policy import Policy
 __all__ = ("Balancing",)
 
 _NO_POLICY: Final = Policy()
-# What speaks against an instance. One that is `Overloaded`, or refuses late calls early, is not left out: the others
-# would have to do its work as well.
+# These errors count against an instance. `Overloaded` and an early refusal eject no instance, because the other
+# instances would have to do its work as well.
 _FAILURES: Final = (DeadlineExceeded, RemoteError, Unreachable, WorkerDied)
 
 

@@ -1,3 +1,3 @@
-"""What a node records about itself: facts, journal, log lines, stacks and loaded code."""
+"""A node's records about itself: facts, journal, log lines, stacks and loaded code."""
 
 __all__ = ()

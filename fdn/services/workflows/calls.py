@@ -1,4 +1,4 @@
-"""What identifies an operation of a workflow in its history: the arguments, the function, and the build."""
+"""The identity of an operation in a workflow's history: the arguments, the function, and the build."""
 
 import dataclasses
 import functools

@@ -1,4 +1,4 @@
-"""What a replay and a rehearsal share: they run a workflow's code, and give it stored outcomes in their first order."""
+"""The base of replays and rehearsals: they run a workflow's code, and give it stored outcomes in their first order."""
 
 import asyncio
 import dataclasses
