@@ -19,7 +19,7 @@ from fdn.cli.arguments import fields_of, is_field
 from fdn.cli.completing import complete_targets
 from fdn.cli.connection import connected
 from fdn.cli.options import Invocation
-from fdn.cli.output import Output, Printer, jsonable
+from fdn.cli.output import Output, Printer, jsonable, write_raw
 from fdn.errors import Error
 
 __all__ = (
@@ -166,13 +166,8 @@ def write_value(invocation: Invocation, value: Any, raw: bool = False) -> None:
         value: Plain values.
         raw: Bytes as they are, and text without quotes; with a line's end behind the text.
     """
-    if raw and isinstance(value, bytes):
-        sys.stdout.flush()
-        sys.stdout.buffer.write(value)
-        sys.stdout.buffer.flush()
-    elif raw and isinstance(value, str):
-        sys.stdout.write(value + "\n")
-        sys.stdout.flush()
+    if raw and isinstance(value, bytes | str):
+        write_raw(value if isinstance(value, bytes) else value + "\n")
     else:
         # In a list of its own: a list that is the result is one line like any other.
         value = jsonable(value)

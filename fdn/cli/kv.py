@@ -12,7 +12,7 @@ from fdn.cli.arguments import value_bytes
 from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options, target_options
-from fdn.cli.output import Column, Output, Printer, note, printable
+from fdn.cli.output import Column, Output, Printer, note, printable, write_raw
 from fdn.coordination.key_value.paging import Pager, is_oversized
 from fdn.coordination.key_value.rows import ttl_seconds
 from fdn.errors import BadRequest, Conflict, Error, NotFound, Unreachable
@@ -60,7 +60,7 @@ def command() -> None:
 def get(invocation: Invocation, /, key: str, consistency: str, raw: bool) -> None:
     """Print the value of KEY; as JSON, with its revisions.
 
-    A binary value is printed byte for byte. Text gets a final line end if it has none.
+    A binary value goes to a pipe or file byte for byte. Text gets a final line end if it has none.
     """
     with connected(invocation) as client:
         wanted = {"key": key, "consistency": consistency, "timeout_s": invocation.timeout_s * _SHARE}
@@ -72,7 +72,7 @@ def get(invocation: Invocation, /, key: str, consistency: str, raw: bool) -> Non
     else:
         value = rows[0]["value"]
         is_binary = "encoding" in _value(value) or _CONTROL.search(value)
-        click.echo(value, nl=not (raw or is_binary or value.endswith(b"\n")))
+        write_raw(value if raw or is_binary or value.endswith(b"\n") else value + b"\n")
 
 
 @examples(

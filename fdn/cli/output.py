@@ -18,7 +18,7 @@ import click
 from fdn._dataclass import dataclass
 from fdn.values.text import indented
 
-__all__ = ("Column", "Output", "Printer", "escape_unencodable", "jsonable", "note", "printable")
+__all__ = ("Column", "Output", "Printer", "escape_unencodable", "jsonable", "note", "printable", "write_raw")
 
 
 class Output(enum.StrEnum):
@@ -110,6 +110,19 @@ def note(text: str) -> None:
 def printable(text: str) -> str:
     """A line that comes from the network: no byte of it may drive the terminal, or break the line."""
     return "".join(c if c.isprintable() else "\ufffd" for c in text)
+
+
+def write_raw(value: bytes | str) -> None:
+    """Write a user's value to standard output: unchanged to a pipe or file, and as harmless text to a terminal."""
+    if sys.stdout.isatty():
+        text = value.decode(errors="replace") if isinstance(value, bytes) else value
+        value = re.sub(r"[^\t\n]+", lambda run: printable(run[0]), text.replace("\r\n", "\n"))
+    if isinstance(value, str):
+        sys.stdout.write(value)
+    else:
+        sys.stdout.flush()
+        sys.stdout.buffer.write(value)
+    sys.stdout.flush()
 
 
 def escape_unencodable(stream: TextIO) -> None:

@@ -3,13 +3,14 @@
 import io
 import json
 import logging
+import sys
 
 import pytest
 
 import fdn
 from fdn.cli.exit_codes import report
 from fdn.cli.log_setup import _LineFormatter
-from fdn.cli.output import Output, Printer, note
+from fdn.cli.output import Output, Printer, note, write_raw
 
 TEXT = "bob\x1b[2J\x9b\u202e\r\nforged"
 
@@ -38,3 +39,12 @@ def test_text_stays_text(show, capsys):
 def test_json_keeps_the_value():
     Printer(Output.JSON, stream=(stream := io.StringIO())).emit([TEXT])
     assert json.loads(stream.getvalue()) == [TEXT]
+
+
+@pytest.mark.parametrize("value", [TEXT, TEXT.encode()])
+def test_a_raw_value_is_exact_in_a_pipe_and_harmless_on_a_terminal(value, capsysbinary, monkeypatch):
+    write_raw(value)
+    assert capsysbinary.readouterr().out == TEXT.encode()
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    write_raw(value)
+    assert capsysbinary.readouterr().out.decode() == "bob\ufffd[2J\ufffd\ufffd\nforged"
