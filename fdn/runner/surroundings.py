@@ -118,7 +118,7 @@ def _on_never_awaited(warn: Callable[[Any], None], coroutine: Any) -> None:
     frame = coroutine.cr_frame
     is_own = frame is not None and str(frame.f_globals.get("__name__")).startswith("fdn.")
     if is_own and not gc.is_finalized(coroutine):  # the garbage collector works in the context of any other run
-        _dropped_var.set((coroutine.__qualname__,))
+        _dropped_var.set((f"{coroutine.__name__.lstrip('_')}()",))
     warn(coroutine)
 
 

@@ -24,5 +24,8 @@ class WorkerSettings:
     # Longest pause between two attempts to start a worker, while none can start.
     retry_max_s: Seconds = duration(5.0, 0.1, 3600.0)
 
+    # Time after which a worker that is still starting is a problem. Its start goes on.
+    slow_start_s: Seconds = duration(30.0, 0.1, 3600.0)
+
     def __post_init__(self) -> None:
         check_section(self, self.KEY)

@@ -8,6 +8,7 @@ bound its waiting calls: the mailbox or queue in front of it does.
 import asyncio
 import contextlib
 import contextvars
+import itertools
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -91,8 +92,9 @@ class WorkerPool:
         self._counts = dict.fromkeys(("waiting", "running", "runs", "started", "died", "timed_out", "recycled"), 0)
         self._is_closed = False
         self.start_failure = ""
-        self._recovery: asyncio.Task[None] | None = None
-        self._changed = asyncio.Event()  # a worker has become idle, or `start_failure` has ended
+        self._starts: set[asyncio.Task[None]] = set()
+        self._takers = 0  # calls that have a slot, and wait for a worker
+        self._changed = asyncio.Event()  # a worker has become idle, or `start_failure` has begun or ended
 
     @property
     def capacity(self) -> int:
@@ -101,8 +103,8 @@ class WorkerPool:
 
     async def wait_startable(self) -> None:
         """Return when `start_failure` is empty, or the pool is closed."""
-        if self._recovery is not None:
-            await asyncio.wait([self._recovery])
+        while self.start_failure:
+            await self._next_change()
 
     async def run(self, /, *arguments: Any, **keywords: Any) -> Any:
         """Run the pool's function, and return its result or raise its exception. Cancellation kills the process.
@@ -155,6 +157,7 @@ class WorkerPool:
             async with self._slots:
                 if sum(worker.is_usable for worker in self._workers) < self._kept:
                     self._idle.append(await self._start_worker(self._pack_function()))
+                    self._set_start_failure("")
 
     async def wait_idle(self) -> None:
         """Return when the running and waiting calls have ended."""
@@ -173,8 +176,8 @@ class WorkerPool:
             self._shrinking.cancel()
         server, self._server = self._server, None
         try:
-            if self._recovery is not None:
-                self._recovery.cancel()
+            for start in self._starts:
+                start.cancel()
             self._set_start_failure("")
             for worker in self._workers:
                 if worker.is_usable:
@@ -243,13 +246,21 @@ class WorkerPool:
                 assert self._server is not None
                 if worker.is_usable and (worker.code is self._server.code() or await self._update(worker)):
                     return worker
-            elif self.start_failure:
-                self._changed.clear()
-                async with contextlib.nullcontext() if holding is None else holding.lend():
-                    await self._changed.wait()
-            elif (started := await self._try_start(self._pack_function())) is not None:
-                return started
+                continue
+            if not self.start_failure and len(self._starts) <= self._takers:
+                starting = self._start_for_calls(self._pack_function())
+                self._starts.add(asyncio.create_task(starting, context=contextvars.Context()))
+            self._takers += 1
+            try:
+                async with holding.lend() if holding and self.start_failure else contextlib.nullcontext():
+                    await self._next_change()
+            finally:
+                self._takers -= 1
         raise self._closed_error()
+
+    async def _next_change(self) -> None:
+        self._changed.clear()
+        await self._changed.wait()
 
     async def _update(self, worker: WorkerProcess) -> bool:
         """Send a worker the modules that the node has imported since. Stop it if the node has reloaded one."""
@@ -262,41 +273,45 @@ class WorkerPool:
         self._stop(worker)
         return False
 
-    async def _try_start(self, function: Sequence[bytes | memoryview]) -> WorkerProcess | None:
-        try:
-            return await self._start_worker(function)
-        except (Error, OSError) as error:
-            if not self._is_closed:
-                self._set_start_failure(error.message if isinstance(error, Error) else message_of(error))
-                if self._recovery is None:
-                    self._recovery = asyncio.create_task(self._recover(function), context=contextvars.Context())
-            return None
-
-    async def _recover(self, function: Sequence[bytes | memoryview]) -> None:
-        """Try to start a worker until one starts, also while no call waits."""
+    async def _start_for_calls(self, function: Sequence[bytes | memoryview]) -> None:
+        """Add an idle worker. The start outlives a caller that gives up, and the last one to fail tries again."""
         pause_s = _RETRY_MIN_S
         try:
             while sum(worker.is_usable for worker in self._workers) < self.size:
+                try:
+                    self._idle.append(await self._start_worker(function))
+                    self._shrink_later()
+                    break
+                except Exception as error:
+                    self._set_start_failure(error.message if isinstance(error, Error) else message_of(error))
+                if len(self._starts) > 1:
+                    return
                 await asyncio.sleep(pause_s)
                 pause_s = min(2 * pause_s, _settings().retry_max_s)
-                if (worker := await self._try_start(function)) is not None:
-                    _log.info("worker processes of %s start again", self.name)
-                    self._put_back(worker)
-                    break
-        finally:
-            self._recovery = None
+            if self.start_failure:
+                _log.info("worker processes of %s start again", self.name)
             self._set_start_failure("")
+        finally:
+            self._starts.discard(asyncio.current_task())
+
+    async def _report_slow_start(self) -> None:
+        """Name a start that may hang. It goes on, because an import may also load a large model."""
+        for rounds in itertools.count(1):
+            await asyncio.sleep(slow_s := _settings().slow_start_s)
+            self._set_start_failure(f"its start has taken {format_duration(rounds * slow_s)}; an import may hang")
 
     def _set_start_failure(self, reason: str) -> None:
         failures = worker_site(asyncio.get_running_loop()).failures
-        if not reason:
+        if not reason or self._is_closed:
+            reason = ""
             failures.pop(self, None)
-            self._changed.set()
         elif self in failures:
             failures[self] = self.name, reason, failures[self][2]
         else:
             _log.warning("no worker process of %s can start, so its work waits: %s", self.name, reason)
             failures[self] = self.name, reason, time.time()
+        if not (reason and self.start_failure):
+            self._changed.set()
         self.start_failure = reason
 
     def _pack_function(self) -> list[bytes | memoryview]:
@@ -318,6 +333,7 @@ class WorkerPool:
         worker = WorkerProcess(self.name, self._lent, self._server)
         self._workers.add(worker)
         worker.ended.add_done_callback(lambda _: self._workers.discard(worker), context=contextvars.Context())
+        watch = asyncio.create_task(self._report_slow_start(), context=contextvars.Context())
         try:
             with outside_the_loop(is_timed=False):
                 await worker.fork(self._modules)
@@ -325,6 +341,8 @@ class WorkerPool:
         except BaseException:
             worker.kill()
             raise
+        finally:
+            watch.cancel()
         self._counts["started"] += 1
         return worker
 

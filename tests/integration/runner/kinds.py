@@ -1,6 +1,7 @@
 """One function in each kind of handler and each place. It does what its `action` says, and reports through a file."""
 
 import asyncio
+import concurrent.futures
 import contextvars
 import functools
 import json
@@ -8,6 +9,7 @@ import os
 import socket
 import sys
 import threading
+import time
 import types
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -28,6 +30,8 @@ PLACES = {
 _OPTIONS: dict[str, dict[str, Any]] = {"loop": {}, "thread": {"threads": 1}, "worker": {"processes": 1}}
 hooked = contextvars.ContextVar[fdn.FunctionRun | None]("hooked", default=None)
 timer_orders: list[dict[str, Any]] = []
+TIMEOUT_S = 2.0  # of the names that begin with `limited-`
+loop_gate = concurrent.futures.Future[None]()  # the action `block` waits for it on the loop
 
 
 class OddError(Exception):
@@ -85,6 +89,21 @@ def act(order: dict[str, Any], node: Any = None) -> None:
         case "block":
             tell(address, "blocked")
             os.close(os.open(order["pipe"], os.O_RDONLY))
+        case "when":
+            tell(address, [order["cell"], time.monotonic()])
+        case "exit" if not os.path.exists(order["mark"]):  # a task runs again after a crash
+            os.mkdir(order["mark"])
+            tell(address, "exits")
+            os._exit(1)
+
+
+async def act_on_loop(order: dict[str, Any]) -> None:
+    await asyncio.sleep(0)
+    if order["action"] == "block":
+        tell(order["address"], "blocked")
+        await asyncio.shield(asyncio.wrap_future(loop_gate))
+    else:
+        act(order)
 
 
 def logged(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -99,13 +118,19 @@ def function_for(place: str) -> Any:
     """Return a new function, because a declaration marks its function."""
 
     async def on_loop(order: dict[str, Any]) -> None:
-        await asyncio.sleep(0)
-        act(order)
+        await act_on_loop(order)
 
     def elsewhere(order: dict[str, Any], node: fdn.sync.Node) -> None:
         act(order, node)
 
     return on_loop if place == "loop" else elsewhere
+
+
+def limited_step_in(place: str) -> Any:
+    async def workflow(order: dict[str, Any], flow: fdn.Flow) -> None:
+        await flow.step(STEPS[place], order, retries=0, timeout=TIMEOUT_S, processes=int(place == "worker"))
+
+    return workflow
 
 
 STEPS = {place: function_for(place) for place in PLACES["step"]}
@@ -114,6 +139,12 @@ for place, options in _OPTIONS.items():
     app.service(f"service-{place}", **options)(wrap(function_for(place)))
     app.subscribe(f"subscription-{place}", **options)(wrap(function_for(place)))
     app.task(name=f"task-{place}", retries=0, **options)(function_for(place))
+    limit = {"timeout": TIMEOUT_S} if place == "worker" else {}
+    app.service(f"limited-service-{place}", concurrency=1, **options, **limit)(function_for(place))
+    limit = {} if place == "loop" else {"handler_timeout": TIMEOUT_S}
+    app.subscribe(f"limited-subscription-{place}", **options, **limit)(function_for(place))
+    app.task(name=f"limited-task-{place}", retries=0, concurrency=1, timeout=TIMEOUT_S, **options)(function_for(place))
+    app.workflow(name=f"limited-step-{place}", concurrency=1)(limited_step_in(place))
     if place != "thread":
         app.child(f"child-{place}")(function_for(place))
 
@@ -137,7 +168,7 @@ async def steps(place: str, order: dict[str, Any], flow: fdn.Flow) -> list[int]:
 @app.every(0.02)
 async def timer() -> None:
     if timer_orders:
-        act(timer_orders.pop())
+        await act_on_loop(timer_orders.pop())
 
 
 @app.actor("actor-loop")
@@ -147,7 +178,7 @@ class OnLoop:
 
     @logged
     async def act(self, order: dict[str, Any]) -> None:
-        act(order)
+        await act_on_loop(order)
 
     def later(self, order: dict[str, Any]) -> None:
         self.me.alarm("act", order, after=0)
@@ -165,7 +196,7 @@ class InWorker:
 @app.model("model-loop")
 class LoopModel:
     async def run(self, orders: list[dict[str, Any]]) -> list[None]:
-        act(orders[0])
+        await act_on_loop(orders[0])
         return [None]
 
 
@@ -183,17 +214,3 @@ def drop(node: fdn.Node) -> None:
 app.service("drop-loop")(drop)
 app.service("drop-thread", threads=1)(drop)
 app.task(drop, retries=0)
-
-
-@app.service("block-service", threads=2, concurrency=1)
-@app.task(name="block-task", timeout=0.05, retries=0, concurrency=1)
-def block(order: dict[str, Any]) -> None:
-    act(order)
-
-
-app.subscribe("block-subscription", threads=1, handler_timeout=0.05)(function_for("thread"))
-
-
-@app.workflow(name="block-step", concurrency=1)
-async def block_step(order: dict[str, Any], flow: fdn.Flow) -> None:
-    await flow.step(STEPS["thread"], order, retries=0, timeout=0.05)

@@ -3,11 +3,11 @@
 import json
 import os
 import re
-import select
 import socket
 import tempfile
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -15,9 +15,12 @@ import pytest
 
 import fdn
 import fdn.sync
+from fdn.workers.pool import WorkerPool
 from tests.integration.runner import kinds
 
 CELLS = [(kind, place) for kind, places in kinds.PLACES.items() for place in places]
+WITH_LIMITS = ("service", "subscription", "task", "step")  # the other kinds run one function at a time anyway
+WITHOUT_TIMEOUT = (("service", "loop"), ("service", "thread"), ("subscription", "loop"))
 WITHOUT_HEADERS = ("timer", "model")  # a timer has no sender, and a batch has several
 
 
@@ -34,9 +37,12 @@ class Stage:
     def heard(self) -> Any:
         return json.loads(self.inbox.recv(4096))
 
-    def run(self, kind: str, place: str, order: dict[str, Any]) -> Any:
-        """Run the function, and return its result if the kind has one."""
+    def run(self, kind: str, place: str, order: dict[str, Any], *, is_limited: bool = False) -> Any:
+        """Run the function, and return its result if the kind has one. `is_limited` runs one function at a time."""
         node, name = self.node, f"{kind}-{place}"
+        if is_limited and kind in WITH_LIMITS:
+            name = f"limited-{name}"
+            kind = "task" if kind == "step" else kind
         ways: dict[str, Callable[[], Any]] = {
             "service": lambda: node.call(name, order, timeout=20),
             "model": lambda: node.call(name, order, timeout=20),
@@ -48,6 +54,13 @@ class Stage:
             "child": lambda: node.spawn(name, order, restart="temporary"),
         }
         return ways[kind]()
+
+    def problems(self, kind: str, count: int) -> list[fdn.Problem]:
+        """Wait for at least `count` problems of a kind."""
+        node, ends_at, found = self.node, time.monotonic() + 20, list[fdn.Problem]()
+        while len(found) < count and time.monotonic() < ends_at:
+            found = [it for it in node.problems.ls() if it.kind == kind]
+        return found
 
     def ask(self, kind: str, place: str, action: str) -> Any:
         self.run(kind, place, self.order(action))
@@ -128,32 +141,44 @@ def test_a_plain_def_that_drops_a_coroutine_fails(stage: Stage, name: str):
         ways.get(name, lambda: stage.node.call(name))()
 
 
-def test_a_blocked_thread_keeps_its_share_and_shows_its_stack(stage: Stage, tmp_path: Path):
-    node = stage.node
-    starts: dict[str, Callable[[dict[str, Any]], Any]] = {
-        "block-task": lambda order: node.submit("block-task", order),
-        "block-step": lambda order: node.submit("block-step", order),
-        "block-subscription": lambda order: node.publish("block-subscription", order),
-        "block-service": lambda order: node.cast("block-service", order),
-    }
-    runs = []
-    for name, start in starts.items():
-        os.mkfifo(tmp_path / name)
-        if name == "block-service":
-            with pytest.raises(fdn.DeadlineExceeded):
-                node.call(name, stage.order("block", pipe=str(tmp_path / name)), timeout=0.3)
-        else:
-            runs.append(start(stage.order("block", pipe=str(tmp_path / name))))
-        assert stage.heard() == "blocked"
-        start(stage.order("where"))
-    for run in runs[:2]:
-        with pytest.raises(fdn.DeadlineExceeded, match="has passed its timeout"):
-            run.result(timeout=20)
-    ends_at, found = time.monotonic() + 20, list[fdn.Problem]()
-    while len(found) < len(starts) and time.monotonic() < ends_at:
-        found = [it for it in node._do(lambda: node._node._parts.problems("data")) if it.kind == "thread_blocked"]
-    assert [("act (" in it.reason) for it in found] == [True] * len(starts)
-    assert select.select([stage.inbox], [], [], 0)[0] == []
-    for name in starts:
-        (tmp_path / name).write_bytes(b"")
-        assert stage.heard() == "thread"
+def test_a_run_keeps_its_slot_until_its_code_stops_and_the_next_timeout_starts_then(stage: Stage, tmp_path: Path):
+    cells = [(kind, place) for kind, place in CELLS if kind != "child"]  # a child has no second run beside the first
+    timed = [it for it in cells if it[0] in WITH_LIMITS and it not in WITHOUT_TIMEOUT]
+    os.mkfifo(pipe := tmp_path / "pipe")
+    asked_at, first, second = {}, {}, {}
+    with ThreadPoolExecutor(2 * len(cells)) as callers:
+        for cell in cells:
+            asked_at[cell] = time.monotonic()
+            first[cell] = callers.submit(stage.run, *cell, stage.order("block", pipe=str(pipe)), is_limited=True)
+            assert stage.heard() == "blocked"
+        for cell in cells:
+            second[cell] = callers.submit(stage.run, *cell, stage.order("when", cell=cell), is_limited=True)
+        for cell in timed:
+            assert cell[0] == "subscription" or isinstance(first[cell].exception(), fdn.Error), cell
+        assert ["act (" in it.reason for it in stage.problems("thread_blocked", 3)] == [True] * 3
+        released_at = time.monotonic()
+        kinds.loop_gate.set_result(None)
+        with open(pipe, "r+b", buffering=0):
+            began_at = {tuple(cell): at for cell, at in (stage.heard() for _ in cells)}
+    for cell in cells:
+        can_be_ended = cell in timed and cell[1] != "thread"
+        assert began_at[cell] >= (asked_at[cell] + kinds.TIMEOUT_S if can_be_ended else released_at), cell
+        assert second[cell].exception() is None, cell
+
+
+@pytest.mark.parametrize("kind", [kind for kind, place in CELLS if place == "worker"])
+def test_an_unstartable_worker_is_a_problem_and_fails_no_run(stage: Stage, kind: str, tmp_path, monkeypatch):
+    async def refuse(*_: Any) -> None:
+        raise OSError("no memory")
+
+    assert stage.ask(kind, "worker", "where") == "worker"
+    monkeypatch.setattr(WorkerPool, "_start_worker", refuse)
+    with ThreadPoolExecutor(2) as caller:
+        if kind != "child":  # each run of a child has a new process
+            caller.submit(stage.run, kind, "worker", stage.order("exit", mark=str(tmp_path / "has_exited")))
+            assert stage.heard() == "exits"
+        waiting = caller.submit(stage.run, kind, "worker", stage.order("where"))
+        assert ["no memory" in it.reason for it in stage.problems("worker_start_failed", 1)] == [True]
+        monkeypatch.undo()
+        assert stage.heard() == "worker"
+        waiting.result()

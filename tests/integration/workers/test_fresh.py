@@ -18,6 +18,7 @@ import pytest
 import fdn
 from fdn.settings import WorkerSettings
 from fdn.testing import Cluster, until, virtual
+from fdn.workers.site import worker_site
 from tests.integration.workers.test_pool import closing
 
 
@@ -127,6 +128,26 @@ async def test_work_waits_with_a_problem_until_a_worker_can_start(module, tmp_pa
         assert await running == 42
         await asyncio.sleep(5)
         assert (list(await cluster[0].problems.ls()), pool.capacity) == ([], 1)
+
+
+def test_a_hanging_import_is_a_problem_and_its_start_outlives_the_caller(module, tmp_path):
+    os.mkfifo(gate := tmp_path / "gate")
+    text = f"import os\nif os.getpid() != {os.getpid()}: open('{gate}').close()\ndef answer(): return 42"
+    shop = module("hanging", text)
+
+    async def main():  # in real time, because a virtual clock stands still while a worker starts
+        site = worker_site(asyncio.get_running_loop())
+        site.settings = WorkerSettings(slow_start_s=0.1, imports="each")
+        async with closing(shop.answer, processes=1) as pool:
+            impatient = asyncio.ensure_future(pool.run())
+            await until(lambda: pool.start_failure)
+            assert ["an import may hang" in it.reason for it in site.problems("n1")] == [True]
+            impatient.cancel()
+            await asyncio.to_thread(gate.write_bytes, b"")
+            assert await pool.run() == 42
+            assert (list(site.problems("n1")), pool.stats()["started"]) == ([], 1)
+
+    asyncio.run(main())
 
 
 class HoldsLock(Exception):
