@@ -1,7 +1,7 @@
-"""Who is alive and who talks to whom, as pure cores: membership, overlays, the healer, records that spread.
+"""Membership and overlay protocols as pure state machines: SWIM, overlays, partition healing and replicated records.
 
 A core is handed an input and the time and returns effects (`handle(input, now)`, `next_deadline()`). Nothing in this
-room imports `fdn`, `transports` or `consensus`, opens a socket or reads a clock.
+package imports `fdn`, `transports` or `consensus`, opens a socket or reads a clock.
 """
 
 __all__ = ()

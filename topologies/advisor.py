@@ -1,13 +1,13 @@
-"""Which overlay suits a cluster: a cost for each, from what is seen of it, and a recommendation that does not flutter.
+"""The overlay advisor: it estimates each overlay's cost from measurements, and recommends one with hysteresis.
 
 The cost of an overlay is what it asks of its busiest member, and how late news arrives, in one unit: microseconds of
 work a second.
 
     cost = peers * peer_us  +  news * copies * message_us  +  hops * round trip / 2 * delay_us_per_s  (+ detour_us)
 
-*News* is whatever all members must hear: one that came or went, a service or subscription that is new. *Copies* are the
-messages that the busiest member sends for each, *hops* the steps to the last member. `detour_us` is the price of not
-being linked to everybody: a request to a member dials it first, and its death is seen by its neighbours alone. Calls,
+*News* is whatever all members must hear: a member that joined or left, a service or subscription that is new. *Copies*
+are the messages that the busiest member sends for each, *hops* the steps to the last member. `detour_us` is the price
+of lacking a full mesh: a request to a member dials it first, and its death is seen by its neighbours alone. Calls,
 casts and events do not enter, as they take connections of their own under every overlay. The prices of work are
 processor times of real nodes on loopback; size, news and round trips are measured in the running cluster.
 
@@ -43,20 +43,20 @@ __all__ = (
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class AdvisorSettings:
-    """Prices, and how sure the advisor must be.
+    """The cost weights and the hysteresis of the advisor.
 
     Attributes:
-        peer_us: Of a member to which links are held, a second: the heartbeats of four connections.
-        message_us: Of sending a message and of receiving it.
-        delay_us_per_s: Of news that takes a second to the last member. This weight is a choice.
-        detour_us: Of not being linked to everybody, a second: two connections on demand, at 2.5 ms each.
+        peer_us: Cost per second of one linked member: the heartbeats of four connections.
+        message_us: Cost of sending and receiving one message.
+        delay_us_per_s: Cost of news that takes one second to reach the last member. This weight is a choice.
+        detour_us: Cost per second of lacking a full mesh: two connections on demand, at 2.5 ms each.
         active_max: Neighbours under HyParView.
-        homes: Servers that a client is with.
-        factor: The overlay that runs must cost so many times what another would.
-        hold_s: ... for so long.
-        cooldown_s: After a change none is recommended for so long.
+        homes: Servers that each client attaches to.
+        factor: Least ratio of the current overlay's cost to another's for a recommendation.
+        hold_s: Time for which that ratio must hold.
+        cooldown_s: Time without recommendations after a change.
         interval_s: The cluster is looked at this often.
-        news_s: News is counted over about so long.
+        news_s: Approximate window over which the rate of news is measured.
     """
 
     peer_us: float = 200.0
@@ -73,13 +73,13 @@ class AdvisorSettings:
 
 
 class Seen(msgspec.Struct, frozen=True):
-    """What is known of a cluster.
+    """The measurements of a cluster.
 
     Attributes:
-        members: That live, ourselves included.
-        servers: Those of them that carry the server tag.
+        members: Live members, including this node.
+        servers: Live members that carry the server tag.
         rtt_s: The median of the shortest round trip to each member; 0 if there is none.
-        news_per_s: See the module.
+        news_per_s: Rate of changes that every member must hear, such as joins and new services.
     """
 
     members: int
@@ -89,7 +89,7 @@ class Seen(msgspec.Struct, frozen=True):
 
 
 class Cost(msgspec.Struct, frozen=True):
-    """What an overlay would cost this cluster; the parts as in the module."""
+    """The estimated cost of one overlay for this cluster, with its components."""
 
     shape: Shape
     peers: float
@@ -100,7 +100,7 @@ class Cost(msgspec.Struct, frozen=True):
 
 
 def costs(seen: Seen, settings: AdvisorSettings) -> list[Cost]:
-    """Of every overlay that could be chosen, the cheapest first. Without servers there is no client-server."""
+    """Return the cost of each possible overlay, cheapest first. Client-server needs servers."""
     others = max(0, seen.members - 1)
     views = min(settings.active_max, others)
     found = [
@@ -115,7 +115,7 @@ def costs(seen: Seen, settings: AdvisorSettings) -> list[Cost]:
 
 
 def _hops(members: int, active_max: int) -> float:
-    """To the last of so many members, each of which tells all its neighbours but the one that told it."""
+    """Return the hops to the last member, when each member forwards to all neighbours but the sender."""
     return max(1.0, math.log(members) / math.log(active_max - 1)) if members > 1 and active_max > 2 else members - 1.0
 
 
@@ -160,7 +160,9 @@ class Recommend(msgspec.Struct, frozen=True):
 
 
 class Advisor:
-    """See the module."""
+    """Measures the cluster periodically, and recommends an overlay that has stayed clearly cheaper than the current
+    one.
+    """
 
     def __init__(self, settings: AdvisorSettings, now: float) -> None:
         self._settings = settings
@@ -203,7 +205,7 @@ class Advisor:
         ranked = costs(seen, self._settings)
         best = ranked[0]
         runs = next((cost for cost in ranked if cost.shape is shape), None)
-        # A static overlay is somebody's will, and what no servers are left for is everybody's loss.
+        # A static overlay is the operator's choice. An overlay that has lost all its servers serves no member.
         much_better = shape is not Shape.STATIC and (
             runs is None or runs.total_us > self._settings.factor * best.total_us > 0
         )

@@ -1,4 +1,4 @@
-"""The errors of this room. A core raises none of them: they belong to the door, where bytes become messages."""
+"""The exceptions of the `topologies` package. Only the decoding of messages raises them, never a core."""
 
 __all__ = ("RemoteProtocolError",)
 

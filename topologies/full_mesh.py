@@ -26,7 +26,7 @@ __all__ = ("FullMesh",)
 
 
 class FullMesh:
-    """An `Overlay` that connects everybody with everybody."""
+    """An `Overlay` that connects every member with every other member."""
 
     def __init__(self) -> None:
         self._neighbours: dict[NodeId, Mapping[str, str]] = {}
@@ -36,7 +36,7 @@ class FullMesh:
             case MemberChanged():
                 return self._on_member_changed(input)
             case LinkUp() | LinkDown() | OverlayReceived() | Pinned() | Tick():
-                return []  # links follow membership, and everybody has one already
+                return []  # links follow membership, so every member has one already
             case _:
                 assert_never(input)
 

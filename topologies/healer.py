@@ -1,18 +1,18 @@
-"""Dials whom nobody else would: the dead, in case they are not, and the seeds.
+"""Partition healing: it periodically dials the seeds and the members that are believed dead.
 
 SWIM alone never heals a partition that outlasts the suspicions: each side holds the other dead, and the dead are
 neither probed nor gossiped to. memberlist has this hole (its issue 222); Serf dials failed nodes every 30 s, with a
 probability. Here every 1 to 2 s a few remembered endpoints are dialled, round robin; a handshake that succeeds is a
 `Met` for SWIM, and what follows (refutation, push-pull) brings the sides together. One answer from the other side is
-enough, so the fan may be small however many are gone; and where many live, who all look for the same dead, each dials
-less: a connection costs both ends milliseconds.
+enough, so the fan may be small however many are gone; and in a large cluster each member dials less, because all dial
+the same endpoints: a connection costs both ends milliseconds.
 
 The driver's duties, in order:
 
 1. Hand over each `MemberChanged` of SWIM.
 2. On `Dial` try the endpoint once, on the channel named at construction, and give SWIM the `Met` that a handshake
    yields. The connection need not be kept: SWIM and the overlay open what they need.
-3. When a seed answered, say who it was with `SeedAnswered`, also if it was this node itself.
+3. When a seed answered, report its node id with `SeedAnswered`, also if it was this node itself.
 4. Call `handle(Tick(), now)` when `next_deadline()` has come.
 """
 
@@ -42,10 +42,9 @@ class HealerSettings:
         interval_min_s: Least time between rounds; each round waits a random time up to `interval_max_s`, so that the
             sides of a partition do not dial in step. Longer saves connection attempts and delays healing.
         interval_max_s: Most time between rounds.
-        join_interval_s: The same while this node knows no other live member: it has nothing better to do. Jittered
-            by half.
+        join_interval_s: Time between rounds while this node knows no other live member. Jittered by half.
         fan_max: Dials a round.
-        diallers_max: So many living members dial as many as that; where more live, all of them together do no more.
+        diallers_max: Live members up to which each dials `fan_max`. A larger cluster makes no more dials in total.
     """
 
     interval_min_s: float = 1.0
@@ -80,7 +79,7 @@ class SeedsAdded(msgspec.Struct, frozen=True):
 
 
 class SeedsFound(msgspec.Struct, frozen=True):
-    """Somebody who looks for nodes finds these now, and no others: former ones are seeds no more."""
+    """An input: the seeds that discovery finds now. They replace the seeds that it found before."""
 
     endpoints: tuple[str, ...]
 
@@ -89,7 +88,9 @@ HealerInput = MemberChanged | SeedAnswered | SeedsAdded | SeedsFound | Tick
 
 
 class Dial(msgspec.Struct, frozen=True):
-    """Dial once. `peer` is who used to listen there, None behind a seed; whoever answers is a `Met` for SWIM."""
+    """Dial once. `peer` is the endpoint's last known node, or None for a seed. Any node that answers is a `Met` for
+    SWIM.
+    """
 
     endpoint: str
     peer: NodeId | None
@@ -97,13 +98,13 @@ class Dial(msgspec.Struct, frozen=True):
 
 
 class Healer:
-    """One node's dialling of the lost.
+    """One node's schedule for dialling lost members and seeds.
 
     Args:
         me: Our node id: a seed may turn out to be ourselves, and is then never dialled again.
         seeds: Endpoints to join through.
         channel: Which of a member's endpoints is dialled; seeds are endpoints of this channel.
-        settings: See there.
+        settings: Intervals and limits.
         rng: For the jitter.
     """
 
@@ -114,7 +115,7 @@ class Healer:
         self._channel = channel
         self._settings = settings
         self._rng = rng
-        self._seeds: dict[str, NodeId | None] = dict.fromkeys(seeds)  # who answered there last
+        self._seeds: dict[str, NodeId | None] = dict.fromkeys(seeds)  # seed -> the node that last answered there
         self._found: frozenset[str] = frozenset()  # those seeds that are such only while they are found
         self._live: dict[NodeId, str] = {}
         self._dead: dict[NodeId, str] = {}
@@ -153,7 +154,7 @@ class Healer:
         for endpoint in endpoints:
             self._seeds.setdefault(endpoint, None)
         self._is_looking_now = None
-        self._next_at = now  # whoever adds a seed waits for it
+        self._next_at = now  # the caller that added the seed is waiting
 
     def _on_found(self, found: frozenset[str], now: float) -> None:
         for endpoint in self._found - found:
@@ -211,7 +212,7 @@ class Healer:
         return self._is_looking_now
 
     def _wanted(self) -> Iterator[Dial]:
-        """All that could be dialled now. Where a live member listens there is nobody to look for."""
+        """Return the endpoints to dial. An endpoint at which a live member listens is left out."""
         for peer, endpoint in self._dead.items():
             if endpoint not in self._listeners:
                 yield Dial(endpoint, peer, "it was a member")

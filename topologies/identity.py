@@ -1,4 +1,4 @@
-"""Names that every core of this room uses: who a node is, and which of its lives is meant."""
+"""The types that every core of this package uses: node id and incarnation."""
 
 from typing import NewType
 
@@ -6,6 +6,6 @@ __all__ = ("Incarnation", "NodeId")
 
 NodeId = NewType("NodeId", str)  # opaque here; two nodes never share one
 
-# (boot generation, counter). Compared as a tuple: a restart outranks anything said of the life before it, and within
-# one life the counter rises each time the node refutes what is said of it.
+# (boot generation, counter), compared as a tuple. A restart outranks every claim about the previous process. Within one
+# generation, the counter rises each time the node refutes a claim.
 Incarnation = tuple[int, int]

@@ -1,4 +1,4 @@
-"""Which peers a node holds links to: what every overlay answers, and what it asks of the driver.
+"""The overlay interface. An overlay chooses the peers to which a node holds links.
 
 The driver's duties, in order:
 
@@ -7,7 +7,7 @@ The driver's duties, in order:
 2. Tell it what becomes of those links: `LinkUp` each time one opens, `LinkDown` each time one is lost or a dial fails.
 3. Carry `OverlaySend` over the link to that peer, behind what went before it; while the link is still being dialled the
    message waits for it. Without a link it goes over a connection made for it. It may be lost.
-4. Hand in what the peers' overlays say as `OverlayReceived`; `sender` is who the connection's handshake said it is.
+4. Hand in what the peers' overlays say as `OverlayReceived`; `sender` is the node id from the connection's handshake.
 5. `Pinned` names all the peers to which direct links are kept whatever the overlay chooses, each time anew.
 6. Call `handle(Tick(), now)` when `next_deadline()` has come; ask for it again after every input.
 7. `neighbours()` is where broadcasts and probes go. A peer that leaves it may keep its link for a moment: what was sent
@@ -38,7 +38,7 @@ __all__ = (
 
 
 class OverlayMessage(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """What any overlay says to its peers; one that does not know a message ignores it, and counts it."""
+    """The base of all overlay messages. An overlay ignores and counts a message that it does not know."""
 
 
 # -- inputs

@@ -1,4 +1,4 @@
-"""One versioned, opaque record per node, known to all: newest wins, and only the owner writes.
+"""Replicated node records: each node owns one versioned, opaque record, which every member holds. The newest wins.
 
 A record is pushed to all peers when it is published, or broadcast where links are few. What that missed is found by
 anti-entropy (`fdn.topologies.anti_entropy`): replicas are compared by the digests of their Merkle trees when a link
@@ -10,16 +10,16 @@ reaches nodes to which its owner has no link.
 In a large cluster with few links, a node passes the records that a neighbour sent on to its other neighbours, several
 in one message. The owners in a crowd use that instead of one broadcast each.
 
-The version is (generation, counter): a restarted owner outranks its former life. Versions only rise, so a record
+The version is (generation, counter): a restarted owner outranks its earlier records. Versions only rise, so a record
 needs no clock, and any order of messages gives the same end.
 
-A member that lies can publish a record for another; the other hears of it, at the latest from whoever was lied to and
-has a link to it, and goes above. So that there is always an above, a version that leaps is believed of the owner alone,
-and its own word counts against any such that we hold. Nor can a liar fill our memory with records of nobody: those of
-living members push them out.
+A faulty member can forge another member's record. The owner learns of it, at the latest from a linked member that holds
+the forgery, and publishes a higher version. So that a higher version always exists, a large version jump is accepted
+only from the owner. The owner's own record also overrides any such jump. Forged records of unknown nodes cannot fill
+memory, because records of live members evict them.
 
-Whoever is held dead is often not: its record is laid aside, and is there again as soon as it is known to live. To ask
-for it anew would take round trips to a member that was too busy to answer just now.
+A member that is believed dead is often alive. Its record is hidden, and reappears as soon as the member is known to be
+alive. Fetching it again would take round trips to a member that was just too busy to answer.
 
 The driver's duties, in order:
 
@@ -86,7 +86,7 @@ __all__ = (
 
 Version = tuple[int, int]  # (boot generation, counter), compared as a tuple
 _VERSION_PART_MAX: Final = 2**53
-_LEAP_MAX: Final = 2**24  # between two versions that somebody hears of
+_LEAP_MAX: Final = 2**24  # largest credible gap between two received versions
 _FIRST_MAX: Final = 2**48  # to begin with
 _ID_BYTES_MAX: Final = 256
 _ENTRY_BYTES: Final = 32  # around the key and the payload of an encoded record
@@ -184,7 +184,7 @@ class RecordChanged(msgspec.Struct, frozen=True):
 
 
 class RecordPublished(msgspec.Struct, frozen=True):
-    """Our record, for everybody."""
+    """This node's record, to be broadcast."""
 
     message: Message
 
@@ -468,7 +468,7 @@ class Records:
             self._feed(AntiEntropyReceived(sender, message))
 
     def _take(self, sender: NodeId, entries: tuple[VersionedEntry, ...]) -> None:
-        """Hold these, if there is room; for those of living members it is made."""
+        """Store these records if there is room. Records of live members evict others."""
         self._feed(AntiEntropyReceived(sender, Entries(entries)))
         refused = tuple(filter(self._is_missing, entries))
         if refused:
@@ -485,7 +485,7 @@ class Records:
         return owner in self._alive and (held is None or held.version < entry.version)
 
     def _is_welcome(self, sender: NodeId, entry: VersionedEntry) -> bool:
-        """Whether to hold what somebody else says of a node."""
+        """Return whether to accept a node's record from a third party."""
         owner = self._owner(entry)
         if owner is None or owner in self._gone:
             self._ignored_count += 1
@@ -497,18 +497,19 @@ class Records:
                 self._ignored_count += leaps
                 return not leaps
             if held is not None and _leaps(held.version, entry.version):
-                self._feed(Drop(entry.key))  # somebody has lied to us: its own word counts
+                self._feed(Drop(entry.key))  # our copy was forged: the owner's record overrides it
             return True
         if _leaps(entry.version, self._version):
             self._ignored_count += 1
             message = self.published()
             if message is not None:
-                self._out.append(RecordSend(sender, message))  # who believes that is told what is true
+                # Send the true record to the peer that holds the false one.
+                self._out.append(RecordSend(sender, message))
             return False
         own = self.get(owner)
         is_other = own is not None and entry.value != own.payload
         if entry.version > self._version or (entry.version == self._version and is_other):
-            self._version = entry.version  # our data directory was restored, or somebody lies: go above it
+            self._version = entry.version  # a restored data directory or a forgery: publish a higher version
             if own is not None:
                 self._publish_above(entry.version, own.payload)
         return False
@@ -529,7 +530,7 @@ class Records:
     # -- the replica
 
     def _choose_partners(self) -> None:
-        """With whom to compare what is held."""
+        """Choose the peers for the next anti-entropy round."""
         every = _WIDE_ROUND * max(1, len(self._alive) // LARGE_MEMBERS)  # the cluster's total stays the same
         is_wide = self._broadcasts and (not self._peers or self._tick_count % every == every - 1)
         self._feed(Peers(frozenset(self._alive if is_wide else self._peers)))

@@ -1,4 +1,4 @@
-"""The static overlay: links between the pairs that somebody wrote down, and no others.
+"""The static overlay: links only between configured pairs of members.
 
 For networks whose shape is known better than any protocol could find out, and for tests. Nothing is repaired here:
 where a link is missing a member cannot be reached, until it is back or the list is changed. All nodes are given the
@@ -18,7 +18,7 @@ __all__ = ("StaticOverlay",)
 
 
 class StaticOverlay:
-    """An `Overlay` that connects whom it was told to.
+    """An `Overlay` that links the configured pairs.
 
     Args:
         me: Our node id.

@@ -1,6 +1,6 @@
-"""Frames between processes: the wire format, ZeroMQ sockets and their in-memory twin, the channels they keep apart.
+"""The transport layer: the wire format, ZeroMQ sockets, their in-memory twin, and the channels that separate traffic.
 
-Nothing in this room imports `fdn`, `topologies` or `consensus`, or knows who is alive.
+This package imports nothing from `fdn`, `topologies` or `consensus`, and knows nothing about membership.
 """
 
 __all__ = ()

@@ -1,4 +1,4 @@
-"""What a listener sends back to its diallers, coalesced as an outbox coalesces what a connection sends.
+"""Batching of the replies that a listener sends back to its diallers.
 
 A dialler without a listener of its own, which is a client, is answered on the connection that it made. A ROUTER takes
 one message for each answer at some 8 us, where the node makes one in two; so the first of an idle period leaves at
@@ -27,7 +27,7 @@ _PAUSE_S_MAX: Final = 0.1
 # Smaller than the batches of an outbox: `answers_hwm` of them may wait for a client that does not read.
 _BATCH_BYTES_MAX: Final = 16 * 1024
 _BATCH_MESSAGES_MAX: Final = 64
-# Whoever sends these wants to know at once whether they could leave.
+# The sender of these kinds needs to know at once whether the send succeeded.
 _NEVER_LATE: Final = frozenset({Kind.WELCOME, Kind.REFUSED, Kind.BYE})
 
 
@@ -105,7 +105,7 @@ class ListenerSender:
         return SendOutcome.SENT
 
     def close(self) -> None:
-        """Let go what waits for the end of the pass; nothing is tried again. Idempotent."""
+        """Send the envelopes that wait for the end of the pass, without retries. Idempotent."""
         if not self._closed:
             self._closed = True
             for source, lane in self._lanes.items():

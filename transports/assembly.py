@@ -1,17 +1,16 @@
-"""Large payloads on their way in: pieces into a buffer, and the message when it is whole.
+"""Reassembly of large incoming messages from their chunks.
 
-Nothing that a peer announces is believed further than it goes: octets are counted against a bound for each peer and
-one for all when a transfer begins, memory is taken as they come (an anonymous mapping has no pages before they are
-written), pieces come in order and without gaps, or the transfer is dropped. What is whole counts until somebody has
-taken it up.
+An announced size is not trusted. When a transfer begins, its octets count against a limit per peer and a total limit.
+Memory is used only as octets arrive, because an anonymous mapping has no pages before they are written. Chunks must
+arrive in order and without gaps, or the transfer is dropped. A complete message counts until it is consumed.
 
-Buffers are used again once nobody holds a view of them any more, because fresh memory costs a page fault every 4 KiB:
-an eighth of the time in which a large message arrives.
+A buffer is reused once no view of it remains. Fresh memory costs a page fault every 4 KiB, which is an eighth of the
+time in which a large message arrives.
 
-Where there is no room for another, those have to give way that hardly get on: who announces much and sends nothing
-must not keep others out.
+When a new transfer finds no room, transfers that barely progress are dropped. A peer that announces much and sends
+nothing must not lock other peers out.
 
-Pure: it is told the time. Wire format: `docs/spec/0001-wire.md`, section 4.12.
+Pure: the caller passes the time. Wire format: `docs/spec/0001-wire.md`, section 4.12.
 """
 
 import mmap
@@ -53,7 +52,7 @@ class AssemblyStats:
 
 
 class BufferPool:
-    """The memory for what all peers send in pieces, and the count of it.
+    """Allocates and accounts for the memory of the chunked transfers of all peers.
 
     Args:
         limits: For `assembly_bytes_max`, of all peers together, and `pooled_bytes_max`.
@@ -79,11 +78,11 @@ class BufferPool:
         return True
 
     def release(self, size: int) -> None:
-        """They have been taken up, or will not come."""
+        """Stop counting octets that were consumed or will not arrive."""
         self.held_bytes -= size
 
     def buffer(self, size: int) -> memoryview:
-        """Memory for one part; a buffer that nobody looks at any more, or a new one."""
+        """Return memory for one part: an unreferenced pooled buffer, or a new one."""
         self._used = True
         for at, length in enumerate(map(len, self._buffers)):
             # Twice as large as needed would keep memory for nothing.
@@ -128,15 +127,15 @@ class TransferRefusal:
 
 
 class _Incoming:
-    """One transfer.
+    """One incoming transfer.
 
     Attributes:
         total: Octets that were announced.
-        began_at: When.
-        left: Those that have not been announced by a part.
-        parts: Those that are whole.
-        buffer: Of the part that is coming, or None.
-        filled: Octets of that.
+        began_at: When the transfer began.
+        left: Octets that no part has announced yet.
+        parts: The complete parts.
+        buffer: The buffer of the current part, or None.
+        filled: Octets written to `buffer`.
     """
 
     __slots__ = ("began_at", "buffer", "filled", "left", "parts", "total")
@@ -155,7 +154,7 @@ class _Incoming:
 
 
 class Reassembly:
-    """What one peer sends in pieces, on one connection.
+    """Reassembles the chunked transfers of one peer on one connection.
 
     Args:
         pool: Shared by all peers.
@@ -217,7 +216,7 @@ class Reassembly:
         return self._on_consumed(0)
 
     def dawdling(self) -> list[tuple[float, int, int]]:
-        """Transfers that hardly get on, as (octets a second, octets that they hold, number)."""
+        """Return the transfers that barely progress, as (octets per second, octets held, number)."""
         now = self._clock()
         paces = [
             (each.arrived / (now - each.began_at), each.total, number)
@@ -356,5 +355,5 @@ def _references(buffers: Sequence[object], at: int) -> int:
     return sys.getrefcount(buffers[at])
 
 
-# Of one that nothing but its list refers to; how many those are depends on the interpreter.
+# The reference count of a buffer that only its list refers to. It depends on the interpreter.
 _REFERENCES_FREE: Final = _references([object()], 0)

@@ -1,4 +1,4 @@
-"""Large payloads on their way out of one connection: in pieces, so that nothing waits behind a whole one.
+"""Chunked sending of large messages on one connection, so that small messages do not wait behind a large one.
 
 A message whose payload is larger than `chunk_bytes` is a *transfer*: its parts go as CHUNK envelopes of at most that
 size, each a ZeroMQ message of its own, and the message itself goes last, when the receiver has everything else. Between
@@ -11,8 +11,8 @@ piece is of the oldest, so that none starves. Those of one stream, or with one p
 and what was sent behind one with the same key waits for it. Through shared memory, the oldest transfers leave whole,
 several in one message.
 
-How much may be begun is the receiver's to say: a window in octets, which it opens as messages are taken up there. It is
-apart from the connection's credit, so that a handler which is slow with large messages holds up no small ones.
+The receiver limits the octets that may be begun with a window, which it opens as it consumes messages. The window is
+separate from the connection's credit, so that a handler which is slow with large messages holds up no small ones.
 
 Pure: no clock, no socket; `Outbox` drives it. Wire format: `docs/spec/0001-wire.md`, section 4.12.
 """
@@ -39,7 +39,7 @@ Follower = tuple[Envelope, float, OnExpired | None, SendRank | None]
 
 _PRIORITY_MAX: Final = 4
 _ENDED_MAX: Final = 256  # transfers that are remembered
-_OLDEST_TURN: Final = 4  # every so many pieces one is of the oldest
+_OLDEST_TURN: Final = 4  # every nth piece belongs to the oldest transfer
 _NO_LIMIT: Final = 1 << 63
 _encode = msgspec.msgpack.Encoder().encode
 _ATTACHMENTS: Final = int(MetaKey.ATTACHMENTS)
@@ -174,7 +174,7 @@ class Bulk:
         self.expired = 0
 
     def __len__(self) -> int:
-        """How many transfers have not ended, those counted that the receiver must still be told of."""
+        """Return the number of open transfers, including aborted ones that the receiver has not been told about."""
         return len(self._active) + len(self._waiting) + len(self._aborted)
 
     def __iter__(self) -> Iterator[Transfer]:
@@ -230,14 +230,14 @@ class Bulk:
         return self._ended.pop(transfer_id, None)
 
     def grant(self, total: int) -> None:
-        """The receiver lets so many octets be begun, in all; a lower total than held is ignored.
+        """Raise the total octets that the receiver allows to be begun. A lower total is ignored.
 
         The first is that of the WELCOME, where 0 sets no limit.
         """
         self._granted = max(self._granted, total) if total or self._granted else _NO_LIMIT
 
     def drop(self, transfer: Transfer, tell: bool = True) -> None:
-        """Give one up. With `tell`, a receiver that has pieces of it hears so."""
+        """Abort a transfer. With `tell`, notify a receiver that already has pieces of it."""
         if transfer in self._active:
             self._active.remove(transfer)
             if tell:
@@ -375,14 +375,14 @@ class Bulk:
         return encode_envelope(Envelope(_CHUNK, "", transfer.id, 0, None, inner)), failure
 
     def _pick(self, departed: int) -> Transfer | None:
-        """The one whose turn it is; its end may have to wait for what came before."""
+        """Return the transfer that sends next. Its end may have to wait for earlier messages."""
         able = [each for each in self._active if each.part < len(each.parts) or each.may_end(departed)]
         if not able:
             return None
         return able[0] if self._turns % _OLDEST_TURN == 0 else min(able, key=_left)
 
     def _beginner(self) -> Transfer | None:
-        """One that may begin."""
+        """Return a transfer that may begin."""
         if len(self._active) >= self._limits.transfers_active_max or self._begun >= self._granted:
             return None
         keys = {each.key for each in self._active}

@@ -1,4 +1,4 @@
-"""Credit: how much may be under way to a receiver that has not consumed it yet.
+"""Credit-based flow control: it limits the unconsumed messages and bytes in flight to a receiver.
 
 Grants are absolute totals per link epoch ("up to N messages and B bytes since HELLO"), so a lost or repeated CREDIT
 leaks nothing. Wire format: `docs/spec/0001-wire.md`, section 6, which also says what a batch counts for.
@@ -8,8 +8,8 @@ from fdn.transports.wire.envelope import Kind
 
 __all__ = ("EXEMPT_KINDS", "STEPS_MAX", "STEPS_MIN", "GrantWindow", "SendWindow")
 
-STEPS_MIN = 2  # CREDIT is sent when one of so many parts of a window has been consumed, at least and
-STEPS_MAX = 64  # at most
+STEPS_MIN = 2  # fewest parts of a window; CREDIT is sent each time one part is consumed
+STEPS_MAX = 64  # most parts of a window
 
 # Every other kind, those unknown to this version included, needs credit. The first envelope of a batch decides for
 # all of it: a sender never mixes the two.
@@ -76,7 +76,7 @@ class SendWindow:
         self.hold_back(*self._held_back)
 
     def hold_back(self, messages: int, bytes_: int) -> None:
-        """Use so much less than is granted: what is under way is bounded more tightly than by the peer."""
+        """Leave this much of the grant unused, to bound the data in flight more tightly than the peer does."""
         self._held_back = messages, bytes_
         self.messages_granted = self._totals[0] - messages
         self.bytes_granted = self._totals[1] - bytes_

@@ -1,13 +1,13 @@
 """When and how the queued messages of a connection leave. `outbox.py` puts them into the queues.
 
 Envelopes queue in a list that becomes one batch. The first of an idle period leaves at once; those that follow within
-the same pass of the event loop leave together at its end, or earlier when they fill a batch (or, of answers, a share
-of what the last pass has made). An idle period begins with the first pass that has sent nothing. The point is the cost
-of a message: one `send` on a ZeroMQ socket costs about 2 us, an append here 0.3 us, and the first message of a burst
-still waits for nobody.
+the same pass of the event loop leave together at its end, or earlier when they fill a batch (or, of answers, a share of
+what the last pass has made). An idle period begins with the first pass that has sent nothing. The point is the cost of
+a message: one `send` on a ZeroMQ socket costs about 2 us, an append here 0.3 us, and the first message of a burst still
+leaves without delay.
 
 To learn that a pass was idle costs a pass. So the first call or answer since something came in (`_turn`) leaves without
-that: it may well be a lone one. Only what follows it sees to the end of the pass.
+that: it may well be a lone one. Only a further message schedules the end of the pass.
 
 Large messages go in pieces (`fdn.transports.bulk`), which take turns with the small ones: after a piece, as many octets
 of those may pass.
@@ -44,10 +44,11 @@ logger = logging.getLogger("transports.outbox")
 _CAST = int(Kind.CAST)
 _RUN = int(Kind.RUN)
 _SENT = int(Kind.SENT)
-_CLOCK_S = 0.005  # between two words of our clock, where the peer wants to know how old messages are
+_CLOCK_S = 0.005  # between two clock stamps, for a peer that measures the age of messages
 
-# Of the answers that one pass makes, each quarter leaves by itself, if it is no fewer than this: else whoever asked for
-# 256 things would wait, idle, until all are done, and then we for the next 256. A batch costs some 40 us on its way.
+# Each quarter of the answers of one pass leaves as its own batch, if it has at least this many. Otherwise a caller with
+# 256 open calls would idle until all are done, and this node would then idle until the next 256 arrive. A batch costs
+# about 40 us in transit.
 _SHARE_LEAST = 32
 
 _MOMENT_S = 0.001  # after which a message is the first again, though nothing came in
@@ -117,7 +118,7 @@ class Departures(abc.ABC):
         self._exempt: deque[QueuedBatch] = deque()  # the last one is still taking envelopes
         self._ranked: RankedQueue | None = None  # made when first used
         self._transfers = Bulk(limits)
-        self._bulk: Bulk | None = None  # the same, while there are any
+        self._bulk: Bulk | None = None  # exists only while transfers are open
         self._bulk_timer: asyncio.TimerHandle | None = None  # for the pace
         self._n_sealed = self._n_departed = 0  # batches that were sealed, and those of them that have left
         self._window = SendWindow()
@@ -125,16 +126,16 @@ class Departures(abc.ABC):
         self._writable = False
         self._flushing = False
         self._pass_ends = False  # `_end_pass` is scheduled
-        self._deferred = True  # somebody else will flush: `_end_pass`, `_resume` or `grant`
+        self._deferred = True  # a flush will follow: in `_end_pass`, `_resume` or `grant`
         self._ended = False
         self._linger_until: float | None = None  # set by `close`
         self._linger_timer: asyncio.TimerHandle | None = None
         self._packer: Packer | None = None  # if this connection compresses
         self._attaches = False  # whether the peer takes attachments
-        self._lender: Lender | None = None  # if it is on this host
-        self._chunks = False  # and pieces
-        self._clocks = False  # and clocks
-        self._runs = False  # and runs
+        self._lender: Lender | None = None  # set if the peer is on this host
+        self._chunks = False  # whether the peer takes chunks
+        self._clocks = False  # whether the peer takes clock stamps
+        self._runs = False  # whether the peer takes runs
         self._clocked_at = 0.0
         self._halved_from = 2  # attachments of a piece from which it costs `group_credit`
         self._messages_queued = 0  # all but the open batch
@@ -246,7 +247,7 @@ class Departures(abc.ABC):
         return not self.full and (size <= self._limits.chunk_bytes or not self.bulk_full)
 
     async def wait_room(self, size: int = 0) -> None:
-        """See `Connection.wait_room`. Whoever calls `send` before the next `await` finds the room still there."""
+        """See `Connection.wait_room`. The room is still there for a `send` before the next `await`."""
         while not self.has_room(size) and not self._ended:
             waiter = self._loop.create_future()
             self._waiters[waiter] = None
@@ -323,7 +324,7 @@ class Departures(abc.ABC):
         self._go_on()
 
     def _end(self) -> None:
-        """The connection is over: drop what waits, and let nobody wait any longer. Idempotent."""
+        """End the connection: drop the queued messages and wake all waiting senders. Idempotent."""
         self._dropped += self._messages_queued + self._open.messages + self._transfers.clear()
         self._bulk = None
         if self._bulk_timer is not None:
@@ -584,7 +585,7 @@ class Departures(abc.ABC):
         return [envelope for envelope in batch.envelopes if id(envelope) not in expired]
 
     def _make_room(self) -> None:
-        """Half empty is room: waking senders for each batch would cost more than it brings."""
+        """Wake senders when the queue is half empty. Waking them for each batch would cost more than it gains."""
         if (
             2 * self._messages_queued <= self._limits.outbox_messages_max
             and 2 * self._bytes_queued <= self._limits.outbox_bytes_max

@@ -1,4 +1,4 @@
-"""Everything that `transports` raises.
+"""The exceptions of the `transports` package.
 
     TransportError
     ├── LocalProtocolError       we asked for something the transport or the wire cannot do
@@ -8,12 +8,12 @@
     │   ├── MalformedBatch
     │   └── UnknownWireVersion
     ├── SegmentUnavailable       shared memory that is full, gone or not ours
-    ├── NoSocket                 there are as many as there may be
+    ├── NoSocket                 the socket limit is reached
     ├── EndpointInvalid          also a ValueError
     └── EndpointInUse
 
-What a peer does wrong is counted and dropped inside the transport: a `RemoteProtocolError` reaches only those who
-call the codec themselves. Facts are attributes, so that nobody has to parse a message.
+The transport counts and drops a peer's invalid input, so only direct callers of the codec see a `RemoteProtocolError`.
+Facts are attributes, so that callers need not parse a message.
 """
 
 __all__ = (
@@ -61,7 +61,7 @@ class SegmentUnavailable(TransportError):
 
 
 class NoSocket(TransportError):
-    """No socket can be had: this process, the machine or the transport has as many as it may have."""
+    """No socket can be created: the process, the machine or the transport has reached its limit."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(f"no socket can be opened ({reason}); raise the limit of open files, or close connections")
@@ -119,7 +119,7 @@ class EndpointInvalid(TransportError, ValueError):
 
 
 class EndpointInUse(TransportError):
-    """Somebody already listens there.
+    """Another listener is already bound to the endpoint.
 
     Attributes:
         endpoint: As it was given.

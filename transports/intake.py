@@ -29,8 +29,8 @@ class Intake:
         where: The endpoint, for the log.
         receive: Gets every batch.
         limits: For `attachments_max` and `frame_bytes_max`.
-        with_parcels: Whether envelopes are given the attachments that they name, and batches may be packed. What is for
-            the house itself has neither.
+        with_parcels: Whether envelopes are given the attachments that they name, and batches may be packed. The
+            library's own control traffic uses neither.
     """
 
     def __init__(self, where: str, receive: Receive, limits: Limits, with_parcels: bool = True) -> None:

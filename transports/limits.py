@@ -1,4 +1,4 @@
-"""The bounds of a transport: every queue, frame and wait has one, and each says what raising it costs."""
+"""The limits of a transport. Every queue, frame and wait has one, documented with the cost of raising it."""
 
 import dataclasses
 import math
@@ -28,7 +28,8 @@ class Limits:
         batch_messages_max: A batch is closed at this many envelopes; at most 65 535, the array16 of the wire.
         outbox_messages_max: Envelopes waiting in one connection before it is `full`. Counted when a batch closes, so a
             connection may hold one batch more.
-        outbox_bytes_max: The same in bytes. One envelope larger than this still passes when nothing else waits.
+        outbox_bytes_max: Bytes waiting in one connection before it is `full`. One envelope larger than this still
+            passes when nothing else waits.
         exempt_bytes_max: Bytes waiting in one connection past which even what needs no credit (replies, handshakes,
             core messages) is dropped and counted: the peer asks without reading the answers.
         send_hwm: Batches (ZeroMQ messages) that libzmq may hold for one peer on the sending side. Small on purpose:
@@ -47,19 +48,18 @@ class Limits:
         heartbeat_interval_s: Seconds between ZMTP pings on an otherwise silent connection. A dialler of coordination
             or gossip pings half as often, and waits one interval less for the answer.
         heartbeat_timeout_s: Seconds without any answer after which a coordination or gossip connection is dropped.
-        heartbeat_stalled_s: The same on data and events. libzmq stops reading, pongs too, while a receiver whose user
-            code is wedged has a full queue; this must exceed the longest such stall that is to be survived.
+        heartbeat_stalled_s: Seconds without any answer after which a data or events connection is dropped. libzmq stops
+            reading, pongs too, while a receiver whose user code is wedged has a full queue; this must exceed the
+            longest such stall that is to be survived.
         connect_timeout_s: Seconds that a dial may wait for TCP to connect, name resolution included.
         handshake_timeout_s: Seconds that a peer may take for the ZMTP handshake once TCP is connected.
-        introduction_s: Seconds that whoever has connected to a listener may take until it is known who it is (see
-            `Listener.admit`); then its connection is closed. Infinite: whoever comes may stay.
-        strangers_max: Connections of one listener of whom that is not known yet. Past it the one that has waited for
-            longest goes.
-        flood_per_s: Messages that one connection may bring a second of those that should not have come (see
-            `Listener.blame`); past it, it is closed. libzmq reads what comes as fast as it can, into our memory.
-        unread_bytes_max: Memory of what all connections together have brought and nobody has read yet. Past it those
-            that hold most of it are closed. Only where the system tells how much they have brought (Linux, not for
-            ipc).
+        introduction_s: Seconds that a peer connected to a listener may take to identify itself (see `Listener.admit`);
+            then its connection is closed. Infinite: no such limit.
+        strangers_max: Unidentified connections of one listener. Past it the oldest one is closed.
+        flood_per_s: Unexpected messages per second allowed on one connection (see `Listener.blame`); past it, it is
+            closed. libzmq reads what comes as fast as it can, into our memory.
+        unread_bytes_max: Memory for received but unread data of all connections. Past it the connections that hold the
+            most are closed. Only where the system reports received octets (Linux, not for ipc).
         envelopes_max: Envelopes in one batch that are taken. Three octets may be one, and cost a thousand times as much
             here.
         attachments_max: Frames that may follow a batch.
@@ -69,17 +69,18 @@ class Limits:
             more a second, and what is urgent waits for one. Measured: 256 KiB carries half of what 1 MiB does.
         transfer_bytes_max: Largest message, in pieces.
         transfers_active_max: Messages of one connection that are sent in pieces at once, taking turns.
-        transfers_max: Those that a peer may have under way to us; past it they are refused.
-        outbox_bulk_bytes_max: Bytes of such messages that wait in one connection before senders of more have to. They
+        transfers_max: Chunked transfers that one peer may have open to this node; past it they are refused.
+        outbox_bulk_bytes_max: Bytes of large messages queued in one connection before further senders must wait. They
             are not copied: it bounds what callers keep alive.
-        exempt_bulk_bytes_max: The same for large answers, which nobody waits to send; past it they are dropped and
-            counted.
+        exempt_bulk_bytes_max: Bytes of large answers that may wait in one connection. Their senders never wait; past it
+            they are dropped and counted.
         bulk_bytes_per_s: Pace of the pieces of one connection; below what the network carries, it leaves room between
             them.
-        bulk_window_bytes: Bytes of large messages that one peer may begin before we have taken up those before; one
-            more than this still passes. The memory that it may fill here, beside its credit.
-        assembly_bytes_max: The same of all peers together. Past it a message is refused, and its sender told.
-        pooled_bytes_max: Memory of messages taken up that is kept for the next. It saves the page faults of new memory,
+        bulk_window_bytes: Bytes of large messages that one peer may begin before this node has consumed the earlier
+            ones; one more than this still passes. The memory that it may fill here, beside its credit.
+        assembly_bytes_max: Bytes of unconsumed large messages from all peers together. Past it a message is refused,
+            and its sender told.
+        pooled_bytes_max: Memory of consumed messages that is kept for the next. It saves the page faults of new memory,
             and is given back after some idle time.
         sockets_max: Sockets of one ZeroMQ context. Three for each dialled connection (libzmq's default of 1023 ends at
             80 peers); an empty slot costs 12 bytes.

@@ -1,8 +1,8 @@
 """The in-memory twin of the ZeroMQ transport: real bytes, real bounds, no sockets.
 
 It is a full twin and not a mock: batches are encoded and decoded, queues have the same bounds, dials are refused, ends
-are noticed. What needs a network to go wrong can be had by asking: `MemoryNetwork.cut` and `heal`. With keys nobody
-gets in whom ZeroMQ would refuse. Nothing is encrypted, and nobody has to prove his key: all are one process.
+are noticed. `MemoryNetwork.cut` and `heal` simulate network faults. With keys, it refuses every peer that ZeroMQ would
+refuse. Nothing is encrypted and no peer proves its key, because all peers are in one process.
 
 A transport belongs to one loop; two transports on one network may run on different loops in different threads. Only
 what is posted from loop to loop is shared, and the table of listeners, which has a lock.
@@ -47,7 +47,7 @@ class _Link(Protocol):
 
 
 class MemoryNetwork:
-    """What `MemoryTransport`s are plugged into: who listens where, and what has been cut.
+    """The simulated network of `MemoryTransport`s: the listener of each endpoint, and the cut links.
 
     Attributes:
         delay_s: What everything takes to the other end. Only for transports that are all on one loop.
@@ -62,7 +62,7 @@ class MemoryNetwork:
         self.lock = threading.Lock()
         self.listeners: dict[str, MemoryListener] = {}
         self.connections: dict[MemoryConnection, None] = {}  # those established, in this order
-        self._owners: dict[str, MemoryTransport] = {}  # who listens, or last listened, on an endpoint
+        self._owners: dict[str, MemoryTransport] = {}  # the current or last listener of each endpoint
         self._cuts: set[frozenset[str]] = set()
         self._names = itertools.count(1)
         self._sources = itertools.count(1)
@@ -72,8 +72,8 @@ class MemoryNetwork:
     def cut(self, one: str, other: str) -> None:
         """Cut everything between the transports that listen on these two endpoints.
 
-        As with a pulled cable nobody is told: frames under way are held, dials stay unanswered, and connections that
-        are not healed before their heartbeat timeout end as `CLOSED`.
+        As with a pulled cable, neither end is notified: frames under way are held, dials stay unanswered, and
+        connections that are not healed before their heartbeat timeout end as `CLOSED`.
         """
         self._cuts.add(frozenset((one, other)))
         self._tell(one, other)
@@ -127,7 +127,7 @@ class MemoryNetwork:
             loop.call_at(self._under_way[0][0], self._arrive, loop)
 
     def _tell(self, one: str, other: str) -> None:
-        """Only those whom it concerns: in a large cluster thousands of cables are cut at once."""
+        """Notify only the affected connections: a large cluster has thousands of links cut at once."""
         ends = (self._owners.get(one), self._owners.get(other))
         with self.lock:
             concerned = [connection for connection in self.connections if connection.joins(ends)]
@@ -326,7 +326,7 @@ class MemoryConnection(Outbox):
 
     @property
     def _hwm(self) -> int:
-        """What a network holds is as much again."""
+        """Return the high-water mark, doubled to model what the network holds."""
         return 2 * self._limits.send_hwm
 
     @property
@@ -361,7 +361,7 @@ class MemoryConnection(Outbox):
         self._resume()
 
     def _objection(self, theirs: Keys | None) -> str:
-        """Why CURVE, or who is asked with it, would let nobody through; empty if it would."""
+        """Return why CURVE or the key check would refuse this connection; empty if both accept it."""
         if theirs is None or self.key is None:
             return "" if theirs is None and self.key is None else "only one side has keys"
         return theirs.refusal(self.key) if theirs.public in self._their_keys else OTHER_KEY
@@ -409,7 +409,7 @@ class MemoryTransport:
         network: What it is plugged into.
         loop: Every call and callback belongs to it and its thread. Any kind of asyncio loop, a virtual clock too.
         limits: Bounds, as for the ZeroMQ transport.
-        keys: With them only who holds an authorised key gets a connection.
+        keys: If given, only a peer with an authorised key can connect.
     """
 
     def __init__(
@@ -489,7 +489,7 @@ def _post(loop: asyncio.AbstractEventLoop, callback: Callable[..., None], *argum
 
 
 def _copied(attachments: Sequence[Buffer]) -> Sequence[memoryview]:
-    """As a network does it: what the sender changes afterwards does not show."""
+    """Copy the data as a network does, so that the sender's later changes do not reach the receiver."""
     return [memoryview(bytes(each)) for each in attachments]
 
 

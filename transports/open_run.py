@@ -1,7 +1,7 @@
-"""CASTs to one address that wait to leave as one envelope.
+"""A run that is still being filled: CASTs to one address that will leave as one envelope.
 
-Whoever sends many of them asks the run itself whether it takes another, which costs less than asking the connection: a
-third of a microsecond is what a whole cast may cost.
+A frequent sender appends to the run directly, which is cheaper than going through the connection. The budget for a
+whole cast is a third of a microsecond.
 """
 
 from typing import Any, Final

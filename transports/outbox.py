@@ -34,8 +34,8 @@ _ENVELOPE_BYTES = 48
 _CAST = int(Kind.CAST)
 _RUN = int(Kind.RUN)
 
-# Payloads up to this are copied into a batch with others, of so many times the usual size: a frame of its own for each
-# would cost both ends as much as all the octets in it.
+# Payloads up to this size are copied into a shared batch, which may grow to a multiple of the usual size. A separate
+# frame for each would cost both ends as much as all its octets.
 _JOINED_BYTES_MAX = 256 * 1024 - 1
 _JOINED_TIMES = 8
 _STAGED_TIMES = 7  # factor on both limits in shared memory, so that three bodies of 1 MiB share one wake-up
@@ -204,7 +204,9 @@ class Outbox(Departures):
             self._begin_pass()
 
     def _drop_exempt(self, envelope: Envelope) -> None:
-        """Nobody waits to send these, so the bound is kept by dropping: the peer asks and does not read the answers."""
+        """Drop a credit-exempt message past the limit. Its sender never waits, and the peer is not reading
+        its answers.
+        """
         self._dropped += 1
         if not self._dropping:
             self._dropping = True
@@ -275,7 +277,7 @@ class Outbox(Departures):
             and len(body.body) <= limits.body_bytes_max
             and all(len(part) <= whole_bytes_max for part in as_handles(body.attachments)[0])
         ):
-            return False  # what lies in shared memory goes as a word of where
+            return False  # a payload in shared memory is sent as a handle
         elif not is_bulk(body, whole_bytes_max):
             return False
         if len(body.body) > limits.chunk_bytes:
@@ -319,7 +321,7 @@ class Outbox(Departures):
             self._go_on()
 
     def _after_transfer(self, transfer: Transfer) -> None:
-        """One has ended, however it did: what waited for it may go on."""
+        """Release the messages that waited for a transfer, however that transfer ended."""
         self._end_run()
         same_key = [] if transfer.key is None else [each for each in self._transfers if each.key == transfer.key]
         if earlier := [each for each in same_key if each.id < transfer.id]:  # it was given up before its turn

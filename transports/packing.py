@@ -1,4 +1,4 @@
-"""Compression of batch frames, where it pays.
+"""Compression of batch frames with zlib, for slow networks.
 
 A batch and not a message is compressed: small messages of one kind repeat one another far more than themselves. The
 codec is zlib at its fastest level, because the standard library of every language has it. Measured on one core, batches
@@ -23,18 +23,18 @@ _CODEC_ZLIB: Final = 1
 _HEAD_BYTES: Final = 6
 _LEVEL: Final = 1
 _WORTH: Final = 0.9  # of the size, at most
-_PATIENCE: Final = 4  # frames on end that were not worth it
+_PATIENCE: Final = 4  # consecutive frames that did not shrink enough
 _REST_MIN: Final = 64  # frames that are then left alone; doubles
 _REST_MAX: Final = 8192
 
 
 class Packer:
-    """The sender's side, for one connection.
+    """Compresses the outgoing frames of one connection.
 
     Attributes:
-        frames: That were packed.
-        bytes_in: Octets of them before.
-        bytes_out: And after.
+        frames: Number of compressed frames.
+        bytes_in: Their octets before compression.
+        bytes_out: Their octets after compression.
     """
 
     def __init__(self) -> None:

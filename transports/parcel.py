@@ -1,9 +1,9 @@
-"""A payload whose large parts travel beside the MessagePack and not inside it, so that nobody copies them.
+"""Zero-copy payloads: large parts travel as attachments beside the MessagePack body.
 
 In the body, an extension type stands where each part was (`docs/spec/0001-wire.md`, section 4.10): type 1 for a buffer,
 type 2 for an array, whose octets may also be in the extension itself, and type 3 for a body that is itself too large
-for a frame. Which payload gets this form is decided above this room; here it is carried, and put back into one piece
-for peers that know nothing of attachments.
+for a frame. The layer above decides which payloads get this form. This module carries them, and joins them into one
+piece for peers without attachment support.
 """
 
 from collections.abc import Callable, Sequence
@@ -41,7 +41,7 @@ Buffer = bytes | memoryview
 
 _ATTACHMENTS: Final = int(MetaKey.ATTACHMENTS)
 _SHARED: Final = int(MetaKey.SHARED)
-# Others are read by parts of the house that know nothing of parcels.
+# The other kinds are read by code that does not handle parcels.
 _PAYLOAD_KINDS: Final = frozenset({Kind.CALL, Kind.REPLY, Kind.ITEM, Kind.CAST, Kind.EVENT, Kind.CHUNK, Kind.RELAY})
 _LOG_PROTOCOLS: Final = ("fdn.stream", "fdn.partition")
 _encoder = msgspec.msgpack.Encoder()
@@ -56,8 +56,8 @@ class Parcel:
 
     Args:
         body: MessagePack, with an extension where each part was.
-        attachments: The parts, contiguous, one octet an element. They are sent from where they are: nobody may change
-            them before they have left.
+        attachments: The parts, contiguous, one octet an element. They are not copied, so do not change them before they
+            are sent.
     """
 
     __slots__ = ("_size", "attachments", "body")
@@ -69,12 +69,12 @@ class Parcel:
 
     @classmethod
     def of_buffer(cls, buffer: Buffer) -> "Parcel":
-        """One that is a buffer and nothing else."""
+        """Return a parcel that consists of one buffer."""
         return cls(_ONE_BUFFER, (buffer,))
 
     @classmethod
     def of_body(cls, body: msgspec.Raw) -> "Parcel":
-        """One whose MessagePack is itself the attachment."""
+        """Return a parcel whose MessagePack body is itself the attachment."""
         return cls(_ONE_BODY, (memoryview(body),))
 
     def __len__(self) -> int:
@@ -88,7 +88,7 @@ class Parcel:
         return [each for each in attachments if isinstance(each, ReceivedHandle)]
 
     def mapped(self, receive: Callable[[str, int, int], memoryview]) -> "Parcel":
-        """The same with these attachments as buffers. Raises what `receive(name, offset, length)` raises."""
+        """Return a copy with these attachments as buffers. Raises what `receive(name, offset, length)` raises."""
         found: list[Any] = list(self.attachments)
         for place, each in enumerate(found):
             if isinstance(each, ReceivedHandle):
@@ -97,15 +97,15 @@ class Parcel:
 
     @property
     def only(self) -> Buffer | None:
-        """The buffer that it is, if it is nothing else."""
+        """Return the buffer, if the parcel consists of one buffer only."""
         return self.attachments[0] if len(self.attachments) == 1 and self.body == _ONE_BUFFER else None
 
     def copy(self) -> "Parcel":
-        """One that keeps no received frame alive."""
+        """Return a copy that keeps no received frame alive."""
         return Parcel(self.body.copy(), [bytes(each) for each in self.attachments])
 
     def with_body_beside(self) -> "Parcel":
-        """The same, with its MessagePack as one more attachment."""
+        """Return a copy whose MessagePack body is one more attachment."""
         index = len(self.attachments).to_bytes(2, "big")
         body = msgspec.Raw(bytes((_FIXEXT2, EXT_BODY)) + index)
         return Parcel(body, [*self.attachments, memoryview(self.body)])

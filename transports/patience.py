@@ -1,9 +1,8 @@
-"""A time limit for somebody else, that leaves out the time in which we ourselves stood still.
+"""A timeout for a peer's answer that excludes the time in which this process was stalled.
 
-What a peer has sent is worth nothing until this loop has read it. A process that was stopped, or got no processor for a
-while, goes on with the time of all its limits over and with the answers unread: it would give up everybody who had
-answered in time, and dial them all again. So looks are counted, not seconds: between two of them the loop has gone
-round, and however late it was, that counts as one.
+A process that was stopped or starved resumes with all its timeouts expired and the answers still unread. It would drop
+every peer that had answered in time, and dial them all again. So the timeout counts checks, not seconds. The loop runs
+between two checks, and each check counts once however late it is.
 """
 
 import asyncio
@@ -16,12 +15,12 @@ _LOOKS: Final = 4
 
 
 class Patience:
-    """One limit, from now on.
+    """One timeout, which starts at construction.
 
     Args:
         loop: For the time.
-        seconds: Until it is over, if the loop turns.
-        give_up: Called then, once.
+        seconds: The duration, on a loop that is not stalled.
+        give_up: Called once when the timeout expires.
     """
 
     __slots__ = ("_give_up", "_left", "_loop", "_pause_s", "_timer")
@@ -36,7 +35,7 @@ class Patience:
     def cancel(self) -> None:
         """The answer has come. Idempotent."""
         self._timer.cancel()
-        self._give_up = _nothing  # whoever is called holds us, as a rule
+        self._give_up = _nothing  # the callback's owner usually refers to this object
 
     def _look(self) -> None:
         self._left -= 1
@@ -48,4 +47,4 @@ class Patience:
 
 
 def _nothing() -> None:
-    """What is called when nobody waits any more."""
+    """Replace the callback of a timeout that has ended."""

@@ -1,4 +1,4 @@
-"""What waits to leave with a priority, or under a name that a newer message supersedes.
+"""A priority queue for outgoing messages, in which a newer message can supersede an older one of the same name.
 
 Higher priorities leave first, but none starves: of eight batches one is taken from the classes in rotation, so that
 each of n classes that wait gets one batch in 8n at least. Messages without either are one class, of priority 0, which
@@ -17,7 +17,7 @@ from fdn.transports.wire.envelope import Envelope
 
 __all__ = ("ROTATION", "RankedQueue")
 
-ROTATION: Final = 8  # each so many-th batch is not the most urgent one's
+ROTATION: Final = 8  # every nth batch goes to a class in rotation, not to the most urgent one
 
 _Timed = tuple[Envelope, float, Callable[[Envelope], None] | None]
 
@@ -44,7 +44,7 @@ class _Waiting:
 
 
 class RankedQueue:
-    """See the module. It has no bound of its own: the outbox counts what waits here among the rest.
+    """The priority queue of one outbox. It has no limit of its own: the outbox counts its messages with the rest.
 
     Args:
         batch_messages_max: Envelopes of one batch.
@@ -112,7 +112,7 @@ class RankedQueue:
         return priority not in self._classes or self._classes[priority][0].number > number
 
     def choose(self, ordinary: bool) -> bool:
-        """Whose turn it is: true for a class here (`pop` it), false for the ordinary ones.
+        """Choose the next class to send: True for a class of this queue (`pop` it), False for ordinary messages.
 
         Args:
             ordinary: Whether ordinary messages wait too.

@@ -1,4 +1,4 @@
-"""What a transport is: listeners, connections, and the batches they hand up.
+"""The transport interface: listeners, connections, and the batches that they deliver.
 
 Two keep this contract: `fdn.transports.zmq.ZmqTransport` and its in-memory twin,
 `fdn.transports.memory.MemoryTransport`. One test suite runs over both (`tests/unit/transports/test_contract.py`).
@@ -42,11 +42,11 @@ __all__ = (
 
 ATTACHMENTS: Final = "attachments"  # a feature of the handshake: frames behind a batch are understood
 SHARED_MEMORY: Final = "shared_memory"  # in a WELCOME: the listener sees the dialler's probe, and takes handles
-CHUNKS: Final = "chunks"  # and large messages in pieces
-SENT: Final = "sent"  # and when by the sender's clock a batch has left
-RUNS: Final = "runs"  # and CASTs that are alike in one envelope
-DETOURS: Final = "detours"  # and staged or striped messages
-WIDE_STRIPES: Final = "wide_stripes"  # and stripes on which pieces cost half of their size in credit
+CHUNKS: Final = "chunks"  # feature: large messages in pieces
+SENT: Final = "sent"  # feature: each batch carries its time of sending
+RUNS: Final = "runs"  # feature: similar CASTs in one envelope
+DETOURS: Final = "detours"  # feature: staged or striped messages
+WIDE_STRIPES: Final = "wide_stripes"  # feature: stripes on which pieces cost half of their size in credit
 DRAINS: Final = "drains"  # in a HELLO: the dialler drains a connection before it changes the route
 
 
@@ -79,7 +79,7 @@ class EventKind(enum.Enum):
     """What became of a dialled connection. At most one of the last five comes, and it is the last event."""
 
     CONNECTED = "connected"  # the ZMTP handshake is done; the HELLO is on its way
-    REFUSED = "refused"  # nobody listens there: the process is gone, or never was
+    REFUSED = "refused"  # no listener at the endpoint: the process is gone, or never ran
     UNREACHABLE = "unreachable"  # no answer within the connect timeout, or no route
     FAILED = "failed"  # something answered, but not a ZeroMQ peer we can speak with
     DENIED = "denied"  # it does not take our key, or does not hold the one that it was dialled with
@@ -88,7 +88,7 @@ class EventKind(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class ConnectionEvent:
-    """A socket monitor's word on a dialled connection: evidence for the failure detector."""
+    """A socket monitor's report on a dialled connection. It is evidence for the failure detector."""
 
     kind: EventKind
     endpoint: str
@@ -163,19 +163,19 @@ class Listener(Protocol):
         """Whether the last `send` that was refused found no such connection, rather than a full queue."""
 
     def admit(self, source: bytes) -> None:
-        """Whoever is on this connection has introduced itself. To be called while a message of it is received.
+        """Mark this connection's peer as identified. Call it while one of its messages is being received.
 
-        Connections for which nobody says so are closed after `introduction_s`, where they cost anything.
+        A transport whose connections cost resources closes unidentified ones after `introduction_s`.
         """
 
     def expel(self, source: bytes) -> None:
-        """Take `admit` back. What was sent to it before still leaves."""
+        """Undo `admit`. Messages already sent to the connection still leave."""
 
     def blame(self, source: bytes, messages: int) -> None:
-        """So many messages on this connection should not have come. To be called while one of it is received.
+        """Count unexpected messages on this connection. Call it while one of its messages is being received.
 
-        After `flood_per_s` of them the connection is closed, where it costs anything. What cannot be read counts by
-        itself, and so does everything on coordination and gossip, for which there is no credit.
+        A transport whose connections cost resources closes the connection past `flood_per_s` such messages a second.
+        Unreadable messages count automatically. So does all traffic on coordination and gossip, which have no credit.
         """
 
     def stats(self) -> ListenerStats: ...
@@ -207,10 +207,10 @@ class Connection(Protocol):
         """Compress batches from now on, where they shrink. Only for a peer that reads such frames."""
 
     def hold_back(self, messages: int, bytes_: int) -> None:
-        """Use so much less than is granted, from now on and with every further grant."""
+        """Leave this much of the current grant, and of every later grant, unused."""
 
     def limit_batches(self, bytes_: int) -> None:
-        """Close batches at so many bytes, if that is less than the transport's limit."""
+        """Lower the byte size at which batches close. A size above the transport's limit has no effect."""
 
     @property
     def backoff_s(self) -> float:
@@ -301,7 +301,9 @@ class Connection(Protocol):
 
     @property
     def bulk_full(self) -> bool:
-        """Whether so much of large messages waits that whoever has another should `wait_room`; small ones need not."""
+        """Return whether the queue of large messages is full, so that their senders should `wait_room`. Small ones need
+        not.
+        """
 
     def withdraw(self, kinds: Collection[int], message_id: int) -> None:
         """Stop sending the large message of one of these kinds with this id, if one is under way."""
@@ -310,7 +312,7 @@ class Connection(Protocol):
         """The peer does not take this transfer: give it up. Returns its message, without its payload."""
 
     def has_room(self, size: int) -> bool:
-        """Whether there is room for a message with a body of so many bytes."""
+        """Return whether the queue has room for a message with a body of this size in bytes."""
 
     async def wait_room(self, size: int = 0) -> None:
         """Return when the queue has room again, or the connection has ended (see the events for which).
@@ -337,7 +339,7 @@ class Connection(Protocol):
 
 
 class Transport(Protocol):
-    """One plane's way to the network."""
+    """The network access of one plane: it binds listeners and dials connections."""
 
     def listen(self, channel: Channel, endpoint: str, receive: Receive) -> Listener:
         """Bind.

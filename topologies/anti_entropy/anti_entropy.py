@@ -1,9 +1,9 @@
-"""Anti-entropy: what broadcasts missed is found by comparing whole replicas, at a cost that follows what differs.
+"""Anti-entropy: replicas repair missed broadcasts by comparing Merkle trees, at a cost that follows their difference.
 
-The problem: gossip and broadcast trees reach almost everybody almost always. Whoever was cut off, or started later, or
-lost a message that nobody kept, must end up with the same data all the same, and to copy everything to be sure would
-cost in proportion to what is equal. Two replicas compare the digests of their Merkle trees (`tree`) instead, from the
-root into the parts that differ, list the few keys there, and exchange the later versions.
+The problem: gossip and broadcast trees reach almost every node almost always. A node that was cut off, started later or
+lost a message must still get the same data. Copying everything would cost in proportion to the data that is already
+equal. Two replicas compare the digests of their Merkle trees (`tree`) instead, from the root into the parts that
+differ, list the few keys there, and exchange the later versions.
 
 A round has no memory: each message is answered from what it says and what is held now (`Compare` by digests one level
 below or by a `Listing`; a `Listing` by the entries that the other lacks and a `Want` of those that we lack). A lost
@@ -18,7 +18,7 @@ The driver's duties, in order:
 
 1. `LearnEntry` each entry that is written here or comes by another way (a broadcast), `Peers` as members come and go.
 2. `Sync` with a peer that was just met, or that is known to have something (`Missed` of Plumtree).
-3. Carry out the effects in their order; `AntiEntropySend` is bulk. `EntryChanged` is for whoever uses the data.
+3. Carry out the effects in their order; `AntiEntropySend` is bulk. `EntryChanged` is for the user of the data.
 4. Call `handle(Tick(), now)` when `next_deadline()` has come; ask for it again after every input.
 """
 
@@ -63,8 +63,8 @@ class AntiEntropy:
     """One replica: a map of versioned entries that repairs itself from its peers.
 
     Args:
-        settings: See there.
-        rng: Seeded by the driver; the only source of chance.
+        settings: Intervals and limits.
+        rng: Seeded by the driver; the only source of randomness.
     """
 
     def __init__(self, settings: AntiEntropySettings, rng: random.Random) -> None:
@@ -189,7 +189,7 @@ class AntiEntropy:
             self._send(sender, Listing(tuple(listed)))
 
     def _on_listing(self, sender: NodeId, parts: tuple[tuple[str, tuple[EntrySummary, ...]], ...]) -> None:
-        """Give what is later here, or not there; ask for what is later there, or not here."""
+        """Send the entries that are newer or only here. Ask for the entries that are newer or only at the peer."""
         give: list[EntrySummary] = []
         want: list[bytes] = []
         for part, theirs in self._bounded(sender, parts):

@@ -1,4 +1,4 @@
-"""What goes into the anti-entropy core and what comes out of it."""
+"""The inputs and effects of the anti-entropy core."""
 
 from dataclasses import dataclass
 
@@ -31,7 +31,7 @@ class LearnEntry(msgspec.Struct, frozen=True):
 
 
 class Drop(msgspec.Struct, frozen=True):
-    """Forget a key. Whoever still holds it brings it back: a deletion is an entry too, until all have it."""
+    """Forget a key. A replica that still holds it brings it back, so a deletion stays an entry until all have it."""
 
     key: bytes
 
@@ -49,7 +49,7 @@ class Sync(msgspec.Struct, frozen=True):
 
 
 class AntiEntropyReceived(msgspec.Struct, frozen=True):
-    """A message came in. `sender` is who the connection's handshake said it is."""
+    """A message arrived. `sender` is the node id from the connection's handshake."""
 
     sender: NodeId
     message: Message

@@ -1,4 +1,4 @@
-"""What replicas say to one another, and the bounds within which it is believed.
+"""The messages of anti-entropy, and the limits that received messages must meet.
 
 Messages are MessagePack arrays that begin with their name. Fields are only ever appended, with defaults. A *part* of
 the tree is named by the hexadecimal digits that the BLAKE3 digests of all its keys begin with; the whole tree is `""`.
@@ -25,7 +25,7 @@ __all__ = (
     "supersedes",
 )
 
-Version = tuple[int, int]  # compared as it stands; whoever writes raises it, such as a hybrid clock
+Version = tuple[int, int]  # compared as a tuple; each writer raises it, for example with a hybrid clock
 
 _PART_MAX: Final = 2**63 - 1
 
@@ -39,7 +39,7 @@ class VersionedEntry(msgspec.Struct, frozen=True, array_like=True):
 
 
 class EntrySummary(msgspec.Struct, frozen=True, array_like=True):
-    """What somebody holds of a key, without its value."""
+    """A replica's summary of one key, without the value."""
 
     key: bytes
     version: Version

@@ -14,8 +14,8 @@ class AntiEntropySettings:
         interval_s: One round with a random peer this often, jittered by a quarter. Shorter repairs sooner; a round
             between equal replicas costs one message of some twenty bytes.
         pause_s: The pause before the next round with a peer when one found more than it could take.
-        parts_max: Parts of the tree in one message; more are not read, and found in the next round. And no more entries
-            are sent for one message than `list_entries_max` for each of so many parts.
+        parts_max: Parts of the tree in one message; more are not read, and found in the next round. The answer to one
+            message has at most `parts_max * list_entries_max` entries.
         list_entries_max: A part with at most this many entries is listed instead of being divided again: fewer round
             trips, more bytes.
         message_bytes_max: Entries are sent in messages of about this size, 64 KiB as all bulk of the control plane.

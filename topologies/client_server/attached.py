@@ -1,4 +1,4 @@
-"""Which clients are at a server. Their number is bounded, and who is not heard of for long is let go."""
+"""The clients attached to one server. Their number is limited, and a client that stays silent is dropped."""
 
 import math
 from collections.abc import Iterator
@@ -39,7 +39,7 @@ class AttachedClients:
         return client in self._attached
 
     def let_in(self, client: NodeId, place: int, now: float) -> bool:
-        """A client comes, or says that it is still here. False if there is no room."""
+        """Admit a client or renew its place. Return False if the server is full."""
         if client not in self._attached and len(self._attached) >= self._settings.clients_max:
             return False
         self._attached[client] = _Attachment(place, now + _SILENCES_MAX * self._settings.refresh_s)
@@ -59,7 +59,7 @@ class AttachedClients:
         return None if attachment is None else attachment.place
 
     def silent(self, now: float) -> list[NodeId]:
-        """Who has not been heard of for too long."""
+        """Return the clients that have been silent for too long."""
         return [client for client, attachment in self._attached.items() if attachment.until <= now]
 
     def next_deadline(self) -> float:

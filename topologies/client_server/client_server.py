@@ -67,8 +67,8 @@ class ClientServer:
         me: Our node id.
         endpoints: Of ourselves, channel name to endpoint.
         is_server: Whether we carry the server tag.
-        settings: See there.
-        rng: Seeded by the driver; the only source of chance.
+        settings: Limits and timeouts.
+        rng: Seeded by the driver; the only source of randomness.
     """
 
     def __init__(

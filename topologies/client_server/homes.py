@@ -1,8 +1,8 @@
-"""At which servers a client is, and where it goes next.
+"""Server selection of a client: which servers it is attached to, and which it tries next.
 
 Every client orders the servers by a hash of both names (rendezvous hashing; Thaler and Ravishankar, 1998): clients are
-spread evenly without anybody counting them, each knows where to go when its server is lost without asking, and a new
-server takes an equal share from every other while nobody else moves.
+spread evenly without coordination, each knows where to go when its server is lost without asking, and a new server
+takes an equal share from every other while no other client moves.
 """
 
 import math
@@ -22,7 +22,7 @@ __all__ = ("Homes", "preference")
 
 
 def preference(client: NodeId, server: NodeId) -> int:
-    """How well this server suits this client; all who compute it agree."""
+    """Return the rendezvous score of this server for this client. Every node computes the same score."""
     return int.from_bytes(blake2b(f"{client}\0{server}".encode(), digest_size=8).digest(), "big")
 
 
@@ -42,7 +42,7 @@ class Homes:
 
     Args:
         me: The client.
-        settings: See there.
+        settings: Limits and timeouts.
         rng: Chooses moments and the first place.
     """
 
@@ -80,7 +80,7 @@ class Homes:
         self._stays.pop(server, None)
 
     def failed(self, server: NodeId, now: float) -> bool:
-        """It let us down: ask others for a while. False if we had and wanted nothing there."""
+        """Avoid a failed server for a while. Return False if this client neither had nor wanted a place there."""
         if self._stays.pop(server, None) is None:
             return False
         if server not in self._servers:
@@ -95,7 +95,9 @@ class Homes:
         return True
 
     def let_in(self, server: NodeId, place: int, now: float) -> list[NodeId] | None:
-        """It has let us in. Returns which homes are one too many now; None: this is about no stay of ours."""
+        """Record that a server admitted this client. Return the surplus homes, or None if the answer is for an unknown
+        stay.
+        """
         stay = self._stays.get(server)
         if stay is None or stay.place != place:
             return None
@@ -121,7 +123,7 @@ class Homes:
         return due
 
     def to_ask(self, now: float) -> list[NodeId]:
-        """Whom to ask next; each counts as asked from now on."""
+        """Return the servers to ask next, and mark them as asked."""
         if len(self._stays) >= self._settings.homes and self._move_at > now:
             return []
         ranked = sorted(self._servers, key=self._servers.__getitem__, reverse=True)

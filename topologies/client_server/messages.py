@@ -1,4 +1,4 @@
-"""What clients and servers of the client-server overlay say to one another.
+"""The messages between clients and servers of the client-server overlay.
 
 Messages are MessagePack arrays that begin with their name, and travel inside `switching.messages.Said`. Fields are only
 ever appended, with defaults. A `place` is a number that the client chose for one stay at one server: what is said of an
@@ -42,7 +42,7 @@ class Detach(OverlayMessage, frozen=True):
 
 
 class Detached(OverlayMessage, frozen=True):
-    """You are out: all that you sent before has arrived, or I have given you up."""
+    """Tells a client that it is detached: all its messages have arrived, or the server has dropped it."""
 
     place: int
 
@@ -51,6 +51,6 @@ Message = Attach | Attached | Refused | Detach | Detached
 
 
 def is_sane(endpoints: Mapping[str, str]) -> bool:
-    """Whether somebody who says this of itself may be let in."""
+    """Return whether a client's description of itself is valid."""
     chars = sum(len(channel) + len(endpoint) for channel, endpoint in endpoints.items())
     return len(endpoints) <= _ENDPOINTS_MAX and chars <= _ENDPOINT_CHARS_MAX

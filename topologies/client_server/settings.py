@@ -17,9 +17,9 @@ class ClientServerSettings:
         clients_max: Clients attached to one server. Past it a client is refused, and asks the next server.
         attach_timeout_s: Dialling a server and being let in may take this long; then the next one is asked.
         refresh_s: A client renews its places this often, and a server that has heard nothing for three times as long
-            lets it go: what a lost message broke is mended then. Shorter costs a message to each home every time.
+            lets it go: this repairs the effect of a lost message. Shorter costs a message to each home every time.
         rebalance_s: A client that has its homes moves to a server that suits it better, since it has joined or come
-            back, at a random moment up to this late, so that a new server is not run over.
+            back, at a random moment up to this late, so that a new server is not overloaded.
         retry_min_s: A server that failed or was full is left alone this long; doubles each time up to `retry_max_s`.
         retry_max_s: The longest pause.
         drain_timeout_s: The link of a place that was given up is closed when the server has confirmed that everything

@@ -1,4 +1,4 @@
-"""HyParView: a few neighbours each, among thousands. Start with `fdn.topologies.hyparview.hyparview`."""
+"""HyParView: a partial-view overlay for thousands of nodes. Start with `fdn.topologies.hyparview.hyparview`."""
 
 from fdn.topologies.hyparview.hyparview import HyParView
 from fdn.topologies.hyparview.interface import HyParViewStats

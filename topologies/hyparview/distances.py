@@ -1,7 +1,7 @@
-"""How far neighbours are, told by how long their links took to open: a few round trips each.
+"""Estimates the distance to each neighbour from the time its link took to open, which is a few round trips.
 
-X-BOT (Leitao, Marques, Pereira, Rodrigues, SRDS 2009) exchanges far neighbours for near ones, and leaves some as chance
-chose them, which keep the overlay in one piece.
+X-BOT (Leitao, Marques, Pereira, Rodrigues, SRDS 2009) exchanges far neighbours for near ones, and keeps some random
+ones, which keep the overlay connected.
 """
 
 from collections.abc import Iterable
@@ -15,10 +15,10 @@ _NEARER: Final = 0.8  # than the other, to be worth an exchange: measurements sc
 
 
 class Distances:
-    """What was measured of links that are held.
+    """The measured distances of the held links.
 
     Args:
-        unbiased_count: Of the neighbours that are asked about, the farthest so many are left alone.
+        unbiased_count: Number of farthest neighbours that are never replaced.
     """
 
     def __init__(self, unbiased_count: int) -> None:
@@ -34,7 +34,7 @@ class Distances:
         self._took_s.pop(node, None)
 
     def farthest(self, neighbours: Iterable[NodeId]) -> NodeId | None:
-        """Who would be given up for a nearer one."""
+        """Return the neighbour to replace with a nearer one."""
         known = sorted((took_s, node) for node in neighbours if (took_s := self._took_s.get(node)) is not None)
         return known[-1 - self._unbiased_count][1] if len(known) > self._unbiased_count else None
 

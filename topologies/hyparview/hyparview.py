@@ -3,35 +3,35 @@
 The problem: with n nodes a full mesh costs n - 1 links each. HyParView (Leitao, Pereira, Rodrigues, DSN 2007) gives
 every node two partial views. The *active view* are its neighbours: few, symmetric, each with an open link that detects
 failures as it is used; broadcasts flood it. The *passive view* are peers to try when neighbours fail: many, without
-links, kept fresh by shuffles. A new node joins through any member, whose neighbours send word of it on random walks.
+links, kept fresh by shuffles. A new node joins through any member, whose neighbours announce it on random walks.
 
 Invariants: an active view never exceeds its bound. At rest, A is B's neighbour where B is A's. No peer is in both
-views. A link is held for a neighbour, for one that is being asked, for one that drains, for a pinned one, and for
-nobody else.
+views. A link is held for a neighbour, for one that is being asked, for one that drains, for a pinned one, and for no
+other peer.
 
 Where we depart from the paper, and why:
 
 - A neighbour is added when both sides know. `Join` and `Neighbor` are answered by `Accept`, and a walk ends with a
-  `Neighbor` that the new node may refuse: its slots are few, and whoever asked has lost nothing.
-- Each side numbers a neighbourship, and messages about it name the receiver's number: a `Disconnect` of an earlier life
-  of a link does not end the present one. A node that holds us for a neighbour, and is none of ours, is told so when
+  `Neighbor` that the new node may refuse: its slots are few, and the requester has lost nothing.
+- Each side numbers a neighbourship, and messages about it name the receiver's number: a `Disconnect` of an earlier
+  neighbourship does not end the present one. A node that holds us for a neighbour, and is none of ours, is told so when
   it walks a message through us; each neighbour is shuffled with in turn, so that this is found out.
 - Demotion has two phases. The demoted neighbour leaves `neighbours()` and is sent `Disconnect`, the last message that
   it gets as one; its link is closed when its `Drained` says that everything before has arrived.
-- `Disconnect` names whoever took the place, and the demoted node asks that one first. A join that splits the edge C-D
-  thus leaves C-J-D, not an orphan: many nodes that join at the same instant do not end up on islands.
-- A node that has many links to drain demotes nobody else; it sends those who join on to one of its neighbours. A
-  cluster that starts at one instant through one node is spread by that over all who are in already.
-- Nodes trade neighbours now and then, and more of them when members come back: after a partition all views are full,
-  nobody misses a neighbour, and the paper's rules would keep the halves apart for ever. Of a trade both partners drop a
+- `Disconnect` names the node that took the place, and the demoted node asks that one first. A join that splits the edge
+  C-D thus leaves C-J-D, not an orphan: many nodes that join at the same instant do not end up on islands.
+- A node that has many links to drain demotes no further neighbour; it forwards joiners to one of its neighbours. A
+  cluster that starts at one instant through one node is thus spread over all nodes that have already joined.
+- Nodes trade neighbours now and then, and more of them when members come back: after a partition all views are full, no
+  node lacks a neighbour, and the paper's rules would keep the halves apart for ever. Of a trade both partners drop a
   neighbour each, and these two are introduced to one another, so that no slot stays empty.
-- Where `optimise_interval_s` says so, far neighbours are traded for near ones, after X-BOT (`distances`). That the two
-  whom it parts are not asked whether they are nearer to one another is simpler than there, and costs a few more trades.
+- Where `optimise_interval_s` says so, far neighbours are traded for near ones, after X-BOT (`distances`). Unlike X-BOT,
+  it does not check whether the two dropped nodes are near each other. That is simpler, and costs a few more trades.
 - While a crowd arrives, every node gets the whole member list and asks random members directly. Walks and trades for
   each joiner would replace each link many times.
 - In a large cluster, a node that keeps most of its neighbours replaces a lost one only after `refill_s`.
-- Membership (SWIM) has the last word on who is dead or has left: such a peer is dropped from everywhere, and a shuffle
-  that mentions that life of it does not bring it back.
+- Membership (SWIM) decides which members are dead or have left: such a peer is dropped from everywhere, and a shuffle
+  that mentions that incarnation does not bring it back.
 
 The driver's duties are those of every overlay (`fdn.topologies.overlay`).
 """
@@ -122,9 +122,9 @@ class HyParView:
     """One node's overlay core. An `Overlay`.
 
     Args:
-        me: Ourselves as others are to reach us.
-        settings: See there.
-        rng: Seeded by the driver; the only source of chance.
+        me: This node, with its advertised endpoints.
+        settings: View sizes and timers.
+        rng: Seeded by the driver; the only source of randomness.
         is_crowded: Returns whether many members have arrived recently.
     """
 
@@ -182,8 +182,8 @@ class HyParView:
         self._distances = Distances(settings.unbiased_count) if optimises else None
         self._shuffle_at = self._mix_at = self._optimise_at = math.inf
         self._shuffle_number = 0
-        self._shuffled: tuple[NodeId, ...] = ()  # whom we told of in our last shuffle
-        # Numbers must differ between our lives, and need only be unlikely to meet: an old peer's memory is short.
+        self._shuffled: tuple[NodeId, ...] = ()  # the peers sent in our last shuffle
+        # Link numbers must differ between restarts. Random ones suffice, because peers remember them only briefly.
         self._last_link = rng.getrandbits(52)
         self._neighbours: frozenset[NodeId] | None = None
         self._now = -math.inf
@@ -235,7 +235,7 @@ class HyParView:
         return tuple(self._active)
 
     def passive_view(self) -> tuple[NodeId, ...]:
-        """Whom it would try next."""
+        """Return the peers to try when neighbours fail."""
         return tuple(self._passive)
 
     def stats(self) -> HyParViewStats:
@@ -337,7 +337,7 @@ class HyParView:
     def _on_accepted(self, request: _Request, message: Accept) -> None:
         peer = request.peer
         if len(self._active) >= self._settings.active_max:
-            if request.why is _Why.FILL:  # somebody else has filled the slot
+            if request.why is _Why.FILL:  # another peer has filled the slot
                 self._passive.add(peer)
                 self._drain(peer, request.mine, message.link, None)
                 return
@@ -427,7 +427,7 @@ class HyParView:
         self._roster.bury(node, None if claim is None else claim.incarnation)
         neighbor = self._active.get(node)
         if neighbor is not None and claim is not None and neighbor.peer.incarnation[0] > claim.incarnation[0]:
-            return  # it has restarted, and we are neighbours of its new life already
+            return  # it has restarted, and its new incarnation is already our neighbour
         self._passive.discard(node)
         self._requests.pop(node, None)
         self._draining.pop(node, None)
@@ -547,11 +547,13 @@ class HyParView:
             return
 
     def _has_few(self) -> bool:
-        """Whether we may be cut off with those whom we have: they may have nobody but each other."""
+        """Return whether this node has so few neighbours that they may form an isolated group."""
         return 2 * len(self._active) < self._settings.active_max
 
     def _is_needy(self) -> bool:
-        """Whether somebody shall make room for us: we have nobody, or few, and all others are full."""
+        """Return whether a peer must make room for this node: it has no neighbour, or has few and all other views are
+        full.
+        """
         return not self._active or (self._search.is_refused_enough and self._has_few())
 
     def _candidate(self) -> tuple[Peer, _Why] | None:
@@ -608,7 +610,7 @@ class HyParView:
         if request.why in (_Why.TRADE, _Why.NEARER):
             priority = Priority.TRADE
         elif self._is_needy() and not any(other.is_high for other in self._requests.values()):
-            # One at a time: each of these costs somebody a neighbour.
+            # One at a time: each such request costs another node a neighbour.
             request.is_high = True
             priority = Priority.HIGH
         self._send(request.peer, Neighbor(request.mine, self._me, priority))
@@ -616,14 +618,14 @@ class HyParView:
     def _give_up(self, node: NodeId, why: str) -> None:
         del self._requests[node]
         self._release(node, why)
-        # Those asked at the same time went out as LOW, and whoever was to be HIGH has failed.
+        # The concurrent requests went out as LOW, and the HIGH request has failed.
         for request in self._requests.values():
             request.is_high = False
 
     # -- the active view
 
     def _has_room_for(self, node: NodeId, is_needy: bool) -> bool:
-        """Whether to become a neighbour of one that asks; for one in need somebody else makes room."""
+        """Return whether to accept a requester as a neighbour. For an urgent request, another neighbour is demoted."""
         if len(self._active) < self._settings.active_max or node in self._active or node in self._requests:
             return True
         return is_needy and len(self._draining) < self._settings.draining_max
@@ -719,14 +721,14 @@ class HyParView:
                 self._passive.add(peer, rather_forget)
 
     def _is_senders(self, sender: NodeId, peer: Peer) -> bool:
-        """Whether a peer that asks for itself is who it says; it lives, whatever was said of it."""
+        """Return whether the peer in a request is its sender. If so, it is alive, whatever was reported about it."""
         if peer.node == sender and sender != self._me.node and is_sane(peer):
             return True
         self._ignored_count += 1
         return False
 
     def _is_welcome(self, peer: Peer) -> bool:
-        """Whether a peer that somebody mentions may enter a view."""
+        """Return whether a peer that another node mentions may enter a view."""
         if peer.node == self._me.node:
             return False
         if self._roster.is_gone(peer):
@@ -751,7 +753,7 @@ class HyParView:
         self._out.append(OverlaySend(peer.node, message, peer.endpoints))
 
     def _say(self, node: NodeId, message: OverlayMessage) -> None:
-        """To somebody whose endpoints we need not know: it has just spoken to us."""
+        """Send to a peer that has just sent us a message, so that its endpoints are not needed."""
         self._out.append(OverlaySend(node, message, self._links.endpoints(node)))
 
     def _next_link(self) -> int:

@@ -1,4 +1,4 @@
-"""What HyParView tells of itself; its inputs and effects are those of every overlay (`fdn.topologies.overlay`)."""
+"""The status that HyParView reports. Its inputs and effects are those of every overlay (`fdn.topologies.overlay`)."""
 
 from dataclasses import dataclass
 

@@ -1,4 +1,4 @@
-"""What HyParView nodes say to one another, and the bounds within which it is believed.
+"""The messages of HyParView, and the limits that received messages must meet.
 
 Messages are MessagePack arrays that begin with their name, and travel inside `switching.messages.Said`. Fields are only
 ever appended, with defaults; those that a later version appends are ignored. A `link` is a number that one side chose
@@ -63,7 +63,7 @@ class Join(OverlayMessage, frozen=True):
 
 
 class ForwardJoin(OverlayMessage, frozen=True):
-    """Somebody is new; this walks. Section 4.2."""
+    """Announces a new node along a random walk. Section 4.2."""
 
     link: int  # the sender's, at this hop
     peer: Peer
@@ -83,7 +83,7 @@ class Accept(OverlayMessage, frozen=True):
 
     link: int
     your_link: int
-    evicted: Peer | None = None  # who lost its place for you, and has not been told of another
+    evicted: Peer | None = None  # the node demoted for the receiver, which has no replacement yet
 
 
 class Reject(OverlayMessage, frozen=True):
@@ -97,7 +97,7 @@ class Disconnect(OverlayMessage, frozen=True):
     """We are no longer neighbours; this is the last that I send as one. Section 4.2."""
 
     your_link: int
-    instead: Peer | None = None  # who took the place or lost one too: it has a free slot
+    instead: Peer | None = None  # a node with a free slot: it took the place, or lost one too
 
 
 class Drained(OverlayMessage, frozen=True):
@@ -127,7 +127,7 @@ Message = Join | ForwardJoin | Neighbor | Accept | Reject | Disconnect | Drained
 
 
 def is_sane(peer: Peer) -> bool:
-    """Whether a peer that somebody told us of may enter a view."""
+    """Return whether a peer named in a message is valid and may enter a view."""
     generation, counter = peer.incarnation
     if not (0 < len(peer.node) <= _ID_MAX and 0 <= generation <= _PART_MAX and 0 <= counter <= _PART_MAX):
         return False

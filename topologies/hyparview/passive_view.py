@@ -13,8 +13,8 @@ class PassiveView:
     """A bounded random sample of the others.
 
     Args:
-        peers_max: Past it somebody is forgotten for each new peer.
-        rng: Decides who.
+        peers_max: Size limit. Past it, each new peer evicts an old one.
+        rng: Chooses the peer to evict.
     """
 
     # Two lists in step instead of a map: a third of its size, and at this length no slower to search.
@@ -40,11 +40,11 @@ class PassiveView:
         return len(self._nodes) >= self._max
 
     def add(self, peer: Peer, rather_forget: Iterable[NodeId] = ()) -> None:
-        """Remember a peer; of one that is known, the later life.
+        """Remember a peer. For a known peer, keep the later incarnation.
 
         Args:
-            rather_forget: Who goes first if somebody must: what we sent to a peer in a shuffle is in its view now, so
-                that the exchange keeps both views different (section 4.4).
+            rather_forget: The peers to evict first. Peers sent in a shuffle are now in the partner's view, so evicting
+                them keeps the views different (section 4.4).
         """
         if peer.node in self._nodes:
             at = self._nodes.index(peer.node)

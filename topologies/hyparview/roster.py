@@ -1,4 +1,4 @@
-"""What membership said, as far as an overlay needs it: who is gone, and whom to join through. Both are bounded."""
+"""The overlay's bounded copy of membership: the departed members, and contacts to join through."""
 
 import random
 from collections.abc import Collection
@@ -10,7 +10,7 @@ __all__ = ("Roster",)
 
 
 class Roster:
-    """The dead that must not come back by hearsay, and a random sample of the living.
+    """The dead members, which shuffles must not bring back, and a random sample of the live members.
 
     Args:
         contacts_max: Members kept to join through.
@@ -38,7 +38,9 @@ class Roster:
         return gone is not None and peer.incarnation <= gone
 
     def welcome(self, peer: Peer) -> None:
-        """It lives. Reservoir sampling: each member ever heard of is a contact with the same probability."""
+        """Record a live member. Reservoir sampling: each member ever heard of is a contact with the same
+        probability.
+        """
         self._gone.pop(peer.node, None)
         if peer.node not in self._contacts:
             self._seen += 1
@@ -49,7 +51,7 @@ class Roster:
         self._contacts[peer.node] = peer
 
     def bury(self, node: NodeId, incarnation: Incarnation | None) -> None:
-        """This life of it is over; None: it is forgotten, and may be spoken of again."""
+        """Record that this incarnation is dead. With None, forget the member, so that it may enter a view again."""
         self._contacts.pop(node, None)
         self._gone.pop(node, None)
         if incarnation is not None:

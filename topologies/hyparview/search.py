@@ -1,4 +1,4 @@
-"""The pace of looking for neighbours: whom was asked in vain, and when to ask again."""
+"""Back-off for the search for neighbours: which peers were asked in vain, and when to ask again."""
 
 import random
 
@@ -12,7 +12,7 @@ class Search:
     """Rounds of asking, with pauses between them that grow while nothing comes of it.
 
     Attributes:
-        tried: Who has been asked in this round.
+        tried: The peers asked in this round.
         retry_at: When the next round begins, None while one is on.
     """
 
@@ -28,7 +28,7 @@ class Search:
 
     @property
     def is_refused_enough(self) -> bool:
-        """Whether those asked in this round had no room so often that others will not either."""
+        """Return whether this round had enough refusals to assume that the other peers are full too."""
         return self._refusals >= self._settings.refusals_max
 
     def refused(self) -> None:
@@ -44,11 +44,11 @@ class Search:
         self._pause_s = min(2 * self._pause_s, self._settings.retry_max_s)
 
     def wait_a_moment(self, now: float) -> None:
-        """Somebody may be about to ask us."""
+        """Delay the search briefly, because a peer may be about to ask this node."""
         self.retry_at = now + self._settings.retry_min_s * self._rng.uniform(0.5, 1.0)
 
     def restart(self) -> None:
-        """There is news: ask everybody again, at once."""
+        """Start a new round at once, in which every peer may be asked again."""
         self.succeeded()
         self._next_round()
 

@@ -29,15 +29,15 @@ class HyParViewSettings:
         shuffle_interval_s: One shuffle is started this often, jittered by a quarter (the paper's cycle). Shorter
             refreshes passive views sooner, at about 14 messages a node and interval.
         request_timeout_s: Dialling a peer and asking it to be a neighbour may take this long.
-        refusals_max: Refused this often, a node that has neighbours stops asking for more until the next retry: those
-            who refuse have full views, so the overlay is dense enough. An isolated node is not refused.
+        refusals_max: Refused this often, a node that has neighbours stops asking for more until the next retry: the
+            refusing peers have full views, so the overlay is dense enough. An isolated node is not refused.
         retry_min_s: The first pause before asking again; doubles up to `retry_max_s` while nothing comes of it.
         retry_max_s: The longest pause. Shorter fills the last slots sooner and dials more.
         drain_timeout_s: A demoted neighbour's link is closed when it has confirmed that all has arrived, or after this
             long.
-        draining_max: Demoted neighbours whose links still drain. Past it nobody is demoted: who joins is sent on to
-            another node. Those that demote us, and late answers, may add twice active_max; past that the oldest link
-            is closed at once.
+        draining_max: Demoted neighbours whose links still drain. Past it no neighbour is demoted, and joiners are
+            forwarded to another node. Peers that demote this node, and late answers, may add twice active_max; past
+            that the oldest link is closed at once.
         mix_interval_s: A node with a full view trades one neighbour for a random peer this often, jittered by half,
             so that two halves of an overlay that know each other, and have no reason to link, do. Costs about four
             link changes in the cluster each time. Infinite for never, as in the paper.
@@ -46,7 +46,7 @@ class HyParViewSettings:
         optimise_interval_s: This often a node dials a member that it remembers, jittered by half, and takes it for its
             neighbour in the place of a farther one. For clusters over several sites: there it shortens links, and what
             travels along them. Infinite for never.
-        unbiased_count: So many neighbours are exempt, the farthest: they hold the sites together.
+        unbiased_count: Number of farthest neighbours that are never traded. They hold the sites together.
         large_members: Members from which a node fills all slots but one, and asks two peers at a time. Joiners and
             nodes that have lost a neighbour then find a free slot with few dials.
         refill_s: From `large_members` on, a node that keeps three neighbours, and half of `active_max`, waits between

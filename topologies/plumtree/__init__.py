@@ -1,4 +1,4 @@
-"""Plumtree: broadcasts along trees that mend themselves. Start with `fdn.topologies.plumtree.plumtree`."""
+"""Plumtree: broadcast along self-repairing spanning trees. Start with `fdn.topologies.plumtree.plumtree`."""
 
 from fdn.topologies.plumtree.interface import (
     Broadcast,

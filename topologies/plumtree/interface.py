@@ -1,4 +1,4 @@
-"""What goes into the Plumtree core and what comes out of it."""
+"""The inputs and effects of the Plumtree core."""
 
 from dataclasses import dataclass
 
@@ -26,13 +26,13 @@ __all__ = (
 
 
 class Broadcast(msgspec.Struct, frozen=True):
-    """Send this to everybody."""
+    """Send this payload to every member."""
 
     payload: bytes
 
 
 class PlumtreeReceived(msgspec.Struct, frozen=True):
-    """A message came in. `sender` is who the connection's handshake said it is."""
+    """A message arrived. `sender` is the node id from the connection's handshake."""
 
     sender: NodeId
     message: Message
@@ -77,9 +77,9 @@ class Delivered(msgspec.Struct, frozen=True):
 
 
 class Missed(msgspec.Struct, frozen=True):
-    """A broadcast exists that the tree did not bring, and none of these who announced it sent it when asked.
+    """A broadcast did not arrive by the tree, and none of its announcers sent it on request.
 
-    Run anti-entropy with one of them, or with anybody. If it does come by the tree after all it is still `Delivered`.
+    Run anti-entropy with an announcer or any other peer. If the broadcast still arrives by the tree, it is `Delivered`.
     """
 
     id: BroadcastId

@@ -1,4 +1,4 @@
-"""What Plumtree nodes say to one another, and the bounds within which it is believed.
+"""The messages of Plumtree, and the limits that received messages must meet.
 
 Messages are MessagePack arrays that begin with their name, with their version before them (`fdn.topologies.versions`).
 Fields are only ever appended, with defaults; those that a later version appends are ignored. `tree` is the root of the
@@ -38,7 +38,7 @@ _NUMBER_MAX: Final = 2**53
 
 
 class BroadcastId(NamedTuple):
-    """Which broadcast: the roots number theirs from 1 in each of their lives."""
+    """Identifies a broadcast. Each root numbers its broadcasts from 1 in each boot generation."""
 
     root: NodeId
     generation: int  # of the root's boot

@@ -1,4 +1,4 @@
-"""Messages that were announced and have not come: whom to ask, and when. Plumtree section 3.5."""
+"""Tracks announced messages that have not arrived: which announcer to ask, and when. Plumtree section 3.5."""
 
 import heapq
 import math
@@ -38,7 +38,9 @@ class Missing:
         return id in self._wanted
 
     def announced(self, by: NodeId, announcement: HeldBroadcast, due: float) -> bool:
-        """Somebody holds a message. Its timer is started unless it runs; False if there is no room for another."""
+        """Record an announcement, and start the message's timer unless it runs. Return False if the limit
+        is reached.
+        """
         wanted = self._wanted.get(announcement.id)
         if wanted is None:
             if len(self._wanted) >= self._max:
@@ -49,7 +51,7 @@ class Missing:
         return True
 
     def arrived(self, id: BroadcastId) -> dict[NodeId, HeldBroadcast]:
-        """It is here; returns who else had announced it."""
+        """Record that the message has arrived. Return its other announcers."""
         wanted = self._wanted.pop(id, None)
         return {} if wanted is None else wanted.announcements
 
@@ -69,9 +71,9 @@ class Missing:
         return math.inf
 
     def next_to_ask(self, now: float, retry_s: float) -> tuple[BroadcastId, NodeId, HeldBroadcast] | None:
-        """Whose turn it is, for one of those that are due; None if nothing is due.
+        """Return the next announcer to ask for a message that is due; None if no message is due.
 
-        The caller takes those that nobody is left for with `given_up` first.
+        Call `given_up` first, to remove the messages that have no announcer left.
         """
         if self.next_deadline() > now:
             return None
@@ -85,7 +87,7 @@ class Missing:
         return id, by, announcement
 
     def given_up(self, now: float) -> tuple[BroadcastId, tuple[NodeId, ...]] | None:
-        """One that is due, and nobody is left to ask for it; it is no longer waited for."""
+        """Remove and return a due message that has no announcer left to ask."""
         if self.next_deadline() > now:
             return None
         _, id = self._timers[0]

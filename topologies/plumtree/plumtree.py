@@ -1,26 +1,26 @@
 """Plumtree: broadcasts that cost one message a node, and survive what breaks the tree.
 
-The problem: flooding an overlay is reliable and sends each message several times to everybody; a tree sends it once
-and breaks with each node. Plumtree (Leitao, Pereira, Rodrigues, SRDS 2007, "Epidemic Broadcast Trees") grows a tree
-inside a gossip overlay: a message is pushed to the *eager* neighbours, and only announced to the *lazy* ones. Whoever
-gets a message twice prunes the later sender, so that after the first messages the eager links are a tree; whoever is
-told of a message that does not come grafts the announcer back in. The flood's other links are what mends the tree.
+The problem: flooding an overlay is reliable and sends each message several times to everybody; a tree sends it once and
+breaks with each node. Plumtree (Leitao, Pereira, Rodrigues, SRDS 2007, "Epidemic Broadcast Trees") grows a tree inside
+a gossip overlay: a message is pushed to the *eager* neighbours, and only announced to the *lazy* ones. A node that gets
+a message twice prunes the later sender, so that after the first messages the eager links are a tree; a node that is
+told of a message that does not come grafts the announcer back in. The flood's other links repair the tree.
 
-Invariants: each message is delivered once. A neighbour is either eager or lazy on each tree. Whoever has delivered a
-message pushes or announces it to every neighbour but the one it came from.
+Invariants: each message is delivered once. A neighbour is either eager or lazy on each tree. A node that has delivered
+a message pushes or announces it to every neighbour but the one it came from.
 
 Where we depart from the paper, and why:
 
 - Trees of single roots beside the shared one. A shared tree is short for the root that formed it and long for the
   others, which the paper counts as the price of many senders. A root that sends often has its own, which begins as a
-  copy of the shared one (a tree reaches everybody whoever the root is), and is shortened for it by the optimisation of
+  copy of the shared one (a tree reaches every node from any root), and is shortened for it by the optimisation of
   section 3.8. Their number is bounded. All others stay with the shared one, which their messages keep in shape: a tree
   that nothing travels on grows a link with each new neighbour, until it is a flood, and so would its copies.
 - Announcements are collected for a moment (the paper allows it and measures without). One that comes after the message
   itself may still show a shorter way, so the rounds are compared then, too.
-- Ids are (root, life of the root, number), so that what was seen takes a floor per root instead of a list.
-- What nobody sends although it was announced is `Missed`: the business of anti-entropy, which tells us what it
-  brought with `Learned`. And so is what was never announced to us: while a node had no neighbours, say.
+- Ids are (root, generation of the root, number), so that what was seen takes a floor per root instead of a list.
+- An announced message that no peer sends is `Missed`. Anti-entropy fetches it, and reports it with `Learned`. It also
+  fetches messages that were never announced, for example while the node had no neighbours.
 
 The driver's duties, in order:
 
@@ -74,8 +74,8 @@ class Plumtree:
 
     Args:
         me: Our node id, the root of our broadcasts.
-        generation: Of our boot: a later life of ours must have a higher one.
-        settings: See there.
+        generation: This node's boot generation. It must rise with each restart.
+        settings: Timers and limits.
     """
 
     __slots__ = (
@@ -156,11 +156,11 @@ class Plumtree:
         return None if due == math.inf else due
 
     def eager_push_peers(self, root: NodeId = SHARED) -> list[NodeId]:
-        """Whom we push to, on the tree of a root or on the shared one."""
+        """Return the neighbours that get full messages, on a root's tree or on the shared tree."""
         return self._trees.eager_push_peers(root)
 
     def lazy_push_peers(self, root: NodeId = SHARED) -> list[NodeId]:
-        """To whom we only announce."""
+        """Return the neighbours that get only announcements."""
         return self._trees.lazy_push_peers(root)
 
     def stats(self) -> PlumtreeStats:

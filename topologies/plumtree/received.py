@@ -1,4 +1,4 @@
-"""Which broadcasts have been seen: of each root a floor and what was seen above it, not a list of everything."""
+"""Deduplication of broadcasts. For each root it keeps a floor and the numbers seen above it."""
 
 from collections import OrderedDict
 
@@ -39,7 +39,7 @@ class ReceivedIds:
         return id.generation < seen.generation or id.number <= seen.floor or id.number in seen.above
 
     def add(self, id: BroadcastId) -> bool:
-        """Whether this is new; from now on it is not. What an earlier life of a root sent is never new."""
+        """Add an id, and return whether it was new. An id from an earlier generation of its root is never new."""
         if id in self:
             return False
         seen = self._roots.get(id.root)

@@ -19,7 +19,7 @@ class PlumtreeSettings:
         ihave_batch_max: Past this many for one peer they go out at once.
         threshold: A lazy neighbour whose way to the root is this many hops shorter takes the place of the eager one
             on that root's own tree (the paper's figure for one sender).
-        shared_threshold: The same on the tree that roots share: higher, since what is short for one is long for
+        shared_threshold: The `threshold` of the shared tree. It is higher, since what is short for one is long for
             another (the paper's figure for many senders).
         own_tree_after: A root has its messages travel on a tree of its own after this many of them; it begins as the
             shared tree, so that nothing is flooded. Fewer gives shorter ways to rare senders and costs state.
@@ -30,9 +30,9 @@ class PlumtreeSettings:
             this many others of its root is taken for one that was seen.
         roots_max: Roots whose numbers are remembered, past it the one that was silent for longest is forgotten: a
             late copy of one of its messages would be delivered once more.
-        store_max: Messages kept for those who ask for them.
-        store_bytes_max: And their payloads. Past either the oldest go; who asks for one of them then needs
-            anti-entropy.
+        store_max: Messages kept to answer grafts.
+        store_bytes_max: Payload bytes kept to answer grafts. Past either limit the oldest messages go, and a peer that
+            lacks them needs anti-entropy.
         missing_max: Announced messages waited for. Past it announcements of others are ignored and counted.
         payload_bytes_max: Larger payloads are refused here, and ignored from others.
     """

@@ -1,4 +1,4 @@
-"""Messages kept for those who ask for them, and the way on which each came."""
+"""The cache of recent broadcasts, which answers grafts. It also records the path by which each one arrived."""
 
 from collections import OrderedDict
 
@@ -15,7 +15,7 @@ class Stored(msgspec.Struct):
 
     payload: bytes
     round: int  # hops that it took to us
-    parent: NodeId | None  # who pushed it, None for our own
+    parent: NodeId | None  # the neighbour that pushed it; None for our own
     tree: NodeId
 
 

@@ -1,4 +1,4 @@
-"""Which neighbours are pushed to, on each tree: all but those that were pruned. Plumtree section 3.4."""
+"""The eager and lazy neighbours of each tree. A neighbour is eager until it is pruned. Plumtree section 3.4."""
 
 import math
 from collections import OrderedDict
@@ -13,9 +13,9 @@ class Trees:
     """The neighbours, and which of them are lazy on the shared tree and on those of single roots.
 
     Args:
-        trees_max: Trees of single roots; past it the one that was unused for longest is forgotten, and begins anew
-            as the shared tree, which reaches everybody.
-        idle_s: A tree on which nothing has come for so long may be forgotten for another.
+        trees_max: Trees of single roots; past it the one that was unused for longest is forgotten, and begins anew as
+            the shared tree, which reaches every node.
+        idle_s: A tree on which nothing has come for this time may be forgotten for another.
     """
 
     __slots__ = ("_idle_s", "_lazy", "_max", "_neighbors", "_shared", "_used_at")

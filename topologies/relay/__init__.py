@@ -1,9 +1,9 @@
-"""Ways over others: to a member whose direct link is down, or much slower than a path over a third.
+"""Relaying: routes through other members, when the direct link to a member is down or much slower.
 
 The problem: two members are both alive, and the network between them is cut one way or both, or slow, while others
-reach both. Each node measures the direct way to whom it talks to, asks a few neighbours how they reach that member
-when the direct way is bad, and takes the best path that it is told of. Nothing is measured or asked for members that
-nobody talks to.
+reach both. Each node measures the direct route to each member that it talks to, asks a few neighbours how they reach
+that member when the direct way is bad, and takes the best path that it is told of. Nothing is measured or asked for
+members that get no messages.
 
 A route is the whole list of relays (source routing, as in RFC 791's strict source route, and in Dynamic Source
 Routing, Johnson and Maltz 1996). A path that names no node twice cannot loop, whatever the others believe; each relay

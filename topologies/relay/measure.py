@@ -1,4 +1,4 @@
-"""How good the direct way to one member is, from probes: the median of the last few, and how many were lost since."""
+"""Measures the direct route to one member with probes: the median of recent round trips, and the losses since."""
 
 import collections
 from collections.abc import Iterable

@@ -1,4 +1,4 @@
-"""What nodes say to one another about paths. MessagePack arrays that begin with their name; fields are only appended.
+"""The messages of relay routing. They are MessagePack arrays that begin with their name; fields are only appended.
 
 Wire format: `docs/spec/0002-members.md`, section 4.13.
 """

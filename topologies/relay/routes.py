@@ -1,4 +1,5 @@
-"""Which way messages to each member take, as one node decides it. See the package for the theory.
+"""The routing core: one node's choice of a direct or relayed route to each member. The package docstring has the
+theory.
 
 The driver's duties, in order:
 
@@ -52,10 +53,10 @@ _REST_INTERVALS: Final = 5
 
 
 class LinksUp(msgspec.Struct, frozen=True):
-    """Links to exactly these are open now, and they speak relaying.
+    """An input: the members that have an open link and support relaying.
 
-    That there is none to somebody else says nothing of the direct way to it: none may be wanted, or it is being made.
-    `down` names those where it should be open and was lost, or could not be made.
+    A member that is not listed may still be reachable: its link may be unwanted, or still being dialled. `down` names
+    the members whose link should be open, but was lost or could not be made.
     """
 
     peers: frozenset[NodeId]
@@ -63,7 +64,7 @@ class LinksUp(msgspec.Struct, frozen=True):
 
 
 class InUse(msgspec.Struct, frozen=True):
-    """Messages are sent to exactly these; false where a direct connection for them cannot be had."""
+    """An input: the members that this node sends to. The value is False where a direct connection has failed."""
 
     targets: Mapping[NodeId, bool]
 
@@ -158,8 +159,8 @@ class RelayRoutes:
 
     Args:
         me: Our node id.
-        settings: See there.
-        rng: Whom to ask, and the first sequence number.
+        settings: Timers and thresholds.
+        rng: Chooses the neighbours to ask, and the first sequence number.
         is_large: Returns whether the cluster is large. A direct way that works is then measured less often.
         is_patient: Returns whether all members are slow. Only a lost link then starts a search for a path, because
             each search makes more members slow.
@@ -389,7 +390,7 @@ class RelayRoutes:
         return target
 
     def _make_room(self) -> None:
-        """What others ask for must not keep us from measuring whom we talk to."""
+        """Evict a target, so that other members' queries cannot crowd out this node's own targets."""
         for node, target in self._targets.items():
             if not target.used:
                 self._drop(node, target)
@@ -410,7 +411,7 @@ class RelayRoutes:
         return node not in self._up and (self._cut is None or node in self._cut)
 
     def _look(self, node: NodeId, target: _Target, now: float) -> None:
-        """Decide by what is known, and ask for what is not, where the direct way leaves something to be desired."""
+        """Choose a route from the known paths. If the direct route is poor, ask neighbours for more."""
         self._decide(node, target, now)
         rtt_s = target.direct.rtt_s
         bad = self._is_down(node, target) or (rtt_s is not None and rtt_s > self._settings.gain_s)
@@ -425,7 +426,7 @@ class RelayRoutes:
             self._send(peer, Ask(self._seq, node, target.ttl, target.avoid))
 
     def _candidates(self, node: NodeId, target: _Target) -> list[NodeId]:
-        """Whom to ask: the relay in use, the best one known, and others by chance."""
+        """Return the neighbours to ask: the relay in use, the best known relay, and random others."""
         known = sorted(target.offers.values(), key=_rank)
         chosen = dict.fromkeys([*target.route[:1], *(offer.relays[0] for offer in known[:1])])
         others = sorted(self._up - {node, *target.avoid} - chosen.keys())
@@ -447,7 +448,7 @@ class RelayRoutes:
             target.down_since = now
         current = target.offers.get(target.route[0]) if target.route else None
         if target.route and current is None:
-            # Whoever passed our messages on does so no more.
+            # The relay no longer forwards our messages.
             why = "its relay is gone, or does not reach it"
             self._take(node, target, _DIRECT if best is None or not down else best.relays, why, now)
         elif target.route and current is not None and current.relays != target.route:
@@ -474,7 +475,7 @@ class RelayRoutes:
     def _weigh(
         self, node: NodeId, target: _Target, current: _Offer | None, best: _Offer | None, down: bool, now: float
     ) -> None:
-        """Is another way better than the one in use? It must have been for a while."""
+        """Switch to another route if it has been better than the current one for long enough."""
         direct_s = None if down else target.direct.rtt_s
         better: Route | None = None
         why = ""

@@ -19,10 +19,11 @@ class RouteSettings:
         interval_s: Each member in use is probed this often, and neighbours are asked. Shorter notices sooner.
         timeout_s: A probe or question that is not answered by then is lost.
         missed_max: Probes lost in a row after which a direct way counts as down, though its link is still open.
-        factor: A path must be so many times faster than the direct way to be taken while that is up.
-        gain_s: ... and faster by so much: below, it is never worth it.
-        hold_s: ... and both for so long; the direct way is taken again when it has been good for as long.
-        asked_s: A member that others asked about is measured for so long after the last question.
+        factor: Least speed-up for which a path replaces a working direct route.
+        gain_s: Least time that a path must save to replace a working direct route.
+        hold_s: Time for which `factor` and `gain_s` must hold. The direct route returns after it has been good for as
+            long.
+        asked_s: A member that others asked about is measured for this time after the last question.
         targets_max: Members that are measured at once; past it further ones have no path.
     """
 

@@ -1,4 +1,4 @@
-"""SWIM membership: who is alive. Start with `fdn.topologies.swim.swim`."""
+"""SWIM membership and failure detection. Start with `fdn.topologies.swim.swim`."""
 
 from fdn.topologies.swim.interface import (
     Admitted,

@@ -1,9 +1,10 @@
-"""How well we ourselves are: a node that is slow doubts itself before it doubts others. Lifeguard section IV-A.
+"""Local health awareness: a node that is itself slow waits longer before it suspects others. Lifeguard section IV-A.
 
 A member that gets no answers may be the one at fault: it runs late, or its own network is bad. What it sees of that
 moves a score, and the score stretches its probes, so that it accuses later, and less. A success takes one off. A failed
 probe adds one for each helper that ought to have said "no answer from there either" (`Nack`) and did not, as such
-silence is more likely ours; without helpers it adds one. Having to refute adds one: somebody else did not hear us.
+silence is more likely ours; without helpers it adds one. Having to refute adds one: another member did not hear this
+node.
 
 Beyond the paper: a node that sees from its own clock that it runs late needs no failed probe to know that it is slow.
 It takes at once the score with which its timeouts are longer by as much as it was late.
@@ -41,7 +42,7 @@ class Awareness:
         self.score = max(0, self.score - 1)
 
     def unanswered(self, nacks_expected: int, nacks_heard: int) -> None:
-        """A probe of ours failed, though so many helpers were to say at least that they had no answer either."""
+        """Count a failed probe, for which the given number of helpers should have sent a `Nack`."""
         self._worsen(nacks_expected - nacks_heard if nacks_expected else 1)
 
     def accused(self) -> None:
@@ -49,7 +50,7 @@ class Awareness:
         self._worsen(1)
 
     def late(self, timeouts: float) -> None:
-        """We ran late by so many acknowledgement timeouts."""
+        """Count a delay of this node itself, measured in acknowledgement timeouts."""
         score = min(self._max, _SCORE_LATE_MAX, math.ceil(timeouts - _ON_TIME))
         self.score = max(self.score, score)
 

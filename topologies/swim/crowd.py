@@ -1,4 +1,4 @@
-"""Keeps a crowd from feeding itself: many members that start, restart or return from a partition at the same time.
+"""Overload protection for a crowd: many members that start, restart or return from a partition at the same time.
 
 A crowd makes every member slow. A failure detector that accuses the slow members creates more news for all of them.
 `Crowd` tells the detector when to wait, and `Admission` turns the news of many joiners into one snapshot.
@@ -25,7 +25,7 @@ _HOLD_S_MAX: Final = 3.0  # well below the default `join_timeout_s`
 _RECOVERY_S: Final = 1.5  # after an overloaded moment; the driver looks at the load once a probe interval
 _STARVED_QUIET_S: Final = 8.0  # without a new joiner, after which the load is not the crowd's
 _STRAGGLER_S: Final = 1.0  # without a new joiner, once the load has fallen
-_UNREADY_S: Final = 5.0  # the same, while some joiner must dial again: a second batch would wait far longer
+_UNREADY_S: Final = 5.0  # after an overloaded moment, while a joiner must redial: a second batch would wait far longer
 _STARVED_HOLD_S: Final = 80.0
 
 

@@ -1,4 +1,4 @@
-"""News on its way: which claims still have to be told, and to how many. SWIM section 4.1.
+"""The gossip queue: the claims that still have to be piggybacked, and how often. SWIM section 4.1.
 
 Each claim is sent retransmit_multiplier * ceil(log10(n + 1)) times, riding on messages that go out anyway; those
 sent least often go first, so that fresh news is not held up by old.
@@ -51,14 +51,14 @@ class Dissemination:
         return sum(map(len, self._news.values()))
 
     def put(self, claim: MemberClaim) -> None:
-        """Spread a claim that just won; what was being said of its subject is out of date."""
+        """Spread a claim that has just won. It replaces the queued claims about its subject."""
         self.forget(claim.subject)
         if len(self._news) >= self._max:
             self.forget(next(news.claim.subject for level in reversed(self._waiting) for news in level))
         self._put(claim)
 
     def put_confirmation(self, claim: MemberClaim) -> None:
-        """Spread a further accuser's word beside that of the first. The caller bounds how many."""
+        """Spread a further accuser's suspicion beside the first one. The caller limits their number."""
         if claim.by not in self._news.get(claim.subject, ()):
             self._put(claim)
 
@@ -71,7 +71,7 @@ class Dissemination:
         return [news.claim for said in self._news.values() for news in said.values()]
 
     def follow(self, peers: Collection[NodeId]) -> None:
-        """Who is linked to us does not matter, here as below: whom to tell is chosen at random."""
+        """Ignore the neighbours, as the methods below do: gossip targets are chosen at random."""
 
     def waiting_for(self, peer: NodeId) -> MutableMapping[NodeId, object]:
         """Nothing in particular."""

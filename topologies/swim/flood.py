@@ -1,9 +1,9 @@
-"""News under an overlay of few links: each neighbour is told each thing once, unless it has told us.
+"""Flooding of membership claims on a sparse overlay. Each neighbour gets each claim once, unless it sent that claim.
 
-To send a claim to random members some log n times (`dissemination`) makes up for whom chance leaves out. Where the
-same few neighbours are met again and again that tells each of them several times. Over their links a flood reaches all,
-and what one link loses comes over the others: a node hears a claim about as often as it has neighbours, at most.
-While half the cluster is news, as after a partition, nothing costs more than what everybody knows already.
+Random gossip (`dissemination`) sends a claim about log n times, to reach the members that chance leaves out. With a few
+fixed neighbours, that would send the claim to each of them several times. A flood reaches every node, and other links
+make up for one link's loss. A node hears a claim at most about once per neighbour. When half the cluster changes at
+once, as after a partition, redundant claims are the largest cost.
 """
 
 import itertools
@@ -22,7 +22,7 @@ _Waiting = dict[
 
 
 class Flood:
-    """What each neighbour still has to be told. Of the members that are remembered, so that their number bounds it."""
+    """The claims that each neighbour still needs. They are about remembered members only, which bounds their number."""
 
     def __init__(self) -> None:
         self._waiting: dict[NodeId, _Waiting] = {_NOBODY: {}}
@@ -31,24 +31,26 @@ class Flood:
         return any(self._waiting.values())
 
     def follow(self, peers: Collection[NodeId]) -> None:
-        """These are the neighbours now. A new one is told what another waits for, or what came while there was none."""
+        """Set the neighbours. A new one gets the claims that another still needs, or that arrived while
+        there was none.
+        """
         if self._waiting.keys() != set(peers):
             most = self._most()
             self._waiting = {peer: self._waiting.get(peer, dict(most)) for peer in peers or (_NOBODY,)}
 
     def claims(self) -> list[MemberClaim]:
-        """What somebody waits for."""
+        """Return the claims that any neighbour still needs."""
         return [claim for claims in self._most().values() for claim in claims]
 
     def put(self, claim: MemberClaim) -> None:
-        """Spread a claim that just won; what was being said of its subject is out of date."""
+        """Spread a claim that has just won. It replaces the queued claims about its subject."""
         subject, claims = claim.subject, (claim,)
         for waiting in self._waiting.values():
             waiting.pop(subject, None)
             waiting[subject] = claims
 
     def put_confirmation(self, claim: MemberClaim) -> None:
-        """Spread a further accuser's word beside that of the first. The caller bounds how many."""
+        """Spread a further accuser's suspicion beside the first one. The caller limits their number."""
         for waiting in self._waiting.values():
             waiting[claim.subject] = (*waiting.get(claim.subject, ()), claim)
 
@@ -61,13 +63,14 @@ class Flood:
         return self._waiting.get(peer, {})
 
     def behind(self, linked: list[NodeId]) -> list[NodeId]:
-        """Who of these has to be told something."""
+        """Return the given peers that still need a claim."""
         return [peer for peer in linked if self._waiting.get(peer)]
 
     def pick(self, peer: NodeId, count_max: int, sent_max: int) -> list[MemberClaim]:
-        """Up to `count_max` claims for one message, the latest first. Who is no neighbour is told what others wait for.
+        """Return up to `count_max` claims for one message, latest first. A non-neighbour gets the claims that
+        neighbours need.
 
-        `sent_max` is for those who choose at random whom they tell.
+        `sent_max` applies only to random gossip.
         """
         waiting = self._waiting.get(peer)
         if waiting is None:

@@ -1,4 +1,4 @@
-"""What goes into the SWIM core and what comes out of it."""
+"""The inputs and effects of the SWIM core."""
 
 import enum
 from dataclasses import dataclass
@@ -33,7 +33,7 @@ class EvidenceKind(enum.Enum):
     """What a connection tells about the process behind it."""
 
     CLOSED = "closed"  # it ended: the process may be gone, or the network, or a restart is under way
-    REFUSED = "refused"  # dialled again, and nobody listens where the member listened: the process is gone
+    REFUSED = "refused"  # a redial found no listener at the member's endpoint: the process is gone
     UNREACHABLE = "unreachable"  # no answer to dialling: the member or the path to it
 
 
@@ -41,7 +41,7 @@ class EvidenceKind(enum.Enum):
 
 
 class Received(msgspec.Struct, frozen=True):
-    """A message came in. `sender` is who the connection's handshake said it is."""
+    """A message arrived. `sender` is the node id from the connection's handshake."""
 
     sender: NodeId
     message: Message
@@ -73,22 +73,22 @@ class Tick(msgspec.Struct, frozen=True):
 
 
 class Neighbours(msgspec.Struct, frozen=True):
-    """Under an overlay in which not everybody is linked to everybody: to whom we are. None: to everybody again.
+    """An input: this node's neighbours under a sparse overlay. None restores the full mesh.
 
-    From then on only they are probed, gossiped to and exchanged with, so that none of that opens a link.
+    SWIM then probes, gossips and exchanges lists only with these peers, so that it opens no further link.
     """
 
     peers: frozenset[NodeId] | None
 
 
 class Told(msgspec.Struct, frozen=True):
-    """These came by a broadcast that everybody gets: they are believed like others, and not gossiped on."""
+    """Claims that arrived by a broadcast to all members. They are applied like others, and not gossiped on."""
 
     claims: tuple[MemberClaim, ...]
 
 
 class Late(msgspec.Struct, frozen=True):
-    """This node itself ran so late just now: it was stopped, or has too little processor time."""
+    """This node has just run late by this much: it was stopped, or lacks processor time."""
 
     lag_s: float
 
@@ -122,10 +122,10 @@ class MemberChanged(msgspec.Struct, frozen=True):
 
 
 class Refuted(msgspec.Struct, frozen=True):
-    """We were said to be worse than alive, or another life of ours is believed in: `me` outranks `heard`.
+    """This node has refuted an accusation, or a claim about another of its incarnations: `me` outranks `heard`.
 
-    `sender` told us; `heard.by` is whom it names as the accuser. Empty: it was broadcast. Ourselves: nobody has told us
-    yet, but we have not run for so long that somebody must have missed us.
+    `sender` delivered the claim, and `heard.by` is the accuser. An empty `sender` means a broadcast. If `sender` is
+    this node, no claim has arrived yet, but the node was stalled long enough to be suspected.
     """
 
     me: MemberClaim

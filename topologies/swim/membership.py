@@ -1,16 +1,17 @@
-"""Which members we believe in, and which news outranks which.
+"""The SWIM member table, and the precedence of claims about a member.
 
 SWIM section 4.2 orders claims about one member by incarnation, then by how bad the news is; only the member itself
 raises its incarnation. That makes claims a join-semilattice: whatever the order in which they arrive, all nodes end
 up believing the same one. Departures from the paper:
 
-- The paper's *confirm* is final. Here DEAD yields to a newer life, which is how a healed partition heals; what is final
-  for its incarnation is LEFT. A SUSPECT of a newer life outranks DEAD too: it proves that there was a newer life.
+- The paper's *confirm* is final. Here DEAD yields to a newer incarnation, which is how a healed partition heals; what
+  is final for its incarnation is LEFT. A SUSPECT of a newer incarnation outranks DEAD too: it proves that this
+  incarnation exists.
 - A claim carries the identity (name, endpoints, tags) of its incarnation. News of the same incarnation never replaces
   it, so an accuser cannot move a member to another address.
-- Dead and left members stay in the table as graves for `forget_dead_s`, so that late news of their past is known to be
-  old. Graves travel with their age: a node that learns of one buries it for what is left of its time, not for a full
-  term, or two nodes would hand each other the same grave for ever.
+- Dead and left members stay in the table as tombstones ("graves") for `forget_dead_s`, so that late news of their past
+  is known to be old. Graves travel with their age: a node that learns of one keeps it for the rest of its time, not for
+  a full term, or two nodes would hand each other the same grave for ever.
 """
 
 import heapq
@@ -86,7 +87,7 @@ class Membership:
         self._settings = settings
         self.table: dict[NodeId, MemberClaim] = {}
         self._order: list[NodeId] | None = None  # of all subjects, until there are others
-        self._graves: dict[NodeId, float] = {}  # the dead and those who left: when to forget them
+        self._graves: dict[NodeId, float] = {}  # dead and left members: when to forget them
         self._graves_heap: list[tuple[float, NodeId]] = []  # may hold entries that are no longer in `_graves`
 
     def get(self, subject: NodeId) -> MemberClaim | None:
@@ -111,7 +112,7 @@ class Membership:
         return [self.me, *(self.dated(claim, now) for claim in self.table.values())]
 
     def summary(self) -> bytes:
-        """Equal for all who believe the same of the same lives of the same members, whoever told them, and why."""
+        """Return a digest of the table. It covers each member's incarnation and status, but no accuser or reason."""
         me, table = self.me, self.table
         if self._order is None:
             self._order = sorted((me.subject, *table))
@@ -178,11 +179,11 @@ class Membership:
         return heap[0][0] if heap else None
 
     def _worth_learning(self, claim: MemberClaim) -> bool:
-        # Whoever forgets a grave first would otherwise learn of it again from whoever forgets it last.
+        # Otherwise the node that forgets a tombstone first would learn it again from the node that forgets it last.
         return claim.status in _LIVE or claim.age_s <= self._settings.forget_dead_s / 2
 
     def _evict(self, newcomer: MemberClaim, now: float) -> MemberChanged | None:
-        """Make room. A grave is worth less than a living member, and no more than another grave."""
+        """Make room. A tombstone is evicted for a live member, but not for another tombstone."""
         if newcomer.status not in _LIVE or self.next_deadline() is None:
             return None
         return self._forget_oldest(now)

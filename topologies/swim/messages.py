@@ -1,4 +1,4 @@
-"""What SWIM nodes say to one another, and the bounds within which it is believed.
+"""The messages of SWIM, and the limits that received messages must meet.
 
 Messages are MessagePack arrays that begin with their name. Fields are only ever appended, with defaults.
 """
@@ -40,7 +40,7 @@ NEIGHBOURS_MAX: Final = 32  # in one Ack
 GENERATION_MAX: Final = 2**32
 COUNTER_MAX: Final = 2**53  # exact in every language's numbers
 COUNTER_FIRST_MAX: Final = 2**48  # in the first claim about a member
-COUNTER_LEAP_MAX: Final = 2**24  # between two claims about one life; nobody refutes so often in between
+COUNTER_LEAP_MAX: Final = 2**24  # between two claims of one generation; no node refutes that often
 _ID_MAX: Final = 256
 _TEXT_MAX: Final = 1024
 _ENDPOINTS_MAX: Final = 16
@@ -63,12 +63,12 @@ class MemberClaim(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         subject: The member spoken of.
-        incarnation: The life of the subject that is meant; only the subject raises it.
+        incarnation: The subject's incarnation; only the subject raises it.
         status: What is said.
         name: The subject's name for people.
         endpoints: Channel name to endpoint.
         tags: The subject's own labels.
-        by: Who said so first: the accuser of a SUSPECT or DEAD, else the subject.
+        by: The claim's origin: the accuser of a SUSPECT or DEAD, else the subject.
         reason: Why, for people.
         age_s: Of DEAD and LEFT, how long ago the sender held it to have happened.
     """
@@ -104,11 +104,11 @@ class Ack(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
     seq: int
     claims: tuple[MemberClaim, ...] = ()
-    neighbours: tuple[NodeId, ...] = ()  # of the sender, under an overlay of few links: who may ask it for others
+    neighbours: tuple[NodeId, ...] = ()  # the sender's neighbours on a sparse overlay, which can probe it for others
 
 
 class Nack(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """A helper: it has not answered me so far either. Lifeguard section IV-A."""
+    """A helper's report that the probe's target has not answered it either. Lifeguard section IV-A."""
 
     seq: int  # the requester's
     claims: tuple[MemberClaim, ...] = ()
@@ -130,7 +130,7 @@ class PushPull(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Compare(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """What I believe comes to this. Should it not be the same with you, tell me all, and I tell you."""
+    """A digest of the sender's member list. If the receiver's digest differs, both exchange their whole lists."""
 
     summary: bytes  # see `Membership.summary`
     claims: tuple[MemberClaim, ...] = ()
@@ -162,11 +162,11 @@ def decode(data: bytes | bytearray | memoryview | msgspec.Raw) -> Message:
 
 
 def flaw(claim: MemberClaim, held: MemberClaim | None = None) -> str | None:
-    """What makes a claim absurd, or None if it may be believed.
+    """Return why a claim is invalid, or None if it is valid.
 
     Args:
         claim: As it came.
-        held: What is believed of the same member: an identity that is in it has been looked at.
+        held: The current claim about that member. Its identity is already validated.
     """
     generation, counter = claim.incarnation
     if not (0 <= generation <= GENERATION_MAX and 0 <= counter <= COUNTER_MAX):

@@ -1,5 +1,3 @@
-"""Memory that processes of one host share: segments under unguessable names, reclaimed with the last process that uses
-them.
-"""
+"""Shared memory between processes of one host: segments with unguessable names, freed when their last user ends."""
 
 __all__ = ()

@@ -1,4 +1,4 @@
-"""Handles: an attachment that lies in shared memory goes to a peer on the same host as the word where it lies.
+"""Handles: an attachment in shared memory is sent to a peer on the same host as a reference to its location.
 
 In the message, a handle takes the place of the attachment's frame, so that nothing else of the payload differs, and the
 same payload can go to one peer as handles and to another as frames. docs/spec/0001-wire.md, section 4.10.
@@ -57,7 +57,7 @@ class ReceivedHandle:
     """A handle that has come, and is not mapped yet.
 
     Attributes:
-        token: What the sender wants to hear when it is.
+        token: The value to return to the sender once the handle is mapped.
         name: Of the segment.
         offset, length: The bytes meant.
     """
@@ -101,8 +101,8 @@ def handle_frames(attachments: Iterable[Any], lender: Lender) -> list[Any]:
 def weight(attachments: Iterable[Any]) -> int:
     """What the handles among them count for credit and in queues, in bytes, beside their frames.
 
-    A quarter of what they mean, because it lies in one place only and fills no buffer; but so much that a sender is
-    held up before it has filled more memory than will be used again.
+    A handle counts a quarter of the bytes it refers to, because they exist once and fill no buffer. That is enough to
+    block a sender before it fills more memory than will be reused.
     """
     return sum(
         min(part.length // _WEIGHT, _WEIGHT_BYTES_MAX)
@@ -126,7 +126,7 @@ def read_handle(frame: Any) -> ReceivedHandle:
 def _offset(segment: Segment, part: Any) -> int:
     if len(part) == segment.nbytes:
         return 0
-    # Python tells no buffer's address, numpy does; who uses shared memory for parts of it has numpy anyway.
+    # Python exposes no buffer address, but numpy does. A program that sends parts of a segment has numpy anyway.
     import numpy
 
     def address(buffer: Any) -> int:

@@ -1,10 +1,9 @@
-"""The segments of other processes that are mapped here: those in use, and some that may be soon.
+"""A cache of this process's mappings of other processes' shared memory segments.
 
-The first touch of each page through a new mapping costs more than reading what is in it: 0.1 ms a MiB. So a mapping
-that nobody refers to any more, right after those who were given it had their turn, *rests*: it stays, without its lock,
-so that for all others this process has given the segment up. When the maker fills the same memory anew, under whatever
-name, it is found by its inode. A mapping that is referred to for longer ends with its last reference, as if there were
-no rest.
+The first touch of each page through a new mapping costs more than reading it: 0.1 ms a MiB. So a mapping that is
+unreferenced right after its handlers have run *rests*: it stays mapped without its lock. To other processes, this
+process has released the segment. When the creator refills the same memory, under any name, the mapping is found by its
+inode. A mapping that is referenced for longer ends with its last reference.
 """
 
 import fcntl
@@ -21,15 +20,15 @@ __all__ = ("Mappings",)
 
 
 class Mappings:
-    """See the module. Belongs to one thread.
+    """The mapped segments of other processes, in use or resting. Belongs to one thread.
 
     Args:
         folder: Where shared memory is.
-        resting_bytes_max: Of those that rest.
+        resting_bytes_max: Limit on the bytes of resting mappings.
         retire: See `make_segment`.
 
     Attributes:
-        used: Those that something here refers to, by the names of their files.
+        used: The referenced mappings, by file name.
     """
 
     def __init__(self, folder: str, resting_bytes_max: int, retire: Retire) -> None:
@@ -59,30 +58,30 @@ class Mappings:
         return segment
 
     def settle(self) -> None:
-        """Those who were given what has come have had their turn: what they let go of may rest."""
+        """Let the new mappings rest that their handlers have released. Call it after the handlers have run."""
         for at in reversed(range(len(self._came))):
             if _references(self._came, at) <= _UNUSED:
                 self._rest(self._came[at])
             del self._came[at]
 
     def end_resting(self, only_removed: bool = False) -> None:
-        """Keep none that rests; or none whose file was removed, so that nobody will fill it anew."""
+        """Drop all resting mappings, or only those whose file was removed and so will never be refilled."""
         for inode, segment in list(self._resting.items()):
             if segment.is_lost or not only_removed:
                 del self._resting[inode]
 
     def _woken(self, name: str, fd: int) -> Segment | None:
-        """One that rests, if this file is its own, with its lock; then `fd` is closed."""
+        """Return the resting mapping of this file, locked again, if there is one. `fd` is then closed."""
         segment = self._resting.pop(os.fstat(fd).st_ino, None) if self._resting else None
         if segment is not None:
-            fcntl.flock(segment.shared_fd, fcntl.LOCK_SH | fcntl.LOCK_NB)  # `fd` sees to it that it is to be had
+            fcntl.flock(segment.shared_fd, fcntl.LOCK_SH | fcntl.LOCK_NB)  # `fd` holds a shared lock, so this succeeds
             os.close(fd)
             segment.names[:] = [name]
         return segment
 
     def _rest(self, segment: Segment) -> None:
         if segment.nbytes > self._resting_bytes_max or remove_unused(self._folder, segment.name, segment.shared_fd):
-            return  # too large, or of use to nobody else: it ends now
+            return  # too large, or not reusable: unmap it now
         del self.used[segment.name]
         self.end_resting(only_removed=True)
         self._resting[os.fstat(segment.shared_fd).st_ino] = segment

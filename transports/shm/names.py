@@ -1,9 +1,8 @@
-"""Names of files in shared memory: what is ours, what may be opened, and what nobody uses any more.
+"""Names and locks of files in shared memory: creating, opening, and removing unused files.
 
-A name is `fdn-` and 128 random bits: whoever was not told it cannot guess it, and the file's mode keeps other users
-out. Every process that uses such a file holds a shared lock on it (`flock`), which the system drops with the process,
-however that ends. So a file that can be locked exclusively is used by nobody, and is removed by whoever finds it. Time
-plays no part: a process that is only paused keeps what is its own.
+A name is `fdn-` and 128 random bits, so it cannot be guessed. The file's mode keeps other users out. Every process that
+uses a file holds a shared lock on it (`flock`), which the system drops however the process ends. So a file that can be
+locked exclusively is unused, and any process may remove it. There is no expiry: a paused process keeps its files.
 """
 
 import errno
@@ -23,12 +22,12 @@ _SWEPT_MAX: Final = 4096  # files looked at in one sweep
 
 
 def is_name(name: str) -> bool:
-    """Whether it is a name that `create` could have made. Anything else is not opened, whoever says so."""
+    """Return whether `create` could have made this name. No other name is opened, whichever peer sends it."""
     return _NAME.fullmatch(name) is not None
 
 
 def new_name() -> str:
-    """One that nobody knows."""
+    """Return a new random name."""
     return f"{_PREFIX}{os.urandom(16).hex()}"
 
 
@@ -47,7 +46,7 @@ def create(folder: str, wanted: str = "") -> tuple[int, str]:
             if os.fstat(fd).st_nlink:
                 return fd, name
         except BlockingIOError:
-            pass  # a sweep came between the two, and takes it for one that nobody uses
+            pass  # a sweep ran between creating and locking, and treats the file as unused
         except BaseException:
             os.close(fd)
             raise
@@ -69,7 +68,7 @@ def open_shared(folder: str, name: str) -> int:
         found = os.fstat(fd)
         if not stat.S_ISREG(found.st_mode) or found.st_uid != os.geteuid():
             raise PermissionError(errno.EACCES, "it is not a regular file of this user", name)
-        # Who told us its name holds a lock; if nobody does, it is about to be removed.
+        # The process that sent the name holds a lock. A file without a lock is about to be removed.
         fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BaseException:
         os.close(fd)

@@ -2,8 +2,8 @@
 
 **In flight.** A handle in a message is worth something only while the segment is there when it arrives. So the sender
 keeps a hold on the segment (`lend`) until the receiver has mapped it and says so (`returned`), or the connection that
-it travelled on has ended (`forget`). Receivers map when a message arrives, before anybody decides what becomes of it:
-one that is dropped, or whose receiver crashes, leaves nothing behind.
+it travelled on has ended (`forget`). Receivers map when a message arrives, before it is dispatched. So a message that
+is dropped, or whose receiver crashes, leaves nothing behind.
 
 **Spares.** Fresh pages, and even the first touch of old ones through a new mapping, cost several times what is
 written to them. So segments up to `spare_bytes_max` in all are kept, mapped, and used again, under a new name, once
@@ -75,7 +75,7 @@ class Loan:
 
 
 class SegmentPool:
-    """See the module.
+    """Allocates, lends and maps the shared memory segments of one node.
 
     Args:
         bytes_max: Of segments made here.
@@ -125,7 +125,9 @@ class SegmentPool:
         return token
 
     def returned(self, token: int, peer: str) -> bool:
-        """The peer has it, or never will. Whether it was lent to that peer: anybody may say any number."""
+        """Release a loan that the peer has mapped or never will. Return whether this peer held it: any peer can send
+        any number.
+        """
         lent = self._lent.get(token)
         if lent is None or lent[0].peer != peer:
             return False
@@ -154,7 +156,7 @@ class SegmentPool:
         return view
 
     def settle(self) -> None:
-        """To be called when those who were given what `receive` returned have had their turn."""
+        """Call this after the handlers of the buffers from `receive` have run."""
         self._mappings.settle()
 
     def tidy(self) -> None:
@@ -190,7 +192,7 @@ class SegmentPool:
         )
 
     def close(self) -> None:
-        """Keep nothing that nobody refers to; segments in use live on until they are not. Idempotent."""
+        """Release all unreferenced segments. A segment in use lives until its last reference goes. Idempotent."""
         self._lent.clear()
         self._mappings.end_resting()
         with self._making:

@@ -1,7 +1,7 @@
-"""Are we on the same host? A file in shared memory that one side has made and the other can open says so.
+"""Detects whether a peer is on the same host: one side creates a file in shared memory, and the other tries to open it.
 
-A host's name would not: containers share one and not their memory, or the other way round. Its name is unguessable, and
-is told only to the peer in question.
+Host names cannot tell: containers may share a name without sharing memory, or the reverse. The file's name is
+unguessable, and is sent only to the peer in question.
 """
 
 import contextlib

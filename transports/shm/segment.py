@@ -123,7 +123,7 @@ def map_segment(fd: int, name: str, size: int, retire: Retire) -> Segment:
 
 
 def rename_unused(folder: str, segment: Segment) -> bool:
-    """Give a segment of ours a new name, if no other process uses it; whoever knew it cannot find it any more."""
+    """Rename one of this process's segments, if no other process uses it. The old name then finds nothing."""
     fd = segment.shared_fd
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -137,7 +137,7 @@ def rename_unused(folder: str, segment: Segment) -> bool:
     try:
         os.rename(os.path.join(folder, segment.name), os.path.join(folder, name))
     except OSError:
-        return False  # its last reader has removed it, between our two locks: nobody could open it
+        return False  # its last reader removed it between our two locks, so no peer could open it
     segment.names[:] = [name]
     fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
     return not segment.is_lost  # a sweep may have come between these two

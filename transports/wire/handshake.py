@@ -28,7 +28,7 @@ _ID_BYTES_MAX = 256
 
 
 class Role(enum.StrEnum):
-    """Who is dialling: a member of the cluster, or a client that binds nothing."""
+    """The dialler's role: a member of the cluster, or a client that binds nothing."""
 
     NODE = "node"
     CLIENT = "client"
@@ -49,7 +49,7 @@ class RefusedCode(enum.StrEnum):
 
 
 class Identity(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Who a node is and where it listens.
+    """A node's identity and endpoints.
 
     Attributes:
         node: The node id: the name and 64 random bits (`n1-0123456789abcdef`). A client makes one per process.
@@ -77,7 +77,7 @@ class Hello(msgspec.Struct, frozen=True, omit_defaults=True):
     Attributes:
         versions: (lowest, highest) protocol version spoken.
         cluster: The cluster's name; a different one is refused.
-        identity: Who dials.
+        identity: The dialler's identity.
         channel: The channel this connection is for.
         epoch: The dialler's link epoch, new for each connection; credit totals count from 0 in each epoch.
         role: Member or client.
@@ -86,7 +86,8 @@ class Hello(msgspec.Struct, frozen=True, omit_defaults=True):
         fingerprint: BLAKE3 of the settings that must agree over the cluster; a difference is reported, not refused.
         offers: (version, digest) of the dialler's offers record.
         lane: Which of the dialler's parallel connections on this channel it is.
-        probe: A file in the dialler's shared memory; whoever sees it is on the same host. Empty: it has none.
+        probe: A file in the dialler's shared memory; a listener that can open it is on the same host. Empty: it has
+            none.
     """
 
     versions: tuple[int, int]
@@ -104,12 +105,12 @@ class Hello(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Welcome(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The answer to a HELLO that was believed; goes back on the same connection.
+    """The answer to an accepted HELLO; goes back on the same connection.
 
     Attributes:
         version: The protocol version both speak from now on.
         cluster: The cluster's name.
-        identity: Who answers.
+        identity: The listener's identity.
         epoch: The dialler's link epoch, echoed.
         credit: (messages, bytes) that may be sent on this link epoch before the first CREDIT; (0, 0) is no limit.
         cluster_id: As in `Hello`.
@@ -135,7 +136,7 @@ class Welcome(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Refused(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The answer to a HELLO that was not believed: why, naming both sides.
+    """The answer to a rejected HELLO. It gives the reason and names both sides.
 
     `name` and `cluster_id` are the listener's, and are set only if the cluster ids differ.
     `endpoint` comes with `ID_TAKEN`: the address at which the node id is in use.

@@ -1,7 +1,7 @@
 """Runs: CASTs to one address that follow one another, in one envelope whose body is the array of their bodies.
 
-What is the same for all of them is then written, read and looked up once, and whoever knows the type of the bodies
-decodes all of them in one go. Wire format: `docs/spec/0001-wire.md`, section 4.16.
+Their common fields are written, read and looked up once. A receiver that knows the body type decodes all bodies in one
+call. Wire format: `docs/spec/0001-wire.md`, section 4.16.
 """
 
 from typing import Final
@@ -19,7 +19,7 @@ _bodies = msgspec.msgpack.Decoder(list[msgspec.Raw])
 
 
 def members(run: Envelope) -> int:
-    """How many messages are in a received RUN; 0 if it is none that may be: it is not decoded for this."""
+    """Return the number of messages in a received RUN, without decoding it; 0 if the RUN is invalid."""
     head = memoryview(run.body)
     if len(head) > RUN_BYTES_MAX:
         return 0

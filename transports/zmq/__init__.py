@@ -1,4 +1,4 @@
-"""The ZeroMQ transport. Nothing else in the house imports `zmq`."""
+"""The ZeroMQ transport. No other package of the library imports `zmq`."""
 
 from fdn.transports.zmq.transport import ZmqTransport
 

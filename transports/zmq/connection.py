@@ -1,4 +1,4 @@
-"""A dialled DEALER, good for one attempt."""
+"""An outgoing ZeroMQ connection: a DEALER socket that dials once and never reconnects."""
 
 import asyncio
 import enum
@@ -48,11 +48,11 @@ class _State(enum.Enum):
 class ZmqConnection(Outbox):
     """See `fdn.transports.transport.Connection`.
 
-    No queue of an earlier life may reach a peer that was restarted, so libzmq must never dial again by itself.
-    `RECONNECT_IVL=-1` says so, but then libzmq (4.3.5) also throws away what it has received and we have not read when
-    the peer closes: last replies, a REFUSED, a BYE. So does `IMMEDIATE=1`. Instead it is told to wait 24 days, and the
-    socket is closed with the first word of a disconnection. Frames are held back in the outbox, where they expire and
-    are counted, until the handshake is done.
+    Messages queued for a peer's earlier process must not reach the restarted peer, so libzmq must never dial again by
+    itself. `RECONNECT_IVL=-1` says so, but then libzmq (4.3.5) also throws away what it has received and we have not
+    read when the peer closes: last replies, a REFUSED, a BYE. So does `IMMEDIATE=1`. Instead it is told to wait 24
+    days, and the socket is closed at the first disconnect event. Frames are held back in the outbox, where they expire
+    and are counted, until the handshake is done.
 
     Raises:
         EndpointInvalid: libzmq will not dial it.
@@ -134,7 +134,7 @@ class ZmqConnection(Outbox):
         return self._linger_until
 
     def unread(self, found: Traffic) -> tuple[dict[int, int], int]:
-        """What it has brought and was not read yet, by its descriptor; see `Tallies.look`. Called by another thread."""
+        """Return the received but unread bytes by descriptor; see `Tallies.look`. Called by another thread."""
         descriptor, tally = self._descriptor, self._tally
         looked = brought(descriptor, self._endpoint.port)
         if looked is None:
@@ -275,7 +275,7 @@ class ZmqConnection(Outbox):
         self._socket.set(zmq.CURVE_SERVERKEY, self._key)
 
     def _try_next_key(self) -> None:
-        """A listener hangs up on whoever dials it with a key that it does not hold: it may hold another."""
+        """Retry with the peer's next key. A listener hangs up when dialled with a key that it does not hold."""
         target = str(self._targets[0])
         self._socket.disconnect(target)
         self._take_key()
@@ -318,7 +318,7 @@ class ZmqConnection(Outbox):
     def _restart_timer(self) -> None:
         self._timer.cancel()
         limit = self._limits.handshake_timeout_s
-        # A machine accepts for a process that is stopped: no greeting is no answer, not a wrong one.
+        # The kernel accepts connections for a stopped process. A missing greeting means no answer, not a wrong answer.
         detail = f"accepted, but no greeting within handshake_timeout_s={limit:g}"
         self._timer = Patience(self._loop, limit, lambda: self._on_timeout(detail))
 

@@ -1,11 +1,11 @@
-"""Who may stay connected to a listener: not who keeps silent about who it is, nor who floods us.
+"""Admission control of a listener: it closes connections that do not identify themselves or that flood it.
 
-libzmq has no call that closes one connection of a bound socket, and would keep those that say nothing for ever. But it
-tells the descriptor of each when it comes and goes and with whatever comes over it, and one whose descriptor is shut
-down ends like any that its peer has closed.
+libzmq has no call that closes one connection of a bound socket, and would keep silent connections for ever. But it
+reports each connection's descriptor on connect, on disconnect and with each message. Shutting that descriptor down ends
+the connection as if the peer had closed it.
 
-A descriptor may belong to somebody else by the time that it is looked at. So nothing is shut down that is no connection
-of this very listener; at worst another peer of it has to dial again.
+A descriptor may have been reused by the time it is checked. So only connections of this listener are shut down. At
+worst, another of its peers has to dial again.
 """
 
 import asyncio
@@ -24,14 +24,14 @@ _LOOKS: Final = 4
 
 
 class Door:
-    """One listener's.
+    """The admission control of one listener.
 
     Args:
         loop: For the time.
         endpoint: Where the listener is bound.
         limits: For `introduction_s`, `strangers_max` and `flood_per_s`.
-        catch_up: Has `on_event` told of all that has happened so far.
-        is_full: Whether nobody else may connect for now.
+        catch_up: Delivers all pending monitor events to `on_event`.
+        is_full: Returns whether new connections must be refused.
 
     Attributes:
         turned_away: Connections that were closed, since the start.
@@ -52,7 +52,7 @@ class Door:
         self._strangers_max = limits.strangers_max
         self._catch_up = catch_up
         self._is_full = is_full
-        self._strangers: dict[int, int] = {}  # descriptor -> times that it was found waiting; who came first is first
+        self._strangers: dict[int, int] = {}  # descriptor -> checks that found it unidentified; oldest first
         self._descriptors: dict[bytes, int] = {}  # by routing id, of those that have introduced themselves
         self._sources: dict[int, bytes] = {}  # the other way round
         self._nameless: set[bytes] = set()  # routing ids of peers whose descriptor nobody tells
@@ -74,7 +74,8 @@ class Door:
                 self._shut(descriptor)
                 return
             if len(self._strangers) >= self._strangers_max:
-                self._turn_away(next(iter(self._strangers)))  # an honest peer needs a moment: who waits longest is none
+                # An honest peer identifies itself quickly, so drop the oldest.
+                self._turn_away(next(iter(self._strangers)))
             self._wait(descriptor)
         elif event == zmq.EVENT_DISCONNECTED:
             self._strangers.pop(descriptor, None)
@@ -83,13 +84,13 @@ class Door:
                 self._nameless.clear()  # they were among them
 
     def admit(self, source: bytes, descriptor: int | None) -> None:
-        """This one has introduced itself: it may stay. Without a descriptor it may be any of the strangers."""
-        self._catch_up()  # its message may have overtaken the word that it came, or that another of its number went
+        """Keep a connection that has identified itself. Without a descriptor, it may be any unidentified connection."""
+        self._catch_up()  # the message may have overtaken the connect event, or the end of the descriptor's last user
         if descriptor is None:
             self._nameless.add(source)
             return
         self._strangers.pop(descriptor, None)
-        # What a connection sent last may be read when its descriptor is another's already.
+        # A connection's last message may be read after its descriptor was reused.
         self._descriptors.pop(self._sources.get(descriptor, b""), None)
         self._descriptors[source], self._sources[descriptor] = descriptor, source
 
@@ -98,7 +99,7 @@ class Door:
         return self._descriptors.get(source)
 
     def expel(self, source: bytes) -> None:
-        """This one is a stranger again. It has some time left: to read our goodbye, or to introduce itself anew."""
+        """Mark a connection as unidentified again. It gets time to read our goodbye or to identify itself anew."""
         self._catch_up()
         self._nameless.discard(source)
         descriptor = self._descriptors.pop(source, None)
@@ -107,7 +108,7 @@ class Door:
             self._wait(descriptor)
 
     def blame(self, source: bytes, messages: int) -> bool:
-        """So many more came on this connection that count as a flood. Whether it is to be `hung_up` for that."""
+        """Count messages against this connection's flood limit. Return whether the connection must be closed."""
         now = self._loop.time()
         if now >= self._second_ends:
             self._second_ends = now + 1
@@ -116,7 +117,7 @@ class Door:
         return sum_ > self._flood_per_s >= sum_ - messages  # once: what it has sent already is still coming
 
     def hang_up(self, descriptor: int | None) -> str:
-        """Close a connection at once. Returns the address of the other end, for people; nothing if it is not known."""
+        """Close a connection at once. Return the peer's address as text, or nothing if it is unknown."""
         if descriptor is None:
             return ""
         self._strangers.pop(descriptor, None)
@@ -136,7 +137,7 @@ class Door:
             self._timer = self._loop.call_later(self._pause_s, self._look)
 
     def _look(self) -> None:
-        # Looks are counted, not seconds: while this loop stood still it has read nothing, so nobody could get in.
+        # Count checks, not seconds: a stalled loop reads nothing, so no peer could identify itself meanwhile.
         self._timer = None
         for descriptor, looks in [] if self._nameless else list(self._strangers.items()):
             if looks + 1 >= _LOOKS:

@@ -1,4 +1,4 @@
-"""A bound ROUTER."""
+"""The ZeroMQ listener: a bound ROUTER socket."""
 
 import contextlib
 import errno
@@ -39,7 +39,7 @@ logger = logging.getLogger("transports.zmq.listener")
 _UNBIND_MS_MAX = 200
 _KEEPALIVE_S = 5
 _LARGE_BYTES = 64 * 1024  # of an answer: `answers_hwm` bounds smaller ones well enough
-_NO_KEY = "it has no key, or hung up"  # whoever has none may be the first to see that the two do not fit
+_NO_KEY = "it has no key, or hung up"  # the side without a key may be the first to notice the mismatch
 _PACKED_WEIGHT = 1000  # malformed messages that a packed one counts as: it costs as much to find out
 _HANDSHAKE_ERRORS = {
     int(zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH): _NO_KEY,
@@ -77,13 +77,13 @@ class ZmqListener:
         self._socket.set(zmq.SNDHWM, limits.answers_hwm)
         if channel.carries_payloads:
             # Clients may bound what they have not read, and then a ping of ours could abort them (see `make_socket`).
-            # Whoever dials pings; that a client's machine is gone is for TCP to find.
+            # Only diallers ping. TCP detects a client's dead machine.
             self._socket.set(zmq.HEARTBEAT_IVL, 0)
             self._socket.set(zmq.TCP_KEEPALIVE, 1)
             self._socket.set(zmq.TCP_KEEPALIVE_IDLE, _KEEPALIVE_S)
             self._socket.set(zmq.TCP_KEEPALIVE_INTVL, _KEEPALIVE_S)
             self._socket.set(zmq.TCP_MAXRT, milliseconds(limits.heartbeat_stalled_s))
-        # Without it a message to a peer that is gone, or does not read, would vanish without a word.
+        # Without it a message to a peer that is gone, or does not read, would vanish silently.
         self._socket.set(zmq.ROUTER_MANDATORY, 1)
         self._keys = keys
         self._door: Door | None = None
@@ -236,7 +236,7 @@ class ZmqListener:
             frame, attachments, self._first = read_message(self._socket)
         except zmq.Again:
             return
-        # Asked each time, in 0.5 us: a peer may choose its routing id, and so that of one who is gone.
+        # Checked each time (0.5 us): a peer may choose its routing id, including that of a departed peer.
         self._take(first.bytes, frame, attachments, bytes.fromhex(str(first.get(USER_ID))))
 
     def _take(
@@ -261,7 +261,7 @@ class ZmqListener:
             self._door.hang_up(self._door.descriptor(source))
 
     def _begin(self, source: bytes) -> Tally:
-        self._monitor.catch_up()  # its number may have been another's, whose end we have not heard of
+        self._monitor.catch_up()  # the descriptor may be reused, with the old connection's end still unreported
         return self._tallies.begin(source, None if self._first is None else _descriptor(self._first))
 
     def _on_monitor(self, event: int, value: int) -> None:
@@ -285,15 +285,16 @@ class ZmqListener:
         self._monitor.close()
 
     def _unbind(self) -> None:
-        # libzmq closes the listening socket in its I/O thread, some time later. Wait for its word: who closes a
-        # listener and binds the port again must find it free. It takes some 100 us; the bound is for a stuck machine.
+        # libzmq closes the listening socket later, in its I/O thread. Wait for its event, so that the caller can bind
+        # the port again at once. This takes about 100 us; the timeout is for a stuck machine.
         try:
             monitor = self._socket.get_monitor_socket(zmq.EVENT_CLOSED | zmq.EVENT_CLOSE_FAILED)
         except zmq.ZMQError:  # there are too many sockets
             return
         monitor.set(zmq.LINGER, 0)
         if self._endpoint.startswith("ipc://"):
-            # libzmq leaves the file behind. Removed first, it cannot be the one of whoever binds the path next.
+            # libzmq leaves the file behind. Remove it before closing, so that the next listener's file is never
+            # removed.
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(self._endpoint.removeprefix("ipc://"))
         self._socket.unbind(self._endpoint)
@@ -316,12 +317,12 @@ def _check_path(endpoint: Endpoint, with_keys: bool) -> None:
     if not stat.S_ISSOCK(mode):
         raise EndpointInvalid(str(endpoint), "the path exists and is not a socket; choose another, or remove the file")
     with sockets.socket(sockets.AF_UNIX, sockets.SOCK_STREAM | sockets.SOCK_NONBLOCK) as probe:
-        if probe.connect_ex(path) in (0, errno.EAGAIN):  # EAGAIN: somebody listens, and has a full backlog
+        if probe.connect_ex(path) in (0, errno.EAGAIN):  # EAGAIN: a listener exists, and its backlog is full
             raise EndpointInUse(str(endpoint))
 
 
 def _descriptor(frame: zmq.Frame) -> int | None:
-    """Of the connection that it came over; libzmq does not tell that of a peer that speaks ZMTP 2 or older."""
+    """Return the descriptor of a message's connection. libzmq reports none for a peer with ZMTP 2 or older."""
     try:
         return int(frame.get(zmq.SRCFD))
     except zmq.ZMQError:

@@ -1,7 +1,6 @@
-"""Why a dial failed: libzmq says only that it did, so the plain socket API is asked once more.
+"""Diagnosis of a failed dial. libzmq reports no cause, so this module retries with a plain socket.
 
-"Nobody listens there" and "nobody answered" are different evidence about a peer, and a failure detector must not
-take one for the other.
+"Connection refused" and "no answer" are different evidence about a peer. A failure detector must not confuse them.
 """
 
 import asyncio

@@ -4,8 +4,8 @@
 socket, up to a budget. Two things make this subtle:
 
 - The descriptor is edge-triggered: it says that *something happened*, once. Reading `ZMQ_EVENTS` consumes that, and so
-  does any send or receive. Whoever touches the socket must read `ZMQ_EVENTS` afterwards and act on what it says, or the
-  socket stalls with messages inside: `SocketPump.turn` after every receive, `SocketPump.writable_after_send` after
+  does any send or receive. Code that touches the socket must read `ZMQ_EVENTS` afterwards and act on what it says, or
+  the socket stalls with messages inside: `SocketPump.turn` after every receive, `SocketPump.writable_after_send` after
   every send.
 - With `Limits.spin_s` a reactor that has just sent or received polls the descriptors of its data sockets for that long,
   before it lets the loop sleep. That saves wake-ups, and occupies a core.
@@ -13,7 +13,7 @@ socket, up to a budget. Two things make this subtle:
   is worked off on later passes of the loop, coordination first, and events with half the time that data has.
 - Where passes are long, because many nodes share a loop or the machine is busy, a fixed budget would be a message or
   two a pass, and what is said between nodes would wait for ever longer. So the time that a socket of the control plane
-  gets grows with how long it has waited for it; payloads have credit, which holds up whoever sends them.
+  gets grows with how long it has waited for it; payloads have credit, which slows their senders.
 """
 
 import asyncio
@@ -35,7 +35,7 @@ _EVENTS = zmq.EVENTS
 _LOOKS_PER_PASS = 16
 _PASS_S = 0.04  # a backlog that had to wait longer for its next turn has that many times the budget
 _TIMES_MAX = 25.0
-# The I/O threads, and whoever else waits for this core, go first.
+# Yield to the I/O threads and to other threads that wait for this core.
 _give_way: Callable[[], None] = getattr(os, "sched_yield", lambda: None)
 
 # (turn in a pass, share of `drain_s_max`)
@@ -77,7 +77,7 @@ class Reactor:
         self._backlog.add(pump)
 
     def watch(self, pump: "SocketPump") -> bool:
-        """Ask it while spinning. Returns whether this reactor ever does, so that `stir` is wanted."""
+        """Poll this socket while spinning. Return whether this reactor spins at all, and so needs `stir`."""
         if self._poller is None or not pump.carries_payloads:
             return False
         self._spun[pump.fd] = pump
@@ -134,14 +134,14 @@ class SocketPump:
 
     Args:
         reactor: The reactor.
-        socket: Must not be touched without reading its events afterwards; see the module.
+        socket: Must not be touched without reading its events afterwards; its descriptor is edge-triggered.
         channel: Decides the turn and the time it gets.
         read: Receives one message, without blocking; called while there is one.
         on_writable: Called whenever the socket would take a message.
 
     Attributes:
         fd: The socket's descriptor.
-        was_empty: Nothing waited at the end of some turn; for others to take back.
+        was_empty: Set when a turn ends with nothing left to read. Its reader resets it.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""What every socket of this transport has in common: its options, and how a message is read from it."""
+"""Socket options, and the reading and sending of messages, for all sockets of the ZeroMQ transport."""
 
 import math
 from collections.abc import Sequence
@@ -14,8 +14,9 @@ __all__ = ("make_socket", "milliseconds", "read_message", "send_message")
 
 # Below this a copy is cheaper than keeping libzmq's message alive.
 _COPY_BYTES_MAX = 32 * 1024
-# The same for what is sent. It is more there, because a thread of pyzmq is woken for each buffer that libzmq is done
-# with, and takes the GIL. Measured: up to 256 KiB a copy carries 1.3 to 2 times as much, from 512 KiB on less.
+# The copy threshold for sending. It is higher than for receiving, because a thread of pyzmq is woken for each buffer
+# that libzmq is done with, and takes the GIL. Measured: up to 256 KiB a copy carries 1.3 to 2 times as much, from 512
+# KiB on less.
 _COPY_SENT_BYTES_MAX = 256 * 1024
 
 
@@ -32,7 +33,7 @@ def make_socket(
     # libzmq (4.3.5) aborts the whole process when it has stopped reading a connection because the queue behind it is
     # full, that connection breaks, and a ping is due on it or lies in what was read: "Assertion failed: !_io_error". A
     # busy handler and the death of its caller are enough. So no such queue is ever full: credit bounds what honest
-    # peers have under way, and who sends without is disconnected.
+    # peers have under way, and a peer that sends without credit is disconnected.
     socket.set(zmq.RCVHWM, 0)
     socket.set(zmq.MAXMSGSIZE, limits.frame_bytes_max)
     interval_s, timeout_s, ttl_s = _heartbeats(kind, channel, limits)

@@ -1,6 +1,6 @@
-"""The I/O threads of a context as the system sees them, to say how much they matter beside others.
+"""Finds the I/O threads of a ZeroMQ context and sets their nice value.
 
-libzmq has no option for it: its threads are known by their names, in which a context can have a number.
+libzmq has no option for this. Its threads are found by their names, which can include a number for each context.
 """
 
 import itertools
@@ -40,7 +40,7 @@ def io_threads(number: int) -> list[int]:
 
 
 def be_nice(number: int, nice: int, count: int) -> bool:
-    """Let the I/O threads with this number yield to others by so much (1 to 19).
+    """Set the nice value (1 to 19) of the I/O threads with this number.
 
     Returns:
         Whether all `count` of them were there; each begins with the first socket, and gives itself its name some time

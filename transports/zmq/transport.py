@@ -40,7 +40,7 @@ class ZmqTransport:
         loop: Every call and callback belongs to it and its thread.
         limits: Bounds.
         io_threads: I/O threads of the context.
-        keys: With them every connection is encrypted, and only who holds an authorised key gets one; None has neither.
+        keys: If given, every connection is encrypted, and only peers with an authorised key can connect.
     """
 
     def __init__(

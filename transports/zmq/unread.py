@@ -1,15 +1,15 @@
-"""What connections have brought and nobody has read yet.
+"""A limit on the memory of data that connections have received and the loop has not read yet.
 
 libzmq takes in whatever a peer sends, as fast as it can, and its queues can have no limit (see `make_socket`). Credit
 bounds what honest peers have under way. A hostile one sends more than is read: while the loop stands still or has a
 long way round; in a message that never ends, of which we see nothing; or over many connections, little by each.
 
-The system counts the octets that each TCP connection has brought, for any thread to see, and we count those that we
-have read. What lies between is in our memory. Of all connections of a transport together it has a bound, past which
-those are closed that hold most of it. What they have sent stays until it is read, so that closing them frees nothing:
-it ends the growth. Until there is room, nobody else is let in.
+The kernel counts the octets that each TCP connection has received, and any thread can read that count. The transport
+counts the octets that it has read. The difference is in this process's memory. Past one limit for the whole transport,
+the connections that hold the most are closed. Their data stays until it is read, so closing frees nothing and only ends
+the growth. New connections are refused until there is room.
 
-Not for ipc, whose octets nobody counts, and not where the system is not Linux.
+The limit works only for TCP on Linux: the kernel does not count the octets of ipc.
 """
 
 import collections
@@ -38,11 +38,11 @@ _PINGS_PER_S: Final = 128  # octets of heartbeats, at most: nobody reads them
 _FRAME_MEMORY: Final = 128  # that libzmq takes for each, beside its octets
 _ENDED_MAX: Final = 1024  # connections that have ended, of which something may still be read
 _ENDED_S: Final = 300.0  # after which all of it has been read: the reading thread itself reports the ends
-_HASTE: Final = 4  # what is closed holds so many times what has come too much: it ends at a third above the bound
+_HASTE: Final = 4  # the closed connections hold this multiple of the excess, so growth ends a third above the limit
 
 
 class Tally:
-    """Of one connection.
+    """The received and read octets of one connection.
 
     Args:
         with_keys: Whether it is encrypted.
@@ -50,7 +50,7 @@ class Tally:
 
     Attributes:
         source: Its routing id; empty until something of it was read.
-        brought: Octets, when somebody last looked.
+        brought: Octets received, as of the last check.
         ended_at: When the connection ended, once it has.
     """
 
@@ -73,7 +73,7 @@ class Tally:
             self.on_read(each)
 
     def waiting(self, now: float) -> int:
-        """Memory that what it has brought takes until it is read, taking frames for as large as those before."""
+        """Estimate the memory of the unread data, assuming frames as large as the earlier ones."""
         octets = self.brought - self._read - _GREETING_OCTETS - int((now - self._since) * _PINGS_PER_S)
         if octets <= 0:
             return 0
@@ -81,7 +81,7 @@ class Tally:
 
 
 class Tallies:
-    """Of the connections of one listener. `look` may be called by any thread, all else by the one that reads.
+    """The tallies of one listener's connections. Any thread may call `look`; only the reading thread may call the rest.
 
     Args:
         endpoint: Where it is bound.
@@ -96,7 +96,7 @@ class Tallies:
         self._open: dict[int, Tally] = {}  # by descriptor
         self._of: dict[bytes, Tally] = {}  # by routing id
         self._ended: collections.deque[Tally] = collections.deque()
-        self._is_blind = False  # somebody has no descriptor: any that is silent may be his
+        self._is_blind = False  # a peer has no descriptor, so any silent connection may be that peer's
         self.of = self._of.get
 
     def begin(self, source: bytes, descriptor: int | None) -> Tally:
@@ -150,13 +150,13 @@ class Tallies:
 
 
 class Unread:
-    """Decides who has to go, of all connections of one transport.
+    """Chooses which connections of a transport to close when unread data exceeds the limit.
 
     Args:
-        bytes_max: Memory that what waits may take.
+        bytes_max: Limit on the memory of unread data.
 
     Attributes:
-        is_full: Whether it takes more: nobody else is to be let in.
+        is_full: Whether the limit is exceeded, so that new connections must be refused.
     """
 
     def __init__(self, bytes_max: int) -> None:
@@ -165,11 +165,11 @@ class Unread:
         self.is_full = False
 
     def flooding(self, waiting: Mapping[int, int], left: int) -> list[int]:
-        """Whom to close: whoever holds most first, and no more than it takes to end the growth.
+        """Return the connections to close: the largest first, and only as many as end the growth.
 
         Args:
-            waiting: Memory that is taken by what each has brought, by descriptor.
-            left: The same of connections that have ended.
+            waiting: Unread bytes of each connection, by descriptor.
+            left: Unread bytes of connections that have ended.
         """
         total = left + sum(waiting.values())
         excess = _HASTE * (total - max(self._max, self._had))
@@ -250,7 +250,7 @@ def _ask(connection: socket.socket, field: struct.Struct) -> int | None:
 
 @contextlib.contextmanager
 def borrowed(descriptor: int) -> Iterator[socket.socket]:
-    """Somebody else's socket, which stays open.
+    """Wrap a descriptor that other code owns in a socket object, and leave it open.
 
     Raises:
         OSError: It is none, or was closed.

@@ -1,8 +1,8 @@
-"""Answers that diallers have not taken yet: bounded in bytes, too.
+"""A byte limit on the answers that diallers have not received yet.
 
-How many messages may wait for one dialler is a limit of the socket (`Limits.answers_hwm`), and with answers of many MiB
-that many would be any amount of memory. libzmq does not tell how much waits; but the system counts what the other end
-has acknowledged, so that it is known by a look now and then.
+The socket limits only the number of messages that wait for one dialler (`Limits.answers_hwm`). With answers of many
+MiB, that allows any amount of memory. libzmq does not report how much waits. The kernel counts the octets that the peer
+has acknowledged, so an occasional check gives the amount.
 """
 
 import struct
@@ -28,7 +28,7 @@ class Untaken:
         self._marks: dict[bytes, tuple[int, int]] = {}  # by routing id: octets sent since, and what was acknowledged
 
     def admits(self, source: bytes, size: int, descriptor: int | None) -> bool:
-        """Whether so many more octets may be sent to this one; then they are taken for sent."""
+        """Return whether this many more octets may be sent to the dialler. If so, count them as sent."""
         if size > self._max or descriptor is None:
             return True
         mark = self._marks.get(source)

@@ -1,9 +1,10 @@
-"""Who looks at what nobody has read: a thread of its own, one a process.
+"""A watchdog thread, one per process, that enforces the limit on unread data.
 
-The loops cannot: this matters most while they stand still, or come round so rarely that what they see is long past. Nor
-do they notice all of it, for a message that never ends is never there to be read.
+The event loops cannot do this. The limit matters most while they are stalled or slow, and they never see a message that
+does not end.
 
-Looking at connections costs some 10 us each, so memory is looked at first. While it does not grow nothing piles up.
+Checking a connection costs about 10 us, so the thread checks the process's memory first. While that does not grow,
+nothing piles up.
 """
 
 import logging
@@ -32,14 +33,16 @@ class Watched(Protocol):
         """Whether more waits to be read than should."""
 
     def relieve(self, found: Traffic) -> None:
-        """Close connections that flood it, going by what all of this process have brought. Called by another thread."""
+        """Close the connections that flood this transport, given the traffic of the process. Called by
+        another thread.
+        """
 
 
 class TransportWatch:
-    """See the module.
+    """Checks the unread data of all transports of this process, on one thread.
 
     Attributes:
-        thread: Which looks; it ends when there is nothing to watch.
+        thread: The watchdog thread. It ends when there is nothing to watch.
     """
 
     def __init__(self) -> None:
@@ -93,7 +96,7 @@ class TransportWatch:
                     return
             try:
                 self.look()
-            except Exception:  # whoever watches must not be ended by what it sees
+            except Exception:  # an error in one check must not end the watchdog
                 logger.exception("the check for unread data failed")
 
 

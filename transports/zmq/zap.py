@@ -1,7 +1,7 @@
-"""Who may connect to our listeners: the answer to libzmq's question at each CURVE handshake (ZAP, RFC 27).
+"""Authentication of diallers: the ZAP handler (RFC 27) that libzmq asks at each CURVE handshake.
 
-Whatever is not a CURVE peer with an authorised key is refused. libzmq asks only then: a key that is revoked later is
-the business of whoever holds the session.
+Every peer without CURVE and an authorised key is refused. libzmq asks only at the handshake, so the owner of the
+session must handle a key that is revoked later.
 """
 
 from typing import Final
