@@ -1,4 +1,4 @@
-"""How messages say of which version they are: a MessagePack array `[version, message]`.
+"""Versioning of protocol messages: each is a MessagePack array `[version, message]`.
 
 Within a version fields are only appended, with defaults. A higher one is for what cannot be appended.
 """

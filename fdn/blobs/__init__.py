@@ -1,3 +1,5 @@
-"""Large immutable objects, named by their content, fetched in verified pieces from whoever holds them."""
+"""Blobs: large immutable objects, named by their content and fetched in verified pieces from the nodes
+that hold them.
+"""
 
 __all__ = ()

@@ -46,14 +46,15 @@ class BlobsStats:
 
 
 class Blobs:
-    """See the module. All methods but `release` belong to the data plane's loop; what waits for disks runs on threads.
+    """Holds and fetches one node's blobs. All methods but `release` belong to the data plane's loop; disk I/O uses
+    threads.
 
     Args:
         node: Node id.
         ask: Calls a node's `fdn.blob.*`.
         others: Ids of the members that can be reached now.
         knows: Whether a node id is one of a member.
-        pause: Waits for so many seconds.
+        pause: Sleeps for the given seconds.
 
     Attributes:
         service: What answers `fdn.blob.*`.
@@ -122,7 +123,7 @@ class Blobs:
         came = 0
         buffer = memoryview(b"")
         async for piece in self.pieces(reference):
-            if not came:  # not before: a size that somebody claims reserves no memory
+            if not came:  # not earlier: a size that a peer claims must reserve no memory
                 buffer = memoryview(bytearray(reference.size))
             buffer[came : came + len(piece)] = piece
             came += len(piece)

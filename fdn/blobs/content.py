@@ -1,6 +1,6 @@
-"""Where a held blob's bytes are: in a file that stays where it is, or in memory.
+"""The storage of a held blob's bytes: an existing file, or memory.
 
-A file is read by `pread`, one piece at a time, and never mapped: a mapped file that somebody truncates kills the
+A file is read by `pread`, one piece at a time, and never mapped: a mapped file that another program truncates kills the
 process that reads it (SIGBUS), and mapped pages count as memory of the process. What is read comes from the page cache
 anyway. All functions here block; they run on threads.
 """
@@ -59,11 +59,11 @@ class MemoryContent:
         return self._view[offset : offset + length]
 
     def close(self) -> None:
-        self._view = memoryview(b"")  # whoever still reads has its own hold on the bytes
+        self._view = memoryview(b"")  # a running reader has its own reference to the bytes
 
 
 class FileContent:
-    """An open file, which is found to have changed by its size and time of modification, and by who fetches it.
+    """An open file. A change shows in its size or modification time, or when a fetching node verifies it.
 
     Args:
         file: Open for reading; it is closed with the content.

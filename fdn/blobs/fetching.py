@@ -1,9 +1,9 @@
-"""Fetching a blob: piece by piece from whoever holds it, a bounded window of requests ahead.
+"""Fetching a blob: piece by piece from its holders, with a bounded window of requests.
 
 Every piece is checked when it comes. A holder that does not answer is left for the next one and tried again after a
 pause, for as long as `blobs.patience_s` since anything came: that bridges a lost link. A holder that no longer holds
-the blob, or sends what does not match, is not asked again. When all have failed, the members are asked who else has
-it.
+the blob, or sends what does not match, is not asked again. When all have failed, the members are asked for further
+holders.
 """
 
 import asyncio
@@ -34,7 +34,7 @@ _FINAL: Final = (
 )  # this holder will not give it, however often it is asked
 _PAUSE_S: Final = 0.05  # after every holder has failed once; doubles
 _PAUSE_MAX_S: Final = 2.0
-_ASKED_MAX: Final = 32  # members that are asked who holds a blob
+_ASKED_MAX: Final = 32  # members asked whether they hold a blob
 _LOOK_EVERY_S: Final = 1.0
 _LOOK_S_MAX: Final = 2.0  # for their answers
 
@@ -55,7 +55,7 @@ class Fetcher:
     Args:
         ask: Calls `fdn.blob.*` on a node.
         others: Ids of the members that can be reached now.
-        pause: Waits for so many seconds.
+        pause: Sleeps for the given seconds.
     """
 
     def __init__(
@@ -133,7 +133,7 @@ class BlobFetch:
         """The pieces in order, from `first` on, each checked. At most `blobs.window_pieces` are asked for ahead.
 
         Raises:
-            NotFound: Nobody holds it any more.
+            NotFound: No node holds it any more.
             Unreachable: No holder could be reached for `blobs.patience_s`.
             DeadlineExceeded: The scope's deadline has passed, or no holder answered in that time.
             Corrupt: What every holder sent was not the blob.
@@ -228,7 +228,7 @@ class BlobFetch:
             )
 
     async def _look_further(self) -> None:
-        """Ask the members who else has it, unless that was just done."""
+        """Ask the members for further holders, unless that was just done."""
         fetcher = self._fetcher
         async with self._looking:
             if fetcher.loop.time() - self._looked_at >= _LOOK_EVERY_S:

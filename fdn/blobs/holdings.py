@@ -1,7 +1,7 @@
-"""What this node holds, and the system service that gives it out: `fdn.blob`.
+"""The blobs that this node holds, and the system service `fdn.blob` that serves them.
 
-A blob is held from when it is made until it is released as often as it was made, or until the node stops. Nobody's
-reading is counted: whoever releases a blob that others still fetch cuts them off, and they say so.
+A blob is held from when it is made until it is released as often as it was made, or until the node stops. Readers do
+not count as holders: releasing a blob ends the transfers of other nodes, and they report that.
 """
 
 from typing import Any, Final
@@ -73,7 +73,7 @@ def blob_requests(service: "BlobService") -> Service:
 
 
 class HeldBlob:
-    """One blob, and who needs its content to stay open.
+    """One held blob, and the counts that keep its content open.
 
     Attributes:
         times: How often it is held.
@@ -110,7 +110,7 @@ class Holdings:
         self.reads = self.bytes_read = 0
 
     def check_room(self, memory: int = 0) -> None:
-        """Raises:
+        """Raises: Overloaded: Another blob with this many bytes in memory would exceed a limit.
         Overloaded: One more, with so many bytes in memory, would be too much.
         """
         if len(self._held) >= self._held_max:

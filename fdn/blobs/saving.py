@@ -1,4 +1,4 @@
-"""A blob on its way into a file: what has come is kept beside the target, and is believed only after it was checked.
+"""Resumable download of a blob into a file. Received pieces are kept in a partial file, and trusted only once verified.
 
 The partial file is `NAME.<first 12 digits of the id>.part`: a name that holds the id is never another blob's, nor a
 user's own. A transfer begins by reading it and cutting it off at the first piece that is not what the outline says,
@@ -111,7 +111,7 @@ class PartFile:
                 if os.fstat(file.fileno()).st_ino == os.stat(self._path).st_ino:
                     return file
             except FileNotFoundError:
-                pass  # whoever had it has just finished: what we opened is the target by now
+                pass  # the previous lock holder has just finished: the opened file is now the target
             except BlockingIOError:
                 file.close()
                 raise Conflict(

@@ -1,3 +1,3 @@
-"""Finding other nodes: where to look is a setting (`fdn.values.sources`), how is a strategy, a file each."""
+"""Node discovery. A setting names the sources (`fdn.values.sources`), and each kind of source has a strategy module."""
 
 __all__ = ()

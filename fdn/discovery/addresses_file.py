@@ -29,7 +29,7 @@ _ERLANG_HOST: Final = re.compile(r"'([^']+)'\.")
 
 
 class AddressesFile:
-    """See the module."""
+    """The discovery strategy that reads addresses from a file."""
 
     waits: ClassVar[bool] = True
 

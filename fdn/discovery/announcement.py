@@ -1,9 +1,9 @@
-"""What nodes say to a whole network: "here I am", sealed, so that only who holds the secret is believed.
+"""The datagram with which a node announces its address to a network. A MAC under a shared secret authenticates it.
 
     b"fdn1"  [32 octets: keyed BLAKE3 of what follows]  MessagePack [cluster, endpoint, asks]
 
-Whoever listens can read it, and can say again what somebody has said before: then a node dials an address where one
-was. What comes of that is decided by the handshake there, not here.
+Any listener can read and replay it. A replay only makes a node dial a former address, and the handshake there decides
+the outcome.
 """
 
 import hmac
@@ -21,10 +21,10 @@ _CONTEXT: Final = "fdn discovery, announcements, 2026"
 
 
 class Announcement(msgspec.Struct, frozen=True, array_like=True):
-    """Who is here."""
+    """A node's announcement of its address."""
 
     cluster: str
-    endpoint: str  # empty of somebody who only asks
+    endpoint: str  # empty if the sender only asks
     asks: bool = False  # whether all others should say the same soon
 
 

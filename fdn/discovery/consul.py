@@ -48,7 +48,7 @@ _decode: Final = msgspec.json.Decoder(list[_Instance]).decode
 
 
 class Consul:
-    """See the module."""
+    """The discovery strategy that reads a service's instances from Consul."""
 
     waits: ClassVar[bool] = True
 

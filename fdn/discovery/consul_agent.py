@@ -1,7 +1,7 @@
-"""A Consul agent as the sources need it: questions that are answered once something has changed.
+"""A Consul client for discovery sources. It uses blocking queries, which return when something has changed.
 
-Such a question carries the index of the last answer. The index may go back (a restored snapshot, another datacenter):
-then all begins anew.
+Each query carries the index of the last answer. The index may go back (a restored snapshot, another datacenter); the
+client then starts again.
 """
 
 import asyncio

@@ -1,7 +1,7 @@
-"""`consul://HOST:PORT/PREFIX?of=sessions`: nodes that write themselves down among Consul's keys, under one prefix.
+"""`consul://HOST:PORT/PREFIX?of=sessions`: nodes that register themselves in Consul's keys, under one prefix.
 
 Each holds its key by a session that it renews, so that the key vanishes some seconds after a node that was killed (half
-a minute at most, Consul says), and at once with one that stops. Whoever only looks writes nothing.
+a minute at most, Consul says), and at once with one that stops. A process that only looks up nodes writes nothing.
 """
 
 import base64
@@ -65,7 +65,7 @@ class ConsulSessions:
                 await self._put(f"/v1/session/destroy/{session}")
         await self._agent.close()
 
-    # -- who is there
+    # -- discovery
 
     def _understand(self, answer: HttpResponse) -> Found:
         nodes: dict[str, str] = {}

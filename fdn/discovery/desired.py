@@ -1,9 +1,9 @@
-"""Which nodes should be connected to, by what every source has said last.
+"""Merges the latest answers of all discovery sources into the set of addresses to dial.
 
-Three things take nodes away from a cluster that is well, and none of them may: a source that fails, whose last answer
-stands; a name server that answers with some of many records, so an address has to be missing several times; and one
-source that does not know what another one does. Nothing here ends a connection: an address that is gone is dialled no
-more, and whether the node behind it lives is for the failure detector to say.
+Three things must not remove nodes from a healthy cluster. A source may fail, so its last answer stands. A name server
+may return only some records, so an address must be missing several times. One source may lack an address that another
+has. Nothing here ends a connection: a removed address is no longer dialled, and the failure detector decides whether
+its node is alive.
 """
 
 from collections.abc import Collection
@@ -25,10 +25,10 @@ class Difference:
 
 
 class Desired:
-    """See the module.
+    """The addresses to dial, from all sources.
 
     Args:
-        misses_max: So many answers in a row may lack an address before it is gone.
+        misses_max: Consecutive answers that may lack an address before it is removed.
     """
 
     def __init__(self, misses_max: int) -> None:
@@ -38,12 +38,12 @@ class Desired:
     def answered(
         self, source: str, nodes: Collection[str], *, is_whole: bool = True, is_final: bool = False
     ) -> Difference:
-        """A source has said who is there.
+        """Record a source's answer.
 
         Args:
             source: Which.
             nodes: Base addresses.
-            is_whole: False if others may be there, too: nobody is missed then.
+            is_whole: False if others may be there, too: no address counts as missing then.
             is_final: An address that is missing is gone at once.
         """
         held = self._misses.get(source, {})

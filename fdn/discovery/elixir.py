@@ -1,7 +1,7 @@
 """Reads the values that stand in an Elixir file: lists, tuples, maps, atoms, strings, numbers; nothing is ever run.
 
-What would have to be run to know its value (`System.get_env("HOST")`) is kept as it is written, so that whoever wants
-the value can say what is missing.
+What would have to be run to know its value (`System.get_env("HOST")`) is kept as it is written, so that the caller can
+report what is missing.
 """
 
 import re

@@ -1,7 +1,8 @@
-"""`etcd://HOST:PORT/PREFIX`: nodes that write themselves down in etcd 3, under one prefix.
+"""`etcd://HOST:PORT/PREFIX`: nodes that register themselves in etcd 3, under one prefix.
 
 Each keeps its address there on a lease, so that it vanishes some seconds after a node that was killed, and at once with
-one that stops. Whoever only looks writes nothing. A change, seen by a watch, has the whole prefix read again.
+one that stops. A process that only looks up nodes writes nothing. A change, seen by a watch, has the whole prefix read
+again.
 """
 
 import asyncio
@@ -101,7 +102,7 @@ class Etcd:
                 await self._ask("/v3/lease/revoke", {"ID": lease}, msgspec.Raw)
         await self._web.close()
 
-    # -- who is there
+    # -- discovery
 
     async def _read(self) -> Found:
         read = await self._ask("/v3/kv/range", self._range(), _Range)

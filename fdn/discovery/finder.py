@@ -1,4 +1,4 @@
-"""Looks for other nodes for as long as this one lives, and says whom it finds.
+"""Runs discovery for the lifetime of the node, and passes the addresses that it finds to the control plane.
 
 Every source has a task that looks again and again: at once when it waits for news itself, else after `interval_s`, and
 after a failure soon, then later and later. What they find together is handed on whenever it changes.
@@ -37,14 +37,14 @@ class Control(Protocol):
 
 
 class Finder:
-    """See the module. It belongs to the control plane's loop.
+    """Polls all discovery sources of one node. It belongs to the control plane's loop.
 
     Args:
         settings: All settings of the node.
         endpoints: Where others find it, by channel.
-        control: Told of whom is found.
+        control: Gets the addresses found.
         loop: Where it runs.
-        seed: Of all chance.
+        seed: The random seed.
 
     Raises:
         ConfigError: A source needs a library that is not installed.
@@ -68,16 +68,16 @@ class Finder:
         around = Surroundings(settings.cluster, endpoints[Channel.COORDINATION.value], self._rng)
         sources, self._interval_s = sources_of(self._settings)
         self._strategies = {source.text: make_strategy(source, around) for source in sources}
-        self._silent = {*self._strategies}  # who has neither answered nor failed yet
+        self._silent = {*self._strategies}  # sources that have neither answered nor failed yet
         self._all_heard = asyncio.Event()
         self._is_started = False
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
-        """Begin to look, and join whom that finds, if anybody.
+        """Start discovery, and join the nodes that it finds, if any.
 
         Raises:
-            As `ControlPlane.join`, but that nobody answered is no error: somebody has to be the first.
+            As `ControlPlane.join`, but no answer is not an error, because one node has to be the first.
         """
         self._tasks = [self._loop.create_task(self._follow(*each)) for each in self._strategies.items()]
         try:
@@ -110,7 +110,7 @@ class Finder:
                 found = await strategy.look()
             except LookFailed as error:
                 why = str(error)
-            except Exception as error:  # a fault of ours, or an answer that nobody foresaw: neither may end the search
+            except Exception as error:  # a bug or an unforeseen answer must not end discovery
                 _log.exception("discovery from %s failed", source)
                 why = f"{type(error).__name__}: {error}"
             else:

@@ -29,7 +29,7 @@ _INTERFACE_HINT: Final = "name an interface by an address of this machine: ?inte
 
 
 class MulticastDiscovery(asyncio.DatagramProtocol):
-    """See the module."""
+    """The discovery strategy that announces and listens by multicast or broadcast."""
 
     waits: ClassVar[bool] = True
 
@@ -59,7 +59,7 @@ class MulticastDiscovery(asyncio.DatagramProtocol):
             await asyncio.sleep(_FIRST_S)
         while (now := self._living()) == self._told and self._fault is None:
             self._changed.clear()
-            with contextlib.suppress(TimeoutError):  # to see who has fallen silent
+            with contextlib.suppress(TimeoutError):  # to notice nodes that have fallen silent
                 async with asyncio.timeout(_BEAT_S):
                     await self._changed.wait()
         if self._fault is not None:
@@ -82,7 +82,7 @@ class MulticastDiscovery(asyncio.DatagramProtocol):
     # -- asyncio tells
 
     def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
-        """Somebody has said something."""
+        """Handle a received announcement."""
         if self._source.stays_here and not ipaddress.ip_address(addr[0]).is_loopback:
             self._strangers += 1
             return
@@ -104,7 +104,7 @@ class MulticastDiscovery(asyncio.DatagramProtocol):
             self._heard[endpoint] = self._loop.time()
 
     def error_received(self, exc: Exception) -> None:
-        """Sending has failed. Somebody who does not listen at a single address is no fault."""
+        """Handle a failed send. A unicast address without a listener is no fault."""
         if isinstance(exc, OSError) and not isinstance(exc, ConnectionRefusedError):
             self._fault = exc
             self._changed.set()

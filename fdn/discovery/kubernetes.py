@@ -3,7 +3,7 @@
 What is there is listed, then watched. A watch that ends goes on from where it was; one whose past the server has
 forgotten (410) begins with a new list; without the right to watch, there is a list every few seconds. The token is read
 anew for each request, because it is replaced every hour. Pods that end are left out. That something is forbidden (403)
-says nothing of who is there: it is an error, which names the permission that is missing.
+says nothing about the pods: it is an error, which names the permission that is missing.
 """
 
 import asyncio
@@ -105,7 +105,7 @@ class _Listing(msgspec.Struct, frozen=True):
 
 
 class Kubernetes:
-    """See the module."""
+    """The discovery strategy that lists and watches Kubernetes pods."""
 
     waits: ClassVar[bool] = True
 

@@ -1,7 +1,7 @@
 """The topologies of libcluster (Elixir) as sources of fdn, option by option.
 
 Each option becomes part of a source, is not needed because fdn does without it, or is refused: what it did is not done
-here, and whoever relied on it has to know. See `fdn.discovery.libcluster_strategies` for what becomes of each strategy.
+here, and the operator has to know. See `fdn.discovery.libcluster_strategies` for what becomes of each strategy.
 """
 
 import dataclasses

@@ -1,4 +1,4 @@
-"""Look once, for somebody who wants to see what a node would find."""
+"""One discovery round, to show an operator what a node would find."""
 
 import asyncio
 import random

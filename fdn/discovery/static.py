@@ -10,7 +10,7 @@ __all__ = ("Static",)
 
 
 class Static:
-    """See the module; it never changes its mind."""
+    """The discovery strategy for one fixed address."""
 
     waits: ClassVar[bool] = True
 

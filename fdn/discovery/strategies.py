@@ -1,4 +1,4 @@
-"""Which strategy a source takes; each is imported, with the libraries that it needs, when it is first wanted."""
+"""Maps each discovery source to its strategy. A strategy and its libraries are imported on first use."""
 
 import importlib
 import logging

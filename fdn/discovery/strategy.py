@@ -1,7 +1,7 @@
-"""What every way of finding nodes has in common: it looks, and says whom it found and how.
+"""The interface of discovery strategies: each looks up nodes, and reports how it found them.
 
-A strategy decides nothing. That an error is no empty cluster, that an address which is missing once is not gone, and
-how soon to look again is the same for all (`desired.py`, `finder.py`).
+A strategy makes no decisions. `desired.py` and `finder.py` handle errors, missing addresses and intervals for all
+strategies.
 """
 
 import random
@@ -20,7 +20,7 @@ class Found:
     Attributes:
         nodes: Base addresses, each with how it was found, for people.
         notes: What was left out, and why.
-        is_whole: Whether everybody was asked for who is there; else who is missing may be there all the same.
+        is_whole: Whether the answer is complete. If not, a missing node may still exist.
         fault: The part of the source that could not be read, for the operator; `nodes` holds the rest.
     """
 
@@ -31,16 +31,16 @@ class Found:
 
 
 class LookFailed(Exception):
-    """Nothing can be said of who is there. The text says why, and what to do if anything can be done."""
+    """The look-up has failed. The text says why, and what to do if there is a remedy."""
 
 
 @dataclass(frozen=True, slots=True)
 class Surroundings:
-    """What a strategy may know of who looks.
+    """The facts about the searching node that a strategy may use.
 
     Attributes:
         cluster: The name of the cluster.
-        endpoint: Where others find this node; empty for somebody who only looks.
+        endpoint: Where others find this node; empty for a process that only looks up nodes.
         rng: For jitter.
     """
 
@@ -60,10 +60,10 @@ class Strategy(Protocol):
     waits: ClassVar[bool]
 
     async def look(self) -> Found:
-        """Everybody who is there.
+        """Return all nodes that the source knows.
 
         Raises:
-            LookFailed: That cannot be said.
+            LookFailed: The source gave no usable answer.
         """
 
     async def close(self) -> None:

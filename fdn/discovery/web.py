@@ -1,4 +1,4 @@
-"""HTTP as the sources need it: bounded answers, streams of JSON lines, and failures that say what to do."""
+"""The HTTP client of discovery sources: bounded responses, streams of JSON lines, and errors with a remedy."""
 
 import contextlib
 import socket
@@ -94,11 +94,11 @@ class Web:
         """The answer, and its lines as they come; of one that is no success the body is read already.
 
         Args:
-            path: As for `ask`, and so on.
-            query: ...
-            headers: ...
-            body: ...
-            silence_s: After so many seconds without a line the connection is held dead.
+            path: The URL path.
+            query: The query parameters.
+            headers: The request headers.
+            body: The request body.
+            silence_s: Seconds without a line after which the connection counts as dead.
 
         Raises:
             LookFailed: There is none, or it breaks off.
@@ -186,7 +186,7 @@ async def _lines(content: aiohttp.StreamReader, base: str) -> AsyncIterator[byte
 
 
 def read_secret(path: str) -> str:
-    """A token from its file, read each time that it is needed: whoever wrote it may replace it.
+    """Read a token from its file. Call it for each use, because the token may be rotated.
 
     Raises:
         LookFailed: It cannot be read.

@@ -1,4 +1,4 @@
-"""The gateway for events: what clients publish, and what they want to hear.
+"""The event gateway: it publishes and subscribes on behalf of clients.
 
 A client's events are published by this node, in their order, with the client's deadline and trace. Its subscriptions
 are this node's own, with queues that drop their oldest: a client that does not read must cost bounded memory, and must
@@ -55,7 +55,7 @@ _wanted_decoder = msgspec.msgpack.Decoder(Wanted | None)
 
 
 class EventGateway:
-    """See the module. It sees only clients: nodes tell their interests in their offers."""
+    """Serves the events and subscriptions of clients. Nodes announce their interests in their offers instead."""
 
     def __init__(
         self,
@@ -80,7 +80,7 @@ class EventGateway:
         self._each_max = settings.events.client_subscriptions_max
         self._owner_max = max(
             1, settings.events.subscriptions_max // 2
-        )  # whoever connects often leaves room for others
+        )  # a client that connects often leaves room for others
         self._default_timeout_s = settings.calls.timeout_s
         self._no_options = NO_OPTIONS if settings.events.parallelism > 1 else None
         self._publishing: dict[Session, collections.deque[tuple[Envelope, Ticket]]] = {}
@@ -100,7 +100,7 @@ class EventGateway:
         if waiting is None:
             waiting = self._publishing[origin] = collections.deque()
             self._start(self._publish_all(origin, waiting))
-        if len(waiting) < self._waiting_max:  # more than that only from one who does not keep to its credit
+        if len(waiting) < self._waiting_max:  # only a client that exceeds its credit sends more
             ticket.held += 1
             waiting.append((envelope, ticket))
 
@@ -172,8 +172,8 @@ class EventGateway:
     async def _publish_surely(
         self, session: Session, envelope: Envelope, meta: dict[int, Any], options: SendOptions
     ) -> None:
-        """Take it over: from then on it is ours to see to, and the client is told so."""
-        # How long the client waits for that is its own affair; only if it says so is there an end to the event.
+        """Take over an event for acknowledged delivery, and confirm that to the client."""
+        # The client's own wait does not limit delivery. The event expires only if the client sets a deadline.
         expires_at = envelope.deadline_ms and self._loop.time() + envelope.deadline_ms / 1000
         scope_var.set(msgspec.structs.replace(forwarded_scope(envelope.meta, expires_at), expires_at=expires_at))
         identity = read_message_id(meta)

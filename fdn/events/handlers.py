@@ -64,7 +64,7 @@ class _Turn(msgspec.Struct, eq=False):  # made for every event: a plain class co
 
 
 class HandledSubscription(Subscription[Any]):
-    """See the module. It cannot be iterated over.
+    """A subscription that runs a handler for each event. It cannot be iterated over.
 
     Args:
         handler: Takes the payload, or nothing, or several arguments from a map or list; and a `Context` where it is
@@ -263,7 +263,7 @@ class HandledSubscription(Subscription[Any]):
 
     def _on_more(self) -> None:
         if self._order is not None and self._order.full:
-            return  # whoever ends next sees to it
+            return  # the next worker to finish does it
         while self._turns < self._queue.count:  # what is dropped leaves its turn to another
             self._turns += 1
             self._workers.put(_Turn())

@@ -1,4 +1,4 @@
-"""Who wants a subject: the publisher's table, made from the interests in all members' offers.
+"""The publisher's routing table: the nodes interested in each subject, built from all members' offers.
 
 A look-up is a local read. Routes are kept for subjects that were asked for, up to a bound; a change of the cluster that
 concerns interests voids them.
@@ -50,7 +50,7 @@ class QueueGroup:
 
 
 class SubjectRoute:
-    """Who gets the events of one subject.
+    """The receivers of one subject's events.
 
     Attributes:
         nodes: Node ids with plain subscribers: each gets every event.
@@ -69,15 +69,15 @@ class SubjectRoute:
 
 
 class Interests:
-    """See the module. What this node wants itself is known at once.
+    """Maps subjects to interested nodes. This node's own interests take effect at once.
 
     Args:
         me: Our node id.
         own: Tells what this node wants; call `own_changed` when that is something else.
 
     Attributes:
-        balance: Says whose turn it is in a queue group; None leaves it to going round.
-        restrict: Why a member may not do an act to something; None for who may do everything.
+        balance: Picks the next node of a queue group; None means round robin.
+        restrict: Returns why a member is denied an action on a subject; None allows everything.
         is_stored: Whether a durable stream may want a subject. Such subjects stay out of `routes`.
         routes: The cached routes on which an event can leave at once.
     """
@@ -119,14 +119,14 @@ class Interests:
         self._forget()
 
     def route(self, subject: str) -> SubjectRoute:
-        """Who gets the events of a subject, which must be one. It may be nobody."""
+        """Return the receivers of a valid subject. There may be none."""
         route = self.routes.get(subject) or self.stored_routes.get(subject)
         if route is None:
             route = self._make(subject)
             route.is_stored = self.is_stored(subject)
             routes = self.stored_routes if route.is_stored else self.routes
             if len(routes) >= _ROUTES_MAX:
-                routes.clear()  # subjects that are not used again cost one look-up in so many
+                routes.clear()  # an occasional reset drops the subjects that are not used again
             routes[subject] = route
         return route
 

@@ -1,9 +1,9 @@
-"""Order by key among events that are handled at once: those of one key begin one after the other has ended.
+"""Per-key ordering for concurrent handlers: an event begins only after the previous event of its key has ended.
 
 What comes for a key whose event is still being handled is held back, so that events of other keys overtake it. How much
 is held back is bounded: beyond that, one slow key holds up the others as well.
 
-No clock and no task: whoever runs the events asks.
+No clock and no task: the code that runs the events calls it.
 """
 
 import collections
@@ -16,7 +16,7 @@ T = TypeVar("T")
 
 
 class KeyOrder(Generic[T]):
-    """See the module.
+    """Tracks the keys that are being handled, and holds back their later events.
 
     Args:
         held_max: How many are held back.

@@ -1,4 +1,4 @@
-"""The subscriptions of this node: which of them get an event, and what the cluster is told that is wanted here."""
+"""This node's subscriptions: it matches events to them, and derives the interests that the cluster is told."""
 
 import bisect
 import collections
@@ -55,7 +55,7 @@ class Local:
 
 
 class LocalSubscriptions:
-    """See the module."""
+    """The subscriptions of one node, indexed by pattern."""
 
     def __init__(self) -> None:
         self._all: dict[Subscription[Any], None] = {}
@@ -112,7 +112,7 @@ class LocalSubscriptions:
         return tuple(self._interests)
 
     def of(self, subject: str) -> Local:
-        """Who gets the events of a subject."""
+        """Return the local subscriptions that match a subject."""
         return self.by_subject.get(subject) or self._match(subject)
 
     def _match(self, subject: str) -> Local:

@@ -39,16 +39,16 @@ __all__ = ("PLAIN_GROUP", "Publisher")
 PLAIN_GROUP: Final = ""  # in `groups`: the subscribers that are in none
 _Issue = Callable[[Envelope, str, float], Receipt]
 _NO_TICKET: Final = NoTicket()
-_EVENT: Final = int(Kind.EVENT)  # to look up a member of an enum costs as much as to make an envelope
+_EVENT: Final = int(Kind.EVENT)  # looking up an enum member costs as much as making an envelope
 
 
 class Publisher:
-    """All methods belong to the data plane's loop.
+    """Sends one node's events. All methods belong to the data plane's loop.
 
     Args:
         node: Our own node id.
         here: The subscriptions of this node.
-        wanted: Who wants what.
+        wanted: The interests of all members.
         trees: For what many nodes want where links are few.
 
     Attributes:
@@ -104,7 +104,7 @@ class Publisher:
         is not open yet.
 
         Returns:
-            How many nodes it was sent to, this one included; 0 if nobody is interested.
+            How many nodes it was sent to, this one included; 0 if no node is interested.
 
         Raises (where it is awaited):
             BadRequest: The subject is none, or the payload cannot be sent.
@@ -187,7 +187,7 @@ class Publisher:
         return self._send_to_all(route, event, deadline_at, options)
 
     def route(self, subject: str) -> SubjectRoute:
-        """Who gets the events of a subject.
+        """Return the receivers of a subject's events.
 
         Raises:
             BadRequest: It is none.
@@ -282,7 +282,7 @@ class Publisher:
     async def _send_to_all(
         self, route: SubjectRoute, event: Envelope, deadline_at: float, options: SendOptions | None = None
     ) -> int:
-        """First to those that can take it now, then to the rest, all at once: nobody's delay is another's."""
+        """Send to the nodes that have room, then to the rest concurrently, so that a slow node delays no other."""
         reached: set[str] = set()
         if len(route.nodes) > self._direct_max and await self._trees.spread(event, deadline_at):
             self.savings.on_spread()
@@ -460,7 +460,7 @@ class Publisher:
 
 
 class _Errand:
-    """One event for one node: for whom there it is.
+    """One event for one node, and the subscriptions there that it is for.
 
     Attributes:
         node: Its node id.

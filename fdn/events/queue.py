@@ -4,7 +4,7 @@
   no further credit, waits; what is held here beyond the queue is at most one credit window for each peer.
 - `drop_oldest`, `drop_newest`: never hold credit. What is dropped is counted, and told at its place as a `Gap`.
 
-No clock and no task: whoever reads is told through a callback that there is more.
+No clock and no task: a callback tells the reader that there is more.
 """
 
 import collections
@@ -49,7 +49,7 @@ class Delivery(msgspec.Struct, gc=False):
     Attributes:
         envelope: As it came in; its body is encoded.
         origin: Node id of the publisher's node.
-        deadline_at: Loop time after which nobody wants it, or 0.0.
+        deadline_at: Loop time after which it expires, or 0.0.
         receipt: Of an at-least-once event; None for other events.
     """
 
@@ -79,7 +79,7 @@ class Dropped:
 
 
 class EventQueue:
-    """See the module.
+    """A queue of events with limits on count and bytes, and an overflow policy.
 
     Args:
         policy: What to do when it is full.
@@ -114,7 +114,7 @@ class EventQueue:
         self._policy = policy
         self._events_max = events_max
         self._bytes_max = bytes_max
-        self._held: collections.deque[Ticket] = collections.deque()  # of the last so many items
+        self._held: collections.deque[Ticket] = collections.deque()  # credit held by the newest items
         self.items: collections.deque[Delivery | Dropped] = collections.deque()
         self.count = 0
         self.size = 0
@@ -185,7 +185,8 @@ class EventQueue:
             ticket.held += 1
             self._held.append(ticket)
         else:
-            # Also with `wait`, where nobody can be made to: a peer that sends without credit must not fill our memory.
+            # Drop also under `wait` when no sender can be blocked: a peer that sends without credit must not fill our
+            # memory.
             self._drop_newest()
             return False
         return True

@@ -1,9 +1,9 @@
-"""Events that came along trees, back in the order in which each publisher numbered them.
+"""Restores each publisher's order for events that arrived along broadcast trees.
 
 A tree that changes may bring a later event first. What comes early is held back until the gap before it is closed, or
 has stood for too long: then what is missing counts as lost, as an event may be.
 
-No clock and no task: whoever takes events in says what time it is.
+No clock and no task: the caller passes the time.
 """
 
 import dataclasses
@@ -30,11 +30,12 @@ class _Publisher(Generic[T]):
 
 
 class EventSequence(Generic[T]):
-    """See the module.
+    """A reorder buffer for the events of all publishers.
 
     Args:
         gap_s: Seconds that a gap may stand.
-        held_max: Events held back at once, of all publishers; past it the gap of whoever sends another is given up.
+        held_max: Events held back at once, of all publishers; past it a publisher's next event ends the wait for its
+            gap.
 
     Attributes:
         lost: Numbers that were given up.
@@ -54,7 +55,7 @@ class EventSequence(Generic[T]):
 
         Args:
             publisher: Its node id.
-            generation: Of its boot: each life counts from 1.
+            generation: Its boot generation. Each generation counts from 1.
             number: The event's.
         """
         known = self._publishers.get(publisher)

@@ -1,12 +1,12 @@
-"""Publish and subscribe: at most once, from a publisher to those nodes that want the subject, and to nobody else.
+"""Publish and subscribe: at most once, from a publisher to only the nodes that subscribe to the subject.
 
 The publisher sends one envelope to each node with plain subscribers, and to one node of each queue group; the node
 hands it to its own subscriptions. An envelope without `groups` is for the plain subscribers; one with it names the
 groups that this node was picked for, and by the empty name the plain subscribers too. Where links are few, what many
 nodes want goes to their plain subscribers along trees (`fdn.events.trees`).
 
-Nobody is told of an event that could not be delivered. What holds a publisher up is credit: a subscription that waits
-(`wait`) keeps that of the batch which it cannot take in, and so, in the end, the whole link from that publisher's node.
+An undelivered event is not reported. Credit provides back-pressure: a subscription that waits (`wait`) keeps that of
+the batch which it cannot take in, and so, in the end, the whole link from that publisher's node.
 """
 
 import asyncio
@@ -44,13 +44,13 @@ from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 __all__ = ("ClientEvents", "Events", "EventsStats")
 
 _NO_TICKET: Final = NoTicket()
-_EVENT: Final = int(Kind.EVENT)  # to look up a member of an enum costs as much as to make an envelope
+_EVENT: Final = int(Kind.EVENT)  # looking up an enum member costs as much as making an envelope
 _GROUPS: Final = int(MetaKey.GROUPS)
 _TOO_MANY: Final = "prefer few subscriptions with wide patterns"
 
 
 class ClientEvents(Protocol):
-    """Who takes the events of clients: they are for the whole cluster, not for this node alone."""
+    """The receiver of clients' events, which are for the whole cluster and not only for this node."""
 
     def publish(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None: ...
 
@@ -88,8 +88,8 @@ class Events:
         node_name: For contexts.
         generation: Of our boot.
         interceptors: Around every handler.
-        announce: Tells the cluster what is wanted here, and returns, after at most so many seconds, the names of those
-            living members that have not confirmed; with None it waits for nobody.
+        announce: Tells the cluster what is wanted here, and returns, within the given timeout, the names of those
+            living members that have not confirmed; with None it does not wait.
 
     Attributes:
         publisher: The sending side.
@@ -126,14 +126,14 @@ class Events:
         self.publisher = Publisher(
             node, plane.links, self._here, self._wanted, self._trees, settings, loop, recorder, self.gate
         )
-        # Those that have not begun, by timeout; None is for changes that nobody waits for.
+        # Announcements that have not begun, by timeout. None is for changes that no caller awaits.
         self._announcements: dict[float | None, asyncio.Task[tuple[str, ...]]] = {}
         self._tasks: set[asyncio.Task[Any]] = set()
         self._closed = False
         self.for_clients: ClientEvents | None = None
         self.on_numbered: Handler | None = None  # takes EVENTs that want an ACK
-        # Why a node may not do something; asked of what comes along trees, where nobody else sees the publisher, and of
-        # what is wanted here.
+        # Returns why a node is denied an action. It checks this node's subscriptions, and events from trees, whose
+        # publisher no other check sees.
         self.object_to: Callable[[str, str, str], Error | None] | None = None
         self._n_received = self._n_unwanted = self._n_malformed = 0
 
@@ -394,7 +394,7 @@ class Events:
 
 
 def _look_at(task: "asyncio.Task[Any]") -> None:
-    """An announcement that nobody waits for any more may fail, too, and must not be reported as forgotten."""
+    """Retrieve the exception of an announcement that no caller awaits, so that asyncio does not report it."""
     if not task.cancelled():
         task.exception()
 

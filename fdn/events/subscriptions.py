@@ -1,4 +1,4 @@
-"""A subscription as its user holds it: an iterator over events.
+"""The iterator form of a subscription.
 
 `fdn.events.handlers` has the other form, a handler that is run for each event.
 """
@@ -178,7 +178,7 @@ class Subscription(Generic[I_co]):
         return self
 
     async def __anext__(self) -> I_co:
-        # What it gives is told by whoever makes it (`Node.subscribe`), in its type.
+        # `Node.subscribe` declares the item type in its return annotation.
         if self._unhandled:
             self.mark_handled()
         self._reads += 1
@@ -368,7 +368,7 @@ class Subscription(Generic[I_co]):
             self._log.report(delivery.envelope.to, misfit)
 
     def _on_more(self) -> None:
-        self._queue.on_more = None  # until somebody waits again
+        self._queue.on_more = None  # until a reader waits again
         wake(self._readers)
 
     def _on_room(self) -> None:
@@ -403,7 +403,7 @@ def _ignore(delivery: Delivery, ticket: Ticket) -> None:
 
 
 def wake(waiters: list[asyncio.Future[None]]) -> None:
-    """Let everybody in the list go on, and empty it."""
+    """Wake all waiters in the list, and empty it."""
     woken = waiters[:]
     waiters.clear()
     for waiter in woken:

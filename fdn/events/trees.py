@@ -1,7 +1,8 @@
-"""Events along trees: where links are few, one that many nodes want goes from neighbour to neighbour (Plumtree).
+"""Broadcast of events along Plumtree trees, for sparse overlays in which many nodes want an event.
 
-It crosses the `events` channel of every node, whoever wants it, on the user's loop: never where heartbeats go. A node
-whose loop stands passes nothing on; those behind it hear from their other neighbours that there is something, and ask.
+Such an event crosses the `events` channel of every node, interested or not. It runs on the user's loop, never on the
+heartbeats' path. A node with a stalled loop forwards nothing. The nodes behind it get announcements from other
+neighbours, and ask those for the event.
 """
 
 import asyncio
@@ -62,7 +63,7 @@ _decoder = msgspec.msgpack.Decoder(Spread)
 
 
 class EventTrees:
-    """See the module. All methods belong to the data plane's loop.
+    """Spreads and receives events along trees. All methods belong to the data plane's loop.
 
     Args:
         node: Our own node id.
@@ -108,7 +109,7 @@ class EventTrees:
 
         Args:
             event: Its body as `fdn.messages.payloads.encode` makes it.
-            deadline_at: Loop time after which nobody wants it; 0.0: no end.
+            deadline_at: Loop time after which it expires; 0.0: no end.
 
         Returns:
             False if there is no neighbour, or the event is too large.

@@ -1,8 +1,8 @@
-"""What a blob's bytes must be: the digest of the whole, and one of each piece.
+"""The checksums of a blob: one digest of the whole content, and one of each piece.
 
 The content id is BLAKE3-256 of the whole, so that `b3sum FILE` names a blob too. It can only be checked at the end. So
 that a bad piece is found when it comes, there is a list of the pieces' digests, the *outline*; the outline's own digest
-travels with the blob's reference, so that whoever trusts the reference can check the list before the first piece.
+travels with the blob's reference, so that a node that trusts the reference can check the list before the first piece.
 BLAKE3's tree would do without the list, but its inner nodes are not to be had from the library that we use.
 
 docs/spec/0001-wire.md, section 11.

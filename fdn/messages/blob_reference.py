@@ -1,4 +1,4 @@
-"""A blob as it travels: who it is, how to check it, and who holds it. docs/spec/0001-wire.md, section 11."""
+"""The wire form of a blob: its id, checksums and holders. docs/spec/0001-wire.md, section 11."""
 
 from typing import Annotated, Final
 

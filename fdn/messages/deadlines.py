@@ -1,4 +1,4 @@
-"""Deadlines by the thousand, on one timer.
+"""A timing wheel that tracks thousands of deadlines with one timer.
 
 A timer of the loop for each call costs about 1 us and stays in the loop's heap until long after the answer has come.
 Nearly every deadline is never reached, so what matters is to set and to forget one quickly. Here they are put into

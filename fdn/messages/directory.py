@@ -1,4 +1,4 @@
-"""Who serves this name? The protocol; `fdn.registry` keeps it.
+"""The `Directory` protocol, which resolves a target name to the nodes that serve it. `fdn.registry` implements it.
 
 A lookup is a local read. Names are dotted; `service.method` calls a method, `service` alone a plain function, and
 `@node` behind either picks one node by name or id.
@@ -26,7 +26,7 @@ class Balance(Protocol):
 
     @property
     def watch(self) -> "Callable[[str, asyncio.Future[Any]], None] | None":
-        """Told of each call to a node, with the future that tells what becomes of it; None if nobody wants to know."""
+        """Called with each call to a node and the future of its outcome; None if calls are not watched."""
 
 
 class Route:
@@ -37,7 +37,7 @@ class Route:
         nodes: Node ids, at least one: those that are well, or if there are none, those that may yet answer.
         next: Returns the node whose turn it is.
         only: The node, if there is but one; else empty.
-        watch: Wants to know of each call; None where nobody does.
+        watch: Called for each call; None if calls are not watched.
     """
 
     __slots__ = ("_balance", "next", "nodes", "only", "to", "watch")
@@ -66,7 +66,7 @@ class Route:
 
 
 class Directory(Protocol):
-    """Who serves, or wants, this name?
+    """Resolves target names to the nodes that serve them.
 
     Attributes:
         routes: Those that need not be looked up again; always the same mapping. What is not in it, `route` knows.

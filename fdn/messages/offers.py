@@ -80,7 +80,7 @@ class Offer(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Interest(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Events that somebody on the node wants.
+    """The events that a subscriber on the node wants.
 
     Attributes:
         pattern: Subject, or pattern with `*` and `>`.
@@ -164,7 +164,9 @@ def decode_interests(encoded: bytes) -> tuple[Interest, ...]:
 
 
 def split_offers(encoded: bytes) -> list[bytes]:
-    """Each service of a record, those aside included, as its own bytes: for whoever knows most of them already."""
+    """Return each service of a record, including those aside, still encoded, so that a reader can skip
+    unchanged ones.
+    """
     try:
         parts = _apart_decoder.decode(encoded)
     except (ValueError, RecursionError):

@@ -106,7 +106,8 @@ def wire(body: Any) -> Body:
 def arrive(envelope: Envelope) -> None:
     """Give an envelope of ours that never leaves this node the form that it would have at the other side.
 
-    One with attachments has a `meta`, as it would there: whoever looks at messages without `meta` meets none.
+    An envelope with attachments gets a `meta`, as it would there, so code for messages without `meta` never meets
+    attachments.
     """
     body = envelope.body = NIL if envelope.body is None else wire(envelope.body)
     if type(body) is Parcel and envelope.meta is None:
@@ -136,7 +137,7 @@ def decode(body: Body, decoder: "msgspec.msgpack.Decoder[Any]" = PLAIN) -> Any:
 
 
 def open_parcel(parcel: Parcel, decoder: "msgspec.msgpack.Decoder[Any]") -> Any:
-    """The value of a body with attachments; the body itself where nobody looks into it.
+    """Return the value of a body with attachments, or the body itself if the decoder leaves it encoded.
 
     Raises:
         ValueError, RecursionError: It is not what the type says.
@@ -174,7 +175,7 @@ def decoder_for(returns: Any) -> "msgspec.msgpack.Decoder[Any]":
 
 
 def does_not_fit(error: Exception) -> BadRequest:
-    """What a payload's decoding error means to whoever sent it."""
+    """Convert a payload's decoding error into the error for its sender."""
     return BadRequest(f"payload does not fit: {error}", hint="compare it with the handler's annotations")
 
 

@@ -1,7 +1,7 @@
-"""Who knows what this node offers and wants: both sides of the request `fdn.node.knows`, on the control plane's loop.
+"""Confirms that members have this node's offers record: both sides of `fdn.node.knows`, on the control plane's loop.
 
-What a node says of itself travels as its record, pushed to all. Whoever must know that it has arrived asks each living
-member, which answers once it holds that version of the record *and* its user's loop has taken it over: an event that is
+What a node says of itself travels as its record, pushed to all. A node that needs confirmation asks each living member,
+which answers once it holds that version of the record *and* its user's loop has taken it over: an event that is
 published there from then on finds its way. A member whose loop is stuck does not answer, and so is not aware.
 
 Where links are few and members many, asking all would mean to dial them all: the neighbours are asked. The record has
@@ -32,7 +32,7 @@ _PATIENCE_MS_MAX: Final = 10_000
 
 
 class RecordAcks:
-    """See the module.
+    """Asks members to confirm this node's record, and answers their requests.
 
     Args:
         control: Whose loop this runs on.
@@ -51,7 +51,7 @@ class RecordAcks:
         self._waiting = 0
 
     async def wait_told(self, timeout_s: float, *, is_start: bool = False) -> tuple[str, ...]:
-        """Return when whoever is asked has taken over our record as it is now, or the time is up.
+        """Return when all asked members have applied our record as it is now, or the time is up.
 
         Args:
             is_start: In a crowd, only the neighbours are asked then. Otherwise every joiner would dial every other.

@@ -1,4 +1,4 @@
-"""What `await` gives at once: the answer of a send that had nothing to wait for.
+"""A completed future, returned by a send that had nothing to wait for.
 
 A coroutine that never waits still costs its frame. A future that is done costs the `await` alone, and one serves every
 send of a node.

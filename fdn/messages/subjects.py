@@ -1,8 +1,8 @@
-"""Subjects and patterns: the names of events, and who wants them.
+"""Subjects and patterns: the names of events, and the wildcards that select them.
 
 A subject is tokens joined by dots: `orders.eu.created`. In a pattern, `*` stands for exactly one token, and `>` at the
-end for the rest, at least one. Subjects that begin with `fdn.` are the system's: no wildcard in the first place means
-them, so that whoever asks for everything gets what users publish.
+end for the rest, at least one. Subjects that begin with `fdn.` are the system's: a leading wildcard does not match
+them, so a subscriber to everything gets only users' events.
 """
 
 import re

@@ -1,6 +1,7 @@
-"""What a node tells of the registry on the coordination channel, and does for whoever may administer it.
+"""The system requests that read and administer the registry, on the coordination channel.
 
-Who serves what is answered while the user's code is stuck; how a node's own services are, only while its loop turns.
+The list of instances is answered even while user code is stuck. The state of this node's own services needs a running
+user loop.
 """
 
 import asyncio
@@ -77,7 +78,7 @@ def registry_answers(
         except msgspec.ValidationError as error:
             raise BadRequest(f"fdn.node.register: {error}", hint="it takes a map with service and endpoint") from None
         if any(check.startswith("script:") for check in wanted.checks):
-            # It would let whoever reaches this channel run programs here.
+            # It would let any peer that reaches this channel run programs here.
             raise BadRequest(
                 "script checks cannot be registered remotely", hint="register the service in the node's own program"
             )

@@ -1,4 +1,4 @@
-"""Checks, as users declare them: what to look at, how often, and how many results it takes to be believed."""
+"""Health check declarations: what to check, how often, and how many results change the health."""
 
 import math
 import os.path

@@ -1,4 +1,4 @@
-"""Runs the checks of this node's services, each in a task of its own, and says when one stands otherwise."""
+"""Runs the health checks of this node's services, each in its own task, and reports changes of health."""
 
 import asyncio
 import contextlib
@@ -56,12 +56,12 @@ class _Running:
 
 
 class Checking:
-    """See the module. Everything belongs to the user's loop.
+    """Schedules the health checks of one node. Everything belongs to the user's loop.
 
     Args:
-        call: Calls a target on this node, with its patience in seconds.
-        changed: Called with a service and its standing when that is another.
-        scripts_max: Scripts that run at once; further ones wait, and their patience begins when they start.
+        call: Calls a target on this node, with a timeout in seconds.
+        changed: Called with a service and its standing when that changes.
+        scripts_max: Scripts that run at once; further ones wait, and their timeout begins when they start.
     """
 
     def __init__(
@@ -110,10 +110,10 @@ class Checking:
                 one.task.cancel()
 
     def beat(self, service: str) -> None:
-        """A service says that it is well.
+        """Record a service's heartbeat.
 
         Raises:
-            NotFound: Nobody waits for that.
+            NotFound: The service has no heartbeat check.
         """
         self._wake(service, "heartbeat", lambda check: check.scheme == "heartbeat")
 

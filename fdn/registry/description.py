@@ -1,4 +1,4 @@
-"""What may be said of a service beside what its code tells: checked where it is declared."""
+"""The declared metadata of a service (labels, weight, endpoint), validated at declaration."""
 
 import dataclasses
 import re
@@ -52,7 +52,7 @@ class Description:
         return ConfigError(f"service {self.service!r}: {what}", hint=expected)
 
 
-# These take whatever a program that nobody checked hands over: what is of another type, no member could read.
+# These accept input from programs without type checks. No member could decode a value of another type.
 
 
 def _is_label(name: object) -> bool:

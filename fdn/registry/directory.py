@@ -25,14 +25,14 @@ _MATCHES_MAX: Final = 1024  # routes by match that are kept
 
 
 class RegistryDirectory:
-    """See the module, and `fdn.messages.directory.Directory`.
+    """Implements `fdn.messages.directory.Directory` on top of the registry's index.
 
     Attributes:
         index: What is known; only to be read.
         queries: Finds instances by what they must be like.
-        watches: Who follows.
+        watches: The open watches.
         routes: See `Directory`.
-        balance: Says whose turn it is among the nodes that serve a target; None leaves it to going round.
+        balance: Picks among the nodes that serve a target; None means round robin.
     """
 
     def __init__(self) -> None:
@@ -83,7 +83,7 @@ class RegistryDirectory:
     def _spread(self, changes: list[Change]) -> list[Change]:
         if changes:
             self._changes += 1
-            touched: dict[str, bool] = {}  # targets, and whether it matters to those who ask for no match
+            touched: dict[str, bool] = {}  # targets, and whether the change affects routes without a match
             for change in changes:
                 matters = _matters(change)
                 for target in _touched(change):
@@ -163,7 +163,7 @@ class RegistryDirectory:
         return now.values()
 
     def _renew(self, target: str, matters: bool) -> None:
-        """Those whom a route leads to have changed: the hot path finds the new one in its place."""
+        """Rebuild a route whose nodes have changed, in place, so that the hot path finds the new one."""
         self._n_matching -= len(self._matching.pop(target, ()))
         if matters and target in self.routes:
             nodes = _best(self.index.serving(target))

@@ -37,7 +37,7 @@ class Change(msgspec.Struct, frozen=True):
 
 
 class Index:
-    """See the module.
+    """The index of all known service instances.
 
     Attributes:
         revision: Grows with every change.
@@ -111,7 +111,7 @@ class Index:
         return (instance for held in self._by_node.values() for instance in held.values())
 
     def serving(self, target: str) -> tuple[Instance, ...]:
-        """Who can be called by this name, by node id, however they are."""
+        """Return the instances that serve this name, by node id, in any health."""
         held = self._by_target.get(target)
         return () if held is None else tuple([held[node] for node in sorted(held)])
 

@@ -1,4 +1,4 @@
-"""One service on one node, as everybody sees it."""
+"""A service instance: one service on one node, as every member sees it."""
 
 import enum
 from collections.abc import Mapping

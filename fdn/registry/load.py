@@ -1,4 +1,4 @@
-"""Load in coarse steps, so that the cluster hears of it seldom. Pure."""
+"""Quantises a service's load, so that changes are published seldom. Pure."""
 
 from typing import Final
 
@@ -25,7 +25,7 @@ class CoarseLoad:
         """Take in a measurement, 0 to 1 and above; returns whether others are to be told anew."""
         self._average += _NEW_SHARE * (min(measured, 1.0) - self._average)
         tenths = round(self._average * 10)
-        # The ends count: who is idle or full says so, however small the step to there.
+        # Always publish a change to idle or full, however small the step.
         if tenths == self.told or (abs(self._average - self.told / 10) < _STEP and tenths not in (0, 10)):
             return False
         self.told = tenths

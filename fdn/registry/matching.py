@@ -1,9 +1,9 @@
-"""Which instances are meant, and which of them best: `gpu & version>=1.2 & (zone=eu | zone=us) & ssd?`.
+"""Match expressions, which filter and rank instances: `gpu & version>=1.2 & (zone=eu | zone=us) & ssd?`.
 
 A word asks for a capability, or a label of that name. `name=value` compares a label, or what every instance has:
 `version`, `weight`, `load`, `health`, `status`, `node`, `service`. `<`, `<=`, `>` and `>=` compare as versions do, so
 numbers as numbers. `*` in a value stands for anything. `&` (or a comma) is and, `|` or, `!` not. A `?` behind a term
-makes it a wish: who does not fulfil it still matches, behind those who do.
+makes it a preference: an instance that fails it still matches, but ranks lower.
 """
 
 import functools
@@ -62,7 +62,7 @@ class Match:
         return sum([wish(instance) for wish in self._wishes])
 
     def rank(self, instance: Instance) -> tuple[int, int, int, float, str, str]:
-        """Sorts what matches, best first: who takes work, then by wishes, health and load."""
+        """The sort key of a matching instance, best first: availability, then preferences, health and load."""
         return (
             not instance.is_well,
             -self.score(instance),

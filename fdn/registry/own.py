@@ -1,4 +1,4 @@
-"""What this node says of its own instances: what is declared, and how each is. Pure."""
+"""The state of this node's own service instances, from which its offers are composed. Pure."""
 
 import dataclasses
 from collections.abc import Iterable
@@ -21,7 +21,7 @@ class Condition:
 
     Attributes:
         standing: By its checks.
-        is_held: Whether somebody has told it to take none.
+        is_held: Whether a caller or operator has held it, so that it takes no new calls.
         is_ejected: Whether the healer has taken it out of service.
         load: How busy it is, as far as others are told.
     """
@@ -33,7 +33,7 @@ class Condition:
 
 
 class OwnInstances:
-    """See the module.
+    """The declared and registered instances of this node, and their conditions.
 
     Attributes:
         conditions: By service; one without an entry is well.

@@ -1,7 +1,7 @@
-"""How this node's own services are, and what it says of them.
+"""Tracks the health and load of this node's services, and publishes them.
 
-What it says is one record, spread to all. So that it changes seldom, load goes in coarse steps, checks are believed
-after some results in a row, and what changes within a moment is told together.
+They travel to all members as one record. To keep changes rare, load is quantised, health changes only after consecutive
+results, and changes close in time are published together.
 """
 
 import asyncio
@@ -28,13 +28,13 @@ _AT_ONCE: Final = 4  # changes that are told without waiting, if it was quiet be
 
 
 class OwnServices:
-    """See the module.
+    """Drives the health checks, load measurements and announcements of this node's services.
 
     Args:
         settings: The bounds.
         loop: The user's.
         rng: For the jitter of checks.
-        call: Calls a target on this node, with its patience in seconds.
+        call: Calls a target on this node, with a timeout in seconds.
         loads: How busy each service of this node is: 0 idle, 1 all its workers have something to do.
         announce: Tells the cluster what this node offers now; raises `Overloaded` if that is too much.
         announce_one: Tells the cluster that one service has changed; raises as `announce` does.
@@ -82,7 +82,7 @@ class OwnServices:
         await self.checking.start(timeout_s)
 
     def begin(self, description: Description, checks: Sequence[Check]) -> None:
-        """A service of ours begins; the cluster is told by whoever calls this."""
+        """Add a local service. The caller announces it to the cluster."""
         self._own.describe(description)
         standing = self.checking.watch_over(description.service, checks, description.endpoint)
         self._set_standing(description.service, standing)

@@ -1,6 +1,6 @@
-"""Looks at a service from outside: connect, ask by HTTP, run a script. Each says how it is, and why, in a few words.
+"""Health probes: a TCP connection, an HTTP request or a script. Each returns a health and a short reason.
 
-Whoever calls them sets the limit on time. What a script leaves running when it is cancelled is killed with it.
+The caller sets the timeout. Cancelling a script also kills the processes that it started.
 """
 
 import asyncio
@@ -50,7 +50,7 @@ async def _open(host: str, port: int, secure: bool = False) -> tuple[asyncio.Str
 
 
 async def connect_tcp(host: str, port: int) -> Result:
-    """Whether somebody listens there."""
+    """Check that the endpoint accepts a TCP connection."""
     try:
         _, writer = await _open(host, port)
     except OSError as error:

@@ -1,4 +1,4 @@
-"""Answers to matches, kept up to date change by change, so that asking again costs a look-up. Pure."""
+"""A cache of match results, updated with each change, so that a repeated query costs one look-up. Pure."""
 
 import bisect
 from collections.abc import Iterable
@@ -15,7 +15,7 @@ _KEPT_MAX: Final = 128  # each costs a test for each change
 
 
 class Queries:
-    """See the module."""
+    """The cached results of the match expressions in use."""
 
     def __init__(self, index: Index) -> None:
         self._index = index

@@ -1,4 +1,4 @@
-"""`node.registry`: who serves what, read from the local index, and what users say of their own services."""
+"""`node.registry`: queries of the local service index, and the registration and control of this node's services."""
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 
@@ -30,7 +30,7 @@ class Registry(Handle):
     def __repr__(self) -> str:
         return f"<registry services={len(self.services())} revision={self.revision}>"
 
-    # -- who is there
+    # -- queries
 
     @property
     def revision(self) -> int:

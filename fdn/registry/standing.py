@@ -1,4 +1,4 @@
-"""What the checks of one service amount to. Pure."""
+"""Combines the results of one service's health checks. Pure."""
 
 from fdn._dataclass import dataclass
 from fdn.registry.instance import Health
@@ -8,7 +8,7 @@ __all__ = ("ServiceStanding",)
 
 @dataclass(frozen=True, slots=True)
 class ServiceStanding:
-    """See the module.
+    """The combined health and readiness of one service.
 
     Attributes:
         health: The worst of those that tell of it.

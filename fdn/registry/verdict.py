@@ -1,4 +1,4 @@
-"""What repeated results of a check amount to: one failure is no death, and one success no recovery. Pure."""
+"""Debounces a health check: the health changes only after consecutive equal results. Pure."""
 
 from fdn.registry.instance import HEALTH_RANK, Health
 

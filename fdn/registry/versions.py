@@ -1,4 +1,4 @@
-"""Versions as they are compared: `1.10` is after `1.9`, and `2.0-rc1` before `2.0`."""
+"""Version comparison: `1.10` is after `1.9`, and `2.0-rc1` is before `2.0`."""
 
 import functools
 import re
@@ -7,7 +7,7 @@ __all__ = ("Version", "version_of")
 
 Version = tuple[tuple[int, int, str], ...]
 _PARTS = re.compile(r"\d+|[A-Za-z]+")
-_CHARACTERS_MAX = 64  # of more, the rest does not count: a peer must not make us parse a book
+_CHARACTERS_MAX = 64  # further characters are ignored, so that a peer cannot cause long parsing
 _DIGITS_MAX = 18
 _END = (1, 0, "")
 _KEPT_MAX = 4096

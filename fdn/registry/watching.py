@@ -1,4 +1,4 @@
-"""Who follows the registry: what changed since it last looked, each instance once and as it is now."""
+"""Watches of the registry. A watcher gets each changed instance once, in its latest state."""
 
 import asyncio
 import weakref

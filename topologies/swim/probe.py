@@ -1,8 +1,8 @@
-"""Who is probed when, and what came of it. SWIM sections 3.1 and 4.3.
+"""The probe schedule of the failure detector, and the outcome of each probe. SWIM sections 3.1 and 4.3.
 
 Every probe interval the next member of a shuffled list is sent a Ping. If no Ack comes within `ack_timeout_s`, a few
 helpers are sent a PingReq; if none of them brings an Ack by the end of the interval, the probe has failed. The list is
-gone through round robin and shuffled anew after each round, and who joins is inserted at a random place: each member
+gone through round robin and shuffled anew after each round, and a new member is inserted at a random place: each member
 is probed at least once in 2n - 1 intervals, and the mean first detection by anyone takes e / (e - 1) intervals.
 
 Two neighbours in a large overlay *share* their probes: a Ping shows its receiver as much as the Ack shows its sender.
@@ -11,8 +11,8 @@ round leaves out one interval, which finds a death as soon as unshared probes do
 
 All times are stretched by our own health (`awareness`). A probe that is given more time for that reason asks again
 every interval: one that began while the network was parted would else accuse a living member long after that. A helper
-whose Ping is not answered in time says so (`Nack`), so that the requester can tell silence of the target from its own
-deafness.
+whose Ping is not answered in time says so (`Nack`), so that the requester can tell silence of the target from a fault
+of its own network.
 
 A peer may be the slow one, too: it shares its processor, or was stopped and has much to catch up with. That it lives is
 known when its answer comes after all, or when it refutes. Its next probes take as much longer as its last answer did,
@@ -34,7 +34,7 @@ __all__ = ("AskHelpers", "ForwardAck", "PingPeer", "ProbeEvent", "ProbeFailed", 
 _RELAYS_MAX = 1024
 _FAILED_MAX = 256  # probes whose answer may still come
 _FAILED_S_MAX = 600.0
-_PATIENCE_INTERVALS = 3.0  # at most, for one who answers late
+_PATIENCE_INTERVALS = 3.0  # longest extra wait for a peer that answers late
 _DIAL_ROUND_TRIPS = 16  # a non-neighbour needs a new connection each way: about 8 round trips, doubled for jitter
 _RECENT_ANSWERS = 5
 _CONGESTION_FACTOR = 16  # on a saturated machine, the slowest answers take many times the median
@@ -67,7 +67,7 @@ class ProbeFailed(msgspec.Struct, frozen=True):
 
 
 class TellRequester(msgspec.Struct, frozen=True):
-    """Send a Nack: the one whom we pinged for `requester` has not answered yet."""
+    """Send a Nack: the member that this node pinged for `requester` has not answered yet."""
 
     requester: NodeId
     seq: int
@@ -105,12 +105,11 @@ class Prober:
         settings: Intervals and counts.
         awareness: Our health; moved by what comes of the probes.
         rng: Order, helpers and the first sequence number: random at each start, so that an Ack meant for an earlier
-            life answers nothing.
+            process matches no probe.
 
     Attributes:
         is_large: Whether the cluster is so large that false suspicions can overload it; see `congestion_s`.
-        is_plain: Neither ask again while a probe is given more time, nor give more of it to those who answer late:
-            there is no reason for that but to measure what it brings.
+        is_plain: Disable repeated Pings and the extra time for slow peers. Only for measuring their benefit.
     """
 
     def __init__(self, settings: SwimSettings, awareness: Awareness, rng: random.Random) -> None:
@@ -122,11 +121,12 @@ class Prober:
         self._position = 0
         self._watched: dict[NodeId, float | None] = {}  # smoothed round trip, seconds
         self._least_s: dict[NodeId, float] = {}
-        self._linked: dict[NodeId, tuple[NodeId, ...]] = {}  # of those watched, who else is linked to them, if they say
+        # The other neighbours of each watched peer, if it names them.
+        self._linked: dict[NodeId, tuple[NodeId, ...]] = {}
         self._probes: dict[int, _Probe] = {}
         self._probed: dict[NodeId, int] = {}  # the probe under way for a peer
         self._failed: dict[int, tuple[NodeId, float]] = {}  # probes given up: whose, and when they began
-        self._patience_s: dict[NodeId, float] = {}  # with those who answer late
+        self._patience_s: dict[NodeId, float] = {}  # extra time for peers that answer late
         self._relays: dict[int, ForwardAck] = {}
         self._next_at = 0.0  # no turn begins earlier
         self._shared_at: dict[NodeId, float] | None = None  # each peer's next turn, while probes are shared
@@ -186,11 +186,11 @@ class Prober:
 
     @property
     def watched(self) -> list[NodeId]:
-        """Who is probed."""
+        """Return the peers that are probed."""
         return list(self._watched)
 
     def on_neighbours(self, peer: NodeId, neighbours: tuple[NodeId, ...]) -> None:
-        """A peer has said to whom it is linked: those are its helpers."""
+        """Record a peer's neighbours. They are the helpers for its indirect probes."""
         if peer in self._watched:
             self._linked[peer] = neighbours
 
@@ -231,7 +231,7 @@ class Prober:
             self._give_up(self._probed[peer], now)
 
     def on_refused(self, peer: NodeId) -> None:
-        """Nobody listens where the peer did, so its Ping needs no repetition."""
+        """Stop repeating the Ping of a peer whose endpoint has refused the connection."""
         if probe := self._probes.get(self._probed.get(peer, -1)):
             probe.again_at, probe.is_extended = math.inf, False
 
@@ -285,7 +285,7 @@ class Prober:
             probe.nacked.add(sender)
 
     def wronged(self, peer: NodeId) -> None:
-        """Somebody accused it, and it has refuted: it is late, and may be for a while."""
+        """Record that a peer has refuted an accusation. It is slow, and may stay so for a while."""
         self._bear_with(peer, max(self._settings.probe_interval_s, 2.0 * self._patience_s.get(peer, 0.0)))
 
     def tick(self, now: float) -> list[ProbeEvent]:
@@ -332,7 +332,7 @@ class Prober:
         return None if due == math.inf else due
 
     def begin_again(self, now: float) -> list[ProbeEvent]:
-        """We ourselves were not running for long: what was asked before is lost, like the links that it went over."""
+        """Drop the open probes after a long pause of this node. They were lost with the links that carried them."""
         peers = list(self._probed)
         self._probes.clear()
         self._probed.clear()
@@ -344,7 +344,7 @@ class Prober:
         self._next_at = now + self._settings.probe_interval_s
 
     def postpone(self, lag_s: float) -> None:
-        """We ourselves were late; nobody is to blame for not answering meanwhile."""
+        """Postpone the deadlines after this node ran late. No peer is at fault for that time."""
         for probe in self._probes.values():
             probe.ask_at += lag_s
             probe.fail_at += lag_s
@@ -430,7 +430,7 @@ class Prober:
         self._watched[peer] = sample_s if smoothed is None else smoothed + _RTT_GAIN * (sample_s - smoothed)
 
     def _bear_with(self, peer: NodeId, took_s: float) -> None:
-        """Its last answer took so long: give its next one as much more time, and less again as it gets better."""
+        """Extend a peer's next probe by the duration of its last answer. The extension shrinks as the peer recovers."""
         patience_s = max(took_s, self._patience_s.get(peer, 0.0) / 2)
         if self.is_plain or patience_s < self._settings.ack_timeout_s / 2:
             self._patience_s.pop(peer, None)

@@ -21,19 +21,19 @@ class SwimSettings:
         ack_timeout_s: When helpers are asked. Raising it saves PingReqs on slow networks and leaves the helpers less of
             the interval; keep it above the 99th percentile of the round trip.
         indirect_count: Helpers asked (k of the paper). More of them see through more loss and cost more messages.
-        stranger_intervals: Under an overlay of few links, a member that is no neighbour is probed every so many probe
-            intervals, jittered by half. It finds those who died together with all their neighbours, each after about
-            this many intervals. From `crowd_members_min` members on it is six times as rare, because several deaths at
-            once make each member probe its successor.
+        stranger_intervals: Under an overlay of few links, a member that is no neighbour is probed once in this many
+            probe intervals, jittered by half. It finds members that died together with all their neighbours, each after
+            about this many intervals. From `crowd_members_min` members on it is six times as rare, because several
+            deaths at once make each member probe its successor.
         suspicion_multiplier: Least time to refute, in probe intervals times max(1, log10 of the cluster's size).
             Raising it lowers false positives and delays every death not proved by a refused connection. Minus 2, it is
             the number of confirmations that bring the time down from its highest to its least (Lifeguard's k).
-        suspicion_max_multiplier: Most time to refute, in least times (Lifeguard's beta), while nobody confirms.
+        suspicion_max_multiplier: Most time to refute, in least times (Lifeguard's beta), without confirmations.
         health_score_max: How much a node that gets no answers doubts itself (Lifeguard's S, less one): its probes take
             up to this plus one times as long. Raising it spares the others when we are slow, and lets us find fewer of
             their deaths meanwhile; others find them. 0 for never.
-        tells_suspects: What is held against a member rides on whatever is sent to it (Lifeguard's buddy system), so
-            that it can refute at once. Without it there is no reason but to measure what it brings.
+        tells_suspects: Piggyback a suspicion on every message to the suspect (Lifeguard's buddy system), so that it can
+            refute at once. Turn it off only to measure its benefit.
         retransmit_multiplier: Each claim is sent this often times ceil(log10(n + 1)). Raising it makes news surer and
             messages longer.
         gossip_interval_s: News that has not been sent often enough goes out on its own this often. Nothing is sent
@@ -45,7 +45,7 @@ class SwimSettings:
         crowd_members_min: Members from which a cluster treats many arrivals in a short time as a crowd (`crowd`).
         crowd_intervals_max: Longest time, in probe intervals, for which a crowd extends a probe or a suspicion. A
             refused connection counts immediately. 0 turns off this extension and the admission in batches.
-        statements_max: What was last said of one member, and by whom, that is kept for people. About 150 bytes each.
+        statements_max: Recent claims about one member that are kept for diagnosis. About 150 bytes each.
         claims_per_message_max: Longer messages are split, or wait. A claim takes about 200 bytes.
         push_pull_claims_max: Claims in one message of such an exchange. Longer ones are for a driver that sends large
             messages in pieces; shorter ones go out all at once.

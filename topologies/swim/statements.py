@@ -1,8 +1,7 @@
-"""What was said of each member, by whom and why: the answer to "why is that node dead?".
+"""The recent claims about each member, with accuser and reason. They explain why a node was declared dead.
 
-A member that is held dead was accused by somebody, confirmed by others, and did not refute; each of these is kept, so
-that a verdict can be traced to who had reason for it. Bounded: the last few about each member, and of no more members
-than are remembered.
+The accusation and its confirmations are kept, so that a verdict can be traced to its evidence. Only the last few claims
+are kept, and only for members in the member table.
 """
 
 import msgspec
@@ -21,7 +20,7 @@ class Statement(msgspec.Struct, frozen=True):
     incarnation: Incarnation
     by: NodeId  # the accuser, else the member itself
     reason: str
-    from_whom: NodeId  # who told us; ourselves if we found it out
+    from_whom: NodeId  # the sender; this node if it detected the failure itself
     confirms: bool = False  # an accusation beside one that stood already
 
 

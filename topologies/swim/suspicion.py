@@ -1,7 +1,7 @@
-"""How long a suspect has to refute. Lifeguard section IV-B (memberlist's `suspicion.go`).
+"""The suspicion timeout: how long a suspect has to refute. Lifeguard section IV-B (memberlist's `suspicion.go`).
 
-A lone accuser may itself be the one that is slow, so its word gives the suspect `max`. Each independent confirmation
-makes that less likely and shortens the time, the first ones most, down to `min`:
+A lone accuser may itself be the one that is slow, so a single accusation gives the suspect `max`. Each independent
+confirmation makes that less likely and shortens the time, the first ones most, down to `min`:
 
     timeout = max - ln(c + 1) / ln(k + 1) * (max - min)        c confirmations of k wanted
 """
@@ -35,10 +35,10 @@ def timeout_s(confirmed: int, wanted: int, shortest: float, longest: float) -> f
 
 
 class Suspicion:
-    """The time that one suspect has.
+    """The suspicion timer of one member.
 
     Args:
-        accuser: Who accused first.
+        accuser: The first accuser.
         member_count: Members alive or suspect, ourselves included.
         settings: For the multipliers.
         now: When we heard of it.
@@ -63,11 +63,11 @@ class Suspicion:
         self.deadline = self._deadline()
 
     def wants(self, accuser: NodeId) -> bool:
-        """Whether the word of this accuser would change anything: then the others should hear of it too."""
+        """Return whether this accuser's confirmation would change the timeout. If so, it should be gossiped too."""
         return accuser not in self._accusers and len(self._accusers) <= self._wanted
 
     def confirm(self, accuser: NodeId) -> None:
-        """Another accuser, who is wanted."""
+        """Add the confirmation of an accuser for which `wants` is true."""
         self._accusers = (*self._accusers, accuser)
         self.deadline = self._deadline()
 
@@ -149,11 +149,11 @@ class Suspicions:
             suspicion.is_silent = False
 
     def silent(self) -> set[NodeId]:
-        """Suspects who say nothing."""
+        """Return the suspects that have sent nothing."""
         return {peer for peer, suspicion in self.by_peer.items() if suspicion.is_silent}
 
     def older_than(self, seconds: float, now: float) -> list[NodeId]:
-        """Who has been a suspect for so long."""
+        """Return the members that have been suspects for at least this long."""
         return [peer for peer, suspicion in self.by_peer.items() if suspicion.started + seconds <= now]
 
     def overdue(self, now: float) -> list[NodeId]:
@@ -161,7 +161,7 @@ class Suspicions:
         return [peer for peer, suspicion in self.by_peer.items() if suspicion.deadline <= now]
 
     def next_deadline(self) -> float:
-        """When somebody's time is over next; infinite if nobody is a suspect."""
+        """Return the earliest deadline of a suspect; infinite if there is none."""
         while self._due:
             due, peer = self._due[0]
             suspicion = self.by_peer.get(peer)

@@ -1,4 +1,4 @@
-"""Chooses what a node tells whom: the news that rides on each message, and the rounds of gossip."""
+"""Outgoing gossip: the claims to piggyback on each message, and the gossip rounds."""
 
 import math
 import random

@@ -1,4 +1,4 @@
-"""Overlays that change while traffic flows. Start with `fdn.topologies.switching.switcher`."""
+"""Switching the cluster's overlay without interrupting traffic. Start with `fdn.topologies.switching.switcher`."""
 
 from fdn.topologies.switching.messages import Layer, Message, TopologyDecision, decode, encode
 from fdn.topologies.switching.settings import SwitchingSettings

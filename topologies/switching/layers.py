@@ -1,4 +1,4 @@
-"""Overlays side by side, which share links: a link is closed when none of them wants it any more."""
+"""Runs several overlays side by side on shared links. A link closes when no overlay wants it."""
 
 import collections
 import math
@@ -38,13 +38,13 @@ class _Link(msgspec.Struct):
 
 
 class Layers:
-    """See the module.
+    """The overlays of one node during a switch, and their shared links.
 
     Args:
         paces: The driver may postpone a dial, so `Connect` is repeated when a second overlay wants the link.
 
     Attributes:
-        members: Those that live, ourselves excluded.
+        members: The other live members.
     """
 
     def __init__(self, *, paces: bool = False) -> None:
@@ -68,7 +68,7 @@ class Layers:
         return [effect for input in inputs for effect in self._feed(layer, input, now)]
 
     def freeze(self, layer: Layer) -> None:
-        """It is left: it does nothing any more, and its links stay until it is removed."""
+        """Stop an overlay that this node has left. Its links stay until it is removed."""
         self._frozen[layer] = self._overlays.pop(layer).neighbours()
 
     def remove(self, layer: Layer, why: str) -> _Effects:

@@ -1,4 +1,4 @@
-"""What nodes say about overlays: which one runs, how to change it, and what each overlay says itself.
+"""The messages that switch overlays, and the wrapper for each overlay's own messages.
 
 Messages are MessagePack arrays that begin with their name, with their version before them (`fdn.topologies.versions`).
 Fields are only ever appended, with defaults.
@@ -34,11 +34,11 @@ NEIGHBOURS_MAX: Final = 32  # that a node tells of in `Ready`: enough to see whe
 
 
 class Layer(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """One overlay in one of its lives, by which all nodes mean the same.
+    """The cluster-wide identity of one instance of an overlay.
 
     Attributes:
         epoch: Which switch brought it; 0: it is the one that nodes started with.
-        by: Who planned that.
+        by: The node that planned that switch.
         shape: See `Shape`; a later version may know others.
     """
 
@@ -48,11 +48,11 @@ class Layer(msgspec.Struct, frozen=True, array_like=True, order=True):
 
 
 class TopologyDecision(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """What was decided. Of two decisions the greater is the one that counts, on every node.
+    """The outcome of a switch. Of two decisions, the greater one wins on every node.
 
     Attributes:
-        epoch: Of the switch that it ended; 1: the word of a node that was started first, 0: of one that joined.
-        lead: Who decided.
+        epoch: Of the switch that it ended; 1: the initial choice of a founding node, 0: of a node that joined.
+        lead: The node that decided.
         layer: What runs from now on: the new one, or the old if the switch has failed.
     """
 

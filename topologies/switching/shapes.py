@@ -1,4 +1,4 @@
-"""The overlays that there are, by the names that people and messages use."""
+"""The kinds of overlay, by the names used in settings and messages."""
 
 import enum
 

@@ -1,16 +1,16 @@
-"""Changing the overlay of a whole cluster while traffic flows: make before break, verified, or nothing has happened.
+"""Switches the overlay of a whole cluster while traffic flows: make before break, with verification and rollback.
 
 The problem: n nodes hold links by one set of rules, and are to hold them by another. If each changed by itself, there
 would be a time when one half looks for neighbours by rules that the other does not follow, and the cluster is in
 pieces. So both overlays run side by side for a while, and one node leads the change:
 
-1. *Prepare.* The leader tells everybody, who passes it on. Each node starts the new overlay beside the old one; links
-   that both want are shared (`layers`). Everything still goes by the old one.
+1. *Prepare.* The leader tells every member, and each passes it on. Each node starts the new overlay beside the old one;
+   links that both want are shared (`layers`). Everything still goes by the old one.
 2. *Verify.* Each node whose new overlay stands (it has neighbours, and the links to all of them are open) tells the
    leader, and names them. When all have, and the graph of what they named is in one piece, the leader decides.
 3. *Cut over.* `Settle` goes to all. A node that hears it takes its neighbours from the new overlay from then on. The
    links of the old one are kept for a moment, as others may still speak over them, and then closed.
-4. *Roll back.* If somebody cannot build it, or not everybody answers in time, or the graph is in pieces, the leader
+4. *Roll back.* If a node cannot build it, or not all nodes answer in time, or the graph is in pieces, the leader
    settles for the old overlay; the new one is given up, and nothing has changed.
 
 Invariants: a node takes its neighbours from one overlay at any time, and that one stood when it began to. Decisions are
@@ -86,7 +86,7 @@ _NAMED_MAX = 5  # members in a reason
 # That a decision may be ahead of ours: a lie must not leave a cluster without epochs. Revisions of consensus, which
 # raise them, grow by tens of thousands a second.
 _EPOCH_LEAP_MAX = 2**40
-_CONFIRM_ROUNDS = 5  # in which a decision is repeated to those who have not confirmed it; then they hear by others
+_CONFIRM_ROUNDS = 5  # rounds that repeat a decision to unconfirmed members; later they hear it from others
 
 
 class Switch(msgspec.Struct, frozen=True):
@@ -181,8 +181,8 @@ class Switcher:
         me: Our node id.
         shape: The overlay to begin with.
         make: Makes one; raises ValueError if this node cannot have it.
-        settings: See there.
-        joins: Whether we join others, whose word then counts more than our settings.
+        settings: Timeouts and limits.
+        joins: Whether we join others, whose decision then overrides our settings.
         name: Ours, for people.
         paces: See `Layers`.
     """
@@ -242,7 +242,7 @@ class Switcher:
 
     @property
     def coordinator(self) -> NodeId:
-        """Who leads the next switch: the living member with the lowest id."""
+        """Return the leader of the next switch: the live member with the lowest id."""
         return min(self._me, *self._layers.members) if self._layers.members else self._me
 
     @property
@@ -392,7 +392,7 @@ class Switcher:
         if settled > self._settled:
             self._follow(settled, "it was decided", now)
             led = self._led
-            if led is not None and led.layer.epoch <= settled.epoch:  # somebody held us dead, and led on
+            if led is not None and led.layer.epoch <= settled.epoch:  # another node believed us dead, and took over
                 self._end_lead("" if settled.layer == led.layer else "another member has decided otherwise", now)
             if not message.round and settled.layer != before:
                 unlinked = [peer for peer in self.neighbours() if not self._layers.is_up(peer)]  # told when it opens
@@ -479,7 +479,7 @@ class Switcher:
         plan = self._plan
         if plan is not None and plan.give_up_at <= now:
             self._give_up_plan(now, "the switch has lost its leader")
-            self._tell_all(Settle(self._settled))  # whoever knows of a later decision answers
+            self._tell_all(Settle(self._settled))  # a peer that knows a later decision answers
         elif plan is not None and not plan.is_told and (plan.why_not or self._layers.stands(plan.layer)):
             plan.is_told = True
             neighbours = () if plan.why_not else tuple(sorted(self._layers.neighbours(plan.layer))[:NEIGHBOURS_MAX])

@@ -1,4 +1,4 @@
-"""How long to wait before sending again: longer with each time, and never all at once."""
+"""Exponential back-off with jitter, for retransmissions."""
 
 import random
 
@@ -14,7 +14,7 @@ class Backoff:
     Args:
         least_s: Before the first repetition.
         most_s: Never longer.
-        rng: The source of chance.
+        rng: The source of randomness.
     """
 
     __slots__ = ("_least_s", "_most_s", "_random")

@@ -1,9 +1,9 @@
-"""What has happened before, by label: the dependency clocks of causal delivery.
+"""Causal delivery: the dependency clocks that record, for each label, which messages precede a new one.
 
 Schiper, Eggli and Sandoz, "A New Algorithm to Implement Causal Ordering" (1989): a message carries, for each
 destination, which messages to it come before; it is handed over there when those were. Partisan's causality backend
 does the same. A destination is here one stream of one sender, and what comes before is one number in it: that message
-was itself handed over only behind those before it. So nobody waits for a message that was not sent to it, and a label
+was itself handed over only behind those before it. So no node waits for a message that was not sent to it, and a label
 costs nothing where it is not used.
 
 The table of one label would grow with the square of the nodes that use it. It is kept small: what we know to be
@@ -64,7 +64,7 @@ class CausalPast:
         self._note(label, (each for each in past if each.dest != self._me))
 
     def on_gone(self, node: str) -> None:
-        """A node is dead, or has left: nothing waits for it, or at it, any more."""
+        """Drop the dependencies from and to a node that is dead or has left."""
         for label in list(self._labels):
             table = self._labels[label]
             for stream in [stream for stream in table if node in stream[:2]]:

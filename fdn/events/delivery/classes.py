@@ -1,4 +1,4 @@
-"""What a sender may ask for: the delivery classes, and what goes with them."""
+"""The delivery classes that a sender can request, and their options."""
 
 from typing import Final, Literal, TypeAlias, get_args
 
@@ -22,7 +22,7 @@ class Promise(msgspec.Struct, frozen=True):  # made for each message: a frozen d
         identified: It is handed over once, as far as receivers remember.
         key: It stays behind those with the same key; empty for none.
         label: It stays behind its causes with the same label; empty for none.
-        confirm: Whoever sends it waits until every receiver has it.
+        confirm: The sender waits until every receiver has it.
         refuse: A full buffer is an error, and nothing to wait for.
         priority: As in `SendOptions`.
         id: The id by which a durable stream deduplicates the event. An empty id only demands a stream.

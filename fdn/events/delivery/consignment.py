@@ -21,7 +21,7 @@ class Message:
         to: Subject, or target.
         meta: What its envelopes have in common.
         body: The payload, encoded.
-        deadline_at: When nobody wants it any more, or 0.0.
+        deadline_at: When it expires, or 0.0.
         key: Messages of one key stay in order; empty for none.
         identity: For effectively once; else None.
         priority: Higher leaves first.

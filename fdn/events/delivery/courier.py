@@ -81,7 +81,7 @@ class CourierStats:
 
 
 class Courier:
-    """See the module. All methods belong to the data plane's loop.
+    """Drives acknowledged delivery for one node. All methods belong to the data plane's loop.
 
     Args:
         node: Our own node id.
@@ -174,7 +174,7 @@ class Courier:
         Raises:
             BadRequest: The subject is none, or the payload cannot be sent.
             Overloaded: The buffer is full, and that is to be an error.
-            DeadlineExceeded: No room in time, or with `confirm` not everybody has it in time.
+            DeadlineExceeded: No room in time, or with `confirm` not every receiver has it in time.
             Unreachable: With `confirm`: some are gone, and have not acknowledged it. Or this node has stopped while it
                 waited for room.
         """
@@ -220,7 +220,7 @@ class Courier:
         """Take over a cast for one of the nodes that offer `target`; see `fdn.Node.cast`.
 
         Raises:
-            NotFound: Nobody offers `target`.
+            NotFound: No node offers `target`.
             As `publish`.
         """
         if asked.label:

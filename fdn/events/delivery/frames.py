@@ -1,4 +1,4 @@
-"""What acknowledged delivery says on the wire: spec 0001, section 4.8. Reading trusts nothing that came in."""
+"""The wire format of acknowledged delivery: spec 0001, section 4.8. The readers validate all input."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Annotated, Any, Final, NamedTuple
@@ -57,10 +57,10 @@ class Tag(NamedTuple):
 
 
 class MessageId(NamedTuple):
-    """What a message is, however often and on whatever way it comes.
+    """The identity of a message, equal for every retransmission and route.
 
     Attributes:
-        origin: Who published it first: a node id, or a client's.
+        origin: The original publisher: a node id, or a client's.
         sequence: Its number there.
         group: The queue group that this copy is for: one node may get a copy for its own sake, and one for a group.
     """
@@ -71,7 +71,7 @@ class MessageId(NamedTuple):
 
 
 class Dependency(NamedTuple):
-    """A message that comes before, by who sent it where.
+    """A causal predecessor of a message, identified by sender, receiver and stream position.
 
     Attributes:
         origin: Node id of the sender.
@@ -93,7 +93,7 @@ class DeliveryAck(NamedTuple):
         stream: The sender's.
         upto: It has accepted this number and all below.
         ranges: First and last number of what it has accepted above that.
-        refused: Numbers of what nobody here wants: they are settled here, and may go elsewhere.
+        refused: Numbers of messages without a subscriber here: they are settled here, and may go elsewhere.
     """
 
     stream: int

@@ -1,4 +1,4 @@
-"""What comes in and wants an ACK: on to the subscriptions and services here, and acknowledged when they have it.
+"""The receiving driver of acknowledged delivery: it passes messages to subscriptions and services, and sends ACKs.
 
 One ACK and one HANDLED per stream answer for all messages of a loop pass.
 """
@@ -43,7 +43,7 @@ class _Incoming:
 
 
 class DeliveryIntake:
-    """See the module.
+    """Receives the acknowledged messages of one node, and acknowledges each once it is queued.
 
     Args:
         past: Learns what was delivered under each causal label.
@@ -76,7 +76,7 @@ class DeliveryIntake:
         self._events = events
         self._loop = loop
         self._on_held = on_held
-        self._answers: dict[tuple[str, int], Origin] = {}  # who is to be sent an ACK of which stream
+        self._answers: dict[tuple[str, int], Origin] = {}  # the peers and streams that are owed an ACK
         self._is_acknowledging = self._closed = False
         self.object_to: Callable[[Origin, Envelope], Error | None] | None = None
         self.expired = self.malformed = 0
@@ -108,7 +108,7 @@ class DeliveryIntake:
         self._hand_over(self._receiver.on_time(now))
 
     def on_gone(self, node: str) -> None:
-        """Nothing more comes from this node, and nobody waits for what it would have sent."""
+        """Stop waiting for the messages of a node that is gone."""
         self._hand_over(self._receiver.on_gone(node))
 
     def answer(self) -> None:

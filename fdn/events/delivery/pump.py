@@ -1,4 +1,4 @@
-"""Sends what a `Sender` has to send: on the links of its streams, as far as they have room, and again when it is time.
+"""Transmits and retransmits a `Sender`'s messages, as far as their links have room.
 
 An open link with room costs no task. Where a link is not open, or has no room, one task for it waits; where something
 is not acknowledged, one timer.
@@ -21,10 +21,10 @@ __all__ = ("DeliveryPump",)
 
 
 class DeliveryPump:
-    """See the module.
+    """Writes due messages to their links, and runs the retransmission timers.
 
     Args:
-        blocked_s: After so long, what has a link but no credit is tried again.
+        blocked_s: The pause before a retry on an open link that has no credit.
     """
 
     def __init__(

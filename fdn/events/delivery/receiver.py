@@ -1,12 +1,12 @@
-"""The receiving core of acknowledged delivery: what may be handed over now, what waits, what was there before.
+"""The receiving core of acknowledged delivery: it orders messages and drops duplicates.
 
 A message is handed over when those before it are: the one with the same key (`previous`), and those that its causal
 past names for this node. Until then it is held, within bounds. It is acknowledged once it was accepted, that is, put
-into the queue of whoever handles it; what was not accepted is forgotten, and comes again.
+into the queue of its handler; what was not accepted is forgotten, and comes again.
 
 What the driver does, in this order: `on_message` for each that comes in; for every `Arrival` that is returned, hand it
 over and tell with `on_outcome` what became of it, which may return further ones; then `take_acks`, and send them.
-`take_dropped` names what will never be handed over, for whoever keeps something for it.
+`take_dropped` names what will never be handed over, so that the driver can release its resources.
 
 Bounds: `window_max` numbers of one stream past the first that is missing, `held_max` messages held in all, and
 `hold_max_s` for what waits for its causal past. Beyond the first two a message is dropped, and its sender sends it
@@ -26,7 +26,7 @@ from fdn.messages.outcome import Outcome
 
 __all__ = ("Arrival", "Outcome", "Receiver", "ReceiverStats")
 
-_Stream = tuple[str, int]  # who sends, and the number that names it
+_Stream = tuple[str, int]  # the sender's node id, and the stream's number
 _Number = tuple[str, int, int]  # a stream, and a number in it
 
 
@@ -34,7 +34,7 @@ class Arrival:
     """One message.
 
     Attributes:
-        peer: Node id of who sent it to us.
+        peer: Node id of the sender.
         stream: The sender's stream.
         number: In that stream.
         identity: Origin and sequence, for effectively once; else None.
@@ -89,14 +89,14 @@ class _Inbound:
 
 
 class Receiver:
-    """See the module.
+    """Decides which received messages are delivered now, held back, or dropped as duplicates.
 
     Args:
         me: Our own node id.
-        is_member: Whether a node may still send something: nobody waits for one that cannot.
-        window_max: See the module, as the next two.
-        held_max: In messages.
-        hold_max_s: In seconds.
+        is_member: Whether a node may still send something: no message waits for a node that cannot.
+        window_max: Numbers of one stream that are accepted past the first missing one.
+        held_max: Messages held back, over all streams.
+        hold_max_s: Longest wait of a message for its causal predecessors.
         streams_max: Streams known at once; past it the one unused for longest is forgotten.
         dedup: Remembers messages by origin and sequence.
     """
@@ -207,7 +207,7 @@ class Receiver:
         return self._overdue_at[0][0] if self._overdue_at else None
 
     def take_acks(self) -> list[tuple[str, DeliveryAck]]:
-        """What is to be acknowledged, and to whom: once for all that came since the last time."""
+        """Return the pending ACKs and their receivers. One ACK covers all messages since the last call."""
         acks = []
         for peer, stream in self._to_acknowledge:
             inbound = self._streams.get((peer, stream))
@@ -284,7 +284,7 @@ class Receiver:
         return []
 
     def _raise_floor(self, key: _Stream, inbound: _Inbound, floor: int) -> list[Arrival]:
-        """Those that are freed by what its sender does not want settled here any more."""
+        """Return the held messages that become deliverable when the sender raises its floor."""
         if not inbound.progress.raise_floor(floor):
             return []
         for number in [number for number in inbound.held if number < floor]:
@@ -296,7 +296,9 @@ class Receiver:
         return self._freed(key, inbound)
 
     def _wait_for_another(self, arrival: Arrival, inbound: _Inbound, previous: int) -> list[Arrival]:
-        """It is another one with the same key that it waits for, or none. Returns it if it waits no more."""
+        """Make a held message wait for another predecessor of its key, or for none. Return it if it is now
+        deliverable.
+        """
         former, arrival.previous = arrival.previous, previous
         key = (arrival.peer, arrival.stream)
         if previous and not inbound.progress.has(previous) and previous < arrival.number:
@@ -314,7 +316,7 @@ class Receiver:
         return None if inbound is not None and inbound.progress.has(number) else (origin, stream, number)
 
     def _freed(self, key: _Stream, inbound: _Inbound) -> list[Arrival]:
-        """Those that wait for nothing any more because many numbers may have been settled in this stream."""
+        """Return the held messages that are deliverable after many numbers of this stream may have been settled."""
         waiting = self._waiting.get(key)
         if not waiting:
             return []
@@ -371,7 +373,7 @@ class Receiver:
         return self._forget(next(iter(self._streams)))
 
     def _forget(self, key: _Stream) -> list[Arrival]:
-        """Give up a stream: nobody waits for it any more, nor does what it holds."""
+        """Forget a stream. No message waits for it any longer, and its own held messages stop waiting."""
         freed = []
         for number in sorted(self._waiting.get(key, ())):
             freed += self._stop_waiting_all(key, number)

@@ -1,4 +1,4 @@
-"""The sending core of acknowledged delivery: what waits for its acknowledgement, where it goes, when it goes again.
+"""The sending core of acknowledged delivery: the retransmit buffer, its routes and its timers.
 
 A message (`Message`) goes to one node or several; each copy (`Consignment`) is numbered in the stream to its node,
 without gaps, and is kept until it is acknowledged, its node is gone, or its deadline has passed. Numbers of one stream
@@ -9,9 +9,9 @@ connection has no room; `remind` at `next_deadline` of a way, and take again; `o
 (what was sent on the old one may be lost), `on_ack`, `on_gone`, and `on_time` at `next_expiry`. It carries out the
 effects that these return, in order.
 
-Bounds: `copies_max` copies and `bytes_max` bytes of payload that are not acknowledged, over all nodes; past that
-`full` is true, and who submits waits, or is refused. Up to `window_max` numbers of one stream are under way; the rest
-of it waits here.
+Bounds: `copies_max` copies and `bytes_max` bytes of payload that are not acknowledged, over all nodes; past that `full`
+is true, and a submitter waits, or is refused. Up to `window_max` numbers of one stream are under way; the rest of it
+waits here.
 """
 
 import collections
@@ -106,7 +106,7 @@ class _Outbound:
         self.usual_s = 0.0  # within which an acknowledgement comes, twice over
 
     def on_round_trip(self, seconds: float) -> None:
-        """One was measured: RFC 6298, section 2, doubled, because our half of the pause is by chance."""
+        """Record a round trip (RFC 6298, section 2). The result is doubled, because half of each pause is random."""
         smoothed, varies = self.round_trip
         if smoothed:
             varies += (abs(seconds - smoothed) - varies) / 4
@@ -118,17 +118,17 @@ class _Outbound:
 
 
 class Sender:
-    """See the module.
+    """Keeps each copy of a message until it is acknowledged, and schedules its retransmission.
 
     Args:
-        copies_max: See the module, as the next two.
-        bytes_max: In bytes.
-        window_max: In numbers.
+        copies_max: Unacknowledged copies, over all nodes.
+        bytes_max: Unacknowledged payload bytes, over all nodes.
+        window_max: Numbers of one stream that may be in flight.
         backoff: The pause before a copy is sent again.
         rng: Names streams.
 
     Attributes:
-        full: Whether nobody should submit now.
+        full: Whether the buffer is full, so that submitters must wait.
     """
 
     def __init__(
@@ -166,7 +166,7 @@ class Sender:
         return consignments
 
     def met_full(self) -> None:
-        """Somebody wanted to submit, and waits or was refused."""
+        """Count a submitter that had to wait or was refused."""
         self._met_full += 1
 
     def holder(self, group: str, key: str | bytes) -> Way | None:
@@ -486,7 +486,9 @@ class Sender:
         return effects
 
     def _behind(self, consignment: Consignment) -> list[Consignment]:
-        """Those with its key: they must not stay where it is not, or they would be handled before it."""
+        """Return the later copies with the same key. They must move with this copy, or they would be
+        handled before it.
+        """
         message = consignment.message
         outbound = self._streams[consignment.way]
         if not (message.key and consignment.group) or outbound.chain.get((consignment.group, message.key)) is None:
@@ -500,7 +502,7 @@ class Sender:
         ]
 
     def _bridge(self, consignment: Consignment) -> None:
-        """Whoever waits for this one, which will not come, waits for the one before it."""
+        """Make the successor of a copy that will never arrive wait for that copy's predecessor."""
         outbound = self._streams[consignment.way]
         before = consignment.previous if consignment.previous in outbound.open else 0
         for other in outbound.open.values():

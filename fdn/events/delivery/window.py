@@ -1,7 +1,7 @@
-"""What has been accepted already: of one stream exactly, of one origin as far back as a bound reaches.
+"""Deduplication windows: the accepted message numbers of each stream, and the recent ones of each origin.
 
-A stream is numbered without gaps, so what was accepted is one number and the few above it, and nothing is forgotten.
-The messages of an origin come to a node over several ways and with gaps; of those the last so many are remembered.
+A stream has no gaps, so one number and a few above it describe it exactly, and nothing is forgotten. An origin's
+messages arrive over several routes and with gaps, so only a bounded number of the latest are remembered.
 """
 
 import bisect

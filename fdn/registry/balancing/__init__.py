@@ -1,3 +1,3 @@
-"""Which of the instances of a service is asked next."""
+"""Load balancing: chooses the instance of a service for the next call."""
 
 __all__ = ()

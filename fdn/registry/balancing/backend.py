@@ -1,4 +1,4 @@
-"""The instances of a service, as one node that calls it sees them."""
+"""A caller's state for each instance of a service: weight, open calls, latency and failures."""
 
 from collections.abc import Iterable, Mapping
 from typing import Final
@@ -16,7 +16,7 @@ class Backend:
     Args:
         node: The node that it runs on, by its id.
         weight: How much it is to get, beside the others.
-        since: When it came; with `slow_start_s` it gets all of its weight so many seconds later.
+        since: When it came; with `slow_start_s` it gets its full weight that many seconds later.
 
     Attributes:
         tags: Those of its node.
@@ -71,7 +71,7 @@ class Backend:
 
 
 class Backends(list[Backend]):
-    """Those of which one is to be chosen.
+    """The candidate instances for one choice.
 
     Attributes:
         even: Whether all weigh the same and will go on to: then a choice need not look at each of them.

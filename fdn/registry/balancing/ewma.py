@@ -1,4 +1,4 @@
-"""Peak EWMA: how long an instance is expected to take, quick to hear bad news and slow to forget it.
+"""Peak EWMA: an estimate of an instance's latency that rises at once and falls slowly.
 
 A moving average whose weights fall off exponentially with time, not with the number of samples, so that it means the
 same for a busy instance and an idle one. A sample above it is taken at once (the peak); one below it counts by the time
@@ -15,7 +15,7 @@ DECAY_S: Final = 10.0
 
 
 class PeakEwma:
-    """See the module.
+    """The peak EWMA of one instance's latency.
 
     Args:
         decay_s: The time in which a value loses all but 1/e of its weight.

@@ -1,7 +1,8 @@
-"""Sticky keys with a bound: a key stays with its instance, unless that has far more than its share to do.
+"""Consistent hashing with bounded loads: a key stays with its instance, unless that instance is far above the mean
+load.
 
-Mirrokni, Thorup and Zadimoghaddam, Consistent Hashing with Bounded Loads, 2018: nobody gets more than c times the mean;
-what is above it goes to the next one in the key's own order. They walk along a ring; here the order is that of
+Mirrokni, Thorup and Zadimoghaddam, Consistent Hashing with Bounded Loads, 2018: no instance gets more than c times the
+mean; what is above it goes to the next one in the key's own order. They walk along a ring; here the order is that of
 rendezvous hashing, as for every other message with a key (`fdn.runtime.data.send_options`), so that a key has the same
 first instance with and without the bound, and there is no table to be made anew with each change.
 """

@@ -1,8 +1,8 @@
-"""Which instance is left out for a while, because calls to it fail while others answer.
+"""Outlier detection: ejects an instance for a while when calls to it fail and other instances answer.
 
 What is seen of real calls (passive health checks) decides, as with the consecutive errors of Envoy's outlier detection.
-An instance is no outlier if the others fail as well: then the service is ill, which is for its breaker, and to leave
-any out would only press the rest harder. Therefore there is a bound on how many may be out at once, too.
+An instance is no outlier if the others fail as well: then the whole service is failing, which its circuit breaker
+handles, and ejections would only overload the rest. Therefore there is a bound on how many may be out at once, too.
 
 One whose time is over is on trial: it gets a single call at a time, whose outcome decides.
 """
@@ -15,7 +15,7 @@ from fdn.settings.policy import Policy
 
 __all__ = ("ejected_s",)
 
-_TIMES_MAX: Final = 10  # so many times `eject_s`, for one that fails again and again
+_TIMES_MAX: Final = 10  # largest multiple of `eject_s`, for an instance that keeps failing
 
 
 def ejected_s(backend: Backend, backends: Collection[Backend], policy: Policy) -> float:

@@ -1,4 +1,4 @@
-"""The instances of one service, and how each does; and the choice among those that serve one target.
+"""The load balancing pool of one service: the state of its instances, and the choice among them.
 
 All is values and times handed in: `fdn.registry.balancing.service` brings both from the node.
 """
@@ -42,7 +42,7 @@ class InstanceStats:
 
 
 class Pool:
-    """See the module.
+    """The instances of one service, with their statistics and ejections.
 
     Args:
         policy: What holds for the service.
@@ -51,9 +51,9 @@ class Pool:
 
     Attributes:
         backends: By node id.
-        changes: Grows with each change of who may be asked.
+        changes: Grows with each change of the eligible instances.
         next_change_at: When the next of them is on trial, or no newcomer any more.
-        trials: Those whose time is over, and who have not answered since.
+        trials: Instances whose ejection has ended, and that have not answered since.
     """
 
     def __init__(
@@ -158,7 +158,7 @@ class Pool:
 
 
 class Choice:
-    """Who of the instances that serve one target is next.
+    """Picks the next instance among those that serve one target.
 
     Args:
         pool: Of its service.
@@ -166,7 +166,7 @@ class Choice:
         policy: Whose `balance` and `prefer` count.
         home: The tags of our own node.
         clock: Tells the time that the pool goes by.
-        rng: The source of chance.
+        rng: The source of randomness.
     """
 
     def __init__(

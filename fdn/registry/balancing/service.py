@@ -1,7 +1,7 @@
-"""Balancing as a node does it: brings the time, chance, the members' tags and the outcome of each call to the choice.
+"""The driver of load balancing: it supplies the pools with time, randomness, member tags and call outcomes.
 
 A service has a pool if there is something to know of its instances: it has a policy, or a caller has named one for
-single calls. All others go by turns, and nobody watches their calls: that costs nothing.
+single calls. All other services use round robin, and their calls are not watched, which costs nothing.
 """
 
 import asyncio
@@ -30,7 +30,7 @@ _FAILURES: Final = (DeadlineExceeded, RemoteError, Unreachable, WorkerDied)
 
 
 class Balancing:
-    """See the module. Everything belongs to the user's loop.
+    """The load balancing pools of one node. Everything belongs to the user's loop.
 
     Args:
         me: Our node id.
@@ -56,7 +56,7 @@ class Balancing:
         self._publish = publish
         self._view = EMPTY_VIEW
         self._home: Mapping[str, str] = {}
-        self._watched: set[str] = set()  # services whose calls somebody wants to know of, beside those with a policy
+        self._watched: set[str] = set()  # services whose calls are watched, beside those with a policy
         self.pools: dict[str, Pool] = {}
         self._groups: dict[str, Pool] = {}  # of queue groups
         directory.balance = self.balance
@@ -86,7 +86,7 @@ class Balancing:
         return self._held(target, offered[0].service if offered else "")
 
     def balance(self, target: str, nodes: Sequence[str]) -> Balance | None:
-        """Who of these is next, for the directory; None where they simply take turns."""
+        """Return the directory's picker for these instances; None means round robin."""
         offered = self._directory.index.serving(target)
         if not offered:
             return None
@@ -101,9 +101,9 @@ class Balancing:
         return self._policies.get(target) or self._policies.get(service) or self._policies.get("*")
 
     def balance_group(self, group: str, nodes: Sequence[str]) -> Balance | None:
-        """Whose turn it is in a queue group, by the policy that has its name; None where they simply take turns.
+        """Return the picker of a queue group, by the policy with its name; None means round robin.
 
-        Nobody hears what becomes of an event, so what is known of calls plays no part.
+        Events report no outcome, so the statistics of calls play no part.
         """
         policy = self._policies.get(group) or self._policies.get("*")
         if policy is None:
@@ -117,16 +117,16 @@ class Balancing:
         return Choice(pool, backends, policy, self._home, self._now, self._rng)
 
     def chosen_by(self, target: str, nodes: Sequence[str], policy: Policy) -> Choice:
-        """Who of these is next, by a policy that holds for single calls.
+        """Return the picker for a policy that was given for single calls.
 
-        Who is left out and who is a newcomer is one thing for all calls to a service: without a policy in the settings
-        it goes by the last one that came this way.
+        All calls to a service share its ejections and slow start. Without a policy in the settings, these follow the
+        last policy given here.
         """
         offered = self._directory.index.serving(target)
         service = offered[0].service
         if service not in self._watched:
             self._watched.add(service)
-            self._directory.forget_routes()  # from now on somebody wants to know of its calls
+            self._directory.forget_routes()  # its calls are watched from now on
         choice = self._choice(Choice, offered, nodes, policy)
         if self._policies.get(service) is None and "*" not in self._policies:
             self.pools[service].policy = policy

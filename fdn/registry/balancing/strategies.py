@@ -1,6 +1,6 @@
-"""Who is next: a function for each `Policy.balance`, from what is known of the instances to one of them.
+"""The load balancing strategies: one function for each `Policy.balance`, which picks an instance.
 
-Each is handed those that may be asked, at least one, the time, and the source of chance. None waits, and none keeps
+Each is handed the eligible instances (at least one), the time, and a source of randomness. None waits, and none keeps
 anything beside what stands in the backends.
 
 | name | after |
@@ -28,7 +28,7 @@ _UNKNOWN_S: Final = 60.0  # for each call that is under way where none has been 
 def by_turns(backends: Backends, now: float, rng: random.Random) -> Backend:
     """Each as often as its weight says, and those turns spread evenly: 5, 1, 1 gives a a b a c a a, not a a a a a b c.
 
-    All get their weight as credit; who has most is next, and pays for everybody.
+    Each instance gains its weight as credit. The one with the most credit is next, and pays the sum of all weights.
     """
     if backends.even:
         backends.turn = turn = (backends.turn + 1) % len(backends)

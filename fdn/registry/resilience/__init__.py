@@ -1,3 +1,3 @@
-"""Calls that survive: what is done, by a `Policy`, when a service fails or is slow."""
+"""Resilience for calls: retries, hedging, circuit breakers and limits, as set by a `Policy`."""
 
 __all__ = ()

@@ -1,4 +1,4 @@
-"""The circuit breaker of a service: stops asking when too much fails, and finds out carefully when that is over.
+"""The circuit breaker of a service: it refuses calls when too many fail, and tests for recovery with trial calls.
 
 | state | calls | next |
 |---|---|---|
@@ -20,11 +20,11 @@ __all__ = ("Breaker", "BreakerState")
 
 _WINDOW_S: Final = 10.0
 _ANSWERS: Final = 3  # in a row close it
-_TIMES_MAX: Final = 10  # so many times `open_s`, for a service that stays away
+_TIMES_MAX: Final = 10  # largest multiple of `open_s`, for a service that keeps failing
 
 
 class BreakerState(enum.StrEnum):
-    """See the module."""
+    """The state of a circuit breaker: closed, open, or on trial."""
 
     CLOSED = "closed"
     OPEN = "open"
@@ -32,7 +32,7 @@ class BreakerState(enum.StrEnum):
 
 
 class Breaker:
-    """See the module.
+    """The circuit breaker of one service.
 
     Args:
         share: Of failures that opens it; 0 never does.

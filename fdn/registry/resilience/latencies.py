@@ -1,4 +1,4 @@
-"""Within which time so many of a hundred calls were answered lately.
+"""Recent latency percentiles of a service's calls.
 
 A histogram whose bins grow by a tenth each, so that a percentile is right to 5 %; two of them in turn, so that what was
 half a minute ago no longer counts.
@@ -18,7 +18,7 @@ _EVERY: Final = 32  # answers after which it is worked out anew
 
 
 class Latencies:
-    """See the module."""
+    """A histogram of recent latencies."""
 
     def __init__(self) -> None:
         self._now, self._before = [0] * _BINS, [0] * _BINS

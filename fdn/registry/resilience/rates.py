@@ -1,4 +1,4 @@
-"""Rate limits: may one more call begin now? Two ways to count, in constant memory."""
+"""Rate limiters in constant memory: a token bucket and a sliding window."""
 
 from typing import Protocol
 
@@ -6,7 +6,7 @@ __all__ = ("Rate", "SlidingWindow", "TokenBucket")
 
 
 class Rate(Protocol):
-    """So many in a window."""
+    """A limit on the number of calls per window."""
 
     def take(self, most: float, now: float) -> bool:
         """Whether one more may begin, which is then counted; `most` is how many may in a window, as things are now."""

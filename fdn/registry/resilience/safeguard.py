@@ -1,4 +1,4 @@
-"""What one policy knows of one service: how much of what it allows is used, and how the calls fared."""
+"""A policy's state for one service: the use of its limits, its circuit breaker, and call statistics."""
 
 from collections.abc import Callable
 
@@ -31,7 +31,7 @@ class SafeguardStats:
 
 
 class Safeguard:
-    """See the module.
+    """Applies one policy's limits, retry budget and circuit breaker to the calls to one service.
 
     Args:
         service: Its name.

@@ -103,10 +103,10 @@ class _Call:
 
 
 class Resilience:
-    """See the module. Everything belongs to the user's loop.
+    """Makes calls under a `Policy`. Everything belongs to the user's loop.
 
     Args:
-        timeout_s: Of a call that does not say itself.
+        timeout_s: The default timeout of a call.
         publish: Takes facts.
     """
 
@@ -127,7 +127,7 @@ class Resilience:
         self._now = loop.time
         self._publish = publish
         self._view = EMPTY_VIEW
-        self._members = 0  # that are alive; counted when somebody asks
+        self._members = 0  # live members; counted on demand
         self._revision = 0
         self._aims: dict[tuple[str, Policy | None], _Aim | None] = {}
         self._safeguards: dict[tuple[str, Policy], Safeguard] = {}
@@ -154,7 +154,7 @@ class Resilience:
         """As `Caller.call`, by the policy that is given, or else by that of the service.
 
         Args:
-            retry: Takes the place of the policy's `retries`. Who gives it says that the call may run twice.
+            retry: Takes the place of the policy's `retries`. Passing it declares that the call may run twice.
 
         Raises:
             As `Caller.call`; and where it is awaited:
@@ -266,7 +266,7 @@ class Resilience:
             return answer
         except Error as error:
             call.may_have_run = call.may_have_run or not error.retryable
-            # What was raised here, before anybody was asked, says nothing of the service.
+            # An error raised locally, before any instance was asked, says nothing about the service.
             failed = is_failure(error) or (False if error.node else None)
             is_dropped = isinstance(error, DeadlineExceeded | Overloaded)
             raise
@@ -356,7 +356,7 @@ class Resilience:
         if held is not None and offered and (policy is not None or held.guards):
             twice = all(name in instance.idempotent for instance in offered)
             aim = _Aim(self._safeguard(offered[0].service, held), twice, own=policy is not None)
-        if offered:  # else anybody's misspelling would be kept
+        if offered:  # otherwise every misspelt target would be cached
             self._aims[target, policy] = aim
         return aim
 

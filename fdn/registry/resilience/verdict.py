@@ -1,4 +1,4 @@
-"""What an error says: whether it speaks against the service, and whether the call may be made again."""
+"""Classifies a call's error: whether it counts against the service, and whether the call may be retried."""
 
 from typing import Final
 

@@ -1,4 +1,4 @@
-"""Further system requests, for whoever looks for what is wrong: channels, round trips, counters, stacks, the loop.
+"""Diagnostic system requests: channels, round trips, counters, stacks and the event loop.
 
 They run on the control plane and are answered while the user's code is stuck; where a part of the answer has to come
 from the user's loop, it is left out when that does not turn.

@@ -1,4 +1,4 @@
-"""What a node tells of itself on the coordination channel: to `fdn` commands, to other nodes, to any client.
+"""The system requests that describe a node, for `fdn` commands, other nodes and clients, on the coordination channel.
 
 These run on the control plane, so that they are answered while the user's code is stuck. `docs/spec/0001-wire.md`,
 section on system requests, lists them.

@@ -50,7 +50,7 @@ class _Wish(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class RoundTrips:
-    """See the module. `answer` belongs to the control plane's loop.
+    """Measures round trips to other members. `answer` belongs to the control plane's loop.
 
     Args:
         control: The control plane.
