@@ -1,19 +1,22 @@
-"""`bench work`: tasks, workflows and actors beside Celery, DBOS and Ray, worker processes, and large backlogs.
+"""`bench work`: tasks, workflows and actors beside their peers, worker processes, and large backlogs.
 
-Each system syncs a task before it confirms it. fdn keeps three copies, and each peer keeps one.
-Celery runs on Redis, and DBOS on PostgreSQL. The workflow has three steps.
+Each system syncs its work before it confirms it. `fdn` keeps three copies; `fdn_1` and each peer keep one. Celery and
+taskiq run on Redis, and DBOS on PostgreSQL. The workflow has three steps. The systems take turns, and each figure is
+the median of the rounds.
 """
 
 import asyncio
 import contextlib
+import functools
 import importlib
 import json
+import operator
 import os
 import signal
+import statistics
 import subprocess
 import sys
 import tempfile
-import time
 import traceback
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -22,16 +25,32 @@ from typing import Any, Final
 import fdn
 from fdn.testing import ProcessCluster, eventually
 from tools.benches.peers import environment, machine, servers
-from tools.benches.peers.work_load import IN_FLIGHT, LoadMeter
-from tools.benches.work_app import add_one, three_steps
+from tools.benches.peers.work_load import measure_async
+from tools.benches.work_app import Counter, add_one, three_steps
 from tools.progress import StepFailedError
 from tools.runs import NONE, SOME, RunParser, Targets, report
 
 __all__ = ("run", "verdict")
 
 _ROOT: Final = Path(__file__).parents[2]
-# Each name after the peers is a module `work_NAME` here, whose `measure(quick)` returns flat figures.
-_PARTS: Final = ("fdn", "celery", "dbos", "workers", "million", "actors", "sleepers")
+_COPIES: Final = {"fdn": 3, "fdn_1": 1}
+_ISOLATED: Final = ("taskiq", "restate")  # each runs with its server in a network namespace
+_PEERS: Final = (*_ISOLATED, "celery", "dbos")
+_SYSTEMS: Final = (*_COPIES, *_PEERS)
+# Each further name is a module `work_NAME` here, whose `measure(quick)` returns flat figures.
+_PARTS: Final = (*_SYSTEMS, "workers", "million", "actors", "sleepers")
+# Each ratio divides a figure of fdn by the same figure of a peer.
+_RATIOS: Final = {
+    "lone_task_1_to_taskiq": ("fdn_1", "taskiq", "lone", "p50_ms"),
+    "lone_task_to_restate": ("fdn", "restate", "lone", "p50_ms"),
+    "lone_workflow_to_restate": ("fdn", "restate", "workflow", "lone", "p50_ms"),
+    "task_to_taskiq": ("fdn", "taskiq", "loaded", "per_s"),
+    "workflow_to_restate": ("fdn", "restate", "workflow", "loaded", "per_s"),
+    "actors_to_restate": ("fdn", "restate", "actor", "loaded", "per_s"),
+    "task_to_celery": ("fdn", "celery", "loaded", "per_s"),
+    "task_to_dbos": ("fdn", "dbos", "loaded", "per_s"),
+    "workflow_cpu_to_dbos": ("fdn", "dbos", "workflow", "loaded", "cpu_ms"),
+}
 _CLIENT_S_MAX: Final = 150.0
 
 
@@ -43,41 +62,59 @@ def run(arguments: Sequence[str]) -> int:
     parser = RunParser("bench work", __doc__, json_file=True)
     parser.names("--parts", _PARTS, "the parts (all)", _PARTS)
     parser.option("--quick", False, "rough figures")
+    parser.option("--rounds", 3, "the runs of each system; one with --quick", least=1)
     options = parser.parse_args(arguments)
-    seconds = 2.0 if options.quick else 8.0
+    seconds, rounds = (2.0, 1) if options.quick else (4.0, options.rounds)
     result: dict[str, Any] = {"measured": [], "failed": {}}
+    runs: dict[str, list[dict[str, Any]]] = {}
     with contextlib.redirect_stdout(sys.stderr):
-        peers = [name for name in options.parts if name in ("celery", "dbos")]
-        python, result["left_out"] = environment.ensure_all(_ROOT, peers)
+        python, result["left_out"] = environment.ensure_all(_ROOT, [it for it in options.parts if it in _PEERS])
+        parts = [it for it in options.parts if it not in result["left_out"]]
+        turns = [it for it in parts if it in _SYSTEMS] * rounds + [it for it in parts if it not in _SYSTEMS]
         with machine.watched() as result["machine"]:
-            for name in (it for it in options.parts if it not in result["left_out"]):
+            for name in (it for it in turns if it not in result["failed"]):
                 print(f"measuring {name}", flush=True)
                 try:
-                    if name == "fdn":
-                        result[name] = _fdn(seconds)
-                    elif name in peers:
-                        result[name] = _peer(_ROOT, name, python, seconds)
+                    if name in _SYSTEMS:
+                        runs.setdefault(name, []).append(_system(name, python, seconds))
                     else:
                         result |= importlib.import_module(f"tools.benches.work_{name}").measure(options.quick)
-                    result["measured"].append(name)
                 except Exception as error:  # the other parts' figures stay valid
                     traceback.print_exc()
                     result["failed"][name] = repr(error)
+    result["measured"] = [it for it in parts if it not in result["failed"]]
+    result |= {name: _medians(found) for name, found in runs.items() if found}
     result |= _ratios(result)
     return report(options.json, result, verdict(result))
 
 
-def _fdn(seconds: float) -> dict[str, Any]:
+def _system(name: str, python: Path | None, seconds: float) -> dict[str, Any]:
+    if name in _COPIES:
+        return _fdn(_COPIES[name], seconds)
+    assert python is not None
+    program = environment.server_program(_ROOT, name)
+    command = [str(python), "-m", f"tools.benches.peers.work_{name}"]
+    variables = {"PATH": os.environ["PATH"], "PYTHONPATH": str(_ROOT), "C_FORCE_ROOT": "1"}
+    if name in _ISOLATED:
+        isolated = environment.isolated([*command, program, str(seconds)])
+        printed = subprocess.check_output(isolated, env=variables, timeout=_CLIENT_S_MAX)
+    else:
+        server = servers.synced_redis(program) if name == "celery" else servers.postgres(program)
+        printed = _beside_worker(command, server, variables, seconds)
+    version = environment.versions(python)["restate-sdk" if name == "restate" else name]
+    return {"version": version, "copies": 1, **json.loads(printed.splitlines()[-1])}
+
+
+def _fdn(copies: int, seconds: float) -> dict[str, Any]:
     with ProcessCluster() as cluster:
-        nodes = [
-            cluster(1, "--data-dir", f"n{number}.data", app="tools.benches.work_app:app")[0] for number in range(1, 4)
-        ]
+        app = "tools.benches.work_app:app"
+        nodes = [cluster(1, "--data-dir", f"n{number}.data", app=app)[0] for number in range(1, copies + 1)]
         with nodes[0].client() as client:
             client.kv.put("founded", "yes", timeout=60)
-            eventually("three nodes vote", lambda: _voters(client) == 3, 60)
+            eventually("each node votes", lambda: _voters(client) == copies, 60)
             client.submit(add_one, 0).result(timeout=60)
-            eventually("each partition has three copies", lambda: _copies(client) == 3, 60)
-        return {"copies": 3, **asyncio.run(_load(nodes[0].endpoint, cluster.name, seconds))}
+            eventually("each node has each partition", lambda: _copies(client) == copies, 60)
+        return {"copies": copies, **asyncio.run(_load(nodes[0].endpoint, cluster.name, seconds))}
 
 
 def _voters(client: Any) -> int:
@@ -94,42 +131,27 @@ def _copies(client: Any) -> int:
 async def _load(endpoint: str, cluster: str, seconds: float) -> dict[str, Any]:
     async with fdn.Client(endpoint, cluster=cluster, timeout=60) as client:
 
-        async def keep(function: Callable[..., Any], meter: LoadMeter) -> None:
-            value = 0
-            while meter.runs():
-                began, value = time.perf_counter(), value + 1
-                task = await client.submit(function, value)
-                meter.count(began, value, await task.result())
+        async def run(function: Callable[..., Any], value: int) -> object:
+            return await (await client.submit(function, value)).result()
 
-        async def measure(function: Callable[..., Any]) -> dict[str, Any]:
-            figures = {}
-            for name, in_flight, span_s in (("lone", 1, seconds / 2), ("loaded", IN_FLIGHT, seconds)):
-                meter = LoadMeter(os.getpid(), span_s)
-                await asyncio.gather(*(keep(function, meter) for _ in range(in_flight)))
-                figures[name] = meter.figures()
-            return figures
-
-        return await measure(add_one) | {"workflow": await measure(three_steps)}
+        task, workflow = functools.partial(run, add_one), functools.partial(run, three_steps)
+        return await measure_async(os.getpid(), seconds, task, workflow, lambda key: client.actor(Counter, key).add())
 
 
-def _peer(root: Path, name: str, python: Path | None, seconds: float) -> dict[str, Any]:
-    assert python is not None
-    program = environment.server_program(root, name)
-    server: Callable[[str], contextlib.AbstractContextManager[str]]
-    server = servers.synced_redis if name == "celery" else servers.postgres
-    command = [str(python), "-m", f"tools.benches.peers.work_{name}"]
-    variables = {"PATH": os.environ["PATH"], "PYTHONPATH": str(root), "C_FORCE_ROOT": "1"}
+def _beside_worker(
+    command: Sequence[str], server: contextlib.AbstractContextManager[str], variables: dict[str, str], seconds: float
+) -> bytes:
+    """Run a peer's client beside its server and its worker, and return what the client has printed."""
     with (
         tempfile.TemporaryDirectory(prefix="fdn-work-") as folder,
-        server(program) as url,
+        server as url,
         _running([*command, "worker", url], folder, variables) as log,
     ):
         client = [*command, "client", url, str(os.getpid()), str(seconds)]
         try:
-            printed = subprocess.check_output(client, cwd=folder, env=variables, timeout=_CLIENT_S_MAX)
+            return subprocess.check_output(client, cwd=folder, env=variables, timeout=_CLIENT_S_MAX)
         except subprocess.SubprocessError as error:
-            raise StepFailedError(f"{name}: {error}. Its worker said\n{log.read_text(errors='replace')}") from None
-    return {"version": environment.versions(python)[name], "copies": 1, **json.loads(printed.splitlines()[-1])}
+            raise StepFailedError(f"{error}. The worker said\n{log.read_text(errors='replace')}") from None
 
 
 @contextlib.contextmanager
@@ -145,13 +167,17 @@ def _running(command: Sequence[str], folder: str, variables: dict[str, str]) -> 
         worker.wait()
 
 
+def _medians(runs: Sequence[Any]) -> Any:
+    """Return the median of each number in the nested figures of several runs."""
+    if isinstance(runs[0], dict):
+        return {key: _medians([run[key] for run in runs]) for key in runs[0]}
+    return statistics.median_low(runs)
+
+
 def _ratios(result: dict[str, Any]) -> dict[str, float]:
-    if (own := result.get("fdn")) is None:
-        return {}
-    flows = own["workflow"]["loaded"]
-    ratios = {"workflows_per_s": flows["per_s"], "workflow_cpu_ms": flows["cpu_ms"]}
-    if "dbos" in result:
-        ratios["workflow_cpu_to_dbos"] = round(flows["cpu_ms"] / result["dbos"]["workflow"]["loaded"]["cpu_ms"], 3)
-    rates = {peer: result[peer]["loaded"]["per_s"] for peer in ("celery", "dbos") if peer in result}
-    ratios |= {f"task_to_{peer}": round(own["loaded"]["per_s"] / rate, 2) for peer, rate in rates.items()}
-    return {"tasks_per_s": own["loaded"]["per_s"], "lone_task_ms": own["lone"]["p50_ms"], **ratios}
+    ratios = {}
+    for name, (own, peer, *path) in _RATIOS.items():
+        if own in result and peer in result:
+            ours, theirs = (functools.reduce(operator.getitem, path, result[it]) for it in (own, peer))
+            ratios[name] = round(ours / theirs, 3)
+    return ratios

@@ -118,12 +118,10 @@ async def _rate(name: str, add: Callable[[int], Awaitable[int]], seconds: float)
 
 def _ray(seconds: float) -> dict[str, Any]:
     """Run Ray in namespaces of its own: the network has only loopback, and all its processes end with the first."""
-    isolated = ["unshare", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]
-    script = 'ip link set lo up && "$0" -m tools.benches.peers.work_ray "$1"'
     variables = {"PATH": os.environ["PATH"], "PYTHONPATH": str(_ROOT), "OPENBLAS_NUM_THREADS": "1"}
     try:
-        subprocess.run([*isolated, "true"], capture_output=True, check=True, timeout=10)
-        command = [*isolated, "sh", "-c", script, str(environment.ensure(_ROOT, "ray")), str(seconds)]
+        python = str(environment.ensure(_ROOT, "ray"))
+        command = environment.isolated([python, "-m", "tools.benches.peers.work_ray", str(seconds)])
         printed = subprocess.check_output(command, env=variables, timeout=_RAY_S_MAX)
     except (OSError, subprocess.SubprocessError, StepFailedError) as error:
         return {"ray_left_out": f"Ray needs its package, root, unshare and ip: {error}".partition("\n")[0]}

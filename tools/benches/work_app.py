@@ -2,7 +2,7 @@
 
 import fdn
 
-__all__ = ("add_one", "app", "nap", "three_steps")
+__all__ = ("Counter", "add_one", "app", "nap", "three_steps")
 
 app = fdn.App("work")
 
@@ -28,3 +28,15 @@ async def nap(flow: fdn.Flow) -> str:
     """Sleep for a day."""
     await flow.sleep("1d")
     return "rested"
+
+
+@app.actor("counter")
+class Counter:
+    """Saves a number."""
+
+    state: int = 0
+
+    async def add(self) -> int:
+        """Return the next number."""
+        self.state += 1
+        return self.state

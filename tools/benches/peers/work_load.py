@@ -1,19 +1,21 @@
-"""The load of `bench work`, for every system: a task adds 1, and the client waits for its result.
+"""The load of `bench work`, for every system: a task or a workflow adds 1, an actor counts, and the client waits.
 
 This module runs in the peers' environment too, so it imports neither fdn nor a peer.
 """
 
+import asyncio
 import collections
 import concurrent.futures
 import contextlib
+import itertools
 import statistics
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 import psutil
 
-__all__ = ("IN_FLIGHT", "LoadMeter", "measure_blocking")
+__all__ = ("IN_FLIGHT", "LoadMeter", "measure_async", "measure_blocking")
 
 IN_FLIGHT: Final = 256
 _THREADS: Final = 4  # a blocking client waits for each sync, so one thread would leave the server idle
@@ -55,6 +57,48 @@ class LoadMeter:
             with contextlib.suppress(psutil.Error):
                 used_s += sum(process.cpu_times()[:4])
         return used_s
+
+
+async def measure_async(
+    root: int,
+    seconds: float,
+    task: Callable[[int], Awaitable[object]],
+    workflow: Callable[[int], Awaitable[object]] | None = None,
+    actor: Callable[[str], Awaitable[int]] | None = None,
+) -> dict[str, Any]:
+    """Measure each kind of work alone, and then `IN_FLIGHT` at once. Each caller of actors has an actor of its own."""
+
+    async def keep(work: Callable[[int], Awaitable[object]], meter: LoadMeter) -> None:
+        for value in itertools.takewhile(lambda _: meter.runs(), itertools.count()):
+            meter.count(time.perf_counter(), value, await work(value))
+
+    async def keep_counting(key: str, meter: LoadMeter) -> None:
+        while actor is not None and meter.runs():
+            began, before = time.perf_counter(), counts[key]
+            counts[key] = await actor(key)
+            meter.count(began, before, counts[key])
+
+    async def lone_and_loaded(caller: Callable[[int, LoadMeter], Awaitable[None]]) -> dict[str, Any]:
+        figures = {}
+        for name, in_flight, span_s in (
+            ("warm", 8, seconds / 8),
+            ("lone", 1, seconds / 2),
+            ("loaded", IN_FLIGHT, seconds),
+        ):
+            meter = LoadMeter(root, span_s)
+            await asyncio.gather(*(caller(number, meter) for number in range(in_flight)))
+            figures[name] = meter.figures()
+        del figures["warm"]
+        return figures
+
+    result = await lone_and_loaded(lambda _, meter: keep(task, meter))
+    if workflow is not None:
+        result["workflow"] = await lone_and_loaded(lambda _, meter: keep(workflow, meter))
+    if actor is not None:
+        keys = [f"k{number}" for number in range(IN_FLIGHT)]
+        counts = dict(zip(keys, await asyncio.gather(*map(actor, keys)), strict=True))
+        result["actor"] = await lone_and_loaded(lambda number, meter: keep_counting(keys[number], meter))
+    return result
 
 
 def measure_blocking(
