@@ -10,6 +10,7 @@ one vote less.
 - At most a minority of the voters is taken out at a time, and never below `voters_min`.
 - Dead spares go before dead voters; a member that left goes at once, one that is dead after `dead_after_s`.
 - A spare becomes a voter when it has been in contact and close behind for `stable_s`.
+- A group below `voters_min` survives no failure. It takes that many voters as soon as they exist, without that wait.
 - The group grows only while all its voters live: three with a dead one and a spare become three, not four.
 - Of several, one in a failure zone that has the fewest voters comes first.
 - A witness votes beside an even number of voters with data, where it lets one more of them die.
@@ -27,7 +28,7 @@ from fdn.consensus.identity import NodeId
 from fdn.consensus.raft.configuration import Configuration
 from fdn.consensus.raft.interface import RaftRole, RaftStatus
 
-__all__ = ("Autopilot", "AutopilotSettings", "Candidate", "MembershipPlan")
+__all__ = ("Autopilot", "AutopilotSettings", "Candidate", "MembershipPlan", "reinforcements")
 
 _LOOKS_APART_MAX_S: Final = 3.0
 
@@ -92,6 +93,33 @@ class MembershipPlan:
     learners: frozenset[NodeId]
     reason: str
     witnesses: frozenset[NodeId] = frozenset()
+
+
+def reinforcements(voters: frozenset[NodeId], candidates: Mapping[NodeId, Candidate], count: int) -> frozenset[NodeId]:
+    """Return the members that bring `voters` to `count` at once; empty if too few are alive.
+
+    A stored log takes only stored members, because a volatile member may be a script that ends without notice.
+    """
+    is_volatile = all(node in candidates and candidates[node].is_volatile for node in voters)
+    able = [node for node, it in candidates.items() if it.alive and not it.is_witness and node not in voters]
+    stored = [node for node in able if not candidates[node].is_volatile]
+    missing = count - len(voters)
+    added = _spread(able if is_volatile and len(stored) < missing else stored, voters, missing, candidates)
+    return frozenset(added if len(added) == missing else ())
+
+
+def _spread(
+    nodes: Iterable[NodeId], beside: frozenset[NodeId], count: int, candidates: Mapping[NodeId, Candidate]
+) -> list[NodeId]:
+    """Choose up to `count` nodes, each from the zone that has the fewest."""
+    zones = collections.Counter(candidates[node].zone for node in beside if node in candidates)
+    left, chosen = sorted(nodes), list[NodeId]()
+    while left and len(chosen) < count:
+        node = min(left, key=lambda it: (zones[candidates[it].zone], it))
+        left.remove(node)
+        chosen.append(node)
+        zones[candidates[node].zone] += 1
+    return chosen
 
 
 class Autopilot:
@@ -240,6 +268,9 @@ class _Chooser:
             return None
         witness = self._witness()
         added = frozenset(self._spares(self._voters, missing - len(witness)))
+        if len(self._voters | added) < self._settings.voters_min:
+            added = reinforcements(self._voters, self._candidates, self._settings.voters_min) or added
+            witness = witness if len(added) < missing else frozenset()
         if not witness:
             added -= self._surplus(self._voters | added, added)
         with_data = len(self._voters) + len(added) - len(self._configuration.witnesses)
@@ -275,7 +306,7 @@ class _Chooser:
         missing = self._settings.voters_target + self._settings.learners_target - len(members)
         able = [node for node, it in self._candidates.items() if it.alive and not it.is_witness]
         outside = [node for node in able if node not in members]
-        added = frozenset(self._spread(outside, members, missing)) if missing > 0 else frozenset()
+        added = frozenset(_spread(outside, members, missing, self._candidates))
         if not added:
             return None
         return MembershipPlan(self._voters, self._learners | added, f"adding learners: {_named(added)}")
@@ -284,22 +315,7 @@ class _Chooser:
         ready = [
             node for node in self._learners if self._autopilot.well_for(node, self._now) >= self._settings.stable_s
         ]
-        return self._spread(ready, beside, count)
-
-    def _spread(self, nodes: Iterable[NodeId], beside: frozenset[NodeId], count: int) -> list[NodeId]:
-        """So many of them, one after the other from the zone with the fewest."""
-        zones = collections.Counter(self._zone(node) for node in beside)
-        left, chosen = sorted(nodes), list[NodeId]()
-        while left and len(chosen) < count:
-            node = min(left, key=lambda it: (zones[self._zone(it)], it))
-            left.remove(node)
-            chosen.append(node)
-            zones[self._zone(node)] += 1
-        return chosen
-
-    def _zone(self, node: NodeId) -> str:
-        candidate = self._candidates.get(node)
-        return "" if candidate is None else candidate.zone
+        return _spread(ready, beside, count, self._candidates)
 
     def _is_gone(self, node: NodeId) -> bool:
         if node == self._leader:

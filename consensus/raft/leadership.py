@@ -80,7 +80,10 @@ class Leadership:
         self._heartbeat_at = state.now
         self._let_go_at: LogIndex | None = None  # a final configuration: when it is committed, who left is let go
         self._first_index = LogIndex(state.log.last_index + 1)
-        self._append(EntryKind.EMPTY)
+        if state.settings.logs_first_voters and not state.log.configuration_index and state.configuration.voters[1:]:
+            self._append(EntryKind.CONFIGURATION, configuration.encode(state.configuration))
+        else:
+            self._append(EntryKind.EMPTY)
         self._beat()
 
     # -- the log

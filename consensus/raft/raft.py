@@ -191,6 +191,10 @@ class Raft:
         self._settle()
         return state.flush()
 
+    def campaign_at(self, now: float) -> None:
+        """Ask for votes at the next tick, as the founder of a group does: there is no leader to wait for."""
+        self._timer.deadline = now
+
     def bear_silence(self, extra_s: float) -> None:
         """Wait so much longer for a silent leader, majority or disk. Votes and leases do not change."""
         self._state.patience_s = extra_s

@@ -50,6 +50,8 @@ class RaftSettings:
         snapshot_chunk_bytes: A snapshot travels in pieces of this size, one at a time to each follower.
         snapshot_chunk_timeout_s: A piece without an answer is asked about again after this long.
         catch_up_timeout_s: A newcomer that has not caught up by then does not become a voter; it stays a learner.
+        logs_first_voters: Whether a leader's first entry repeats the configuration of index 0. A first voter that began
+            with an empty log learns it that way.
         history_count: Role changes kept, with their causes.
     """
 
@@ -78,11 +80,12 @@ class RaftSettings:
     snapshot_chunk_timeout_s: float = 1.0
     catch_up_timeout_s: float = 60.0
     history_count: int = 32
+    logs_first_voters: bool = False
 
     def __post_init__(self) -> None:
         for field in dataclasses.fields(self):
             value = getattr(self, field.name)
-            if field.name == "priority":
+            if field.name in ("priority", "logs_first_voters"):
                 continue
             if not math.isfinite(value) or value < 0 or (value == 0 and field.name not in _MAY_BE_ZERO):
                 raise ValueError(f"{field.name} is {value}; it must be above 0")

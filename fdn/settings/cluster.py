@@ -238,7 +238,8 @@ class ConsensusSettings:
     # restarting.
     dead_after_s: Seconds = duration(5.0, 0.1, 86400.0)
 
-    # Seconds that a learner must be reachable and up to date before it becomes a voter.
+    # Seconds that a learner must be reachable and up to date before it becomes a voter. The first three voters do
+    # not wait.
     stable_s: Seconds = duration(2.0, 0.0, 86400.0)
 
     # Seconds between the leader's heartbeats. Lower detects a silent leader sooner, and costs messages.

@@ -15,7 +15,8 @@ Where we depart, and why:
 - DEAD is not final (see `membership`). Whoever hears from a member that it holds dead tells it so, and the member
   refutes: that is how a stopped process comes back and a partition heals, once someone has dialled (`healer`).
 - DEAD that arrives by push-pull about a member that we hold alive only makes it suspect: after a partition each side
-  holds the whole other side dead, and one exchange would otherwise bury everybody twice.
+  holds the whole other side dead, and one exchange would otherwise bury everybody twice. The same holds for a verdict
+  whose author was itself accused just now: it may have been isolated, and its old messages arrive when it returns.
 - Whoever still holds a member suspect says so to its face every two or three intervals: if it lives, it answers that it
   has refuted long ago. So does anybody who is told of a suspicion that he knows to be refuted. Gossip reaches all but a
   few, and those would declare it dead; once is not enough, since the network may be parted just then.
@@ -114,6 +115,7 @@ _REASON_CHARS_MAX = 512
 _PAUSE_INTERVALS = 3.0  # that we did not run, after which somebody has probed us in vain
 _PAUSES_APART = 30.0  # intervals between two such pauses that are told
 _SETTLED_INTERVALS = 3.0  # after the last arrival of a crowd, when views are compared
+_DOUBTED_INTERVALS = 10.0  # after a member's return, while its old verdicts still circulate
 _BUSY = Gossip((), is_busy=True)
 _STARVED_TURNS_SKIPPED = 3
 _EVERYBODY = NodeId("")  # who said what came by a broadcast
@@ -151,6 +153,7 @@ class Swim:
         self._exchange = Exchange(self._membership, settings, rng)
         self.is_joining = False
         self._neighbours: frozenset[NodeId] | None = None  # None: all members
+        self._doubted_until: dict[NodeId, float] = {}  # members that have refuted an accusation
         self._remind_at = 0.0
         self._rise_at = 0.0
         self._back_again_at = 0.0
@@ -598,10 +601,16 @@ class Swim:
                 elif incarnation < held.incarnation:
                     is_behind = True
                     continue
-                if is_push_pull and status is Status.DEAD and held.status in _LIVE:
+                if status is Status.DEAD and held.status in _LIVE and (is_push_pull or self._doubts(claim.by, now)):
                     claim = msgspec.structs.replace(claim, status=Status.SUSPECT, age_s=0.0)
             self._apply(claim, sender, now)
         return is_behind
+
+    def _doubts(self, accuser: NodeId, now: float) -> bool:
+        """Whether a member may have reached its verdicts while it was cut off."""
+        held = self._membership.get(accuser)
+        is_accused = held is not None and held.status in (Status.SUSPECT, Status.DEAD)
+        return is_accused or now < self._doubted_until.get(accuser, -math.inf)
 
     def _apply(self, claim: MemberClaim, sender: NodeId, now: float) -> None:
         subject, me = claim.subject, self._membership.me
@@ -659,6 +668,7 @@ class Swim:
         if after is None:
             self._teller.news.forget(peer)
             self._statements.forget(peer)
+            self._doubted_until.pop(peer, None)
             return
         if before is not None or after.status is not Status.ALIVE:  # that somebody has joined needs no witnesses
             self._statements.add(after, sender, now)
@@ -690,6 +700,7 @@ class Swim:
             self._teller.news.follow(self._prober.watched)
         if before is not None and before.status is not Status.ALIVE and before.incarnation[0] == after.incarnation[0]:
             self._prober.wronged(peer)
+            self._doubted_until[peer] = now + _DOUBTED_INTERVALS * self._settings.probe_interval_s
         if after.status is Status.SUSPECT:
             self._suspicion_count += 1
             if not self._suspicions:

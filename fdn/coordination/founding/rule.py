@@ -29,7 +29,7 @@ class FoundingDecision:
 
     Attributes:
         reason: Why no group answers yet, for error messages.
-        voters: Node ids of the first voters, if this node founds now.
+        voters: Node ids of the founder and its backers, if this node founds now.
         founder: Node id of another member that must be asked to found.
         backs: The candidacy that this node backs from now on. The driver stores it before it founds.
     """

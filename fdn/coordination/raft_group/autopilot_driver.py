@@ -8,8 +8,9 @@ import logging
 from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
-from fdn.consensus.autopilot import Autopilot, AutopilotSettings, Candidate, MembershipPlan
+from fdn.consensus.autopilot import Autopilot, AutopilotSettings, Candidate, MembershipPlan, reinforcements
 from fdn.consensus.identity import NodeId
+from fdn.consensus.raft import Configuration
 from fdn.coordination.raft_group.departure import is_volatile
 from fdn.coordination.raft_group.group import Group
 from fdn.coordination.raft_group.lazy_consensus import LazyConsensus
@@ -19,11 +20,12 @@ from fdn.runtime.membership.view import Member, NodeState
 from fdn.runtime.parts.hand_over import is_retiring
 from fdn.settings import ConsensusSettings
 
-__all__ = ("CHANGE_S", "AutopilotDriver", "candidates")
+__all__ = ("CHANGE_S", "AutopilotDriver", "candidates", "first_voters")
 
 _log = logging.getLogger("fdn.coordination.steering")
 CHANGE_S: Final = 90.0  # for a change of members; newcomers have to catch up
 _LOOK_S: Final = 1.0  # between two decisions
+_VOTERS_MIN: Final = 3  # the smallest group that survives a failure
 
 
 class AutopilotDriver:
@@ -32,7 +34,7 @@ class AutopilotDriver:
     Args:
         consensus: Knows the cluster.
         group: Whose members are steered.
-        may_decide: Asked before each decision.
+        on_look: Called before each decision.
         on_changed: Called when a change has ended, well or not.
     """
 
@@ -41,17 +43,17 @@ class AutopilotDriver:
         consensus: LazyConsensus,
         group: Group,
         loop: asyncio.AbstractEventLoop,
-        may_decide: Callable[[], bool],
+        on_look: Callable[[], None],
         on_changed: Callable[[], None],
     ) -> None:
         self._consensus = consensus
         self._group = group
         self._loop = loop
-        self._may_decide = may_decide
+        self._on_look = on_look
         self._on_changed = on_changed
         self._autopilot = Autopilot(_settings_of(consensus.settings.consensus))
         self._changes: set[asyncio.Task[None]] = set()
-        self._timer = loop.call_later(_LOOK_S, self._look)
+        self._timer: asyncio.Handle = loop.call_later(_LOOK_S, self._look)
 
     async def close(self) -> None:
         """Decide nothing any more. Idempotent."""
@@ -64,15 +66,18 @@ class AutopilotDriver:
         """Replace a dead member at the next decision."""
         self._autopilot.give_up(NodeId(node))
 
+    def on_view(self) -> None:
+        """Decide at once if the group survives no failure, because a new member may end that."""
+        is_fragile = len(self._group.configuration.voters) < _VOTERS_MIN <= len(self._consensus.members)
+        if is_fragile and not self._changes and not self._timer.cancelled():
+            self._timer.cancel()
+            self._timer = self._loop.call_soon(self._look)
+
     def _look(self) -> None:
         self._timer = self._loop.call_later(_LOOK_S, self._look)
-        if not self._may_decide():
-            return
+        self._on_look()
         status = self._group.status()
-        known = candidates(self._consensus.members, self._consensus.foreign, status.configuration.members)
-        for node, member in self._consensus.members.items():
-            if (member.state is NodeState.DRAINING or is_retiring(member)) and node not in status.configuration.voters:
-                known.pop(NodeId(node), None)  # a stopping node must not gain a vote
+        known = _staying(self._consensus, status.configuration)
         plan = self._autopilot.decide(status, known, self._loop.time())
         if plan is not None:
             _log.info("consensus: %s", plan.reason)
@@ -86,6 +91,24 @@ class AutopilotDriver:
         except Error as error:
             _log.info("consensus: the membership change is postponed: %s", error)
         self._on_changed()
+
+
+def first_voters(consensus: LazyConsensus, backers: Collection[str]) -> tuple[NodeId, ...]:
+    """Return the voters of the group that this node founds: its `backers`, or else three present members."""
+    me = NodeId(consensus.identity.node)
+    known = _staying(consensus, Configuration((me,)))
+    target = consensus.settings.consensus.voters_target
+    others = sorted(node for node in known if node in backers and node != me)[: target - 1]
+    added = others or reinforcements(frozenset([me]), known, min(_VOTERS_MIN, target))
+    return tuple(sorted([me, *added]))
+
+
+def _staying(consensus: LazyConsensus, configuration: Configuration) -> dict[NodeId, Candidate]:
+    known = candidates(consensus.members, consensus.foreign, configuration.members)
+    for node, member in consensus.members.items():
+        if (member.state is NodeState.DRAINING or is_retiring(member)) and node not in configuration.voters:
+            known.pop(NodeId(node), None)  # a stopping node must not gain a vote
+    return known
 
 
 def candidates(
@@ -120,7 +143,7 @@ def candidates(
 def _settings_of(own: ConsensusSettings) -> AutopilotSettings:
     return AutopilotSettings(
         voters_target=own.voters_target,
-        voters_min=min(3, own.voters_target),
+        voters_min=min(_VOTERS_MIN, own.voters_target),
         learners_target=own.learners_target,
         dead_after_s=own.dead_after_s,
         stable_s=own.stable_s,

@@ -161,8 +161,10 @@ class Group:
         self.electable: Collection[str] | None = None
         self.malformed = 0
 
-    def start(self, state: MachineState | None = None) -> None:
+    def start(self, state: MachineState | None = None, *, is_founder: bool = False) -> None:
         """Begin; `state` is that of the snapshot which the storage names, if it has one: see `state_of`."""
+        if is_founder:
+            self._raft.campaign_at(self._loop.time())
         if state is not None:
             self._machine.take(state)
         self._rearm(self._loop.time())

@@ -41,6 +41,7 @@ class LazyConsensus:
         awake: This node's consensus member, once the part has started.
         founding: Decides whether this node founds the group.
         members: The cluster, by node id.
+        first_voters: The voters of a new group. They travel with its id, so that they can elect without the founder.
         is_retiring: Whether this node hands its votes and copies over.
         foreign: Members that belong to a cluster with another id.
         restrict: Why a member may not do an act to something; None for who may do everything. Without it all may.
@@ -58,6 +59,7 @@ class LazyConsensus:
         self.settings = settings
         self.identity = identity
         self.members: dict[str, Member] = {}
+        self.first_voters: tuple[str, ...] = ()
         self.is_retiring = False
         self.foreign: set[str] = set()
         self.restrict: Callable[[str], Callable[[str, str], Error | None] | None] | None = None
@@ -180,6 +182,7 @@ class LazyConsensus:
                 confirmed=self.identity.confirmed,
                 stateless=settings.stateless,
                 backs="" if self.identity.cluster_id else self.identity.backs,
+                first_voters=self.first_voters,
             )
         )
 
@@ -200,6 +203,9 @@ class LazyConsensus:
             said = "" if member.standing is None else member.standing.cluster_id
             if said and said != self.identity.cluster_id and member.status in ("alive", "suspect"):
                 self._on_cluster_id(member, said)
+        if self.first_voters and any(it.standing and it.standing.role == "leader" for it in view.members.values()):
+            self.first_voters = ()
+            self.stand(*self._stood)
         if not self.identity.is_confirmed:
             self.confirm(adopted(self.identity.confirmed, filter(self._may_confirm, view.members.values())))
 
@@ -230,6 +236,7 @@ class LazyConsensus:
     def _on_cluster_id(self, member: Member, cluster_id: str) -> None:
         mine = self.identity.cluster_id
         if not mine:
+            self.first_voters = member.standing.first_voters if member.standing else ()
             try:
                 self.identity.belong(cluster_id, self.identity.has_log)
             except OSError as error:

@@ -25,7 +25,7 @@ async def open_log(
         identity: Names the node and its data directory.
         founding: The configuration of a new log; empty for a member that is added to a group. It is dropped if
             the node learns the id of another founder while the log opens.
-        cluster_id: The id to record if the identity has none.
+        cluster_id: The id of the group that `founding` belongs to.
         on_failure: Called when a later write fails.
 
     Returns:
@@ -47,7 +47,7 @@ async def open_log(
         if opened.is_new and identity.has_log:
             raise LogCorrupted(f"the log in {folder}/{LOG_FOLDER} is gone, and with it how this node has voted")
         state = await _read_state(thread, opened.durable.snapshot)
-        if identity.cluster_id:
+        if identity.cluster_id not in ("", cluster_id):
             founding = Configuration()
         if not identity.has_log and _is_unused(opened) and opened.durable.snapshot.configuration != founding:
             # A founding was overtaken, or cut short by a crash. Its voters must not serve under another group's id.

@@ -27,7 +27,7 @@ from fdn.coordination.key_value.keys_copy import KeysCopy
 from fdn.coordination.key_value.kv_requests import KvRequests
 from fdn.coordination.locks.claim_requests import ClaimRequests
 from fdn.coordination.locks.lease_keeper import LeaseKeeper
-from fdn.coordination.raft_group.autopilot_driver import CHANGE_S, AutopilotDriver
+from fdn.coordination.raft_group.autopilot_driver import AutopilotDriver, first_voters
 from fdn.coordination.raft_group.departure import change_before_stop, give_up_vote
 from fdn.coordination.raft_group.detours import DETOUR, Detours
 from fdn.coordination.raft_group.group import Group
@@ -119,7 +119,6 @@ class ConsensusMember:
         self._term = 0
         self._voters: tuple[str, ...] = ()  # as the leader said last
         self._is_wanted = False
-        self._is_announced = True  # False while those who founded with us do not vote yet
         self._said: tuple[Any, ...] = ()
         self._told_leader: NodeId | None = None
         self._pinned: frozenset[NodeId] = frozenset()
@@ -168,7 +167,7 @@ class ConsensusMember:
             ConfigError: It cannot be used; says why.
         """
         if self._identity.has_log:
-            await self._open(Configuration())
+            await self._open((), self._identity.cluster_id)
 
     async def leave(self) -> None:
         """End the sessions, then give up vote and leadership, while the other members can still be reached."""
@@ -296,7 +295,7 @@ class ConsensusMember:
                 if self.group.electable is not None:
                     self._rollback.ask(sender)
                 self.group.receive(NodeId(sender), body)
-            elif not self._settings.stateless:
+            elif self._identity.cluster_id and not self._settings.stateless:
                 self._open_soon()  # the leader wants us to hold the log
             return
         try:
@@ -346,6 +345,8 @@ class ConsensusMember:
             self.requester.on_leader()
         if self._rollback is not None:
             self._rollback.ask()
+        if self._autopilot is not None:
+            self._autopilot.on_view()
         if self.group is None and (self._is_wanted or self._settings.expect):
             self._found_if_due()
         elif self._is_witness():
@@ -355,12 +356,8 @@ class ConsensusMember:
 
     def leader(self) -> str:
         """See `fdn.coordination.requests.requester.LeaderRoutes`."""
-        if self.group is not None:
-            known = self.group.known_leader
-            if known == self._me and not self._is_announced:
-                return ""
-            if known is not None:
-                return known
+        if self.group is not None and self.group.known_leader is not None:
+            return self.group.known_leader
         return self._leader
 
     def holder(self, question: Question) -> str:
@@ -423,6 +420,8 @@ class ConsensusMember:
     # -- founding
 
     def _found_if_due(self) -> None:
+        if self._me in self._consensus.first_voters and not problem_of(self._consensus.members.get(self._me), STORAGE):
+            self._open_soon()  # the founder may have died before its first message
         if self._is_opening() or self._identity.cluster_id or self._closed:
             return
         decision = self._consensus.founding.decide()
@@ -449,31 +448,19 @@ class ConsensusMember:
         if self.group is None:
             self._found_if_due()
 
-    async def _found(self, members: Sequence[str]) -> None:
-        self._is_announced = len(members) == 1
-        await self._open(Configuration((self._me,)))
-        group = self.group
-        if group is None or not group.configuration.voters:  # another node has founded while the log opened
-            self._is_announced = True
-            return
-        self._consensus.confirm(self._identity.confirmed or founding_version(self._consensus.members.values()))
-        _log.info("consensus of cluster %s begins here", self._identity.cluster_id)
-        if len(members) > 1:
-            voters = sorted(members)[: self._settings.consensus.voters_target]
-            try:
-                await group.confirm(CHANGE_S)  # from then on it may be changed
-                await group.change_members(map(NodeId, voters), (), CHANGE_S)
-            except Error as error:
-                _log.warning("not all of %s vote yet: %s", ", ".join(map(self.name_of, voters)), error)
-            self._is_announced = True
-            self._stand()
-            self.requester.on_leader()
+    async def _found(self, backers: Sequence[str]) -> None:
+        cluster_id = new_cluster_id(time.time())
+        await self._open(first_voters(self._consensus, backers), cluster_id)
+        if self._identity.cluster_id == cluster_id:  # otherwise another node has founded while the log opened
+            self._consensus.confirm(self._identity.confirmed or founding_version(self._consensus.members.values()))
+            _log.info("consensus of cluster %s begins here", cluster_id)
 
     # -- the log
 
     def _open_soon(self) -> None:
         if self._opening is None and not self._closed:
-            self._opening = self._loop.create_task(self._open(Configuration()))
+            voters = self._consensus.first_voters if self._me in self._consensus.first_voters else ()
+            self._opening = self._loop.create_task(self._open(voters, self._identity.cluster_id))
             self._opening.add_done_callback(self._on_opened)
 
     def _on_opened(self, opening: "asyncio.Task[None]") -> None:
@@ -482,9 +469,12 @@ class ConsensusMember:
         if not opening.cancelled() and (error := opening.exception()) is not None:
             self._consensus.report(STORAGE, storage_failed(error.__cause__ or error))
 
-    async def _open(self, founding: Configuration) -> None:
-        cluster_id = new_cluster_id(time.time()) if founding.voters else ""
+    async def _open(self, voters: Sequence[str], cluster_id: str) -> None:
+        is_founder = bool(voters) and not self._identity.cluster_id
+        founding = Configuration(tuple(map(NodeId, voters)))
         thread, opened, state = await open_log(self._identity, founding, cluster_id, self._on_storage_failed)
+        if is_founder := is_founder and self._identity.cluster_id == cluster_id:
+            self._consensus.first_voters = tuple(voters)
         self._thread, self._loss = thread, opened.loss
         self.group = group = Group(
             self._me,
@@ -500,6 +490,7 @@ class ConsensusMember:
                 defer_s=self._settings.consensus.defer_s,
                 snapshot_after_entries=self._settings.consensus.log_entries,
                 trailing_entries=self._settings.consensus.log_entries // 10,
+                logs_first_voters=True,
             ),
             disk_wait_s=self._settings.consensus.disk_wait_s if isinstance(self._loop, PlaneLoop) else 0.0,
             changes_max=self._settings.consensus.log_entries // 10,
@@ -511,13 +502,13 @@ class ConsensusMember:
         )
         self._responder = Responder(self._me, group, self._loop, self._send_answers)
         self._teller = NewsTeller(group.machine, self._loop, self._tell_news)
-        self._autopilot = AutopilotDriver(self._consensus, group, self._loop, self._may_steer, self._stand)
+        self._autopilot = AutopilotDriver(self._consensus, group, self._loop, self._before_steering, self._stand)
         self._rollback = RollbackGuard(
             self._consensus, group, self._loop, self._detours.send, self._is_witness, self._stand_soon
         )
         self._rollback.start(is_new=opened.is_new)
         self.sweeper = Sweeper(group, self.requester, self._loop, self._wall, lambda: group.known_leader == self._me)
-        group.start(state)
+        group.start(state, is_founder=is_founder)
         self._stand()
 
     def _on_storage_failed(self, error: StorageError) -> None:
@@ -586,7 +577,7 @@ class ConsensusMember:
             status = self.group.status()
             log_holders = (*status.configuration.voters, *status.configuration.learners)
             self._control.pin(log_holders if self._me in log_holders else ())
-            if status.role is RaftRole.LEADER and self._is_announced:
+            if status.role is RaftRole.LEADER:
                 role, term, voters = "leader", status.term, status.configuration.voters
             elif status.configuration.is_voter(self._me):
                 role = "voter"
@@ -608,13 +599,10 @@ class ConsensusMember:
     def _is_stopped(self) -> bool:
         return self.group is not None and self.group.is_stopped
 
-    def _may_steer(self) -> bool:
-        """Those who founded with us are to vote first."""
+    def _before_steering(self) -> None:
         self._report_problems()  # a hanging disk causes no event, so it is checked at each decision
         if self.group is not None and self.group.status().role is RaftRole.LEADER:
             self._stand()
-            return self._is_announced
-        return True
 
     def _is_witness(self) -> bool:
         """Whether this node votes, or would, and holds no data. Until its voice is first needed its log is empty."""

@@ -48,6 +48,7 @@ class Standing(msgspec.Struct, frozen=True, omit_defaults=True):
         copies: Whether the node follows commits to keep a local copy of the keys.
         confirmed: The oldest version that must be able to read the node's stores; empty while unknown.
         backs: The candidacy that the node backs, while nodes with `expect` choose their founder.
+        first_voters: The node ids with which the group was founded, until it has a leader.
         retiring: Whether the node hands its votes and copies over, or has done so.
         stateless: Whether the node takes no vote and no copy, because of its setting `stateless`.
         problems: Faults that need an operator's attention, by kind. Each text states the cause and the remedy.
@@ -68,6 +69,7 @@ class Standing(msgspec.Struct, frozen=True, omit_defaults=True):
     backs: str = ""
     confirmed: str = ""
     stateless: bool = False
+    first_voters: tuple[str, ...] = ()
 
 
 class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -17,7 +17,7 @@ from fdn.consensus.storage.mark import Trust
 from fdn.errors import Error
 from fdn.services.log.disk import StreamDisk
 from fdn.services.log.messages import CopyMessage
-from fdn.services.log.placement import CopyHealth, is_majority
+from fdn.services.log.placement import COPIES_DEFAULT, CopyHealth, is_majority
 from fdn.services.log.records import EventBatch, StreamRow, node_of
 from fdn.services.log.replication import LogWrite, StreamCopy
 
@@ -148,7 +148,9 @@ class CopyHolder(Generic[Led]):
     def on_health(self, health: CopyHealth) -> None:
         """Let every copy react to a change of the members or their disks."""
         self._health = health
-        for copy in self.copies.values():
+        for copy in list(self.copies.values()):
+            if copy.leads and len(copy.row.copies) < COPIES_DEFAULT:  # it may have to pause before its next append
+                copy.tend(health, self._loop.time())
             self._review(copy)
 
     def on_message(self, message: CopyMessage) -> None:

@@ -14,7 +14,14 @@ import msgspec
 from fdn._dataclass import dataclass
 from fdn.consensus.storage.mark import Trust
 from fdn.services.log.messages import CopyMessage, Replicate, Replicated, SealedLog, SealLog
-from fdn.services.log.placement import CopyHealth, is_majority, switched, wanted_copies, without_lost_half
+from fdn.services.log.placement import (
+    COPIES_DEFAULT,
+    CopyHealth,
+    is_majority,
+    switched,
+    wanted_copies,
+    without_lost_half,
+)
 from fdn.services.log.records import FOLDED, EventBatch, Incident, LogBase, StreamRow
 
 __all__ = ("CopyHost", "LogWrite", "StreamCopy")
@@ -23,6 +30,7 @@ _RESEND_S: Final = 0.3
 _RESEND_S_MAX: Final = 2.0
 _SLOW_BYTES_PER_S: Final = 1024 * 1024  # a large message gets this much more time before a probe
 _TURN_S: Final = 1.0  # between the attempts of one copy and the next to seal a log
+_GROWTH_PAUSE_S: Final = 1.5  # the longest pause of appends while a log gains the copies that survive a failure
 _TAIL_MAX: Final = 8  # batches that a leader holds in memory
 _SMALL_TAIL_MAX: Final = 64  # replaces `_TAIL_MAX` while the batches are small
 _SMALL_BYTES: Final = 4096
@@ -136,12 +144,15 @@ class StreamCopy:
         self._tail: list[EventBatch] = []
         self._eager: list[str] | None = None  # the followers that get the last batch at once; None means all
         self._rounds = 0
+        self._growth_began_at: float | None = None
+        self._awaits_copies = False
         self._is_joint = False  # whether a commit also needs a majority of `moving_to`
 
     @property
     def may_append(self) -> bool:
         """Whether the leader's previous batch is committed, and its own disk keeps up."""
-        return self.commit == self.last and self.last - self.synced < _TAIL_MAX and not self.is_held
+        is_paused = self.is_held or self._awaits_copies
+        return self.commit == self.last and self.last - self.synced < _TAIL_MAX and not is_paused
 
     @property
     def settled(self) -> int:
@@ -187,6 +198,7 @@ class StreamCopy:
         self._write(row)
         if self.leads and (row.leader != self.me or row.epoch != self._led_epoch):
             self.leads, self._followers, self._tail = False, {}, []
+            self._awaits_copies = False
             self._host.on_role(self)
         if self._is_named(row):
             known = self._followers
@@ -526,6 +538,7 @@ class StreamCopy:
         """Move the stream to the wanted copies: name them, fill them, then let them replace the present ones."""
         row = self.row
         wanted = wanted_copies(row, self._health)
+        self._pause_for_growth(len(row.copies) < COPIES_DEFAULT <= len(wanted) and self.commit > row.sealed, now)
         target = () if set(wanted) == set(row.copies) else wanted
         if not target and not row.moving_to:
             return False
@@ -536,6 +549,17 @@ class StreamCopy:
             elif self._may_switch():
                 self._host.propose(switched(row))
         return True
+
+    def _pause_for_growth(self, is_growing: bool, now: float) -> None:
+        """Acknowledge nothing for a moment while the log moves to three copies: its users count on all three nodes."""
+        if not is_growing:
+            self._growth_began_at = None
+        elif self._growth_began_at is None:
+            self._growth_began_at = now
+        was_waiting = self._awaits_copies
+        self._awaits_copies = self._growth_began_at is not None and now < self._growth_began_at + _GROWTH_PAUSE_S
+        if was_waiting and not self._awaits_copies:
+            self._host.on_commit(self)
 
     def _may_switch(self) -> bool:
         """Return whether `moving_to` may replace the copies. The proposal may succeed unseen, so both sets commit."""

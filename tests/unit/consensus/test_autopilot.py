@@ -187,8 +187,26 @@ def test_dead_spares_go_first():
     assert (voters_of(plan), learners_of(plan), plan.reason) == ("abcde", "g", "removing dead learners: f")
 
 
+@pytest.mark.parametrize(
+    ("voters", "outside", "volatile", "after"),
+    [
+        ("a", "bcd", "", "abc"),
+        ("ab", "c", "", "abc"),
+        ("a", "b", "", "a"),
+        ("a", "bc", "c", "a"),
+        ("a", "bc", "abc", "abc"),
+    ],
+)
+def test_a_group_that_survives_no_failure_takes_three_voters_at_once(voters, outside, volatile, after):
+    scene = Scene(voters, "", outside)
+    scene.candidates |= {node: Candidate(alive=True, is_volatile=True) for node in names(volatile)}
+    plan = scene.decide()
+    assert plan is not None
+    assert voters_of(plan) == after
+
+
 def test_a_witness_votes_where_it_lets_one_more_die():
-    scene = Scene("a", "bcd", "w")
+    scene = Scene("abc", "d", "w")
     scene.candidates[NodeId("w")] = Candidate(alive=True, is_witness=True)
     plan = scene.after(11)
     assert plan is not None

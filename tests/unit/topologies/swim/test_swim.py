@@ -787,3 +787,16 @@ def test_an_overloaded_machine_bears_with_silence_but_not_with_a_refusal(claim_a
     assert (driver.status(N1), driver.status(N2)) == ("dead", "alive")
     driver.tick(driver.now + 10.0)
     assert driver.status(N2) == "dead"
+
+
+@pytest.mark.parametrize(("accuser", "verdict"), [("alive", "dead"), ("dead", "suspect"), ("returned", "suspect")])
+def test_the_verdict_of_a_member_that_was_cut_off_only_raises_a_suspicion(accuser, verdict):
+    one, two = (MemberClaim(node, (1, 0), Status.ALIVE, node) for node in (N1, N2))
+    driver = Driver(one, two)
+    if accuser != "alive":
+        driver.hear(N2, msgspec.structs.replace(one, status=Status.DEAD, by=N2))
+    if accuser == "returned":
+        driver.hear(N1, msgspec.structs.replace(one, incarnation=(1, 1)))
+    for status in (Status.SUSPECT, Status.DEAD):
+        driver.hear(N1, msgspec.structs.replace(two, status=status, by=N1))
+    assert driver.status(N2) == verdict

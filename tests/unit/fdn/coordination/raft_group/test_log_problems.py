@@ -28,6 +28,7 @@ def fill_disk(monkeypatch, node, method="write"):
 async def test_a_learner_replaces_a_voter_whose_storage_failed(monkeypatch, role):
     async with Cluster(4, consensus=QUICK) as cluster:
         _, failed = await leader_and(cluster, role)
+        await until(lambda: in_role(cluster, "learner"), "the fourth member learns")
         (learner,) = in_role(cluster, "learner")
         fill_disk(monkeypatch, failed)
         assert await failed.counter("c").add(1) == 1

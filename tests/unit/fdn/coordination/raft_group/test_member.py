@@ -4,9 +4,11 @@ import asyncio
 
 import pytest
 
+from fdn.app import App
 from fdn.consensus.machine import Get, Put
 from fdn.errors import BadRequest, NoQuorum
 from fdn.node import Node
+from fdn.runtime.diagnostics.facts import MemberDead
 from fdn.settings import ConsensusSettings
 from fdn.testing import Cluster, until, virtual
 
@@ -124,3 +126,77 @@ async def test_much_at_once_travels_in_several_messages() -> None:
         with pytest.raises(BadRequest, match="too much for one request"):
             await follower.kv.txn(then=[Put(str(number), value) for number in range(20)])
         await follower.kv.put("small", "1")
+
+
+shop = App("shop")
+
+
+@shop.actor("account")
+class Account:
+    state: int
+
+    async def book(self) -> int:
+        self.state += 1
+        return self.state
+
+
+async def book_all(node: Node) -> set[int]:
+    return set(await asyncio.gather(*(node.actor("account", key, timeout=10).book() for key in "abcdefghijklmnop")))
+
+
+@pytest.mark.parametrize("victim", range(3))
+@pytest.mark.parametrize("settings", [{}, {"expect": 3}])
+@virtual
+async def test_two_nodes_go_on_when_the_third_dies_at_the_first_acknowledgement(victim, settings) -> None:
+    async with Cluster(3, app=shop, **settings) as cluster:
+        assert await book_all(cluster[1]) == {1}
+        cluster.kill(victim)
+        assert await book_all(cluster[victim - 1]) == {2}
+
+
+@pytest.mark.parametrize("count", [1, 2])
+@virtual
+async def test_a_cluster_that_has_just_grown_to_three_survives_its_first_node(count: int) -> None:
+    async with Cluster(count, app=shop) as cluster:
+        assert await book_all(cluster[0]) == {1}
+        while len(cluster.nodes) < 3:
+            await cluster.start()
+        await cluster.settle()
+        assert await book_all(cluster[1]) == {2}
+        cluster.kill(0)
+        assert await book_all(cluster[2]) == {3}
+
+
+@pytest.mark.parametrize("seed", range(3))
+@virtual
+async def test_the_backers_elect_a_leader_when_the_founder_dies_while_it_founds(seed: int) -> None:
+    async with Cluster(2, seed=seed, expect=3) as cluster:
+        starting = asyncio.create_task(cluster.start())
+        while not cluster[1]._identity.cluster_id:  # noqa: ASYNC110
+            await asyncio.sleep(0 if cluster[0]._identity.cluster_id else 0.0001)
+        assert "leader" not in roles(cluster[0]).values()
+        cluster.kill(0)
+        await starting
+        await cluster[2].kv.put("k", "v")
+
+
+@pytest.mark.parametrize("seed", range(4))
+@virtual
+async def test_a_node_that_returns_from_isolation_makes_no_healthy_member_look_dead(seed: int) -> None:
+    async with Cluster(3, seed=seed) as cluster:
+        dead = set()
+
+        async def watch(node: Node) -> None:
+            async for fact in node.facts():
+                if isinstance(fact, MemberDead):
+                    dead.add(fact.name)
+
+        watching = [asyncio.create_task(watch(node)) for node in cluster.nodes[1:]]
+        cluster.partition([0])
+        await cluster.advance(8 + 4 * seed)
+        cluster.heal()
+        await cluster.settle()
+        await cluster.advance(10)
+        for task in watching:
+            task.cancel()
+        assert dead == {"n1"}
