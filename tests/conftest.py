@@ -106,6 +106,16 @@ def nested_temp_root(tmp_path_factory):
 
 
 @pytest.fixture(scope="session")
+def postgres():
+    from tools.testing.postgres import Postgres, missing_postgres
+
+    if reason := missing_postgres():
+        pytest.skip(reason)
+    with Postgres() as server:
+        yield server
+
+
+@pytest.fixture(scope="session")
 def mypy_options(tmp_path_factory, pytestconfig):
     """The project's strict settings, and a copy of the cache that `tools check` has filled."""
     root, cache = pytestconfig.rootpath, tmp_path_factory.mktemp("mypy")

@@ -11,6 +11,7 @@ from fdn.errors import Cancelled, Error, WorkerTimeout
 from fdn.messages.interceptors import FunctionRun
 from fdn.messages.payloads import is_async_handler
 from fdn.runner.clock import outside_the_loop
+from fdn.runner.connections import mend_async_connections
 from fdn.runner.limits import RunLimits
 from fdn.runner.runner import Runner
 from fdn.runner.slots import Holding, RunTimeout, Slots
@@ -91,6 +92,7 @@ class Place:
             return await self._in_process(self.pool, (run, sent, args, kwargs), limits)
         if not (self._is_async if function is self._function else is_async_handler(function)):
             return await self._on_thread(run, function, args, kwargs, limits)
+        mend_async_connections()
         if run is None or not (hooks := self._runner.hooks):
             work = function(*args, **kwargs)
         else:

@@ -15,6 +15,7 @@ import msgspec
 from fdn.errors import ConfigError, Error
 from fdn.messages.interceptors import FunctionRun
 from fdn.messages.payloads import is_async_handler
+from fdn.runner.connections import close_stale_connections, mend_async_connections
 from fdn.scopes.context import get_scope
 
 __all__ = ("Hooks", "bad_hook", "call_off_loop", "call_surrounded", "entered", "node_classes", "wraps_async")
@@ -85,11 +86,17 @@ def call_surrounded(
 def call_off_loop(
     hooks: Hooks, run: FunctionRun, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> Any:
-    """Do `call_surrounded` on a thread or in a worker process, after the clean-up of what earlier runs have left."""
-    if (database := sys.modules.get("django.db")) is not None:
-        with contextlib.suppress(Exception):  # Django has no settings yet, or the broken connection raises
-            database.close_old_connections()
-    return call_surrounded(hooks, run, function, args, kwargs)
+    """Do `call_surrounded` on a thread or in a worker process, between two clean-ups of Django's connections."""
+    if "django.db" not in sys.modules:
+        return call_surrounded(hooks, run, function, args, kwargs)
+    close_stale_connections()
+    try:
+        result = call_surrounded(hooks, run, function, args, kwargs)
+    finally:
+        close_stale_connections()  # an idle thread must not occupy one of the database's sessions
+    if inspect.iscoroutine(result):
+        mend_async_connections()
+    return result
 
 
 async def _finish(stack: contextlib.ExitStack, coroutine: Coroutine[Any, Any, Any]) -> Any:

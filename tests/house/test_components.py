@@ -75,6 +75,7 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Machine:
     fresh = Machine(tmp_path, monkeypatch)
     fresh.put_zeromq("6.8.0")
     fresh.put_kmock()
+    (tmp_path / components.WAGTAIL / "wagtail").mkdir(parents=True)
     return fresh
 
 
@@ -83,7 +84,7 @@ def test_what_is_there_is_not_installed(machine: Machine) -> None:
     assert said.startswith(
         "components: Node.js with zeromq found; C with libzmq found; dnsmasq found; dig found; etcd found"
     )
-    assert said.count("found") == 3 + len(SCRIPTS) + len(components.PROGRAMS)
+    assert said.count("found") == 4 + len(SCRIPTS) + len(components.PROGRAMS)
     assert machine.installs == []
 
 

@@ -137,7 +137,7 @@ async def traefik(folder: Path, catalog: str) -> AsyncIterator[Callable[[str], A
 @contextlib.asynccontextmanager
 async def kmock(folder: Path) -> AsyncIterator[str]:
     """A server by somebody else that behaves as Kubernetes does, with EndpointSlices; yields its address."""
-    missing = components.missing_kmock(ROOT)
+    missing = components.missing_library("kmock", ROOT)
     if missing:
         pytest.skip(missing)
     log = folder / "kmock.log"

@@ -19,9 +19,10 @@ __all__ = (
     "NODE_FOLDER",
     "PROGRAMS",
     "SCRIPTS",
+    "WAGTAIL",
     "ensure",
     "missing_c",
-    "missing_kmock",
+    "missing_library",
     "missing_node",
     "missing_program",
     "missing_script",
@@ -36,7 +37,8 @@ _DEBIAN_PACKAGES: Final = {"cc": "gcc", "make": "make", "zmq.h": "libzmq3-dev"}
 _SBIN: Final = "/usr/sbin:/usr/local/sbin"  # not on everybody's path
 _OWN: Final = Path(".venv", "components")  # what only tests use, and no package manager of the system has
 KMOCK: Final = _OWN / "kmock"  # not in .venv itself: it brings a pytest plugin that wants another one
-_KMOCK: Final = "kmock==0.8"
+WAGTAIL: Final = _OWN / "wagtail"  # with a Django of its own
+_LIBRARIES: Final = {"kmock": "kmock==0.8", "wagtail": "wagtail==8.1.1"}
 
 
 class Program(NamedTuple):
@@ -67,6 +69,7 @@ PROGRAMS: Final = {
     "nginx": Program("Debian", "nginx", is_service=True),
     "consul": Program("conda-forge", "consul"),
     "kube-apiserver": Program("conda-forge", "kubernetes-server"),
+    "postgres": Program("conda-forge", "postgresql"),
     "traefik": Program("conda-forge", "traefik"),
     "docker-compose": Program("conda-forge", "docker-compose"),
 }
@@ -130,7 +133,8 @@ def missing_c(root: Path) -> str:
 
 def program(name: str, root: Path) -> str:
     """The path of one of `PROGRAMS`; empty if it is not there."""
-    return shutil.which(name) or shutil.which(name, path=f"{_SBIN}:{own_path(root)}") or ""
+    versioned = ":".join(map(str, Path("/usr/lib/postgresql").glob("*/bin")))
+    return shutil.which(name) or shutil.which(name, path=f"{_SBIN}:{own_path(root)}:{versioned}".rstrip(":")) or ""
 
 
 def own_path(root: Path) -> str:
@@ -146,9 +150,9 @@ def missing_program(name: str, root: Path) -> str:
     return f"not installed: {name} ({source}: {package})"
 
 
-def missing_kmock(root: Path) -> str:
-    """Why this server, which behaves as Kubernetes does, cannot be run; nothing when it can."""
-    return "" if (root / KMOCK / "kmock").is_dir() else f"not installed: kmock (PyPI, in {KMOCK})"
+def missing_library(name: str, root: Path) -> str:
+    """Return why `kmock` or `wagtail` cannot be imported from its own folder, or an empty text."""
+    return "" if (root / _OWN / name / name).is_dir() else f"not installed: {name} (PyPI, in {_OWN / name})"
 
 
 def missing_script(name: str, root: Path) -> str:
@@ -211,11 +215,12 @@ def _ensure_programs(root: Path, lacking: dict[str, Program]) -> dict[str, str]:
             make = ["micromamba", "create", "--yes", "--prefix", str(root / _OWN / name), "--channel", "conda-forge"]
             run_quietly(f"{package} of conda-forge", [*make, package], root)
     states = {name: _outcome(missing_program(name, root)) if name in lacking else "found" for name in PROGRAMS}
-    states["kmock"] = "found"
-    if missing_kmock(root):
-        install = [sys.executable, "-m", "pip", "install", "--no-compile", "--target", str(root / KMOCK), _KMOCK]
-        run_quietly("kmock", install, root)
-        states["kmock"] = _outcome(missing_kmock(root))
+    for name, wanted in _LIBRARIES.items():
+        states[name] = "found"
+        if missing_library(name, root):
+            install = [sys.executable, "-m", "pip", "install", "--no-compile", "--target", str(root / _OWN / name)]
+            run_quietly(name, [*install, wanted], root)
+            states[name] = _outcome(missing_library(name, root))
     return states
 
 
