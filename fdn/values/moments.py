@@ -1,8 +1,10 @@
 """The one grammar of `since` and `until`: a time ago, a date, a time of day, seconds since 1970, or a journal entry.
 
-It reads every time that fdn prints. A date without a time zone is local. Pure.
+It reads every time that fdn prints. `read_start` reads the same dates as times ahead. A date without a time zone is
+local. Pure.
 """
 
+import calendar
 import contextlib
 import datetime
 import re
@@ -14,7 +16,7 @@ from fdn.values.durations import read_seconds
 from fdn.values.text import unquote
 from fdn.values.units import AmbiguousValue, format_duration, parse_long_duration
 
-__all__ = ("Moment", "read_moment", "search_journal")
+__all__ = ("Moment", "read_moment", "read_start", "search_journal")
 
 Moment: TypeAlias = float | str | datetime.timedelta | datetime.date | Mapping[str, Any]
 
@@ -22,6 +24,11 @@ _HINT: Final = (
     'expected a time ago such as "2h", a date such as "2030-01-31T12:00", a time such as "14:30", seconds since 1970, '
     '"journal:ID", or 0 for no limit'
 )
+_START_HINT: Final = (
+    'expected a datetime, seconds since 1970, "2030-01-31 12:00", "tomorrow 09:00" or "04:30"; pass a delay as after='
+)
+_START_MAX: Final = 1e10
+_DAYS_AHEAD: Final = {"yesterday": -1, "today": 0, "tomorrow": 1}
 _EPOCH_MIN: Final = 1e9  # as a duration, this would be 31 years
 _EPOCH_MAX: Final = 1e12
 _YEAR_S: Final = 365 * 86_400.0
@@ -30,7 +37,7 @@ _MONTHS: Final = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep",
 _DATE: Final = re.compile(
     r"(?P<year>\d{4})(?P<mark>[-/]?)(?P<month>\d\d)(?P=mark)(?P<day>\d\d)"
     rf"|(?P<named_day>\d\d?) (?P<name>{'|'.join(_MONTHS)})[a-z]*(?: (?P<named_year>\d{{4}})\b)?"
-    r"|(?P<word>today|yesterday)"
+    r"|(?P<word>today|yesterday|tomorrow)"
 )
 _TIME: Final = re.compile(
     r"(?:(?P<hour>\d\d?)(?:[:.]?(?P<minute>\d\d)(?:[:.]?(?P<second>\d\d)(?:[.,](?P<fraction>\d+))?)?)?"
@@ -61,6 +68,28 @@ def read_moment(name: str, value: Any, now: float) -> float | str:
     if not is_end and moment > now + 100 * _YEAR_S:
         raise BadRequest(f"{name}={value!r} lies more than a century ahead", hint=_HINT)
     return max(0.0, moment)
+
+
+def read_start(name: str, value: Any, now: float) -> float:
+    """Return the seconds since 1970 of a start. A time without a date, or a date without a year, means the next one.
+
+    Raises:
+        BadRequest: `value` names no point in time.
+    """
+    text = " ".join(unquote(value).lower().split()) if isinstance(value, str) else ""
+    try:
+        if (start := _read_date_and_time(text, now, is_ahead=True)) is None:
+            moment = _read(value, now, False)
+            if isinstance(moment, str) or (text != "now" and moment != _read(value, now + 1, False)):
+                raise ValueError(value)
+            start = moment
+    except AmbiguousValue as error:
+        raise BadRequest(f"{name}={value!r}: {error}", hint=_START_HINT) from None
+    except (ValueError, OverflowError, OSError):
+        raise BadRequest(f"{name}={value!r} is not a point in time", hint=_START_HINT) from None
+    if not 0 < start < min(_START_MAX, now + 100 * _YEAR_S):
+        raise BadRequest(f"{name}={value!r} lies before 1970, or more than a century ahead", hint=_START_HINT)
+    return start
 
 
 def search_journal(name: str, entry_id: str) -> Generator[dict[str, Any], Mapping[str, Any], float]:
@@ -107,7 +136,7 @@ def _read_text(text: str, now: float, is_end: bool) -> float | str:
         if (at := _read_compact_date(text)) is not None:
             return at
         _refuse_partial_date(text, now)
-    elif (at := _read_date_and_time(text.lower(), now, is_end)) is not None:
+    elif (at := _read_date_and_time(text.lower(), now, is_end=is_end)) is not None:
         return at
     elif re.match(r"\d{4}-W", text):
         return datetime.datetime.fromisoformat(text).timestamp()
@@ -148,7 +177,7 @@ def _refuse_partial_date(digits: str, now: float) -> None:
     raise AmbiguousValue(f"it is ambiguous; write {date} for a date, or {format_duration(number)} for seconds ago")
 
 
-def _read_date_and_time(text: str, now: float, is_end: bool) -> float | None:
+def _read_date_and_time(text: str, now: float, *, is_end: bool = False, is_ahead: bool = False) -> float | None:
     date = _DATE.match(text)
     if date is None and not re.match(r"\d\d?(:\d\d| ?[ap]m)", text):
         return None
@@ -166,18 +195,30 @@ def _read_date_and_time(text: str, now: float, is_end: bool) -> float | None:
         hour = hour % 12 + 12 * (time["half"] == "pm")
     offset = time["zone"] and ("+00" if time["zone"].isalpha() else time["zone"])
     zone = datetime.time.fromisoformat(f"00{offset}").tzinfo if offset else None
-    day = _day(date, datetime.datetime.fromtimestamp(now, zone).date())
-    at = datetime.datetime.combine(day, datetime.time(hour, minute, second), zone).timestamp()
+    if date and date["word"] == "tomorrow" and not is_ahead:
+        return None
+    day = _day(date, datetime.datetime.fromtimestamp(now, zone).date(), is_ahead)
+    local = datetime.datetime.combine(day, datetime.time(hour, minute, second), zone)
+    if is_ahead and date is None and local.timestamp() < now:
+        local += datetime.timedelta(days=1)
+    at = local.timestamp()
     fraction = time["fraction"] or "0"
     # fdn cuts a printed time to milliseconds. A period that ends at such a time includes the printed record.
     return at + float(f"0.{fraction}{'999' * (is_end and len(fraction) == 3)}")
 
 
-def _day(date: re.Match[str] | None, today: datetime.date) -> datetime.date:
+def _day(date: re.Match[str] | None, today: datetime.date, is_ahead: bool) -> datetime.date:
     if date is None or date["word"]:
-        return today - datetime.timedelta(days=date is not None and date["word"] == "yesterday")
+        return today + datetime.timedelta(days=_DAYS_AHEAD[date["word"]] if date else 0)
     if date["year"]:
         return datetime.date(int(date["year"]), int(date["month"]), int(date["day"]))
     month, day = _MONTHS.index(date["name"]) + 1, int(date["named_day"])
-    latest_year = today.year - ((month, day) > (today.month, today.day))  # the dashboard prints no year
-    return datetime.date(int(date["named_year"] or latest_year), month, day)
+    if date["named_year"]:
+        year = int(date["named_year"])
+    elif is_ahead:
+        year = today.year + ((month, day) < (today.month, today.day))
+        while (month, day) == (2, 29) and not calendar.isleap(year):
+            year += 1
+    else:  # the dashboard prints no year
+        year = today.year - ((month, day) > (today.month, today.day))
+    return datetime.date(year, month, day)

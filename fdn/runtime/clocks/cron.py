@@ -1,9 +1,12 @@
-"""When a timer is due by a cron expression. Pure: the clock's reading is handed in.
+"""When a timer is due by a cron expression. The clock's reading is handed in.
 
 In a module of its own, so that apps without such a timer do not pay for its imports.
 """
 
 import datetime
+import functools
+import logging
+import re
 import zoneinfo
 from collections.abc import Iterator
 from typing import Final
@@ -12,9 +15,54 @@ import cronsim
 
 from fdn.errors import ConfigError
 
-__all__ = ("Cron",)
+__all__ = ("Cron", "plain_cron")
 
+_log = logging.getLogger(__name__)
 _MISSED_MAX: Final = 1000  # a machine that slept for a month is not walked through second by second
+_NICKNAMES: Final = {
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+    "@monthly": "0 0 1 * *",
+    "@weekly": "0 0 * * 0",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@hourly": "0 * * * *",
+}
+_DAYS: Final = ("sun", "mon", "tue", "wed", "thu", "fri", "sat")
+_MONTHS: Final = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
+# The fields from the last to the first, each with its number of values, and the period after which it starts again.
+_FIELDS: Final = ((7, "week"), (12, "year"), (31, "month"), (24, "day"), (60, "hour"), (60, "minute"))
+
+
+@functools.lru_cache(maxsize=1024)  # so each warning is logged once
+def plain_cron(expression: str) -> str:
+    """Return an expression without `@daily` and wrapping ranges such as `sat-sun`, which version 0.2.0 cannot read.
+
+    Log a warning for a step that gives other intervals than it seems to, such as `*/90` for the minute.
+    """
+    if nickname := _NICKNAMES.get(expression.strip().lower()):
+        return nickname
+    fields = expression.split()
+    for field, (size, period) in zip(reversed(fields), _FIELDS, strict=False):
+        step = int(found[1]) if (found := re.fullmatch(r"\*/([0-9]{1,9})", field)) else 0
+        if step > size or (step and size % step and period in ("day", "hour", "minute")):
+            text = "cron=%r: %s starts again each %s, so its runs are not %d apart; use a period for even intervals"
+            _log.warning(text, expression, field, period, step)
+    if len(fields) < 5:
+        return expression
+    last = [_unwrapped(fields[-2], _MONTHS, 1), _unwrapped(fields[-1], _DAYS, 0)]
+    return expression if last == fields[-2:] else " ".join(fields[:-2] + last)
+
+
+def _unwrapped(field: str, names: tuple[str, ...], first: int) -> str:
+    """Replace each range that passes the end of `names` by the list of its values."""
+    numbers = {name: at for at, name in enumerate(names)} | {str(at + first): at for at in range(len(names))}
+    terms = field.split(",")
+    for place, term in enumerate(terms):
+        start, _, end = (numbers.get(it, -1) for it in term.lower().partition("-"))
+        if start > end >= 0:
+            terms[place] = ",".join(names[start:] + names[: end + 1])
+    return ",".join(terms)
 
 
 class Cron:
@@ -24,7 +72,7 @@ class Cron:
     leaps over runs right after it, and one in the hour that comes twice runs once.
 
     Args:
-        expression: Such as `*/5 * * * *`.
+        expression: Such as `*/5 * * * *` or `@daily`.
         timezone: A name of the IANA database, such as `Europe/Berlin`.
 
     Raises:
@@ -34,8 +82,9 @@ class Cron:
     by_wall_clock = True
 
     def __init__(self, expression: str, timezone: str = "UTC") -> None:
-        self._expression = expression
-        self.fixed_time = not any(field.startswith("*") for field in expression.split()[-5:-3])  # minute and hour
+        self._expression = plain_cron(expression)
+        minute_and_hour = self._expression.split()[-5:-3]
+        self.fixed_time = not any(field.startswith("*") for field in minute_and_hour)
         try:
             self._zone = datetime.UTC if timezone == "UTC" else zoneinfo.ZoneInfo(timezone)
         except (zoneinfo.ZoneInfoNotFoundError, ValueError, OSError) as error:
@@ -49,7 +98,7 @@ class Cron:
             why = str(error) or "it is never due"
             raise ConfigError(
                 f"cron={expression!r}: {why}",
-                hint='expected minute, hour, day of month, month and day of week: "*/5 * * * *"',
+                hint='expected minute, hour, day of month, month and day of week, as in "*/5 * * * *"; or "@daily"',
             ) from error
 
     def __str__(self) -> str:

@@ -1,8 +1,8 @@
 """Turns a call with its options into a `NewTask`, on the submitter's side."""
 
 import datetime
+import logging
 import os
-import re
 import time
 import uuid
 from collections.abc import Callable, Mapping, Sequence
@@ -20,7 +20,10 @@ __all__ = ("StartTime", "new_task", "new_task_id", "valid_task_id")
 StartTime: TypeAlias = datetime.datetime | datetime.date | float | str
 _ID_CHARACTERS_MAX: Final = 250
 _EPOCH_MIN: Final = 1e9
-_EPOCH_MAX: Final = 1e10
+_PAST_S: Final = 60.0  # a start that is less late is taken for "now"
+_NOTED_MAX: Final = 1000
+_noted: set[str] = set()  # the names whose start in the past this process has logged
+_log = logging.getLogger(__name__)
 
 
 def new_task(
@@ -54,7 +57,7 @@ def new_task(
         if task.after_s >= _EPOCH_MIN:
             raise BadRequest(f"after={after!r} is more than 30 years", hint="pass a point in time as at=")
     if at is not None:
-        task.at = _read_start(at, wall())
+        task.at = _read_start(name, at, wall())
     if priority is not None:
         task.priority = valid_priority(priority)
     elif definition is not None and definition.limits.priority:
@@ -83,20 +86,12 @@ def valid_task_id(task_id: object) -> str:
     return text
 
 
-def _read_start(at: StartTime, now: float) -> float:
-    """Return seconds since 1970. A time of day means its next occurrence, and a date without a zone is local."""
-    from fdn.values.moments import read_moment
+def _read_start(name: str, at: StartTime, now: float) -> float:
+    from fdn.values.moments import read_start
 
-    hint = 'expected a datetime, seconds since 1970, "2030-01-31 12:00" or "04:30"; pass a delay as after='
-    try:
-        start, later = (read_moment("at", at, now + shift_s) for shift_s in (0.0, 86_400.0))
-    except BadRequest as error:
-        raise BadRequest(error.message, hint=hint) from None
-    if isinstance(start, str) or isinstance(later, str) or not 0 < start < _EPOCH_MAX:
-        raise BadRequest(f"at={at!r}", hint=hint)
-    text = at.strip().lower() if isinstance(at, str) else ""
-    if re.match(r"\d\d?(:\d\d| ?[ap]m)", text):
-        return start if start >= now else later
-    if later != start and not text.startswith(("today", "now")):  # `read_moment` took it for a time ago
-        raise BadRequest(f"at={at!r} is not a point in time", hint=hint)
+    if (start := read_start("at", at, now)) < now - _PAST_S and name not in _noted:
+        if len(_noted) < _NOTED_MAX:
+            _noted.add(name)
+        local = datetime.datetime.fromtimestamp(start).astimezone().isoformat(" ", "seconds")
+        _log.warning("note: the start of task %s, %s, lies in the past, so the task starts at once", name, local)
     return start

@@ -4,7 +4,7 @@ import zoneinfo
 import pytest
 
 from fdn.errors import ConfigError
-from fdn.runtime.clocks.cron import Cron
+from fdn.runtime.clocks.cron import Cron, plain_cron
 
 
 def at(text: str, zone: str = "UTC") -> float:
@@ -16,6 +16,31 @@ def test_every_five_minutes():
     assert cron.first(at("2026-01-01T12:01:30")) == at("2026-01-01T12:05:00")
     assert cron.first(at("2026-01-01T12:05:00")) == at("2026-01-01T12:10:00")
     assert cron.after(at("2026-01-01T12:05:00"), at("2026-01-01T12:05:03")) == (at("2026-01-01T12:10:00"), 0)
+
+
+@pytest.mark.parametrize(
+    ("expression", "plain", "first"),
+    [
+        ("@daily", "0 0 * * *", "2026-01-02T00:00"),
+        (" @Weekly", "0 0 * * 0", "2026-01-04T00:00"),
+        ("0 9 * * sat-sun", "0 9 * * sat,sun", "2026-01-03T09:00"),
+        ("0 0 9 * * wed,6-1", "0 0 9 * * wed,sat,sun,mon", "2026-01-03T09:00"),
+        ("0 0 1 Nov-Feb *", "0 0 1 nov,dec,jan,feb *", "2026-02-01T00:00"),
+        ("0  9 * * 5-7", "0  9 * * 5-7", "2026-01-02T09:00"),
+    ],
+)
+def test_nicknames_and_wrapping_ranges_have_a_plain_form(expression, plain, first):
+    assert (plain_cron(expression), Cron(expression).first(at("2026-01-01T12:00"))) == (plain, at(first))
+
+
+@pytest.mark.parametrize(
+    ("expression", "warnings"),
+    [("*/90 * * * *", 1), ("*/45 * * * *", 1), ("0 */36 * * *", 1), ("0 0 */45 * *", 1), ("*/60 */6 */2 * *", 0)],
+)
+def test_a_step_with_other_intervals_than_it_seems_gets_one_warning(expression, warnings, caplog):
+    plain_cron.cache_clear()
+    assert Cron(expression).first(0) == Cron(expression).first(0)
+    assert caplog.text.count("starts again each") == warnings
 
 
 def test_what_fell_due_meanwhile_is_counted():
@@ -51,7 +76,7 @@ def test_an_hour_that_comes_twice_is_one_run():
     assert cron.after(first, first)[0] == at("2026-10-26T02:30:00", "Europe/Berlin")
 
 
-@pytest.mark.parametrize("expression", ["", "x", "* * * *", "61 * * * *", "0 0 30 2 *", "@daily"])
+@pytest.mark.parametrize("expression", ["", "x", "* * * *", "61 * * * *", "0 0 30 2 *", "@reboot", "0 0 * * sat-x"])
 def test_what_is_no_expression(expression: str):
     with pytest.raises(ConfigError, match="cron="):
         Cron(expression)
