@@ -38,7 +38,7 @@ class Postgres:
         self._folder = Path(tempfile.mkdtemp(prefix="fdn-postgres-"))
         self._programs = Path(components.program("postgres", _ROOT)).resolve().parent
         self._how: dict[str, Any] = {"cwd": self._folder, "stdin": subprocess.DEVNULL}
-        self._process: subprocess.Popen[bytes] | None = None
+        self._process: subprocess.Popen[Any] | None = None
         with socket.create_server(("127.0.0.1", 0)) as probe:
             self.port: int = probe.getsockname()[1]
         self.url = f"postgresql://test@127.0.0.1:{self.port}/postgres"
@@ -62,7 +62,7 @@ class Postgres:
         """Start the server, and wait for the end of its recovery. Without `fsync`, a commit still survives `kill`."""
         settings = ["listen_addresses=127.0.0.1", "unix_socket_directories=", "fsync=off", "jit=off"]
         settings += ["shared_buffers=16MB", "dynamic_shared_memory_type=mmap"]
-        command = [self._programs / "postgres", "-D", "data", "-p", str(self.port), *(f"--{it}" for it in settings)]
+        command = [f"{self._programs}/postgres", "-D", "data", "-p", str(self.port), *(f"--{it}" for it in settings)]
         with (self._folder / "log").open("ab") as log:
             self._process = subprocess.Popen(command, stdout=log, stderr=log, **self._how)
         eventually("PostgreSQL answers", self._answers, 60)
