@@ -480,7 +480,8 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
                 is_tunable=concurrency is None,
                 runner=self._runner if is_users and pool is None else None,
                 has_node=bound is not target,
-                sheds=is_users,
+                sheds=True,
+                learns_run_times=is_users,
             )
         )
         self._own_services.begin(description, checks)

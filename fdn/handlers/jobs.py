@@ -75,7 +75,7 @@ class CallJob(Job, eq=False):
             self.admitted_at = 0.0
             method.counts.expired += 1
             raise refusal(method.target, left_s)
-        self.admitted_at = now
+        self.admitted_at = now if method.service.learns_run_times else 0.0
 
 
 def scope_of(envelope: Envelope, deadline_at: float) -> Scope:

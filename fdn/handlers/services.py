@@ -175,7 +175,8 @@ class Service:
         is_tunable: Whether `concurrency` is the node's default, which self-tuning may change.
         runner: Surrounds the methods. None gives them no hooks.
         has_node: Whether `target` has got the node.
-        sheds: Whether late calls are refused under overload. The service of an actor leaves that to each key.
+        sheds: Whether late calls are refused under overload.
+        learns_run_times: Whether run times count in those refusals. The service of an actor leaves that to each key.
 
     Raises:
         ConfigError: The name is not one, there is nothing to serve, or a handler's signature cannot be served.
@@ -199,6 +200,7 @@ class Service:
         runner: Runner | None = None,
         has_node: bool = False,
         sheds: bool = False,
+        learns_run_times: bool = True,
     ) -> None:
         self.name = name if system else valid_name(name)
         self.system = system
@@ -221,6 +223,7 @@ class Service:
         self.runner = runner or Runner()
         self.has_node = has_node
         self.sheds = sheds
+        self.learns_run_times = learns_run_times
         # A thread that outlives its call keeps its share of `concurrency`, because no further thread starts.
         self.place = _threads(self.runner, name, min(threads, concurrency)) if threads else None
         self.callees: set[str] = set()  # see `fdn.handlers.callees`

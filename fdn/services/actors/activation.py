@@ -5,19 +5,21 @@ The next call may run while the previous call commits. One commit is under way a
 
 import asyncio
 import collections
+import contextlib
 import contextvars
 import logging
 import zlib
-from collections.abc import Awaitable, Callable, Coroutine
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from collections.abc import Coroutine
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from fdn.errors import BadRequest, Cancelled, Conflict, Corrupt, DeadlineExceeded, Error, Overloaded, VersionMismatch
 from fdn.runner.admission import CallAdmission, refusal
-from fdn.scopes.context import Context, Scope, new_span, new_trace, scope_var
+from fdn.scopes.context import Context, Scope, get_scope, new_span, new_trace, scope_var
 from fdn.services.actors.context import TurnEffects
-from fdn.services.actors.instance import TurnInput
+from fdn.services.actors.eager import start_eagerly
+from fdn.services.actors.instance import ActorInstance, IsolatedInstance, TurnInput
 from fdn.services.actors.messages import (
     ActorCall,
     ActorGrant,
@@ -40,11 +42,10 @@ _RETRY_SLACK_S: Final = 30.0  # a handle's reply outlives its call by this time,
 _NAMING_S: Final = 0.1  # a call fails this much before its deadline, so that the caller learns the cause
 _CALL_COST_S: Final = 50e-6  # of a call outside its method
 _ALARM_PAUSE_S_MAX: Final = 300.0
-_SLICE_S: Final = 0.005  # of plain methods in a row, before the event loop gets its turn
+_SLICE_S: Final = 0.005  # of methods that do not wait, before the event loop gets its turn
+_QUICK_S: Final = 0.002
 _UNLOADED: Final = CallAdmission()  # stands for each method whose calls have never waited
 _Answer = CallOutcome | ActorRedirect
-_Ending = TurnEffects | Exception
-_T = TypeVar("_T")
 
 
 class ActorTurn(msgspec.Struct, eq=False):
@@ -89,7 +90,10 @@ class Activation:
         self._waiting: list[tuple[ActorTurn, bytes | BaseException]] = []  # for the next commit
         self._committing: asyncio.Task[None] | None = None
         self._has_work = asyncio.Event()
-        self._run_method: Callable[[TurnInput], Awaitable[TurnEffects]] | None = None  # set while the actor has no work
+        self._instance: ActorInstance | IsolatedInstance | None = None
+        self._is_resting = False
+        self._is_quick = False  # whether the last turn was too short to be worth a judgement of its own
+        self._taking: asyncio.Task[None] | None = None  # of the running turn, once its method has waited
         self._leaving: tuple[str, bool] | None = None  # the successor, and whether to pin it
         self._deletes = self.is_released = False
         self._end: ActorRedirect | Error = ActorRedirect()
@@ -125,13 +129,15 @@ class Activation:
             hint = "call less often, spread the calls over more keys, or raise mailbox_max"
             raise Overloaded(f"the mailbox of actor {self.actor} holds {limit} calls; {self._activity()}", hint=hint)
         turn = ActorTurn(method, arguments, call, context, contextvars.copy_context(), self._loop.create_future())
-        if has_run := self._may_run_at_once(method):
-            assert self._run_method is not None
-            _at_once(self._take(turn, self._run_method))
+        if self._mailbox and self._is_quick:
+            self._catch_up()
+        now, scope = self._loop.time(), get_scope()
+        turn.budget_s = context.deadline_at - ((scope and scope.arrived_at) or now)
+        if has_run := not self._mailbox and self._is_free():  # the hot path: the turn needs no pass of the event loop
+            self._begin(turn, not self._is_quick and self._is_judged(turn, now))
             if turn.answer.done():
                 return turn.answer.result()
-        turn.budget_s = context.deadline_at - self._loop.time()
-        early_s = min(_NAMING_S, turn.budget_s / 20)
+        early_s = min(_NAMING_S, (context.deadline_at - now) / 20)
         timer = self._loop.call_at(context.deadline_at - early_s, self._give_up, turn)
         try:
             return await self._enqueue(turn, has_run)
@@ -177,33 +183,55 @@ class Activation:
     # -- life
 
     async def _live(self) -> None:
-        close: Callable[[], Awaitable[None]] | None = None
         try:
             if isinstance(granted := await self._host.claim(self), ActorRedirect):
                 self._end = granted
                 return
             self._adopt(granted)
-            run, close = self._host.instance_of(self.key)
-            slice_ends_at = self._loop.time() + _SLICE_S
-            while self._leaving is None:
-                if not self._mailbox or self.used_at > slice_ends_at:
-                    self._has_work.clear()
-                    self._run_method = run
-                    await (asyncio.sleep(0) if self._mailbox else self._has_work.wait())
-                    self._run_method = None
-                    slice_ends_at = self._loop.time() + _SLICE_S
-                elif not (turn := self._mailbox.popleft()).answer.done():
-                    await (self._take_waited if self._mailbox and self._is_judged(turn) else self._take)(turn, run)
-                    if self._next.outbox and self._committing and _size(self._next) > self._bytes_max // 2:
-                        await asyncio.wait([self._committing])
+            self._instance = self._host.instance_of(self.key)
+            await self._serve()
+            assert self._leaving is not None
             await self._release(*self._leaving)
         except Error as error:
             self._end = error
         finally:
+            if self._taking is not None:
+                self._taking.cancel()
+                await asyncio.wait([self._taking])
             if self._committing is not None:
                 self._committing.cancel()
-            if close is not None:
-                await close()
+            if isinstance(self._instance, IsolatedInstance):
+                await self._instance.place.close()
+
+    async def _serve(self) -> None:
+        """Run the turns of the mailbox, until the actor leaves."""
+        slice_ends_at = self._loop.time() + _SLICE_S
+        while self._taking is not None or self._leaving is None:
+            if self._taking is not None:
+                await self._await_turn(self._taking)
+            elif self._next.outbox and self._committing and _size(self._next) > self._bytes_max // 2:
+                await asyncio.wait([self._committing])
+            elif not self._mailbox or self.used_at > slice_ends_at:
+                self._has_work.clear()
+                self._is_resting = True
+                await (asyncio.sleep(0) if self._mailbox else self._has_work.wait())
+                self._is_resting = False
+                slice_ends_at = self._loop.time() + _SLICE_S
+            else:
+                self._begin_next()
+
+    async def _await_turn(self, taking: "asyncio.Task[None]") -> None:
+        """Wait for a turn whose method waits, and cancel the method at its deadline."""
+        if self.running is not None:
+            timer = self._loop.call_at(self.running.context.deadline_at, taking.cancel)
+            try:
+                with contextlib.suppress(asyncio.CancelledError):  # the method may have cancelled its own task
+                    await taking
+            finally:
+                timer.cancel()
+        self._taking = None
+        if self.task.cancelling():
+            raise asyncio.CancelledError
 
     def _adopt(self, granted: ActorGrant) -> None:
         self.record, self.state, self._next.token = granted.record, granted.state, granted.record.token
@@ -237,11 +265,32 @@ class Activation:
 
     # -- turns
 
-    def _may_run_at_once(self, method: str) -> bool:
-        """Return whether a plain method can run in its caller's task, which saves two passes of the event loop."""
-        declared = self._host.declared
-        is_free = self._run_method is not None and not (self._mailbox or self._leaving or self._next.outbox)
-        return is_free and not (declared.methods[method].waits or declared.isolated or self.task.cancelling())
+    def _is_free(self) -> bool:
+        return self._is_resting and not (self._taking or self._leaving or self._next.outbox or self.task.cancelling())
+
+    def _catch_up(self) -> None:
+        """Run two waiting turns for one new call. The backlog thus moves to the service, where a refusal is cheap."""
+        for _ in range(2):
+            if self._mailbox and self._is_free():
+                self._begin_next()
+
+    def _begin_next(self) -> None:
+        if not (turn := self._mailbox.popleft()).answer.done():
+            self._begin(turn, bool(self._mailbox) and self._is_judged(turn, self._loop.time()))
+
+    def _begin(self, turn: ActorTurn, is_judged: bool) -> None:
+        """Run a turn in its caller's context, until it ends or waits. Only a method that may wait gets a task."""
+        declared, work = self._host.declared, self._take_waited(turn) if is_judged else self._take(turn)
+        if turn.alarm or declared.isolated or declared.methods[turn.method].waits:
+            self._taking = start_eagerly(work, self._loop, turn.variables)
+            if self._taking is not None:
+                self._has_work.set()
+            return
+        try:
+            turn.variables.run(work.send, None)
+        except StopIteration:
+            return
+        raise AssertionError("a plain method has waited")
 
     async def _enqueue(self, turn: ActorTurn, has_run: bool = False) -> _Answer:
         if self.task.done():
@@ -257,34 +306,33 @@ class Activation:
         finally:
             del self._open[turn]
 
-    def _is_judged(self, turn: ActorTurn) -> bool:
-        now = self._loop.time()
+    def _is_judged(self, turn: ActorTurn, now: float) -> bool:
         admission = self._admissions.get(turn.method, _UNLOADED)
         return not turn.alarm and admission.judges(turn.context.deadline_at - now, turn.budget_s, now)
 
-    async def _take_waited(self, turn: ActorTurn, run: Callable[[TurnInput], Awaitable[TurnEffects]]) -> None:
-        """Run a call that has others behind it, or refuse it if it cannot finish in time."""
+    async def _take_waited(self, turn: ActorTurn) -> None:
+        """Run a call that has queued, or refuse it if it cannot finish in time."""
         admission, now, deadline_at = self._admission(turn), self._loop.time(), turn.context.deadline_at
         is_repeated = turn.call.id in self._replies and self._replies[turn.call.id].number >= turn.call.number
         if not is_repeated and admission.refuses(deadline_at - now, turn.budget_s, now):
             _settle(turn, refusal(f"{self.actor}.{turn.method}", deadline_at - now))
         else:
-            await self._take(turn, run)
+            await self._take(turn)
             admission.on_ended(now, deadline_at, turn.budget_s, self.used_at)
 
     def _admission(self, turn: ActorTurn) -> CallAdmission:
         return self._admissions.get(turn.method) or self._admissions.setdefault(turn.method, CallAdmission())
 
-    async def _take(self, turn: ActorTurn, run: Callable[[TurnInput], Awaitable[TurnEffects]]) -> None:
+    async def _take(self, turn: ActorTurn) -> None:
         self.running, turn.began_at, turn.number = turn, self._loop.time(), self._host.peers.rng.getrandbits(48)
         outcome: bytes | BaseException
         try:
             if turn.alarm:
-                outcome = await self._take_alarm(turn, run)
+                outcome = await self._take_alarm(turn)
             else:
                 digest = zlib.crc32(pack((turn.method, turn.arguments)))
                 if (outcome := self._repeated(turn.call, digest)) == b"":
-                    effects = await self._run(turn, run)
+                    effects = await self._run(turn)
                     outcome = effects.result
                     self._keep_reply(turn, digest, effects)
         except Exception as error:
@@ -292,6 +340,7 @@ class Activation:
         finally:
             self.running, self.used_at = None, self._loop.time()
         self.calls += 1
+        self._is_quick = self.used_at - turn.began_at < _QUICK_S
         self.busy_s += self.used_at - turn.began_at + _CALL_COST_S
         if self._host.declared.is_saved:
             self._waiting.append((turn, outcome))
@@ -300,35 +349,30 @@ class Activation:
             self._next.replies.clear()
             self._answer(turn, outcome)
 
-    async def _run(self, turn: ActorTurn, run: Callable[[TurnInput], Awaitable[TurnEffects]]) -> TurnEffects:
-        """Run the method in the caller's context until its deadline, and add its effects to the next commit."""
+    async def _run(self, turn: ActorTurn) -> TurnEffects:
+        """Run the method, and add its effects to the next commit."""
         assert self.record is not None
+        assert self._instance is not None
         chain = (*turn.call.chain, (self.actor, turn.method, turn.number))
         now = self._host.peers.wall()
         given = TurnInput(turn.method, turn.arguments, self.state, self.record.version, now, chain, turn.context)
-        if self._host.declared.methods[turn.method].waits or self._host.declared.isolated:
-            effects = await self._in_task(_caught(run, given), turn)
-        else:
-            effects = turn.variables.run(_at_once, _caught(run, given))
-        if isinstance(effects, BaseException):
-            if isinstance(effects, Corrupt | VersionMismatch) and effects.facts.get("actor") == self.actor:
-                self._host.note("state_unreadable", self.actor, effects.message)
-            raise effects
+        try:
+            effects = await self._instance(given)
+        except asyncio.CancelledError:
+            raise Cancelled(f"{self.actor}.{turn.method} was cancelled, or has missed its deadline") from None
+        except (Corrupt, VersionMismatch) as error:
+            if error.facts.get("actor") == self.actor:
+                self._host.note("state_unreadable", self.actor, error.message)
+            raise
+        except (Exception, KeyboardInterrupt, GeneratorExit):
+            raise
+        except BaseException as error:
+            raise RuntimeError(f"the method raised {error!r}") from None
+        finally:
+            if self.task.cancelling():
+                raise asyncio.CancelledError
         self._apply(effects, turn.alarm)
         return effects
-
-    async def _in_task(self, work: Coroutine[Any, Any, _Ending], turn: ActorTurn) -> _Ending:
-        task = self._loop.create_task(work, context=turn.variables)
-        timer = self._loop.call_at(turn.context.deadline_at, task.cancel)
-        try:
-            ending = await task
-        except asyncio.CancelledError:
-            ending = Cancelled(f"{self.actor}.{turn.method} was cancelled, or has missed its deadline")
-        finally:
-            timer.cancel()
-        if self.task.cancelling():
-            raise asyncio.CancelledError
-        return ending
 
     def _apply(self, effects: TurnEffects, fired: str) -> None:
         assert self.record is not None
@@ -349,13 +393,13 @@ class Activation:
             self._next.state = self.state = effects.state
             self.record.version = self._host.declared.version
 
-    async def _take_alarm(self, turn: ActorTurn, run: Callable[[TurnInput], Awaitable[TurnEffects]]) -> bytes:
+    async def _take_alarm(self, turn: ActorTurn) -> bytes:
         assert self.record is not None
         alarm, host = self.record.alarms.get(turn.alarm), self._host
         if alarm is None or alarm.at > host.peers.wall():
             return b""
         scope = Scope(new_trace(), new_span(), turn.began_at + host.settings.alarm_timeout_s, alarm.headers)
-        turn.variables.run(scope_var.set, scope)
+        scope_var.set(scope)
         turn.method, target = alarm.method, f"{host.declared.name}.{alarm.method}"
         trace = scope.trace_id.hex(), scope.span_id.hex()
         turn.context = Context(host.peers.name, host.peers.node, target, *trace, scope.deadline_at, alarm.headers or {})
@@ -363,7 +407,7 @@ class Activation:
             if (method := host.declared.methods.get(alarm.method)) is None:
                 raise BadRequest(f"actor {host.declared.name} has no method {alarm.method}")
             turn.arguments = method.name_arguments(alarm.args, {})
-            await self._run(turn, run)
+            await self._run(turn)
         except Exception as error:
             pause_s = min(2.0 ** min(alarm.failures, 16), _ALARM_PAUSE_S_MAX)
             _log.error("alarm %s of actor %s failed; next try in %g s", turn.alarm, self.actor, pause_s, exc_info=error)
@@ -385,6 +429,8 @@ class Activation:
         _settle(turn, DeadlineExceeded(message, hint=hint))
 
     def _activity(self) -> str:
+        if isinstance(self._instance, IsolatedInstance) and (reason := self._instance.start_failure):
+            return f"the actor waits for its worker process, which cannot start: {reason}"
         if self.running is not None:
             age_s = self._loop.time() - self.running.began_at
             return f"the actor has been running {self.running.method} for {age_s:.1f} s"
@@ -462,27 +508,6 @@ class Activation:
 
     def _answer(self, turn: ActorTurn, outcome: bytes | BaseException) -> None:
         _settle(turn, outcome if isinstance(outcome, BaseException) else CallOutcome(self._host.peers.node, outcome))
-
-
-async def _caught(run: Callable[[TurnInput], Awaitable[TurnEffects]], turn: TurnInput) -> _Ending:
-    try:
-        return await run(turn)
-    except Exception as error:
-        return error
-    except SystemExit as error:
-        return RuntimeError(f"the method raised {error!r}")
-
-
-def _at_once(work: Coroutine[Any, Any, _T]) -> _T | Cancelled:
-    """Run a plain method without a task, which would cost two passes of the event loop."""
-    try:
-        work.send(None)
-    except StopIteration as end:
-        ending: _T = end.value
-        return ending
-    except asyncio.CancelledError:
-        return Cancelled("the method has raised CancelledError")
-    raise AssertionError("a plain method has waited")
 
 
 def _settle(turn: ActorTurn, answer: _Answer | BaseException) -> None:

@@ -20,9 +20,8 @@ from fdn.runner.runner import Runner
 from fdn.scopes.context import Context
 from fdn.services.actors.activation import Activation
 from fdn.services.actors.api import CallIds
-from fdn.services.actors.context import TurnEffects
 from fdn.services.actors.declaration import ActorClass
-from fdn.services.actors.instance import ActorInstance, TurnInput
+from fdn.services.actors.instance import ActorInstance, IsolatedInstance
 from fdn.services.actors.messages import (
     ActorCall,
     ActorGrant,
@@ -363,16 +362,8 @@ class ActorHost:
                     raise  # no caller waits for the claim
             await asyncio.sleep(_PAUSE_S_MAX)
 
-    def instance_of(
-        self, key: str
-    ) -> tuple[Callable[[TurnInput], Awaitable[TurnEffects]], Callable[[], Awaitable[None]] | None]:
-        """Return the function that runs an actor's methods, and the function that ends its worker process."""
+    def instance_of(self, key: str) -> ActorInstance | IsolatedInstance:
+        """Return what runs an actor's methods."""
         peers = self.peers
         instance = ActorInstance(self.declared, key, peers.name, peers.injected, peers.runner.hooks)
-        if not self.declared.isolated:
-            return instance, None
-        from fdn.runner.place import Place
-
-        # Each call brings the state, so a worker may die.
-        place = Place(peers.runner, f"actor {self.declared.name}", pool={"processes": 1}, function=instance)
-        return lambda turn: place.run(None, instance, (turn,)), place.close
+        return IsolatedInstance(instance, peers.runner, self.declared.name) if self.declared.isolated else instance

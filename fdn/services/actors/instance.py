@@ -10,13 +10,14 @@ import msgspec
 
 from fdn.errors import ConfigError
 from fdn.messages.interceptors import FunctionRun
+from fdn.runner.runner import Runner
 from fdn.runner.surroundings import Hooks, call_off_loop, call_surrounded
 from fdn.scopes.context import Context
 from fdn.services.actors.context import ActorContext, TurnEffects, chain_var
 from fdn.services.actors.declaration import ActorClass
 from fdn.services.actors.messages import pack
 
-__all__ = ("ActorInstance", "TurnInput")
+__all__ = ("ActorInstance", "IsolatedInstance", "TurnInput")
 
 
 class TurnInput(msgspec.Struct):
@@ -109,3 +110,23 @@ class ActorInstance:
         source = (stored, version) if stored else (self._initial, declared.version)
         self._object.state, self._unknown = declared.read_state(self._actor, *source)
         self._encoded = declared.write_state(self._actor, self._object.state, self._unknown, stored)
+
+
+class IsolatedInstance:
+    """An `ActorInstance` in a worker process of its own. Each call brings the state, so the process may die."""
+
+    def __init__(self, instance: ActorInstance, runner: Runner, name: str) -> None:
+        from fdn.runner.place import Place  # here, because most actors need no worker
+
+        self._instance = instance
+        self.place = Place(runner, f"actor {name}", pool={"processes": 1}, function=instance)
+
+    @property
+    def start_failure(self) -> str:
+        """The reason why the process cannot start, or empty."""
+        return self.place.pool.start_failure if self.place.pool else ""
+
+    async def __call__(self, turn: TurnInput) -> TurnEffects:
+        """Run one method."""
+        effects: TurnEffects = await self.place.run(None, self._instance, (turn,))
+        return effects
