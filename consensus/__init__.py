@@ -1,7 +1,7 @@
-"""What the cluster agrees on, as pure cores: Raft comes here, with the log, sessions, locks and barriers it drives.
+"""Consensus as pure state machines: Raft, and the key-value store, sessions, locks and barriers that its log drives.
 
-Nothing in this room imports `fdn`, `transports` or `topologies`, opens a socket or reads a clock. One folder touches
-files, and no core imports it: `fdn.consensus.storage`.
+This package imports nothing from `fdn`, `transports` or `topologies`, opens no socket and reads no clock. Only
+`fdn.consensus.storage` touches files, and no core imports it.
 """
 
 __all__ = ()

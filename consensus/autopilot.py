@@ -35,17 +35,19 @@ _LOOKS_APART_MAX_S: Final = 3.0
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class AutopilotSettings:
-    """How many, and how soon.
+    """The target sizes and the delays of the autopilot.
 
     Attributes:
-        voters_target: So many vote, if there are so many members. Each costs a copy of the log and an fsync of every
-            write; 5 survive two deaths at a time.
-        voters_min: Dead voters are not taken out below this number: who removes the second of two decides alone.
-        learners_target: Spares, which hold the log and do not vote.
-        dead_after_s: A member must have been dead for so long; shorter swaps for nothing when a process restarts.
-        stable_s: A spare must have been well for so long before it votes.
-        contact_max_s: A member that was not heard for longer is not well.
-        behind_max: Nor is one whose log ends so many entries before the leader's.
+        voters_target: Number of voters, if the cluster has enough members. Each costs a copy of the log and an fsync of
+            every write; 5 survive two deaths at a time.
+        voters_min: Dead voters are not taken out below this number: a voter that removed the second of two would decide
+            alone.
+        learners_target: Number of learners, which hold the log and do not vote.
+        dead_after_s: Time that a member must be dead before it is replaced. Shorter also replaces members that only
+            restart.
+        stable_s: Time that a learner must be healthy before it votes.
+        contact_max_s: Longest silence of a healthy member.
+        behind_max: Most entries by which a healthy member's log may trail the leader's.
     """
 
     voters_target: int = 5
@@ -73,7 +75,7 @@ class Candidate:
     """A member of the cluster that may hold the log.
 
     Attributes:
-        alive: What membership says; whoever it does not name any more is gone.
+        alive: Whether membership believes it alive. A member that membership no longer lists is gone.
         zone: What fails together: a rack, a data centre; empty if it does not matter.
         is_witness: It would vote, and hold no data.
         is_volatile: The member loses its log, and its identity, when its process ends.
@@ -123,7 +125,7 @@ def _spread(
 
 
 class Autopilot:
-    """See the module."""
+    """Tracks the health of the group's members, and plans the next membership change."""
 
     def __init__(self, settings: AutopilotSettings) -> None:
         self._settings = settings
@@ -243,10 +245,10 @@ class _Chooser:
             return None
         dead = dead[: (len(self._voters) - 1) // 2]
         spares = self._spares(self._voters - frozenset(dead), len(dead))
-        # Those without a spare are taken out only as far as enough remain.
+        # Dead voters without a replacement are removed only while enough voters remain.
         room = len(self._voters) - max(self._settings.voters_min, 1)
         dead = dead[: len(spares) + max(0, room)]
-        # Five that lose one need three to agree, and so do four: that helps nobody, and the dead may come back.
+        # Five voters and four voters both need three to agree. Removal gains nothing, and the dead voter may return.
         sure = max(len(spares), sum(map(self._has_left, dead)))
         if len(dead) > sure and (len(self._voters) + len(spares) - len(dead)) % 2 == 0:
             dead.pop()
@@ -319,7 +321,7 @@ class _Chooser:
 
     def _is_gone(self, node: NodeId) -> bool:
         if node == self._leader:
-            return False  # whoever decides this is alive
+            return False  # the member that decides this is alive
         if self._has_left(node):
             return True
         return self._autopilot.dead_for(node, self._now) >= self._settings.dead_after_s

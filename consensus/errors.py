@@ -1,4 +1,4 @@
-"""The errors of this room. A core raises none of them: they belong to the doors, where bytes and operators come in."""
+"""The exceptions of the `consensus` package. Only message decoding and operators' requests raise them, never a core."""
 
 __all__ = ("RecoveryRefused", "RemoteProtocolError")
 

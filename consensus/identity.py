@@ -1,4 +1,4 @@
-"""Names that every core of this room uses: who a node is, which term is meant, and where in the log."""
+"""The types that every core of this package uses: node id, term and log index."""
 
 from typing import NewType
 

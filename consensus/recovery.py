@@ -1,4 +1,4 @@
-"""When most voters are gone for good: a new group, founded on the longest log among those that remain.
+"""Recovery after the permanent loss of a majority: founds a new Raft group on the survivor with the longest log.
 
 Raft cannot tell a majority that is dead from one that is cut off and goes on elsewhere; only people can. So nothing
 here happens by itself. An operator stops every survivor, looks at what each holds (`survey`), and founds the new group
@@ -23,7 +23,7 @@ __all__ = ("Survivor", "choose", "survey")
 
 @dataclass(frozen=True, slots=True)
 class Survivor:
-    """What one of them holds.
+    """The state of one survivor's log.
 
     Attributes:
         last_term: Of its last entry.

@@ -1,8 +1,8 @@
-"""Locks, semaphores, elections, barriers and queues: all of them lines of claims that wait, hold and go. Pure.
+"""Locks, semaphores, elections, barriers and job queues, all built as wait queues ("lines") of claims. Pure.
 
-A claim belongs to a session and goes when that ends, whether it waited or held. What differs between the kinds is one
-rule: whom of those first in line to let in. `ClaimTable` is a part of `fdn.consensus.machine.Machine`, and changes
-through the log alone.
+A claim belongs to a session and ends with it, whether it waits or holds. The kinds differ in one rule: which claims at
+the head of the line are admitted. `ClaimTable` is a part of `fdn.consensus.machine.Machine`, and changes only through
+the log.
 """
 
 from fdn.consensus.claims.operations import (

@@ -1,4 +1,4 @@
-"""What can be asked of a line, and what a claim is."""
+"""The operations on locks, semaphores, elections, barriers and queues, and the `Claim` type."""
 
 import enum
 from typing import Final, TypeAlias
@@ -47,22 +47,23 @@ class ClaimKind(enum.StrEnum):
 
 
 class Enter(msgspec.Struct, frozen=True, array_like=True, tag=_name):
-    """Stand in line. The answer is the `Claim`, which may hold at once; None if it does not and `waits` is false.
+    """Add a claim to a line. The answer is the `Claim`, which may hold at once; None if it does not and `waits` is
+    false.
 
     Attributes:
-        kind: See there.
+        kind: The kind of primitive.
         name: Of the line; it comes into being with the first claim, and goes with the last.
-        size: Of a barrier how many meet, of a semaphore how many permits there are: the same of all who come, unless a
+        size: A barrier's number of participants, or a semaphore's number of permits. All claims must agree, unless a
             `Resize` said otherwise.
         permits: How many are wanted of a semaphore, all or none.
-        shared: Hold a lock together with others who share.
-        first: Stand before all who do not say so.
+        shared: Hold a lock together with other readers.
+        first: Wait ahead of all claims without this flag.
         waits: False: leave nothing behind if it does not hold at once.
-        party: At a barrier, who comes: who comes again under the same name takes over the place that he had.
+        party: The name of a barrier's participant. A participant that returns under the same name keeps its place.
         value: What others may read, such as an address.
-        asked_ms: When, by the clock on the wall of who asks; for people, and see `again`.
+        asked_ms: The requester's wall time, for display and for `again`.
         session: Whose claim it is, by its handle; 0 for the session that asks. So a claim can live as long as its owner
-            wants to be waited for, whoever asks for him.
+            wants to be waited for, whichever session makes the request.
         again: It was asked for before, by a session that has ended, and may have been done: then the answer is the
             claim that its owner has here since `asked_ms`.
     """
@@ -84,7 +85,7 @@ class Enter(msgspec.Struct, frozen=True, array_like=True, tag=_name):
 class Leave(msgspec.Struct, frozen=True, array_like=True, tag=_name):
     """Give back what is held, or wait no longer. The answer is the claim as it was; None if it had gone before.
 
-    A claim is named by its number, so nobody can give back what has become somebody else's.
+    A claim is named by its number, so a former holder cannot release its successor's claim.
 
     Attributes:
         done: Of a queue: the item is dealt with, and goes. Else the next in line gets it.
@@ -116,9 +117,9 @@ class Push(msgspec.Struct, frozen=True, array_like=True, tag=_name):
 
 
 class Resize(msgspec.Struct, frozen=True, array_like=True, tag=_name):
-    """Say how many permits a semaphore has, from now on and whoever comes; 0: as those who come say.
+    """Set a semaphore's number of permits for all later claims. With 0, the size that the claims state applies again.
 
-    Nobody loses what he holds: of fewer permits than are held none is given out until enough came back.
+    No holder loses its permits. If more are held than the new size allows, none is granted until enough have returned.
     """
 
     name: str
@@ -172,10 +173,10 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag=_name):
 
 
 class ClaimRefused(Exception):
-    """It cannot be done, and nothing was.
+    """The operation was refused, and nothing has changed.
 
     Attributes:
-        is_limit: Because of a limit of the machine; else because of what others have said of this line.
+        is_limit: True if a limit of the machine refused it; False if it conflicts with the line's other claims.
     """
 
     def __init__(self, message: str, *, is_limit: bool = False) -> None:

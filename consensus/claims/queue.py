@@ -1,4 +1,4 @@
-"""One line: who holds, who waits, and whom to let in next."""
+"""The wait queue of one lock, semaphore, election, barrier or job queue: its holders, waiters and admission rule."""
 
 import bisect
 
@@ -10,19 +10,19 @@ __all__ = ("ClaimQueue",)
 
 
 class ClaimQueue(msgspec.Struct, array_like=True):
-    """See the module.
+    """The holders and waiters of one named primitive.
 
     Attributes:
-        kind: Whom to let in.
+        kind: Selects the admission rule.
         name: Its name among its kind.
         size: See `Enter`.
-        is_fixed: A `Resize` said the size, and it stays when nobody is here.
+        is_fixed: Whether a `Resize` set the size. The size then stays while the line is empty.
         token: The largest that was given out.
-        holders: Who was let in, in this order.
-        waiting: Who is next comes first.
-        items: Of a queue, those that nobody holds, by number.
+        holders: The admitted claims, in order of admission.
+        waiting: The waiting claims, the next one first.
+        items: Of a queue, the items that no claim holds, by number.
         changed: The index of the last command that changed anything here.
-        said: The size that the last one who came has said: the one that counts once a `Resize` is taken back.
+        said: The size that the latest claim stated. It applies once a `Resize` is taken back.
     """
 
     kind: ClaimKind
@@ -69,7 +69,7 @@ class ClaimQueue(msgspec.Struct, array_like=True):
             bisect.insort(self.items, msgspec.structs.replace(claim.item, attempt=attempt), key=_number)
 
     def admit(self, index: int) -> list[Claim]:
-        """Let in whoever may; returns them as they are now.
+        """Admit every claim that may hold now, and return these claims in their new state.
 
         Args:
             index: Of the command that is carried out.
@@ -94,7 +94,7 @@ class ClaimQueue(msgspec.Struct, array_like=True):
     def _next_token(self, index: int) -> int:
         claim = self.waiting[0]
         if claim.shared and self.holders:
-            return abs(self.holders[0].token)  # nobody who excludes them was in between
+            return abs(self.holders[0].token)  # no conflicting holder came in between
         return claim.number if claim.number > self.token else index
 
     def _let_in(self, token: int) -> Claim:

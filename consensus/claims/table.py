@@ -1,4 +1,6 @@
-"""All lines of a machine: what is asked of them, and what happens to them when a session ends."""
+"""The table of all locks, semaphores, elections, barriers and queues of a state machine, and their cleanup after
+sessions.
+"""
 
 import bisect
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
@@ -30,7 +32,7 @@ OnLine = Callable[[ClaimQueue, Collection[int]], None]
 
 
 class ClaimTable:
-    """See the module. What it does depends on nothing but its arguments and what it holds.
+    """Applies operations to the lines of one machine. It is deterministic.
 
     Args:
         bytes_max: Claims, items and their values together.
@@ -67,11 +69,11 @@ class ClaimTable:
         return iter(self._lines.values())
 
     def get(self, kind: ClaimKind, name: str) -> ClaimQueue | None:
-        """A line, if anybody is there."""
+        """Return a line, or None if it does not exist."""
         return self._lines.get((kind, name))
 
     def holds(self, kind: ClaimKind, name: str, token: int) -> bool:
-        """Whether somebody holds it with this token."""
+        """Return whether a claim holds the primitive with this token."""
         line = self._lines.get((kind, name))
         return line is not None and token > 0 and any(claim.token == token for claim in line.holders)
 
@@ -97,8 +99,8 @@ class ClaimTable:
         """These sessions have ended: their claims go, and then others are let in, none of them among the ended.
 
         Args:
-            heirs: For each session another one that takes over the locks it holds, so that nobody else gets them yet;
-                0 if nobody does. The token of the old holder is worth nothing in any case.
+            heirs: For each session another one that takes over the locks it holds, so that no waiter gets them yet; 0
+                for none. The token of the old holder is worth nothing in any case.
             index: Of the command that is carried out.
         """
         settled: dict[tuple[ClaimKind, str], list[int]] = {}
@@ -181,7 +183,7 @@ class ClaimTable:
         return next((it for it in claims if (it.session, it.asked_ms) == (session, wanted.asked_ms)), None)
 
     def _line(self, wanted: Enter) -> ClaimQueue:
-        """The line to stand in: the one there is, or a new one that nobody knows of yet."""
+        """Return the existing line, or a new one that is not in the table yet."""
         sized = wanted.kind in (ClaimKind.BARRIER, ClaimKind.SEMAPHORE)
         line = self._lines.get((wanted.kind, wanted.name))
         if line is None:
@@ -197,7 +199,7 @@ class ClaimTable:
         return line
 
     def _succeed(self, line: ClaimQueue, before: Claim, claim: Claim) -> None:
-        """The same party comes once more, as after a crash: it stands where it stood."""
+        """Give a returning participant, as after a crash, the place that it had."""
         now = msgspec.structs.replace(claim, token=before.token)
         for claims in (line.holders, line.waiting):
             claims[:] = [now if each is before else each for each in claims]
@@ -259,7 +261,7 @@ class ClaimTable:
     # -- inside
 
     def _admit(self, line: ClaimQueue, index: int, gone: Iterable[int] = ()) -> None:
-        """After every change: let in who may, tell of it, and forget a line where nothing is left."""
+        """After every change: admit the claims that may hold, report the change, and forget an empty line."""
         settled = [*gone, *(claim.number for claim in line.admit(index))]
         line.changed = index
         if line.is_over:

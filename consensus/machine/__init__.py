@@ -1,4 +1,4 @@
-"""What the log is applied to: sessions with exactly-once, a key-value store with revisions, and lines. Pure.
+"""The replicated state machine: exactly-once sessions, a key-value store with revisions, and locks. Pure.
 
 `Machine` applies committed commands, one after the other, and every node that has applied the same ones holds the same
 bytes. `Leases` decides on the leader which sessions have been silent for too long; `History` feeds watches.

@@ -1,4 +1,4 @@
-"""What is put into the log, and what comes of it.
+"""The commands in the Raft log, and their results.
 
 Both are MessagePack arrays that begin with a name and a version, as Raft's own messages are. Fields are only ever
 appended, with defaults. A command that a version does not know fails on every node alike, so a new one is sent only
@@ -184,8 +184,8 @@ class Txn(msgspec.Struct, frozen=True, array_like=True, tag=_name):
     """If all conditions hold, do these in their order, else those. All or nothing, and nothing in between.
 
     Attributes:
-        guards: If one of them is not held, nothing is done at all, and the answer is a `Failure`: whoever lost a lock
-            without knowing writes nothing that it protected.
+        guards: If one of them is not held, nothing is done at all, and the answer is a `Failure`: a holder that lost
+            its lock without knowing writes nothing that it protected.
     """
 
     when: tuple[Compare, ...] = ()
@@ -212,15 +212,16 @@ Operation: TypeAlias = Txn | LineOperation | SkipRevisions | RefillQueue
 
 
 class OpenSession(msgspec.Struct, frozen=True, array_like=True, tag=_name):
-    """Begin a session. Its number, the index of this command, is no secret; whoever says its handle acts for it.
+    """Begin a session. Its number, the index of this command, is no secret; any caller that knows its handle acts for
+    it.
 
     Attributes:
         owner: A name for people.
         ttl_s: How long it may be silent before it ends.
-        delay_s: How long nobody else gets the locks that it held when it was found silent: time for what its owner had
-            sent off to arrive. Nothing is delayed when it is closed.
+        delay_s: The lock delay: how long its locks stay unavailable after it expires: time for what its owner had sent
+            off to arrive. Nothing is delayed when it is closed.
         handle: A number of `HANDLE_BITS` that the owner draws, and the answer. Asked for twice, it is the same session.
-            0 for one that goes by its number, which anybody can guess.
+            0 for one that goes by its number, which any client can guess.
     """
 
     owner: str

@@ -1,7 +1,7 @@
-"""What changed, and when: for watches that go on from a revision.
+"""The recent changes of keys, from which a watch can resume at a revision.
 
 It is this node's own and no part of the state: how far back it reaches may differ between nodes, and after a snapshot
-was loaded it begins there. Who asks for more is told, and reads everything anew.
+was loaded it begins there. A watcher that asks for older changes gets `Compacted`, and must read everything again.
 """
 
 import collections

@@ -1,9 +1,9 @@
-"""When a session has been silent for too long: decided by the leader alone, and then by the log.
+"""Session leases. The leader alone decides that a session has expired, and the log then records it.
 
 Clocks of two machines are never compared. The leader counts from when it *heard* of a session, its owner from when it
-*sent*, which is earlier: so the owner gives up first. A new leader has heard of nobody yet and gives all of them their
-whole time again. A session that the leader has begun to expire is not renewed any more: its owner must not be told that
-it lives while its end is on its way into the log.
+*sent*, which is earlier: so the owner gives up first. A new leader has heard of no session yet, and gives each its full
+time again. A session that the leader has begun to expire is not renewed any more: its owner must not be told that it
+lives while its end is on its way into the log.
 """
 
 import heapq
@@ -16,7 +16,7 @@ __all__ = ("Leases",)
 
 
 class Leases:
-    """Deadlines of sessions, in the leader's monotonic seconds. Empty on everybody else."""
+    """Deadlines of sessions, in the leader's monotonic seconds. Empty on other members."""
 
     def __init__(self) -> None:
         self._ends: dict[LogIndex, float] = {}

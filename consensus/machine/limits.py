@@ -17,9 +17,9 @@ class MachineLimits:
         bytes_max: Keys and values together.
         lines_bytes_max: Of everything that waits, holds or lies in a queue, names included.
         sessions_max: Sessions that are open at a time.
-        window_max: Requests of one session whose answers it has not acknowledged; so many answers are kept for it.
+        window_max: Requests of one session whose answers it has not acknowledged; this many answers are kept for it.
         answers_bytes_max: Keys and values in the answers that are kept for all sessions. Past that, only short answers
-            are: who asks again because a longer one was lost is told that it was carried out.
+            are: a client that retries because a longer one was lost is told only that it was carried out.
         ttl_max_s: The longest a session may be silent.
     """
 

@@ -1,4 +1,4 @@
-"""The state machine: one committed command after the other, the same on every node."""
+"""The state machine. It applies committed commands in order, with the same result on every node."""
 
 import itertools
 from collections.abc import Callable, Iterable, Iterator
@@ -95,7 +95,7 @@ def read_state(pieces: Iterable[bytes], limits: MachineLimits) -> MachineState:
 
 
 class Machine:
-    """See the module. Nothing in it reads a clock or draws chance.
+    """The deterministic state machine. It reads no clock and uses no randomness.
 
     Args:
         limits: The same on every member.
@@ -148,7 +148,7 @@ class Machine:
         """Carry out a committed entry; they come in order, without gaps.
 
         Returns:
-            For whoever asked. An entry that is not a command has nothing to say.
+            The result for the requester. An entry that is not a command has none.
         """
         if entry.index + self.skipped != self.index + 1:
             raise ValueError(f"entry {entry.index} cannot be applied after {self.index - self.skipped}")
@@ -254,8 +254,8 @@ class Machine:
             changes += self._store.end_session(session.number, self.index)
         delayed = [session for session in ended if expired and session.delay_s]
         if delayed:
-            # What they held belongs to a session that nobody knows, and that is silent from its first moment: the
-            # leader ends it as any other.
+            # Their locks pass to a session without an owner, which is never renewed. The leader expires it like any
+            # other.
             longest = max(session.delay_s for session in delayed)
             self._sessions.inherit(self.index, delayed[0].owner, longest)
             self._on_session(self.index, longest)

@@ -1,7 +1,8 @@
-"""Sessions: who asks, and what was answered, so that asking twice does not do twice. Dissertation section 6.3.
+"""Client sessions. They store each request's answer, so that a retried request runs only once. Dissertation section
+6.3.
 
-Everybody may see a session's number, in the keys and claims that belong to it. Its owner goes by a handle that nobody
-guesses, so that no client can ask in another's name, or end its session.
+A session's number is public: it shows in its keys and claims. Its owner uses an unguessable handle, so that no client
+can act in another's name, or end another's session.
 """
 
 from collections.abc import Iterable, Iterator
@@ -30,7 +31,7 @@ class MachineSession(msgspec.Struct, array_like=True):
         acknowledged: Up to this request it has its answers.
         answers: Those of later requests.
         delay_s: See `OpenSession`.
-        handle: See `OpenSession`; -1 for one that nobody can speak for.
+        handle: See `OpenSession`; -1 for one that no client can use.
     """
 
     number: LogIndex
@@ -91,7 +92,7 @@ class MachineSessions:
         return command.handle or int(index)
 
     def inherit(self, index: LogIndex, owner: str, ttl_s: float) -> None:
-        """Begin a session that goes by no handle: nobody can renew it, or end it before its time."""
+        """Begin a session without a handle. No client can renew it, or end it early."""
         self._add(MachineSession(index, owner, ttl_s, handle=_NONE))
 
     def _add(self, session: MachineSession) -> None:
@@ -114,7 +115,8 @@ class MachineSessions:
         session = self._by_handle.get(command.session)
         if session is None:
             return None, Failure(FailureCode.NO_SESSION, "the session has ended, or never existed")
-        acknowledged = min(command.acknowledged, command.sequence - 1)  # nobody has the answer before he asks
+        # A client cannot acknowledge a request before sending it.
+        acknowledged = min(command.acknowledged, command.sequence - 1)
         if acknowledged > session.acknowledged:
             for number in [number for number in session.answers if number <= acknowledged]:
                 self._kept_bytes -= _weight(session.answers.pop(number))

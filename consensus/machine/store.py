@@ -1,4 +1,4 @@
-"""Keys, values and revisions."""
+"""The key-value store of the state machine: keys, values and revisions."""
 
 import bisect
 import itertools
@@ -27,7 +27,7 @@ from fdn.consensus.machine.limits import MachineLimits
 
 __all__ = ("Store", "TooMuch")
 
-_DIGITS_MAX: Final = 40  # of a number that is added to: more than anybody counts
+_DIGITS_MAX: Final = 40  # digits of a number that `Add` works on: more than any counter needs
 
 
 class TooMuch(Exception):

@@ -1,4 +1,4 @@
-"""Raft: one log that a group agrees on. Start with `fdn.consensus.raft.raft`."""
+"""The Raft consensus algorithm: one replicated log. Start with `fdn.consensus.raft.raft`."""
 
 from fdn.consensus.raft.configuration import Configuration
 from fdn.consensus.raft.interface import (

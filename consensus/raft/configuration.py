@@ -1,16 +1,16 @@
-"""Who votes: configurations, and the steps from one to the next through a joint one.
+"""Raft configurations (voters, learners and witnesses), and their changes by joint consensus.
 
 A configuration takes effect when it is *appended*, committed or not (dissertation section 4.1), and is taken back when
 its entry is truncated. Between two sets of voters lies a joint configuration (section 4.3): both the voters to come and
 the outgoing ones must agree, on elections and on commits, so there is no moment with two disjoint majorities. Every
-change of voters goes that way, also of a single one: one road is easier to trust than two.
+change of voters goes that way, also of a single one: one code path is easier to verify than two.
 
 A witness votes and holds no data (`replication` says when it is asked). With 2k voters that hold data and one witness,
 any k of them may die at once: k survivors and the witness are a majority, and what was committed is on one of the
 survivors at least. One witness is enough for that; two would only vote data away.
 
 A voter that is demoted stays an outgoing voter while the configuration is joint and becomes a learner on leaving it
-(`learners_next`): nobody is voter and learner at once.
+(`learners_next`): no member is voter and learner at once.
 """
 
 from collections.abc import Collection, Iterable
@@ -31,9 +31,9 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True):
     """Voters and learners, each sorted.
 
     Attributes:
-        voters: Who votes; of a joint configuration, who will.
-        learners: Who receives the log and does not count.
-        outgoing: Of a joint configuration, who voted before: both majorities are needed. Else empty.
+        voters: The voters; in a joint configuration, the new voters.
+        learners: The members that receive the log and do not vote.
+        outgoing: In a joint configuration, the former voters: both majorities are needed. Else empty.
         learners_next: Outgoing voters that become learners when the joint configuration is left.
         witnesses: Those of the voters, also of the outgoing ones, that hold no data and never lead.
     """
@@ -119,7 +119,7 @@ def with_learners(current: Configuration, newcomers: Iterable[NodeId]) -> Config
 
 
 def flaw(configuration: Configuration) -> str | None:
-    """What makes a configuration absurd, or None if it may be used. One without voters is fine: nobody told us yet."""
+    """Return why a configuration is invalid, or None. One without voters is valid: the node has not learned it yet."""
     voters, learners = frozenset(configuration.voters), frozenset(configuration.learners)
     outgoing, learners_next = frozenset(configuration.outgoing), frozenset(configuration.learners_next)
     if outgoing and not voters:

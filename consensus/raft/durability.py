@@ -1,4 +1,4 @@
-"""Which writes are on the disk, and what waits for them.
+"""Tracks Raft's pending disk writes, and holds back the messages that depend on them.
 
 The driver writes while the core goes on, so several writes may be out at once. They finish in the order of their
 tokens. Three things depend on them:

@@ -1,21 +1,22 @@
-"""When to ask for votes.
+"""Raft's election timer: when a follower asks for votes.
 
 A follower that has heard no leader for T up to 2T asks (dissertation section 3.4). Chance alone spreads the followers
-thin: two that ask within a round trip split the vote. The leader knows better. It tells each voter its rank, those
-that hold everything committed first, by priority and then by how far along they are; T to 2T is divided into as many
-slots as there are voters, and chance picks a place within the slot of the rank. Whoever has no rank yet, and every
-later round, draws from all of T to 2T.
+thin: two that ask within a round trip split the vote. The leader knows better. It tells each voter its rank, those that
+hold everything committed first, by priority and then by how far along they are; T to 2T is divided into as many slots
+as there are voters, and chance picks a place within the slot of the rank. A voter without a rank, and every later
+round, draws from all of T to 2T.
 
 A lost connection is news that a silent leader is not: the follower forgets the leader and asks after its rank's turn of
 `stagger_s`. False alarms are free, for the others refuse their PreVote while they hear the leader. So a PreVote without
 a majority is asked again soon, and ever later up to T: the others may simply not have noticed yet.
 
 What a leader had sent before it died may still come in, on a connection of its own. For one heartbeat interval that is
-no sign of life: else the follower would believe in a dead leader once more, and refuse everybody until it is held dead.
+no sign of life: else the follower would believe in a dead leader once more, and refuse every candidate until it is held
+dead.
 
-Two that ask at the same time would both be told yes, campaign in one term and split it. So whoever says yes to another
-waits a moment with a campaign of its own; of two that have both asked already, the one whose log ends earlier, or whose
-id comes first.
+Two that ask at the same time would both be told yes, campaign in one term and split it. So a voter that says yes to
+another waits a moment with a campaign of its own; of two that have both asked already, the one whose log ends earlier,
+or whose id comes first.
 
 A vote that was split will be split again if two ask within the time that an election takes. How long that is on this
 network, with these disks and under this load, the election that was lost has just shown.
@@ -33,7 +34,7 @@ _RETRY_DOUBLINGS_MAX = 16  # far past T for any settings; keeps the power small
 
 
 class ElectionTimer:
-    """The deadline of a follower's or candidate's patience.
+    """The election deadline of a follower or candidate.
 
     Attributes:
         deadline: When to ask for votes, or to ask again.
@@ -55,7 +56,7 @@ class ElectionTimer:
         self.restart(now)
 
     def is_fresh(self, now: float) -> bool:
-        """Whether a leader was heard within the election timeout: then nobody gets our vote."""
+        """Return whether a leader was heard within the election timeout. If so, this node grants no vote."""
         return now - self.heard_at < self._settings.election_timeout_s
 
     def on_leader(self, now: float, voters_count: int) -> None:
@@ -77,7 +78,9 @@ class ElectionTimer:
         self.deadline = min(self.deadline, now + turn)
 
     def give_way(self, now: float, *, has_asked: bool) -> None:
-        """Let somebody else campaign first. If we have asked already, even a yes from everybody waits until then."""
+        """Let another node campaign first. If this node has already sent its PreVote, even a unanimous yes waits until
+        then.
+        """
         turn = now + self._settings.stagger_s * (1 + self._chance.random())
         if has_asked:
             self.gives_way_until = self.deadline = turn

@@ -1,4 +1,4 @@
-"""What a follower does with what its leader sends. Dissertation sections 3.5 and 5.3.
+"""A Raft follower's handling of its leader's messages. Dissertation sections 3.5 and 5.3.
 
 `raft` has seen to it that the sender leads our term. Answers say what is on the disk, so they wait for it.
 """

@@ -1,4 +1,4 @@
-"""What goes into the Raft core and what comes out of it."""
+"""The inputs and effects of the Raft core."""
 
 import enum
 from collections.abc import Mapping
@@ -137,7 +137,7 @@ class Durable(msgspec.Struct, frozen=True):
 
 
 class Received(msgspec.Struct, frozen=True):
-    """A message came in. `sender` is who the connection's handshake said it is."""
+    """A message arrived. `sender` is the node id from the connection's handshake."""
 
     sender: NodeId
     message: Message
@@ -216,7 +216,7 @@ class SnapshotTaken(msgspec.Struct, frozen=True):
 
 
 class SnapshotWanted(msgspec.Struct, frozen=True):
-    """Somebody wants a snapshot now, whatever the settings say: `TakeSnapshot` follows, if there is anything new."""
+    """Request a snapshot now, whatever the settings say. `TakeSnapshot` follows if there is anything new."""
 
 
 class SnapshotFailed(msgspec.Struct, frozen=True):

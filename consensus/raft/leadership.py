@@ -1,4 +1,4 @@
-"""What a leader does, from its election to its end. All of it is lost with the leadership, and safety needs none of it.
+"""A Raft leader's work during one term. Its state is lost with the leadership, and safety does not depend on it.
 
 A leader appends, counts and commits entries of its own term only; earlier ones are committed along with them
 (dissertation section 3.6.2, figure 3.7). It steps down when it has not heard a majority for an election timeout, so
@@ -78,7 +78,8 @@ class Leadership:
         self._lease_is_over = False  # TimeoutNow left in this term: its receiver may be elected at any time, or late
         self._lease_wanted_until = -math.inf  # no promises are asked for beyond
         self._heartbeat_at = state.now
-        self._let_go_at: LogIndex | None = None  # a final configuration: when it is committed, who left is let go
+        # A final configuration: once it is committed, removed members are dropped.
+        self._let_go_at: LogIndex | None = None
         self._first_index = LogIndex(state.log.last_index + 1)
         if state.settings.logs_first_voters and not state.log.configuration_index and state.configuration.voters[1:]:
             self._append(EntryKind.CONFIGURATION, configuration.encode(state.configuration))
@@ -416,7 +417,7 @@ class Leadership:
             self._tell_target()
 
     def close(self) -> tuple[int, NodeId] | None:
-        """It is over: answer everybody who waits.
+        """End the leadership, and answer all waiting requests.
 
         Returns:
             The request and target of a transfer that was under way: the next leader tells how it ended.

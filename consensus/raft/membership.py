@@ -1,4 +1,4 @@
-"""One change of members, from the request to its end.
+"""One Raft membership change, from the request to its commit.
 
 1. Newcomers become learners, which changes no majority, and catch up (dissertation section 4.2.1): the leader times
    rounds of replication, each up to where the log ended at its start, until one takes no longer than an election
@@ -57,7 +57,7 @@ class MemberChange:
         round_ = self._rounds.get(node)
         if round_ is None or match_index < round_.upto:
             return
-        # Whoever holds all there is has caught up: on a quiet log no further round would ever end.
+        # A member that holds the whole log has caught up. On a quiet log, no further round would ever end.
         if now - round_.began_at <= round_max_s or match_index >= last_index:
             del self._rounds[node]
         else:

@@ -1,4 +1,4 @@
-"""What members of a Raft group say to one another, and the bounds within which it is believed.
+"""The messages of Raft, and the limits that received messages must meet.
 
 Messages are MessagePack arrays that begin with their name and version. Fields are only ever appended, with defaults,
 and unknown ones at the end are ignored; what could not be read that way would be a new message beside the old one.
@@ -43,7 +43,7 @@ __all__ = (
     "flaw",
 )
 
-# What no honest node exceeds; past these a message is refused at the door.
+# No correct node exceeds these limits. Decoding refuses a message that does.
 NUMBER_MAX: Final = 2**53  # of terms and indexes: exact in every language's numbers
 TERM_LEAP_MAX: Final = 2**24  # that a term may be ahead of ours: a lie must not leave a group without terms
 ENTRIES_MAX: Final = 65_536  # in one message
@@ -100,7 +100,7 @@ class RequestVoteReply(msgspec.Struct, frozen=True, array_like=True, tag=_name):
 
 
 class PreVote(msgspec.Struct, frozen=True, array_like=True, tag=_name):
-    """Would you vote for me? Changes nobody's term. Dissertation section 9.6."""
+    """Asks whether the receiver would vote for the sender. It changes no term. Dissertation section 9.6."""
 
     term: Term  # that I would begin: one above mine
     last_index: LogIndex
@@ -142,7 +142,7 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag=_name):
     term: Term
     commit_index: LogIndex  # no higher than what this follower is known to hold
     round: int  # rises with each broadcast of one leader, echoed in the answer
-    rank: int = -1  # your place in line, should I fall silent; -1 for one who does not vote
+    rank: int = -1  # the receiver's turn to campaign if the leader falls silent; -1 for a non-voter
     lease_s: float = 0.0  # elect nobody else for this long after hearing this
 
 

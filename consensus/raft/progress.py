@@ -1,4 +1,4 @@
-"""How far one follower is, and how much may be on its way to it.
+"""A leader's record of one follower's progress, and its flow control.
 
 - PROBE: we do not know where its log agrees with ours. One append at a time, until one is accepted.
 - REPLICATE: we do. Appends follow each other without waiting, up to a window of messages and bytes.

@@ -1,4 +1,4 @@
-"""Majorities, of one set of voters and of a joint configuration's two.
+"""Quorum calculations, for one set of voters and for the two sets of a joint configuration.
 
 One function answers three questions of a leader: up to which index is the log on a majority, since when was a majority
 heard, and which round of heartbeats did a majority answer. Each is the greatest value that a majority reaches.

@@ -1,4 +1,4 @@
-"""Raft: one log that a group agrees on, as one member sees it.
+"""The Raft core of one member: its roles, and the transitions between them.
 
 The problem: a few nodes hold copies of a log; some of them fail, messages are lost, late, doubled and out of order;
 what was once answered as done must stay done. Raft (Ongaro, "Consensus: Bridging Theory and Practice", 2014) elects
@@ -7,21 +7,21 @@ one leader a term, lets only that one append, and calls an entry committed when 
 append; logs that agree on an entry agree on all before it; a leader holds everything committed before its term; and
 no two state machines apply different entries at one index.
 
-Where to look: who may vote is in `configuration` and `quorum`; when to ask for votes in `election`; what a leader
-does in `leadership`, how it sends in `replication` and `progress`; what waits for the disk in `durability`; reads in
+Where to look: the voters are in `configuration` and `quorum`; when to ask for votes in `election`; what a leader does
+in `leadership`, how it sends in `replication` and `progress`; what waits for the disk in `durability`; reads in
 `reads`; snapshots in `snapshots`; one change of members in `membership`; a follower's answers in `follower`. This
 module holds the roles, and how one becomes another.
 
 Where we go beyond the dissertation or depart from it, and why:
 
 - A PreVote (section 9.6) and the refusal to vote while a leader is heard (section 4.2.3) come always, and a leader
-  steps down without a majority (section 6.2): a node cut off for a while disturbs nobody when it comes back.
+  steps down without a majority (section 6.2): a node cut off for a while disturbs no member when it comes back.
 - A follower whose connection to the leader ends forgets it at once (`election`); the others then do not refuse.
 - Writes are asynchronous, at the leader and at followers (section 10.2 has the leader's half); see `durability`.
 - A witness votes and holds no data (`replication`).
 - Configurations take effect when appended, as in the dissertation, and every change of voters is joint.
 - A node whose disk lost its newest entries (`Durable.floor`) takes part without a vote until it has them back.
-- A node whose disk failed stops for good: what it holds in memory is worth nothing to anybody.
+- A node whose disk failed stops for good: what it holds in memory can no longer be made durable.
 
 The driver's duties, in order:
 
@@ -104,12 +104,12 @@ __all__ = ("Raft",)
 
 
 class Raft:
-    """One member of a group. See the module for the driver's duties.
+    """One member of a group. The module docstring lists the driver's duties.
 
     Args:
         me: Our node id, the one that configurations name.
         durable: What our disk holds.
-        settings: How to behave.
+        settings: Timers and limits.
         chance: Where election timeouts are drawn from.
         now: Monotonic seconds.
     """
@@ -322,7 +322,7 @@ class Raft:
         if self._leadership is not None:
             self._leadership.on_connection_lost(item.peer)
         elif item.peer == state.leader:
-            if state.is_behind:  # as after a restart: leading now, we would let everybody wait until we have caught up
+            if state.is_behind:  # as after a restart: as leader, we would stall every request while catching up
                 self._timer.rank = len(state.configuration.voters)
             self._timer.on_connection_lost(state.now)
             self._lost_leader = (item.peer, state.term)
@@ -436,7 +436,7 @@ class Raft:
     # -- elections
 
     def _is_loyal(self, requester: NodeId) -> bool:
-        """Whether we refuse to elect another, because we lead, or hear who does, or promised to."""
+        """Return whether this node refuses to elect another: it leads, hears a leader, or has promised a lease."""
         state = self._state
         if requester == state.leader:
             return False  # it started anew
@@ -588,7 +588,7 @@ class Raft:
             self._timer.restart(self._state.now)
 
     def _set_leader(self, leader: NodeId | None) -> None:
-        """Whoever waits for another leader, or for any, learns of it."""
+        """Set the leader, and notify the requests that wait for a new one."""
         state = self._state
         changed = leader != state.leader
         state.leader = leader

@@ -1,4 +1,4 @@
-"""Reads that see everything answered before them, without an entry in the log. Dissertation section 6.4.
+"""Linearizable reads without a log entry: ReadIndex and leases. Dissertation section 6.4.
 
 A leader may have been replaced without knowing it. So before it answers a read it makes sure that it led after the read
 arrived: it notes its commit index, sends a round of heartbeats, and when a majority has answered that round or a later
@@ -6,10 +6,10 @@ one, the noted index is no older than anything that was answered before the read
 while one is out wait for the next. A leader that has committed nothing in its own term does not know yet how far
 earlier ones committed; its reads wait for its first entry.
 
-With leases (section 6.4.1) the rounds do double duty. Voters promise with each heartbeat to elect nobody for
+With leases (section 6.4.1) the rounds do double duty. Voters promise with each heartbeat to elect no other leader for
 `lease_s`, so from the start of an answered round a majority is bound for that long, less what clocks may drift. It
-delays the next election even where a closed connection announces it, so it is asked for only while somebody reads under
-a lease. A round without it voids all before: who answered that one need not have heard them.
+delays the next election even where a closed connection announces it, so it is asked for only while lease reads occur. A
+round without a lease voids all earlier ones, because its responders may have missed them.
 
 A follower asks the leader for an index, one question at a time for all reads that came before it was sent.
 """
@@ -27,7 +27,7 @@ __all__ = ("ForwardedReads", "LeaderReads", "PendingRead", "Rounds")
 
 @dataclass(frozen=True, slots=True)
 class PendingRead:
-    """Who waits: a request of this node, or the question of another."""
+    """A waiting read: a request of this node, or a follower's question."""
 
     number: int  # of the request, or the question's context
     origin: NodeId | None = None
@@ -60,7 +60,7 @@ class Rounds:
         self._void_upto = self.newest
 
     def lease_until(self, agreed: int, settings: RaftSettings) -> float:
-        """How long nobody else can be elected, if a majority answered `agreed`."""
+        """Return until when no other leader can be elected, if a majority answered the round `agreed`."""
         if agreed <= self._void_upto or not settings.lease_s:
             return -math.inf
         begun = next((at for number, at in self._begun if number == agreed), -math.inf)
@@ -94,7 +94,7 @@ class LeaderReads:
             self._waiting = []
 
     def on_agreed(self, agreed: int) -> list[tuple[LogIndex, PendingRead]]:
-        """A majority answered this round: who may read, and from which index on."""
+        """Record that a majority answered this round. Return the reads that may proceed, with their index."""
         ready: list[tuple[LogIndex, PendingRead]] = []
         while self._asked and self._asked[0][0] <= agreed:
             _, index, reads = self._asked.popleft()
@@ -134,7 +134,7 @@ class ForwardedReads:
         self._lease = self._lease and lease
 
     def ask(self, now: float) -> tuple[int, bool] | None:
-        """The question to send, as its context and whether a lease will do; None if one is out or nobody waits."""
+        """The question to send, as its context and whether a lease will do; None if one is out or no read waits."""
         if self._asked or not self._waiting:
             return None
         self._asked, self._waiting = self._waiting, []

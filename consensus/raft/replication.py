@@ -1,4 +1,4 @@
-"""A leader's followers: what each is sent, and what its answers mean.
+"""Log replication at the leader: what each follower is sent, and how its answers are handled.
 
 Nothing here decides what is committed. See `progress` for the three ways of sending, dissertation sections 3.5, 5.3 and
 10.2 for why.
@@ -9,9 +9,9 @@ followers stay the needed ones. To the protocol a deferred append is a slow netw
 
 A witness gets no entries. While enough voters with data answer, nothing is sent to it but heartbeats, so what is
 committed is on a majority's worth of disks that hold data, and survives half of them. When they are too few, it is
-asked to attest to what needs no more than its voice to be committed: to install a snapshot without data at that index.
-From then on it refuses its vote to whoever holds less, as any voter does. To the rest of the protocol it is a voter
-like others that is very slow most of the time, so nothing else needs a proof.
+asked to attest to what needs no more than its acknowledgement to be committed: to install a snapshot without data at
+that index. From then on it refuses its vote to a candidate that holds less, as any voter does. To the rest of the
+protocol it is a voter like others that is very slow most of the time, so nothing else needs a proof.
 """
 
 import math
@@ -45,7 +45,7 @@ _PAUSE_DEFERS: Final = 10  # times `defer_s` without a commit, which ends a stre
 
 
 class Replication:
-    """Progress of everybody but ourselves.
+    """The replication progress of all other members.
 
     Attributes:
         followers: By node; in the order of their names, so that a run can be replayed.
@@ -64,7 +64,7 @@ class Replication:
             self.followers[node].is_lost = True
 
     def configure(self) -> None:
-        """Follow a new configuration. Who is no member any more is told so before it is let go (`let_go`)."""
+        """Follow a new configuration. A removed member is sent that configuration before it is dropped (`let_go`)."""
         members = self._state.configuration.members - {self._state.me}
         for node, progress in self.followers.items():
             progress.is_leaving = node not in members
@@ -169,7 +169,7 @@ class Replication:
             self._state.send(node, AppendEntries(self._state.term, prev_index, prev_term, self._state.commit_index))
 
     def _attest(self, node: NodeId, progress: Progress) -> None:
-        """Ask a witness for its voice, if nothing is committed without it. One question at a time."""
+        """Ask a witness to attest, if nothing can be committed without it. One question at a time."""
         state = self._state
         if progress.is_paused or progress.is_leaving or self._has_enough_data():
             return
@@ -207,7 +207,7 @@ class Replication:
                 progress.on_rejected(LogIndex(min(agreed_at + 1, max(reply.prev_index, 1))))
             return False
         if reply.match_index > self._state.log.last_index:
-            return False  # of another life of ours; no honest follower holds more than we sent
+            return False  # from before our restart; no correct follower holds more than we sent
         is_news = progress.on_accepted(reply.match_index)
         if progress.is_witness:
             progress.become_probe()  # where it stands is known, and entries never follow
@@ -239,7 +239,7 @@ class Replication:
                 pass
 
     def ranks(self) -> dict[NodeId, int]:
-        """Who should ask for votes first if we fall silent: `election` says why."""
+        """Return the order in which voters should campaign if this leader falls silent. `election` explains why."""
         commit_index = self._state.commit_index
         voters = [(node, it) for node, it in self.followers.items() if self._state.configuration.may_lead(node)]
         voters.sort(key=lambda it: (it[1].match_index < commit_index, -it[1].priority, -it[1].match_index, it[0]))

@@ -1,4 +1,4 @@
-"""Snapshots in pieces: what a leader remembers of one it sends, and a follower of one it receives.
+"""Chunked snapshot transfer: the state of the sending leader and of the receiving follower.
 
 The leader offers the snapshot (a piece without data) and the follower says where to begin, so a transfer that broke
 off goes on where it was, under the next leader, too, if its snapshot has the same digest. One piece is on its way at

@@ -1,4 +1,4 @@
-"""What a member knows whatever its role, and the effects of the input at hand.
+"""The Raft state that all roles share, and the effects of the current input.
 
 Roles come and go; term, vote, log, commit index and what was promised to whom stay. The parts of the core (`raft`,
 `leadership`, `replication`) share one `State`, change it through these methods, and `flush` turns what changed into
@@ -38,7 +38,7 @@ __all__ = ("State",)
 
 
 class State:
-    """See the module.
+    """One member's term, vote, log and commit index, and its pending effects.
 
     Attributes:
         now: Of the input at hand.
@@ -74,7 +74,7 @@ class State:
         self._loading_index = LogIndex(0)  # of the snapshot that the state machine is to hold, and does not yet
         self._snapshot_from = self.log.snapshot.index  # growth is counted from here
         if self.is_impaired:
-            # We may have forgotten a vote along with the log. Having voted for ourselves, we refuse everybody else.
+            # A vote may have been lost with the log. Voting for ourselves makes us refuse every other candidate.
             self.set_term(Term(max(self.term, self._floor[1])), me)
         self.note(Cause.STARTED)
 
@@ -129,7 +129,8 @@ class State:
     def may_campaign(self) -> bool:
         """Whether we would be of use as a leader.
 
-        One whose disk hangs could not even keep its own vote, and one that still loads a snapshot would answer nobody.
+        One whose disk hangs could not even keep its own vote, and one that still loads a snapshot could answer no
+        request.
         """
         hangs = self.now >= self.disk_hangs_at
         is_able = not (hangs or self.is_impaired or self._waits_for_snapshot)
@@ -204,7 +205,7 @@ class State:
         heapq.heappush(self._reads, (index, request))
 
     def abandon(self) -> None:
-        """We stop: answer everybody who still waits for something to be applied."""
+        """Fail all requests that still wait for an entry to be applied, because this node stops."""
         for request in self.requests.values():
             self.answer(RequestResult(request, RequestOutcome.UNKNOWN, Refusal.STOPPED))
         self.requests.clear()

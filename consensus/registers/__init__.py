@@ -1,4 +1,4 @@
-"""Registers on chosen replicas, without a leader. Start with `fdn.consensus.registers.operation`."""
+"""Leaderless quorum registers on chosen replicas. Start with `fdn.consensus.registers.operation`."""
 
 from fdn.consensus.registers.copies import NEVER, Copies, CopiesFull, Register, Stamp
 from fdn.consensus.registers.operation import Ask, Load, Operation, StoreCopy

@@ -1,4 +1,4 @@
-"""What one replica holds: its own registers, and those that it keeps for replicas that could not be reached."""
+"""One replica's storage of registers: its own, and the hints that it keeps for unreachable replicas."""
 
 from collections.abc import Iterator
 from typing import Final
@@ -30,7 +30,7 @@ class CopiesFull(Exception):
 
 
 class Copies:
-    """See the module. What it is told to hold must be on the disk already: others count on it.
+    """One replica's registers and hints. Store a value only after it is on the disk, because other nodes rely on it.
 
     Args:
         keys_max: Keys at most, deleted ones among them.
@@ -41,11 +41,11 @@ class Copies:
         self._keys_max = keys_max
         self._hints_max = hints_max
         self._own: dict[str, Register] = {}
-        self._hints: dict[str, dict[str, Register]] = {}  # by whom they are for
+        self._hints: dict[str, dict[str, Register]] = {}  # by the replica that they are for
         self._hint_count = 0
 
     def load(self, key: str) -> Register:
-        """The latest that is here, whoever it is for."""
+        """Return the latest value here, from this replica's registers or from any hint."""
         found = self._own.get(key, NEVER)
         for owed in self._hints.values():
             found = max(found, owed.get(key, NEVER), key=_stamp_of)
@@ -69,7 +69,7 @@ class Copies:
         Args:
             key: Its key.
             register: What to hold.
-            owner: For whom; empty for this replica.
+            owner: The replica that the hint is for; empty for this replica.
         """
         held = self._hints.setdefault(owner, {}) if owner else self._own
         if owner and key not in held:
@@ -78,11 +78,11 @@ class Copies:
             held[key] = register
 
     def owners(self) -> list[str]:
-        """For whom something is kept."""
+        """Return the replicas for which hints are kept."""
         return [*self._hints]
 
     def owed(self, owner: str) -> Iterator[tuple[str, Register]]:
-        """What is kept for somebody, as it is now."""
+        """Return the current hints for one replica."""
         return iter([*self._hints.get(owner, {}).items()])
 
     def own(self) -> list[tuple[str, Register]]:

@@ -6,8 +6,8 @@ above all of them; a read takes the latest. Then W replicas must hold that, befo
 that has heard of W copies is done at once.
 
 That `R + W > N` is not enough by itself. Two reads, one after the other, while a write is half done, could see the new
-value and then the old one; so the first one finishes the write. And two writers who have seen the same must not make
-the same stamp; so each has a number that nobody else has.
+value and then the old one; so the first one finishes the write. And two writers that have seen the same state must not
+make the same stamp; so each has a unique number.
 
 Where `R + W <= N` nothing of that can be promised: an operation is answered as soon as R, or W, have answered, and what
 differs is repaired afterwards. The same holds of a *sloppy* quorum (Dynamo, SOSP 2007, section 4.6): for a replica that
@@ -35,8 +35,8 @@ class Load:
     """Ask `node` what it holds.
 
     Attributes:
-        node: Whom to ask.
-        replica: In whose place; itself, unless it is a stand-in.
+        node: The node to ask.
+        replica: The replica that `node` answers for: itself, unless it is a stand-in.
     """
 
     node: str
@@ -56,15 +56,16 @@ Ask = Load | StoreCopy
 
 
 class Operation:
-    """See the module.
+    """One quorum read or write, in its two phases.
 
     Args:
-        quorum: Who is asked, and how many must answer.
+        quorum: The replicas, and how many must answer.
         new: None to read; else the value to write, None in turn to delete, in a tuple of one.
         unique: A number that no other write has.
         counter_min: Of the stamp of a write. Where not all writers see each other, let it be the time: then the last
             one wins, as far as clocks agree.
-        stand_ins: Who may answer for a replica that cannot be reached, in this order; makes the quorum a sloppy one.
+        stand_ins: The nodes that may answer for a replica that cannot be reached, in this order; makes the quorum a
+            sloppy one.
     """
 
     def __init__(
@@ -81,13 +82,13 @@ class Operation:
         self._counter_min = counter_min
         self._stand_ins = [*(stand_ins or ())]
         self._waits_for_copies = new is not None or (quorum.is_strict and stand_ins is None)
-        self._instead: dict[str, str] = {}  # who stands in for a replica
+        self._instead: dict[str, str] = {}  # the stand-in of each replica
         self._said: dict[str, Stamp] = {}  # by replica
         self._latest = NEVER
         self._holders: set[str] | None = None  # of `_latest`, once that is decided
 
     def begin(self) -> list[Ask]:
-        """Ask everybody."""
+        """Return the first request to every replica."""
         return [Load(replica, replica) for replica in self._quorum.replicas]
 
     def loaded(self, ask: Load, register: Register) -> list[Ask]:
@@ -111,7 +112,7 @@ class Operation:
         self._holders.add(ask.replica)
 
     def failed(self, ask: Ask) -> Ask | None:
-        """Nothing was heard of it. Returns whom to ask instead; None: the same again."""
+        """Record that a node did not answer. Return a stand-in to ask, or None to ask the same node again."""
         if not self._stand_ins or self._instead.get(ask.replica, ask.replica) != ask.node:
             return None
         self._instead[ask.replica] = node = self._stand_ins.pop(0)
@@ -151,9 +152,9 @@ class Operation:
             return [self._store_at(replica) for replica in self._quorum.replicas]
         self._holders = {replica for replica, stamp in self._said.items() if stamp == self._latest.stamp}
         if self._latest.stamp == NEVER.stamp:
-            self._holders = {*self._quorum.replicas}  # there is nothing that anybody could lack
+            self._holders = {*self._quorum.replicas}  # no value exists, so no replica can lack it
         behind = [replica for replica in self._said if replica not in self._holders]
-        # Those who have not answered may lack it too: while it counts, they are not waited for to say so.
+        # Replicas that have not answered may lack it too. The write does not wait for their first answer.
         silent = [it for it in self._quorum.replicas if it not in self._said] if not self.is_done else []
         return [self._store_at(replica) for replica in (*behind, *silent)]
 

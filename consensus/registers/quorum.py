@@ -7,12 +7,12 @@ __all__ = ("Quorum",)
 
 @dataclass(frozen=True, slots=True)
 class Quorum:
-    """Who holds a register, and how many of them an operation waits for.
+    """The replicas of a register, and how many of them an operation waits for.
 
     Attributes:
         replicas: N of them, each once.
-        r: So many are asked what they hold, before a read or a write.
-        w: So many have a value before it is answered.
+        r: Replicas that must report their value before a read or a write.
+        w: Replicas that must hold a value before the operation is answered.
     """
 
     replicas: tuple[str, ...]

@@ -1,4 +1,4 @@
-"""Everything that fdn keeps on a disk goes through this folder. No core imports it; a driver runs it on a thread.
+"""Durable storage: everything that fdn keeps on a disk. No core imports this package; a driver runs it on a thread.
 
 `files`, `database` and `mark` serve every store. `SqliteStorage` keeps a Raft log in a directory, `MemoryStorage` keeps
 one in memory, and `CopyStorage` keeps values that need no log. These names load on first use, so that writing a file

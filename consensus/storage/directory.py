@@ -1,4 +1,4 @@
-"""A directory of our own: locked while we use it, and synced when names in it change."""
+"""A storage directory that is locked while in use, and synced when its entries change."""
 
 import contextlib
 import fcntl

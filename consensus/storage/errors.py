@@ -1,4 +1,4 @@
-"""What can be wrong with a storage. Whatever it is, nothing on the disk was changed after it was found."""
+"""The exceptions of storage. After any of them is raised, nothing further is changed on the disk."""
 
 __all__ = ("DirectoryLocked", "LogCorrupted", "StorageError", "StorageFailed", "StorageForeign")
 

@@ -1,4 +1,4 @@
-"""What a storage does. All of it waits for the disk, so it runs on a thread of its own; one caller at a time."""
+"""The `Storage` interface of a Raft log. Its methods block, so call them on one thread of their own, one at a time."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -52,7 +52,8 @@ class Storage(Protocol):
         """
 
     def keep_up(self) -> None:
-        """What belongs to writes and nobody has to wait for. To be called soon after one, and not after each.
+        """Do the deferred work of recent writes, for which no caller waits. Call it soon after a write, but not after
+        each.
 
         Raises:
             StorageFailed: As `write`.

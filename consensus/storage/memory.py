@@ -1,6 +1,6 @@
-"""A storage that forgets: for tests, and for clusters that may lose everything when they stop.
+"""In-memory storage, for tests and for clusters that may lose everything when they stop.
 
-Who keeps its log here is a *new* voter at every start, with an id of its own: it cannot remember how it has voted.
+A node with this storage is a *new* voter with a new id at every start, because it cannot remember how it has voted.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -18,7 +18,7 @@ __all__ = ("MemoryStorage",)
 
 
 class MemoryStorage:
-    """See the module and `fdn.consensus.storage.Storage`. It keeps snapshots only: nobody will read the log again.
+    """A `fdn.consensus.storage.Storage` in memory. It keeps only snapshots, because the log is never read back.
 
     Args:
         founding: What a new member begins with.

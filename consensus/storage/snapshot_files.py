@@ -1,4 +1,4 @@
-"""Snapshots as files: one that counts, one that is being received, one that is being taken."""
+"""Snapshot files: the current snapshot, one being received, and one being written."""
 
 import contextlib
 import os
@@ -23,7 +23,7 @@ _TAKEN: Final = "snapshot-taken.part"
 
 
 class SnapshotFiles:
-    """See the module. What fails raises `OSError`: the owner decides what that means."""
+    """The snapshot files of one directory. Failures raise `OSError`, and the owner decides what follows."""
 
     def __init__(self, directory: LockedDirectory) -> None:
         self._directory = directory

@@ -75,7 +75,7 @@ _decoder = msgspec.msgpack.Decoder(_Facts)
 
 
 class SqliteStorage:
-    """See the module and `fdn.consensus.storage.Storage`.
+    """A `fdn.consensus.storage.Storage` in SQLite, with checksums and a mark file.
 
     Args:
         path: A directory of this node alone; made if it is not there.
@@ -255,7 +255,7 @@ class SqliteStorage:
         before = Log(self._facts.snapshot, entries).configuration
         term, index = Term(self._facts.term + 1), LogIndex(last.last_index + 1)
         alone = Entry(index, term, EntryKind.CONFIGURATION, encode(Configuration((self._node,))))
-        # What the disk lost is lost: nobody is left to bring it back, so nothing is waited for.
+        # No other member is left to restore what the disk has lost, so do not wait for it.
         self._facts = msgspec.structs.replace(self._facts, floor=_NO_FLOOR)
         self.write([Persist(0, term, None, (alone,))])
         return before

@@ -1,4 +1,4 @@
-"""Calls and casts: from `await node.call(...)` to the wire, and the answers back.
+"""The calling side of calls and casts: it sends requests and matches their answers.
 
 A node that could not even be dialled was surely not asked, so the next one is tried at once.
 A call that may have run is made again only if its caller gave a `Retry`.
@@ -44,7 +44,7 @@ from fdn.transports.wire.envelope import Envelope, Kind
 
 __all__ = ("Caller", "CallerStats")
 
-# As plain numbers: to look up a member of an enum costs as much as to make an envelope.
+# Plain numbers: looking up an enum member costs as much as making an envelope.
 _CAST: Final = int(Kind.CAST)
 _CALL: Final = int(Kind.CALL)
 _SMALL_BYTES: Final = 2048  # a body that fits into any batch
@@ -74,7 +74,7 @@ class Caller(PendingCalls):
     Attributes:
         attempts: The open attempts that have a retry left.
         here: This node as the origin of its own calls.
-        rng: The source of chance for pauses.
+        rng: The source of randomness for pauses.
         streams: The calls with streams; set before anything comes in.
     """
 
@@ -137,8 +137,8 @@ class Caller(PendingCalls):
         is not open.
 
         Raises (where it is awaited):
-            NotFound: Nobody offers `target`.
-            Unreachable: Nobody that offers it can be reached.
+            NotFound: No node offers `target`.
+            Unreachable: No node that offers it can be reached.
             BadRequest: The payload cannot be sent.
             DeadlineExceeded: The scope's deadline passed while waiting.
         """
@@ -402,7 +402,7 @@ class Caller(PendingCalls):
         """Where a message to `target` with these options may go.
 
         Raises:
-            NotFound: Nobody offers it, or nobody that matches.
+            NotFound: No node offers it, or none that matches.
         """
         if options is None or not options.match:
             return self._directory.route(target)

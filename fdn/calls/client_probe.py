@@ -1,8 +1,7 @@
-"""Notices that clients have died.
+"""Detects dead clients by probing them.
 
-A client that dies says nothing, and libzmq tells of it only when something is sent. So a client for which work is open
-that may stay silent for long (a stream that it does not read, a service that it offers) is sent a word without meaning
-now and then.
+A dying client sends nothing, and libzmq reports its end only on a send. So a client with open work that may stay silent
+gets a no-op message now and then. Such work is an unread stream, or a service that the client offers.
 """
 
 import asyncio
@@ -22,7 +21,7 @@ _MEANINGLESS: Final = Envelope(Kind.CREDIT, "", 0, 0, None, encode((0, 0, 0)))
 
 
 class ClientProbe:
-    """Probes those that are watched.
+    """Probes the watched clients periodically.
 
     Args:
         give_up: Ends a client's session, for this reason.
@@ -55,7 +54,7 @@ class ClientProbe:
     def _probe_all(self) -> None:
         self._timer = None
         for session in list(self._watched):
-            # A queue that is full belongs to one that is there, and only slow.
+            # A full queue means that the client is connected, and only slow.
             if not session.listener.send(session.source, _MEANINGLESS) and session.listener.gone:
                 self._give_up(session, "it is gone")
         if self._watched:

@@ -91,10 +91,10 @@ class _Served:
 
 
 class ClientServices:
-    """See the module.
+    """Offers clients' services to the cluster, and relays their calls.
 
     Args:
-        announce: Tells the cluster what is offered here, and returns after at most so many seconds.
+        announce: Tells the cluster what is offered here, and returns within the given timeout.
         give_up: Ends a client's session, for this reason.
     """
 
@@ -119,7 +119,7 @@ class ClientServices:
         self._announce_s = settings.events.subscribe_timeout_s
         self._max = settings.calls.client_services_max
         self._each_max = settings.events.client_subscriptions_max
-        self._owner_max = max(1, self._max // 2)  # whoever connects often leaves room for others
+        self._owner_max = max(1, self._max // 2)  # a client that connects often leaves room for others
         self._under_way_max = settings.calls.client_service_calls_max
         self._served: dict[str, _Served] = {}
         self._by_number: dict[tuple[Session, int], str] = {}
@@ -166,7 +166,7 @@ class ClientServices:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    # -- who serves what
+    # -- providers
 
     def _add(self, session: Session, number: int, name: str, serving: Serving) -> None:
         if (session, number) in self._by_number:
@@ -245,7 +245,7 @@ class ClientServices:
         served.wake_all()  # they find that there is nobody
         del self._served[name]
         self._has_withdrawn = True
-        # At once, so that the next who serves the name finds it free; what is under way ends behind that.
+        # Free the name at once for the next provider. The running calls end afterwards.
         self._start(self._withdraw(name, self._dispatcher.remove(name)))
 
     async def _withdraw(self, name: str, ending: Coroutine[Any, Any, None]) -> None:

@@ -1,4 +1,4 @@
-"""The way to a node that offers what is wanted: which of them, over an open link, and with room for the message."""
+"""Chooses a node that offers a target, opens the link to it, and waits for room for the message."""
 
 import asyncio
 from collections.abc import Callable, Sequence

@@ -1,10 +1,10 @@
-"""The gateway: what clients, which know one node, may call on the whole cluster.
+"""The call gateway: it forwards a client's calls and casts to any node of the cluster.
 
 A client's CALL or CAST is made again by this node, balanced like its own, with the client's deadline, trace and
 headers. Payloads and the items of streams pass through as they are, each stream within the windows of both sides.
 
-A call belongs to the session that it came in on, and not to the client's id: that is the client's own word, and two may
-say the same.
+A call belongs to the session that it came in on, and not to the client's id: a client chooses its own id, so two may
+have the same.
 """
 
 import asyncio
@@ -97,9 +97,9 @@ class Gateway:
         self._loop = loop
         self._in_flight_max = settings.calls.in_flight_max
         self._client_max = settings.calls.client_calls_max
-        self._owner_max = max(1, self._in_flight_max // 2)  # whoever connects often leaves room for others
+        self._owner_max = max(1, self._in_flight_max // 2)  # a client that connects often leaves room for others
         self._by_client: collections.Counter[Origin] = collections.Counter()
-        self._by_owner: collections.Counter[object] = collections.Counter()  # who may have several connections
+        self._by_owner: collections.Counter[object] = collections.Counter()  # one owner may have several connections
         self._default_timeout_s = settings.calls.timeout_s
         self._retries = Retries(Retry(settings.calls.retries), loop.time())
         self._window: Window = (settings.calls.stream_window_items, settings.calls.stream_window_bytes)
@@ -169,7 +169,9 @@ class Gateway:
             forwarded.sender.grant(window)
 
     def session_closed(self, session: Session) -> None:
-        """Nobody waits for this client's calls any more. Its casts, which nobody ever waits for, go on."""
+        """Cancel the calls of a client whose session has ended. Its casts continue, because they have no waiting
+        caller.
+        """
         for key in [key for key in self._forwarded if key[0] is session and key[1] >= 0]:
             self._forwarded[key].task.cancel()
 

@@ -1,4 +1,4 @@
-"""This node as the other side of its own calls: what it sends to itself is dispatched at once, without any network.
+"""The loopback path: a node's calls to itself are dispatched at once, without the network.
 
 It arrives in the form that it would have after the network, so that a handler cannot tell, and cannot change what its
 caller still holds.

@@ -1,4 +1,6 @@
-"""What a `Caller` knows of calls with streams: they share its ids, so an answer to none of its own may be theirs."""
+"""The interface through which a `Caller` reaches streaming calls. Both share call ids, so an answer may belong to
+either.
+"""
 
 from typing import Protocol
 

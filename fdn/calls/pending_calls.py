@@ -188,7 +188,7 @@ class PendingCalls:
         self._n_cancelled += 1
         pending = self._forget(call_id)
         if pending is not None:
-            pending[1].cancel()  # for whoever watches; it is not yet where the coroutine was closed, not cancelled
+            pending[1].cancel()  # for watchers; a coroutine that was closed has not cancelled it
             self._send_cancel(call_id, pending[0])
 
     def _on_deadline(self, call_id: int) -> None:

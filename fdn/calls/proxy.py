@@ -86,7 +86,7 @@ def make_proxy(
     """An object with the public methods of `protocol`, each of which is called at a service.
 
     Args:
-        verbs: Who calls.
+        verbs: The node or client that makes the calls.
         protocol: A Protocol, or any class whose methods are annotated.
         name: The service's; `@node` behind it picks one.
         retry: As for `Node.call`, for methods without a stream.
@@ -96,7 +96,7 @@ def make_proxy(
         blocking: Whether `verbs` block. The protocol may then declare plain functions and iterators.
 
     Raises:
-        ConfigError: The protocol has something that cannot be called from afar.
+        ConfigError: The protocol has something that cannot be called remotely.
     """
     service, at, node = name.partition("@")
     valid_name(service)
@@ -209,7 +209,7 @@ class _Method:
                 asides.add(parameter.name)
                 behind = parameters[place + 1 :]
                 if all(p.default is not p.empty or p.kind is p.KEYWORD_ONLY for p in behind):
-                    parameter = parameter.replace(default=None)  # whoever serves it gets its own
+                    parameter = parameter.replace(default=None)  # the serving node supplies its own
             elif _is_one_of(hint, _REQUEST_STREAMS + self._iterators):
                 if self._items:
                     raise _cannot(self._name, "it takes two request streams", "join them into one")

@@ -1,4 +1,4 @@
-"""How much has happened lately: a count that forgets, in constant memory."""
+"""A sliding-window counter in constant memory."""
 
 from typing import Final
 

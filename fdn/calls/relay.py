@@ -1,4 +1,4 @@
-"""One answer passed on: from an open call to whoever asked for it, without decoding anything."""
+"""Forwards the answer of an open call to the original caller, without decoding it."""
 
 from collections.abc import Callable
 from typing import Any

@@ -1,4 +1,4 @@
-"""When a call that failed may be made again, elsewhere, within the same deadline."""
+"""The retry rules of calls: when a failed call may be repeated on another node, within the same deadline."""
 
 import functools
 import random
@@ -87,8 +87,8 @@ class Retries:
     """Decides on the further tries of all calls of one node, which share a budget.
 
     Args:
-        usual: For calls that do not say themselves. Nobody vouches for these: only what surely was not carried out is
-            tried again.
+        usual: The default for calls without a `Retry`. These may not be idempotent, so they are retried only if they
+            surely did not run.
         now: The time.
     """
 

@@ -22,7 +22,7 @@ _MARK_S: Final = 1.0
 
 
 class RetryBudget:
-    """See the module.
+    """Limits retries to a share of the recent calls.
 
     Args:
         share: Further tries for each call.

@@ -1,9 +1,9 @@
-"""Calls with streams, on the side of the caller: opened, fed with what comes in, and ended.
+"""The calling side of streaming calls: it opens them, receives their items, and ends them.
 
 `fdn.calls.caller` has the calls with one answer; both share ids, links and the ways to a node.
 
-A call is open until END, REPLY or ERROR has come, the other side is lost, or nobody wants it any more. Only in the last
-two cases something is still to be said: CANCEL, so that no generator over there waits for ever for a window.
+A call is open until END, REPLY or ERROR has come, the other side is lost, or the caller abandons it. The last two cases
+send CANCEL, so that no remote generator waits for ever for a window.
 """
 
 import asyncio
@@ -49,14 +49,14 @@ class OpenCall:
 
     Attributes:
         to: The target, for errors.
-        node: Node id (or client id) of who answers.
-        who: The same as messages show it: the node id, or a client's session.
+        node: Node id (or client id) of the callee.
+        who: The callee as messages show it: the node id, or a client's session.
         call_id: On the wire.
         received: What has come of the answer.
         sender: Of the request stream, or None.
         pump: The task that sends it.
         ends_at: Loop time of its deadline.
-        first: Done with the first answer, an item or an error, for whoever wants to know; None if nobody does.
+        first: Done with the first answer, an item or an error, for a watcher; None without one.
         on_end: Tells the observer that the call has ended, with its error; None without an observer.
     """
 
@@ -113,7 +113,7 @@ class OpenCall:
         """The next item's body, or None at the end.
 
         Raises:
-            TimeoutError: Nothing came in so many seconds, or until the call's deadline.
+            TimeoutError: Nothing came within the timeout, or until the call's deadline.
             Error: Why the stream ended, after all that came before.
         """
         received = self.received
@@ -133,7 +133,7 @@ class OpenCall:
 
         Raises:
             BadRequest: It streams.
-            DeadlineExceeded: Nothing came in so many seconds.
+            DeadlineExceeded: Nothing came within the timeout.
             Error: The handler's.
         """
         try:
@@ -476,7 +476,7 @@ class StreamCaller:
         return True
 
     def _call_of(self, origin: Origin, envelope: Envelope) -> OpenCall | None:
-        """The call that this belongs to, if it comes from the one who was asked: a client is known by its session."""
+        """Return the call of this message, if it comes from the callee. A client is identified by its session."""
         call = self._open.get(envelope.id)
         if call is None:
             return None
@@ -488,7 +488,7 @@ class StreamCaller:
 
 
 async def _leave(items: Items) -> None:
-    """Close a generator, or a stream, that was left before its end: nobody else does so in time."""
+    """Close a generator or stream that was abandoned before its end. Nothing else closes it in time."""
     if inspect.isgenerator(items):
         items.close()
     elif isinstance(items, AsyncIterable) and hasattr(items, "aclose"):

@@ -1,3 +1,3 @@
-"""What the cluster agrees on, as a node holds it: `group` drives the cores of `consensus/` on the control plane."""
+"""Coordination on a node: the key-value store, locks, queues and replicated data. `group` drives the Raft core."""
 
 __all__ = ()

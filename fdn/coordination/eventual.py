@@ -1,4 +1,6 @@
-"""Counters, sets and maps that every node may change at once, cut off or not, and that end up equal on all."""
+"""`node.eventual`: counters, sets and maps (CRDTs) that every node may change, even in a partition, and
+that converge.
+"""
 
 from collections.abc import Awaitable, Callable
 from typing import Any

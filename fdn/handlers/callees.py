@@ -1,4 +1,4 @@
-"""What each service calls, learned as it does so: names only, and a bounded number of them.
+"""Records the names that each service calls, as the calls happen. The number of names is bounded.
 
 The running code knows its service by a context variable that the service's workers have from their start, so no message
 pays for it. Tasks and threads that a handler starts have it, too.

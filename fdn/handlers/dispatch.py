@@ -45,7 +45,7 @@ from fdn.transports.wire.runs import split_run
 
 __all__ = ("PING", "ClientForwarder", "DispatchStats", "Dispatcher")
 
-# As plain numbers: to look up a member of an enum costs as much as to make an envelope.
+# Plain numbers: looking up an enum member costs as much as making an envelope.
 _CAST = int(Kind.CAST)
 _REPLY = int(Kind.REPLY)
 _NO_TICKET = NoTicket()
@@ -53,7 +53,7 @@ PING = "fdn.node.ping"  # answered by the plane itself, on every channel
 
 
 class ClientForwarder(Protocol):
-    """Who takes the messages of clients: they are for the whole cluster, not for this node alone."""
+    """The receiver of clients' messages, which are for the whole cluster and not only for this node."""
 
     def forward(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None: ...
 
@@ -274,7 +274,7 @@ class Dispatcher(QueuedJobs):
             self.results.report_failed_cast(envelope.to, BadRequest("it has streams, and so needs a call"))
         else:
             assert method.workers is not None
-            # A cast without a deadline may take its time: nobody waits for it.
+            # A cast without a deadline has no time limit, because no caller waits for it.
             deadline_at = self._now() + envelope.deadline_ms / 1000 if envelope.deadline_ms else 0.0
             job = Job(method, origin, envelope, ticket, deadline_at)
             if method.workers.put(job):

@@ -1,4 +1,4 @@
-"""How a node stops without losing anything: stage after stage, each with a name, within one bound of time.
+"""Graceful drain of a node: named stages that run in order, within one timeout.
 
 No stage refuses work that comes in meanwhile: the first tells the members, which from then on turn elsewhere.
 """
@@ -69,7 +69,7 @@ async def drain(
     loop: asyncio.AbstractEventLoop,
     ended: Callable[[DrainStage], None],
 ) -> DrainReport:
-    """Wait for each stage in turn. What is not finished in time is named, and left to whoever closes.
+    """Wait for each stage in turn. What is not finished in time is reported, and left to the code that closes the node.
 
     Args:
         stages: In the order of the waiting.

@@ -1,4 +1,4 @@
-"""The guard before messaging: in a cluster with keys, what a peer may not do goes no further than this.
+"""Access control for messaging: in a cluster with keys, it stops the messages that a peer is not allowed to send.
 
 It stands before the handlers of the data plane, and so before the gateway for clients and the dispatcher alike. A node
 without keys has none, and pays nothing.
@@ -16,13 +16,13 @@ from fdn.transports.wire.envelope import Envelope, Kind
 __all__ = ("AccessGuard",)
 
 _NUMBERED: Final = (Kind.CAST, Kind.EVENT)  # where a member's `id` says that it wants an ACK
-# What was allowed, to one peer and to all; who asks for ever new things is judged each time.
+# Cache limits for allowed actions, per peer and in total. Past them, each new action is checked every time.
 _OF_ONE_MAX: Final = 1024
 _REMEMBERED_MAX: Final = 32_768
 
 
 class AccessGuard:
-    """See the module.
+    """Checks each peer's messages against the access rules before their handlers run.
 
     Args:
         node: Our node id, for errors.
@@ -42,7 +42,7 @@ class AccessGuard:
         self._remembered = 0
 
     def before(self, act: str, handler: Handler) -> Handler:
-        """`handler`, for messages of those who may do `act` to what they name in `to`."""
+        """Wrap `handler`, so that it gets only messages whose sender may do `act` to the name in `to`."""
         peers, may = self._allowed.setdefault(act, {}), self._may
 
         def guarded(origin: Origin, envelope: Envelope, ticket: Ticket) -> None:

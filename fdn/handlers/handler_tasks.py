@@ -52,7 +52,7 @@ class Run:
         messages: In their order; each is taken from here.
         coroutines: Takes the next message and makes its coroutine. Must not raise.
         job: Makes a job for `end`. Both are called for each message that waits or fails, and for no other.
-        spent: Called when all have been taken, or nobody will any more.
+        spent: Called when all have been taken, or the run is abandoned.
         timer: Times the messages that neither wait nor fail. `job` must stop it.
         target: The method, for the observer.
         peer: The sender, for the observer.
@@ -151,8 +151,8 @@ class Workers:
         self._closing = False
         self._slice_ends_at = 0.0
         self._must_pass = False
-        # A task inherits the context of whoever makes it. That may be a caller on this node, whose trace and deadline
-        # every later job would then see.
+        # A task inherits its creator's context. The creator may be a local caller, whose trace and deadline every later
+        # job would then see.
         self._context = contextvars.copy_context()
         self._context.run(scope_var.set, None)
         self._context.run(callees_var.set, callees)
@@ -232,7 +232,9 @@ class Workers:
         return waiting is not None and waiting.cancel()
 
     def refuse(self) -> list[Any]:
-        """Take no more jobs; returns those that nobody has begun. Runs end here: nobody waits for what is in them."""
+        """Take no more jobs, and return those that have not begun. Runs are dropped, because no caller
+        waits for casts.
+        """
         self._closing = True
         self._queue_max = 0
         jobs = list(self._jobs)
@@ -282,8 +284,8 @@ class Workers:
                 self._resting.append(rest)
                 await rest
         finally:
-            # We are told to end, or somebody else has cancelled this task: `asyncio.run` does so with every task at
-            # its end. Another worker takes our place if there is work.
+            # The worker was told to end, or other code cancelled its task, as `asyncio.run` does at its end. Another
+            # worker replaces it if there is work.
             if rest is not None and rest in self._resting:
                 self._resting.remove(rest)
             else:

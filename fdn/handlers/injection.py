@@ -1,4 +1,4 @@
-"""What a target is given by whoever serves it: `node: fdn.Node`, where it asks by annotation."""
+"""Dependency injection for handlers: a parameter annotated `fdn.Node` gets the node that serves it."""
 
 import functools
 import inspect
@@ -107,7 +107,7 @@ def _bound(function: Callable[..., Any], givens: Mapping[type, object]) -> Calla
         hints = typing.get_type_hints(function, include_extras=True)
         signature = inspect.signature(function)
     except (TypeError, NameError, ValueError):
-        return function  # whoever serves it says so, and in which words it would have it
+        return function  # the code that serves it reports the error in its own words
     wanted = {name: givens[hints[name]] for name in signature.parameters if hints.get(name) in givens}
     if not wanted:
         return function

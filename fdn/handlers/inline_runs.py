@@ -1,7 +1,7 @@
-"""Casts to a plain `def` that came together, one after the other.
+"""Runs a batch of casts to a plain `def` handler inline, one after the other.
 
-Each message has a copied context to itself, so that nobody ever sees a variable that another message has set. Most
-handlers set none, and then the next one may have the same copy.
+Each message gets a copied context, so no handler sees a variable that another message has set. Most handlers set none,
+and the next message then reuses the copy.
 """
 
 import contextvars

@@ -1,4 +1,4 @@
-"""A message on its way through a mailbox and a worker, and the scope in which it is handled."""
+"""Jobs: a message in a mailbox or on a worker, and the scope in which it is handled."""
 
 from typing import Any, ClassVar, Final
 
@@ -16,7 +16,7 @@ from fdn.transports.wire.envelope import Envelope, Kind
 __all__ = ("STREAMED", "CallJob", "Job", "scope_of")
 
 STREAMED: Final[Any] = object()  # the result of a job that has sent its answer itself
-_CALL: Final = int(Kind.CALL)  # to look up a member of an enum costs as much as to make an envelope
+_CALL: Final = int(Kind.CALL)  # looking up an enum member costs as much as making an envelope
 _NO_CONTEXT: Final = Scope()
 
 
@@ -31,7 +31,7 @@ class Job(msgspec.Struct, eq=False):  # made for every message: a plain class co
     envelope: Envelope
     ticket: Ticket
     deadline_at: float
-    cancelled: bool = False  # of a call only: nobody waits for a cast, so nobody cancels one
+    cancelled: bool = False  # calls only: a cast has no waiting caller to cancel it
     receipt: Receipt | None = None  # of an at-least-once cast
     peer: str = ""  # set only for an observer
     began: float = 0.0  # loop time at which the handler began

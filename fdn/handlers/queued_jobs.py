@@ -36,7 +36,7 @@ from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
 __all__ = ("QueuedJobs",)
 
-# As plain numbers: to look up a member of an enum costs as much as to make an envelope.
+# Plain numbers: looking up an enum member costs as much as making an envelope.
 _CALL = int(Kind.CALL)
 _REPLY = int(Kind.REPLY)
 _OPEN_ENDED_MS = 86_400_000  # a longer deadline marks the call of a stream
@@ -80,7 +80,7 @@ class QueuedJobs:
         self._n_expired = self._n_cancelled = self._n_overloaded = 0
 
     def on_caller_gone(self, caller: str) -> None:
-        """A caller's node is dead or has left: nobody waits for its answers."""
+        """Cancel the calls of a node that is dead or has left."""
         for job in self._calls_of(caller):
             self._cancel(job)
 
@@ -139,7 +139,7 @@ class QueuedJobs:
                 self._answer_error(origin, envelope.id, under_way)
                 return
         else:
-            # A cast without a deadline may take its time: nobody waits for it.
+            # A cast without a deadline has no time limit, because no caller waits for it.
             deadline_at = self._now() + envelope.deadline_ms / 1000 if envelope.deadline_ms else 0.0
             job = Job(method, origin, envelope, ticket, deadline_at, receipt=receipt)
         if method.workers.put(job):

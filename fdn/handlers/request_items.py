@@ -62,7 +62,7 @@ def announces_items(envelope: Envelope) -> bool:
 
 
 def receive_items(origin: Origin, call_id: int, window: Window, loop: asyncio.AbstractEventLoop) -> StreamReceiver:
-    """For the items of a call; `open` it when somebody is there to read them."""
+    """Return the receiver of a call's request items. Call its `open` when a handler is ready to read."""
 
     def grant(totals: Window) -> None:
         origin.answer(Envelope(Kind.CREDIT, REQUEST_STREAM, call_id, 0, None, encode(totals)))

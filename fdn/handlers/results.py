@@ -1,4 +1,4 @@
-"""What becomes of what a handler returned or raised: the body of an answer, or a line in the log."""
+"""Converts a handler's result or exception into the body of an answer, or into a log line."""
 
 import asyncio
 from collections.abc import Mapping
@@ -15,7 +15,7 @@ __all__ = ("Results",)
 
 
 class Results:
-    """See the module.
+    """Encodes the results and errors of one node's handlers.
 
     Args:
         node: Our own node id, which errors name.
@@ -68,7 +68,7 @@ class Results:
             return encode(to_wire(broken, node=self._node))
 
     def report_failed_cast(self, target: str, error: BaseException) -> None:
-        """Nobody waits for a cast, so the log is where its failure shows."""
+        """Log a failed cast, which has no caller to tell."""
         if not isinstance(error, Overloaded):
             self._count(target)
         self._log.report(target, error)

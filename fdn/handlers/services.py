@@ -1,4 +1,4 @@
-"""Services: what a user's class or function becomes, so that it can be called by name."""
+"""Services: wraps a user's class or function so that it can be called by name."""
 
 import contextvars
 import functools
@@ -85,7 +85,8 @@ class Method:
         decode_run: The same for the arguments of several casts at once.
         has_streams: Its reply or its request may be a stream.
         idempotent: Whether it is marked as one that may run twice.
-        relay: Does the job, decoding nothing, for a method that somebody else serves through this node; else None.
+        relay: Does the job, decoding nothing, for a method that a client or another cluster serves through this node;
+            else None.
         workers: Where its jobs are run; set by the dispatcher.
         service: The service it belongs to.
     """

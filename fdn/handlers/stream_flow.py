@@ -1,7 +1,7 @@
-"""The two ends of one direction of a stream: what may be sent, and what has come and was not read yet.
+"""Flow control for one direction of a stream: the sender's window and the receiver's buffer.
 
-Each direction has a window in items and bytes of its own, so that a stream that nobody reads holds up nothing else.
-The receiver grants absolute totals, a half window at a time. Wire format: spec 0001, section 4.6.
+Each direction has a window in items and bytes of its own, so that an unread stream holds up nothing else. The receiver
+grants absolute totals, a half window at a time. Wire format: spec 0001, section 4.6.
 """
 
 import asyncio
@@ -142,7 +142,7 @@ class StreamSender:
         self._wake()
 
     def fail(self, error: Exception) -> None:
-        """The other side is gone: whoever sends, now or later, is told so."""
+        """Record that the other side is gone. Current and later sends fail."""
         self.failure = self.failure or error
         self._wake()
 
@@ -260,7 +260,7 @@ class StreamReceiver:
         """Return when something has come, or it has ended. One waiter at a time.
 
         Raises:
-            BadRequest: Somebody waits already.
+            BadRequest: Another task is already waiting.
         """
         if self._items or self.ended:
             return

@@ -1,3 +1,3 @@
-"""The drivers that run the pure cores: two planes, their links, and what they tell one another."""
+"""The runtime of a node: the control plane, the data plane and their links, which drive the pure cores."""
 
 __all__ = ()

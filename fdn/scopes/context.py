@@ -1,4 +1,4 @@
-"""What travels with a call: the trace it belongs to, the moment by which it must be done, and the user's headers.
+"""The context that travels with a call: its trace, its deadline and the user's headers.
 
 They live in one context variable, so that they follow the work through `await`, tasks and threads started with
 `asyncio.to_thread`, and over the wire to the next node.

@@ -1,4 +1,4 @@
-"""How nodes find one another, hold together and agree: `links`, `discovery`, `overlay`, `consensus` and more."""
+"""The cluster sections of the settings: `links`, `discovery`, `overlay`, `consensus` and others."""
 
 from typing import ClassVar, Final
 

@@ -1,4 +1,4 @@
-"""What `environment = "dev"`, `"test"` or `"prod"` fills in where nothing else is said.
+"""The defaults that `environment = "dev"`, `"test"` or `"prod"` supplies for settings that are not set.
 
 It is no setting: it stands below all of them, above their defaults. `fdn config explain KEY` names it where it won.
 """
@@ -9,7 +9,7 @@ from typing import Final
 __all__ = ("ENVIRONMENTS",)
 
 ENVIRONMENTS: Final[Mapping[str, Mapping[str, object]]] = {
-    # Nodes that are started on this machine find each other, whatever their order; nobody else hears of them.
+    # Nodes on this machine find each other in any start order. Other machines do not hear them.
     "dev": {
         "bind": "tcp://127.0.0.1:7400+",
         "discovery.sources": ("gossip://?interface=127.0.0.1",),

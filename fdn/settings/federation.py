@@ -1,4 +1,4 @@
-"""What a gateway is told of another cluster: `[federation.NAME]` in the settings."""
+"""The settings of a gateway's link to another cluster: `[federation.NAME]`."""
 
 import dataclasses
 import re

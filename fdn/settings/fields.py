@@ -1,4 +1,4 @@
-"""What a field of the settings says of itself beside its type: its range or its choices; and the check against them."""
+"""The ranges and choices of settings fields, and the checks against them."""
 
 import dataclasses
 import math

@@ -1,4 +1,4 @@
-"""What messages may take and how they are treated: `data`, `calls`, `events`, `delivery`, `blobs`, `shared`."""
+"""The messaging sections of the settings: `data`, `calls`, `events`, `delivery`, `blobs` and `shared`."""
 
 from typing import ClassVar, Final
 

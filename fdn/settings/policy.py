@@ -1,4 +1,4 @@
-"""How a node treats a service that it calls: whom it asks, how long it insists, and when it spares the service.
+"""A caller's policy for a service: load balancing, retries, hedging, limits and the circuit breaker.
 
 One `Policy` says all of it, for a service (`[services.NAME]` in the settings) or for single calls. The order in which
 its parts act is fixed, whatever the order in which they are written: the limits on what is begun (`rate_max`,

@@ -1,4 +1,4 @@
-"""Where a node listens, where others find it, and whom it joins: addresses as people write them in settings.
+"""Parses the addresses in settings: where a node listens, what it advertises, and which seeds it joins.
 
 A node has one port per channel, counted from a base port (`fdn.transports.endpoint`). People write the base.
 """
@@ -68,7 +68,8 @@ def parse_advertise(text: str) -> str | dict[Channel, str]:
     if "=" not in text:
         host = f"[{text}]" if text.count(":") > 1 and not text.startswith("[") else text
         try:
-            # Any port makes an endpoint of a host; whoever wrote a port of their own gets two, and the message.
+            # Appending a port makes an endpoint of a host. A value that already has a port then has two, and gets the
+            # error.
             _dialable(f"tcp://{host}:1")
         except ValueError:
             raise ValueError(

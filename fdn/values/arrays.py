@@ -1,4 +1,4 @@
-"""numpy arrays as a type, a shape and octets, and back: what travels (`docs/spec/0001-wire.md`, section 4.10).
+"""Converts numpy arrays to and from their wire form: type, shape and octets (`docs/spec/0001-wire.md`, section 4.10).
 
 numpy is imported when the first array is sent or taken, and never by a process that does neither.
 """

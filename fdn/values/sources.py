@@ -1,4 +1,4 @@
-"""Where a node looks for others: the addresses of `discovery.sources`, as people write them.
+"""Parses the discovery sources in `discovery.sources`.
 
 | | finds |
 |---|---|
@@ -8,9 +8,9 @@
 | `srv://NAME` | the hosts and ports that SRV records name |
 | `k8s://NAMESPACE?selector=LABELS` | the pods behind a Kubernetes service, or those with certain labels |
 | `consul://HOST:PORT/SERVICE` | the instances of a service in Consul |
-| the same with `?of=sessions` | the nodes that have written themselves down there, under that name, as in etcd |
-| `etcd://HOST:PORT/PREFIX` | the nodes that have written themselves down in etcd, as each with this source does |
-| `gossip://ADDRESS:PORT` | the nodes of one network that say so, by multicast or broadcast |
+| a Consul source with `?of=sessions` | the nodes that have registered there, under that name, as in etcd |
+| `etcd://HOST:PORT/PREFIX` | the nodes that have registered in etcd, as each with this source does |
+| `gossip://ADDRESS:PORT` | the nodes of one network that announce themselves, by multicast or broadcast |
 """
 
 import dataclasses
@@ -69,7 +69,7 @@ class Source:
 
     @property
     def believes_anybody(self) -> bool:
-        """Whether whoever reaches this machine's ports can say who is there."""
+        """Return whether any program that reaches this machine's ports can announce nodes to this source."""
         return self.kind == "gossip" and not self.options.get("key_file") and not self.stays_here
 
 

@@ -1,4 +1,4 @@
-"""Queues that outlive whoever fills and empties them."""
+"""Durable job queues, which outlive their producers and consumers."""
 
 import contextlib
 import logging

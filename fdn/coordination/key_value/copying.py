@@ -1,4 +1,4 @@
-"""What whoever holds the log gives to those who keep a copy of the keys; see `fdn.coordination.copy`."""
+"""The leader's feed of committed changes, for nodes that keep a local copy of the keys; see `keys_copy`."""
 
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -17,10 +17,10 @@ _TELL_S: Final = 0.1
 
 
 class NewsTeller:
-    """Tells those who keep a copy what was committed, all of a moment together. For the leader.
+    """Sends committed changes in batches to the nodes that keep a copy. It runs on the leader.
 
     Args:
-        tell: Sends it to all of them.
+        tell: Sends a batch to all of these nodes.
     """
 
     def __init__(self, machine: Machine, loop: asyncio.AbstractEventLoop, tell: Callable[[News], None]) -> None:
@@ -31,7 +31,7 @@ class NewsTeller:
         self._timer: asyncio.TimerHandle | None = None
 
     def on_applied(self, is_wanted: bool) -> None:
-        """The state has changed; `is_wanted` unless nobody keeps a copy, or this node does not lead."""
+        """Note a change of the state. `is_wanted` is false if no node keeps a copy, or this node does not lead."""
         if not is_wanted:
             self._told = self._machine.index
         elif self._timer is None:
@@ -74,8 +74,8 @@ def copied(machine: Machine, lacks: CopyFor) -> Copied:
 
 
 def news(machine: Machine, since: int) -> Iterator[News]:
-    """What was committed after a revision, in parts that can be broadcast. What is too long for that is left out:
-    those who miss it ask.
+    """Return the changes after a revision, in parts that can be broadcast. A change that is too long for a broadcast is
+    left out, and the nodes that miss it ask for it.
 
     Raises:
         Compacted: It is not known any more.
@@ -87,7 +87,7 @@ def news(machine: Machine, since: int) -> Iterator[News]:
 
 
 def _parts(changes: Sequence[KeyChange], bytes_max: int) -> Iterator[tuple[int, tuple[KeyChange, ...]]]:
-    """So much at a time, but all of a revision or none; each with its last revision."""
+    """Split the changes into parts of bounded size, never inside a revision. Each part comes with its last revision."""
     part: list[KeyChange] = []
     size = 0
     for revision in _revisions(changes):

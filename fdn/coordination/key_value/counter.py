@@ -1,4 +1,4 @@
-"""Numbers that all nodes count on."""
+"""Cluster-wide counters and sequences."""
 
 import asyncio
 from typing import Final
@@ -55,7 +55,7 @@ class Sequence(Handle):
         self._counter = Counter(kv, name)
         self._block = block
         self._left = iter(range(0))
-        self._taking = asyncio.Lock()  # who comes meanwhile has his of the same block
+        self._taking = asyncio.Lock()  # concurrent callers draw from the same new block
 
     def __repr__(self) -> str:
         return f"<sequence {self._counter._key!r} block={self._block}>"

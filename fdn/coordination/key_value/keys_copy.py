@@ -1,8 +1,8 @@
 """A copy of the cluster's keys on a node that holds no log, for reads that may be a little old.
 
 It begins with the first such read, and ends when there was none for a while. What is committed comes in two ways: the
-leader tells it to all who keep a copy, along the broadcast trees where links are few; and every second the copy is
-compared with somebody's who holds the log (anti-entropy; as all copies follow one log, comparing a number is enough).
+leader sends it to all nodes that keep a copy, along the broadcast trees where links are few; and every second the copy
+is compared with a node that holds the log (anti-entropy; as all copies follow one log, comparing a number is enough).
 The first is fast. The second brings what was missed, and alone tells how old the copy may be: a message that comes by
 itself does not say how long it took.
 """
@@ -25,7 +25,7 @@ __all__ = ("KeysCopy",)
 
 _log = logging.getLogger("fdn.coordination.keys_copy")
 _COMPARE_S: Final = 1.0
-_GAP_S: Final = 0.2  # within so long it is compared when news was missed; not by all at once
+_GAP_S: Final = 0.2  # after missed news, compare within this time, so that not all nodes ask at once
 _IDLE_S: Final = 60.0  # without a read it is given up
 _TIMEOUT_S: Final = 5.0
 _encode = msgspec.msgpack.Encoder().encode
@@ -33,10 +33,10 @@ _gets = msgspec.msgpack.Decoder(Get)
 
 
 class KeysCopy:
-    """See the module. It belongs to the control plane's loop.
+    """A local, possibly stale copy of the keys. It belongs to the control plane's loop.
 
     Args:
-        ask: Asks whoever holds the log: `Asker.ask`.
+        ask: Asks a node that holds the log: `Asker.ask`.
         rng: Spreads questions over time.
         bytes_max: Of keys and values; what is larger is not copied.
         on_kept: Called when it begins, and when it has ended.

@@ -1,4 +1,4 @@
-"""The cluster's key-value store, from any node: what was answered is there, whoever dies.
+"""`node.kv`, the cluster's key-value store. An acknowledged write survives the loss of any minority of voters.
 
 Keys are strings, values bytes. Every change has a revision, which rises over all keys; a row knows the one that created
 it and the one that changed it last.

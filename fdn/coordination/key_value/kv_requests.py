@@ -121,10 +121,10 @@ class _Opened(NamedTuple):
 
 
 class KvRequests:
-    """See the module. It belongs to the control plane's loop.
+    """Answers the `fdn.kv.*` requests of clients. It belongs to the control plane's loop.
 
     Args:
-        sessions_max: That clients may have opened here; one of them half as many.
+        sessions_max: Sessions that clients may open here. One client may open half of them.
         expiring: Returns a transaction whose keys expire after the given seconds.
     """
 

@@ -1,4 +1,4 @@
-"""Whoever waits for keys to change: woken when one of theirs has, and not by every write."""
+"""The waiting watches of keys. A watch wakes only when one of its keys changes, not on every write."""
 
 import asyncio
 
@@ -8,7 +8,7 @@ __all__ = ("Watchers",)
 
 
 class Watchers:
-    """Those of one copy of the state. It belongs to the control plane's loop.
+    """The watches on one copy of the state. It belongs to the control plane's loop.
 
     Args:
         machine: The copy.

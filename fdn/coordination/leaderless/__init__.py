@@ -1,3 +1,3 @@
-"""What needs no leader: registers on replicas, and data that converges. Start with `part`."""
+"""Leaderless replication: quorum registers and CRDTs. Start with `part`."""
 
 __all__ = ()

@@ -1,7 +1,7 @@
-"""Keeps this node's replica of counters, sets and maps like that of all others: drives `replica`.
+"""Replicates this node's CRDTs (counters, sets and maps). It drives the pure core `replica`.
 
-What is changed here is told to all members at once. Whoever misses it, because he was away or a message was lost, finds
-the difference when his replica is compared with another, which each does every few seconds, and at the first meeting.
+A local change is broadcast to all members at once. A member that misses it finds the difference by anti-entropy. Each
+replica is compared with another every few seconds, and when the two first meet.
 """
 
 import asyncio
@@ -50,11 +50,11 @@ Keep = Callable[[Copy | Erase], "asyncio.Future[None] | None"]  # None: there is
 
 
 class EventualDriver:
-    """See the module. It belongs to the control plane's loop.
+    """Drives one node's CRDT replica. It belongs to the control plane's loop.
 
     Args:
         control: The way to others.
-        settings: See there.
+        settings: The section `replicas`.
         keep: Puts something on the disk.
         wall: Seconds since 1970.
     """
@@ -149,7 +149,9 @@ class EventualDriver:
         return self._replica.root()
 
     def on_members(self, alive: frozenset[str]) -> None:
-        """These live, but for us: some of us compare at once with whoever is back, and all with one now and then."""
+        """Set the other live members. Some nodes compare at once with a returning member; all compare with one
+        periodically.
+        """
         peers = frozenset(map(NodeId, alive))
         fresh, self._peers = peers - self._peers, peers
         self._driven.feed(Peers(peers))
@@ -169,7 +171,7 @@ class EventualDriver:
         self._driven.feed(AntiEntropyReceived(NodeId(sender), message))
 
     def _credible(self, sender: str, entries: Iterable[VersionedEntry]) -> Iterator[VersionedEntry]:
-        """Without those that claim to be from a time to come, which nobody could change until then."""
+        """Drop entries with timestamps in the future, which no writer could overwrite until then."""
         latest_ms = (self._wall() + _AHEAD_S) * 1000
         for entry in entries:
             if wall_ms_of(entry.version[0]) <= latest_ms:

@@ -2,13 +2,13 @@
 
 Shapiro, Preguica, Baquero and Zawirski, "Conflict-free Replicated Data Types" (SSS 2011), sent as deltas: a change is
 the few parts of an object that it touches (Almeida, Shoker and Baquero, 2018). A part has a version, and of two the
-later one is kept, whoever tells of it, however often and in whatever order: that alone is how replicas are merged, and
-so merging is commutative, associative and idempotent for all of them.
+later one is kept, from any sender, however often and in whatever order: that alone is how replicas are merged, and so
+merging is commutative, associative and idempotent for all of them.
 
 - A counter has a part for each node, which only that node changes: the sum of what it has added. Its version takes the
   place of the two halves of a PN-counter.
 - A set has a part for each element and each node that has added it. To discard an element is to mark those of its parts
-  that were seen: whoever adds it meanwhile makes a later one, and wins (the OR-set).
+  that were seen: a concurrent add makes a later one, and wins (the OR-set).
 - A map has a part for each key: the last writer wins, by hybrid clocks.
 """
 
@@ -35,7 +35,7 @@ class CrdtKind(enum.StrEnum):
 
 
 class ObjectUpdate(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What somebody wants.
+    """One requested change of a counter, set or map.
 
     Attributes:
         kind: Of what.
@@ -85,7 +85,7 @@ def changed(change: ObjectUpdate, parts: Parts, me: str, time: int) -> Iterator[
 
 
 def shown(kind: CrdtKind, parts: Parts) -> int | list[str] | dict[str, bytes]:
-    """What an object is for whoever reads it: a number, the elements in order, or a map."""
+    """Return an object's value for a reader: a number, the elements in order, or a map."""
     if kind is CrdtKind.COUNTER:
         return sum(int(held.value) for held in parts.get("", {}).values())
     there = {key: held.value for key, writers in parts.items() for held in writers.values() if held.version[1] == THERE}

@@ -50,7 +50,7 @@ class RegisterRequest(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
 class _Load(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     key: str  # with the registers' name before it
     name: str = ""
-    replicas: tuple[str, ...] = ()  # empty: handed over by somebody who need not know them
+    replicas: tuple[str, ...] = ()  # empty: a hand-over, whose sender need not know them
     page: bool = False  # asks for the registers of `name` whose keys follow `key`
 
 
@@ -68,7 +68,7 @@ class RegisterNetwork:
     """What is needed of the cluster.
 
     Attributes:
-        ask: Sends a system request to a member by name, this node too, and waits so many seconds for the answer.
+        ask: Sends a system request to a member by name, this node too, with a timeout in seconds.
         living: The names of the living members that do not retire.
     """
 
@@ -77,11 +77,11 @@ class RegisterNetwork:
 
 
 class Registers:
-    """See the module. It belongs to the control plane's loop.
+    """Runs quorum reads and writes, and serves this node's copies. It belongs to the control plane's loop.
 
     Args:
-        cluster: See there.
-        settings: See there.
+        cluster: Reaches the other members.
+        settings: The section `replicas`.
         keep: Puts something on the disk.
         wall: Seconds since 1970.
     """
@@ -102,7 +102,7 @@ class Registers:
         self._rng = rng
         self._wall = wall
         self._copies = Copies(settings.registers_max, settings.hints_max)
-        self._known: dict[str, frozenset[str]] = {}  # of registers that are held here, by name: who holds them
+        self._known: dict[str, frozenset[str]] = {}  # the replicas of the registers held here, by name
         self._tasks: set[asyncio.Task[None]] = set()
         self._handing: asyncio.Task[None] | None = None
 
@@ -177,7 +177,7 @@ class Registers:
             self._known[asked.name] = frozenset(asked.replicas)
         keeping = self._keep(Copy(_space(asked.owner), asked.key.encode(), asked.stamp, asked.value))
         if keeping is not None:
-            await keeping  # what is not on the disk yet is not read by anybody: it could be gone again
+            await keeping  # not readable before it is on the disk: a crash could lose it
         self._copies.store(asked.key, Register(asked.stamp, asked.value), asked.owner)
         if asked.owner:
             self._hand_over_soon()
@@ -192,13 +192,13 @@ class Registers:
                 hint="pass the same replicas on every node, or use another name for these registers",
             )
 
-    # -- for whoever asks
+    # -- quorum reads and writes
 
     async def operate(self, asked: RegisterRequest, new: tuple[bytes | None] | None) -> Operation:
         """Read, or write `new`; returns the operation once it is done.
 
         Raises:
-            NoQuorum: Too few replicas answered in time; says who did not, and why.
+            NoQuorum: Too few replicas answered in time; names the silent replicas and the reasons.
             Conflict: Others have named other replicas.
             BadRequest: There can be no such quorum, or the value is too large.
         """
@@ -226,7 +226,7 @@ class Registers:
         return operation
 
     def _stand_ins(self, asked: RegisterRequest) -> list[str]:
-        """In an order that depends on the register, so that others who cannot reach its replicas ask the same."""
+        """Return the stand-ins in an order that depends on the register, so that all nodes choose the same ones."""
         spare = [name for name in self._cluster.living() if name not in asked.replicas]
         return sorted(spare, key=lambda name: digest_of(f"{asked.name}/{asked.key}/{name}".encode()))
 
@@ -287,7 +287,7 @@ class Registers:
 
 
 class _Run:
-    """An operation that somebody waits for."""
+    """An operation with a waiting caller."""
 
     def __init__(
         self, operation: Operation, asked: RegisterRequest, done: asyncio.Future[None], ends_at: float
@@ -299,7 +299,7 @@ class _Run:
         self.why: dict[str, str] = {}
 
     def failure(self) -> NoQuorum:
-        """What to tell whoever waited."""
+        """Return the error for the waiting caller."""
         missing = self.operation.missing
         reasons = "; ".join(f"{replica}: {self.why.get(replica, 'no answer')}" for replica in missing)
         return NoQuorum(

@@ -1,7 +1,7 @@
 """One node's replica of all counters, sets and maps: a pure core over `fdn.topologies.anti_entropy`.
 
-Each part of an object is an entry there. What is changed here is handed out to be told to everybody at once; what did
-not reach somebody is found when replicas are compared.
+Each part of an object is an entry there. What is changed here is handed out to be broadcast at once; what a member
+missed is found when replicas are compared.
 
 The driver's duties are those of `fdn.topologies.anti_entropy.anti_entropy`, and two more: to keep each `EntryChanged`
 and `Forgotten` on the disk, if there is one, and to hand all of it in as `RestoreEntry` at the next start; and to say
@@ -70,7 +70,7 @@ ReplicaEffect = Forgotten | AntiEntropyEffect
 
 
 class Replica:
-    """See the module.
+    """The pure core of one node's CRDT replica.
 
     Args:
         me: Our node id. What it has written before must have been restored before it writes again.
@@ -111,7 +111,7 @@ class Replica:
         return self._core.next_deadline()
 
     def read(self, kind: CrdtKind, name: str, key: str | None = None) -> int | list[str] | dict[str, bytes]:
-        """An object as it is here, or what there is of one key; what nobody has changed is empty."""
+        """Return an object's local value, or that of one key. An object that was never changed is empty."""
         parts = self._objects.get((kind, name), {})
         return shown(kind, parts if key is None else {key: parts.get(key, {})})
 

@@ -1,4 +1,4 @@
-"""What is said in `fdn.bulk`. Messages are MessagePack arrays that begin with their name; fields are only appended."""
+"""The messages of `fdn.bulk`. They are MessagePack arrays that begin with their name; fields are only appended."""
 
 import enum
 from typing import Annotated, Final

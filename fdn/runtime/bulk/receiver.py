@@ -56,10 +56,10 @@ class _Assembly:
 
 
 class BulkReceiver:
-    """See the module.
+    """Reassembles the incoming transfers of all peers.
 
     Args:
-        settings: See there.
+        settings: Limits and timeouts.
     """
 
     def __init__(self, settings: BulkSettings) -> None:

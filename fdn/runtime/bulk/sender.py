@@ -170,10 +170,10 @@ class _Peer:
 
 
 class BulkSender:
-    """See the module.
+    """Sends the outgoing transfers to all peers, piece by piece.
 
     Args:
-        settings: See there.
+        settings: Limits and timeouts.
     """
 
     def __init__(self, settings: BulkSettings) -> None:

@@ -23,15 +23,15 @@ class BulkSettings:
         transfer_bytes_max: Longest message, sent or taken in.
         active_max: Transfers to one peer that take turns piece by piece; further ones wait in the order of sending.
         queue_transfers_max: Transfers to one peer, those that wait included; past it a message is dropped and counted.
-        queue_bytes_max: The same in bytes.
+        queue_bytes_max: Bytes of the transfers to one peer, waiting ones included.
         taken_max: Transfers that one peer may have under way to us; past it a piece is refused as busy.
-        taken_bytes_max: The same in bytes, as announced.
-        taken_total_bytes_max: The same over all peers.
+        taken_bytes_max: Announced bytes of one peer's transfers to us.
+        taken_total_bytes_max: Announced bytes of all peers' transfers to us.
         ack_timeout_s: A piece that is not acknowledged in this time is sent again.
         attempts_max: Times in a row that a piece may go unacknowledged, or be refused as busy, before its transfer is
             given up.
         retry_s: Pause after a refusal as busy.
-        stale_s: A transfer to us of which no piece has come for so long is forgotten. Longer lets a transfer go on
+        stale_s: A transfer to us of which no piece has come for this long is forgotten. Longer lets a transfer go on
             where it was after a longer absence, and holds its memory meanwhile.
     """
 

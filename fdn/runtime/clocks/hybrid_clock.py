@@ -1,8 +1,8 @@
-"""Hybrid logical clocks: times that never contradict who has heard of whom.
+"""Hybrid logical clocks: timestamps close to wall time that never contradict causal order.
 
 Kulkarni, Demirbas, Madappa, Avva and Leone, "Logical Physical Clocks" (OPODIS 2014). A time is one integer:
 milliseconds since 1970, and 16 bits that count what happened within one, or while the clock of the machine was behind
-somebody else's.
+another node's.
 """
 
 from typing import Final
@@ -10,11 +10,11 @@ from typing import Final
 __all__ = ("HybridClock", "wall_ms_of")
 
 _COUNT_BITS: Final = 16
-_HEARD_MAX: Final = 1 << 62  # in the year 4199; nobody who claims that it is later moves our clock
+_HEARD_MAX: Final = 1 << 62  # in the year 4199; a later remote time does not move our clock
 
 
 class HybridClock:
-    """One node's clock; see the module."""
+    """One node's hybrid logical clock."""
 
     def __init__(self) -> None:
         self._last = 0
@@ -25,7 +25,7 @@ class HybridClock:
         return self._last
 
     def heard(self, time: int) -> None:
-        """Somebody else's time was seen."""
+        """Advance the clock with a time received from another node."""
         if time < _HEARD_MAX:
             self._last = max(self._last, time)
 

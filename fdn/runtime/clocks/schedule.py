@@ -1,4 +1,4 @@
-"""When a timer is due. Pure: the clock's reading is handed in. See `fdn.runtime.clocks.cron` for the other form."""
+"""Timer schedules, and the fixed interval. Pure: the caller passes the time. `fdn.runtime.clocks.cron` has cron."""
 
 import math
 from typing import Final, Protocol
@@ -15,7 +15,7 @@ class Schedule(Protocol):
     """When something is due.
 
     Attributes:
-        by_wall_clock: Whether times are seconds since 1970, which somebody may set, or a monotonic clock's.
+        by_wall_clock: Whether times are seconds since 1970, a clock that an operator may set, or a monotonic clock's.
         fixed_time: Whether it names times of the day, which must not be repeated when the clock goes back.
     """
 

@@ -1,4 +1,4 @@
-"""Messages of the control plane to everybody, along a tree over the overlay's links (Plumtree)."""
+"""Broadcast of control messages to all members, along a Plumtree tree over the overlay's links."""
 
 import logging
 from collections.abc import Callable
@@ -31,14 +31,14 @@ _decoder = msgspec.msgpack.Decoder(_Payload)
 
 
 class Broadcasting:
-    """See the module.
+    """Drives the control plane's Plumtree core.
 
     Args:
         me: Our node id.
         generation: Of our boot.
         pump: Drives the core.
         send: Sends the bytes of a message to a neighbour.
-        deliver: Called once with each broadcast of others: who began it, the protocol, the message.
+        deliver: Called once with each broadcast of others: its origin, the protocol, the message.
         repair: Called with a neighbour that holds a broadcast which has not come.
     """
 
@@ -56,8 +56,8 @@ class Broadcasting:
         self._deliver = deliver
         self._repair = repair
         self._core = plumtree.Plumtree(me, generation, plumtree.PlumtreeSettings(payload_bytes_max=_PAYLOAD_BYTES_MAX))
-        # What was announced comes over several others, and where one is late all are: asked for too early it comes
-        # twice, and the tree is torn up, which makes everybody later still.
+        # An announced message passes several nodes, and if one is late, all are. A request that is too early brings a
+        # duplicate and breaks up the tree, which delays every node further.
         self._driven = pump.drive(
             self._core, self._carry_out, on_late=lambda lag_s: min(_HOPS * lag_s, _PATIENCE_S_MAX)
         )
@@ -74,7 +74,7 @@ class Broadcasting:
         return bool(peers) and not former
 
     def broadcast(self, protocol: str, body: bytes) -> None:
-        """Tell everybody else."""
+        """Send a message to all other members."""
         self._driven.feed(plumtree.Broadcast(_encode(_Payload(protocol, msgspec.Raw(body)))))
 
     def on_message(self, sender: NodeId, body: msgspec.Raw | bytearray) -> None:
@@ -96,7 +96,7 @@ class Broadcasting:
                 if id.root != self._me:
                     self._open(id.root, payload)
             case plumtree.Missed(_, announced_by):
-                holders = announced_by or sorted(self._peers)  # who told of it may be no neighbour any more
+                holders = announced_by or sorted(self._peers)  # an announcer may no longer be a neighbour
                 if holders:
                     self._repair(holders[0])
 

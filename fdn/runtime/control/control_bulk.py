@@ -38,7 +38,7 @@ from fdn.transports.wire.envelope import Envelope, Kind
 __all__ = ("BULK", "BULK_FEATURE", "BulkStats", "ControlBulk", "OnEnded")
 
 BULK: Final = "fdn.bulk"
-BULK_FEATURE: Final = "bulk"  # in HELLO and WELCOME: whoever does not say it is sent everything whole
+BULK_FEATURE: Final = "bulk"  # in HELLO and WELCOME: a peer without it gets every message whole
 _log = logging.getLogger("fdn.runtime.control_bulk")
 _ID_MASK: Final = 2**64 - 1
 
@@ -55,14 +55,14 @@ class BulkStats:
 
 
 class ControlBulk:
-    """See the module. All methods belong to the control plane's loop.
+    """Sends and receives the control plane's large messages in pieces. All methods belong to the control plane's loop.
 
     Args:
         links: Where pieces leave.
         loop: For the time.
-        first_id: Begin of the transfers' numbers: random at each start, so that no two lives of this node share one.
+        first_id: Begin of the transfers' numbers: random at each start, so that no two runs of this node share one.
         deliver: Called with (peer, protocol, body) when a message has come whole.
-        settings: See there.
+        settings: Limits and timeouts.
         endpoint_of: Returns a living member's `gossip` endpoint. A member that is no neighbour is dialled there.
     """
 
@@ -108,7 +108,7 @@ class ControlBulk:
         """Something of `fdn.bulk` came from a living member.
 
         Raises:
-            RemoteProtocolError: It cannot be read, or nobody honest would say it. It is dropped.
+            RemoteProtocolError: It cannot be read, or it violates the protocol. It is dropped.
         """
         message = decode(body)
         match message:

@@ -1,4 +1,4 @@
-"""What the control plane expects of those around it: the data plane, and layers like consensus; and what it counts."""
+"""The control plane's interfaces to the data plane and to layers such as consensus, and its counters."""
 
 from collections.abc import Callable, Mapping
 from typing import Protocol

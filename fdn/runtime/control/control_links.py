@@ -46,7 +46,7 @@ _PASSING_S = 2.5  # without a message, after which such a link is closed
 
 
 class LinksOwner(Protocol):
-    """Who is told; the control plane's driver."""
+    """The receiver of link events: the control plane's driver."""
 
     def on_met(self, identity: Identity, inbound: bool, is_newcomer: bool = False) -> None:
         """A handshake has told us directly that this node lives. `is_newcomer`: see `NEWCOMER_FEATURE`."""
@@ -73,11 +73,11 @@ class LinksOwner(Protocol):
         """Our link to `node`, which was open, was lost."""
 
     def on_links_changed(self) -> None:
-        """A link opened or was lost: who is reachable may have changed."""
+        """A link opened or was lost, so the set of reachable members may have changed."""
 
 
 class ControlLinks:
-    """See the module. All methods belong to the control plane's loop."""
+    """Keeps the control plane's links and sessions. All methods belong to the control plane's loop."""
 
     def __init__(
         self,
@@ -262,10 +262,10 @@ class ControlLinks:
         return "" if identity is None else identity.endpoints.get(channel.value, "")
 
     def send_aside(self, node: str, channel: Channel, envelope: Envelope, endpoint: str) -> bool:
-        """Send to where a node says that it is, while membership holds it to be elsewhere. Never waits.
+        """Send to the address that a node claims, while membership has another address for it. Never waits.
 
-        Somebody has lied about it, or its data directory was restored from a copy: a later life of it is believed in,
-        at an address where it is not. Only there it can be told, and then it rises above that life.
+        A claim was forged, or the node's data directory was restored from a copy. Membership then holds a higher
+        incarnation at a wrong address. The node can be told only at its real address, and it then refutes.
         """
         link = self._asides.get((node, channel))
         if link is not None and link.endpoint != endpoint:
@@ -313,7 +313,7 @@ class ControlLinks:
         return node in self._wanted and any(link and link.connection is None and link.losses for link in links)
 
     def open_to(self, feature: str) -> list[str]:
-        """To whom our links are open on both channels, of those that speak an optional part."""
+        """Return the peers that support a feature and have open links on both channels."""
         return [node for node, said in self._features.items() if feature in said and self.are_open(node)]
 
     def down(self) -> list[str]:
@@ -554,7 +554,9 @@ class ControlLinks:
             self._sweeper = self._loop.call_later(_PASSING_S, self._sweep)
 
     def _sweep(self) -> None:
-        """Close the links that nobody has used since the last look. A crowd looks less often: it would dial again."""
+        """Close the links unused since the last sweep. During a crowd, sweeps are rarer, because the links would be
+        redialled.
+        """
         self._sweeper = None
         self._skipped_sweeps = (self._skipped_sweeps + 1) % CROWD_PATIENCE if self._is_patient() else 0
         for link, sent_before in [] if self._skipped_sweeps else list(self._passing.items()):

@@ -68,7 +68,7 @@ _EVIDENCE = {
 }
 _RECORDS_SLACK_S = 1.0  # for which an anti-entropy round waits for the timer of a probe
 _CHORES_WAIT_S = 2.0  # after a death on a starved machine, until anti-entropy and dials to the dead go on
-_READ_S_MAX = 0.1  # for what has come while this loop stood still, before anybody is accused
+_READ_S_MAX = 0.1  # to read what arrived during a stall of this loop, before any peer is accused
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -79,10 +79,10 @@ def features(settings: Settings) -> tuple[str, ...]:
 
 
 class ControlPlane:
-    """See the module. All methods belong to the control plane's loop.
+    """One node's control plane. All methods belong to the control plane's loop.
 
     Args:
-        identity: Who we are; the endpoints are filled in by `start`.
+        identity: This node's identity; the endpoints are filled in by `start`.
         greeter: Its objection to a HELLO is replaced with ours.
         is_overloaded: Returns whether the machine has far too few processors just now.
 
@@ -202,7 +202,7 @@ class ControlPlane:
         self._own.offer(offers, draining)
 
     def stand(self, standing: Standing) -> None:
-        """Tell the cluster, and whoever greets us, of our part in consensus."""
+        """Publish this node's role in consensus, in its record and in its handshakes."""
         self._greeter.cluster_id = standing.cluster_id
         self._own.stand(standing)
 
@@ -358,7 +358,7 @@ class ControlPlane:
         )
 
     def object_to(self, hello: Hello) -> Refused | None:
-        """Why a HELLO that is otherwise good is not welcome: our goodbye, or a name that somebody living has."""
+        """Return why an otherwise valid HELLO is refused: this node is leaving, or a live member has that name."""
         if self._swim is None or self._closed:
             return Refused(RefusedCode.LEAVING, f"node {self._identity.name!r} is not ready", retry=True)
         if self._swim.me.status is swim.Status.LEFT:
@@ -418,7 +418,7 @@ class ControlPlane:
             self._on_within_earshot(NodeId(node))
 
     def _on_within_earshot(self, peer: NodeId, *, has_records: bool = False) -> None:
-        """A living member can be told things; one that is held dead may have had the link before it refuted that."""
+        """Handle a live member that has become reachable. Its link may have opened before it refuted its death."""
         self.bulk.on_link_up(peer)
         if self._neighbours is None or peer in self._neighbours:
             is_paced = self._neighbours is None and self.links.was_paced(peer)
@@ -674,7 +674,7 @@ class ControlPlane:
             self.advising.on_news()
 
     def _introduce_us(self) -> None:
-        """We have somebody to tell at last."""
+        """Announce this node, now that it has a peer to tell."""
         assert self._swim is not None
         assert self._records is not None
         assert self._broadcasting is not None

@@ -1,4 +1,4 @@
-"""Calls on the coordination channel: what nodes and clients ask of a node itself, answered without the user's loop.
+"""System requests on the coordination channel. A node answers them for nodes and clients without the user's loop.
 
 `fdn members`, `fdn info`, pings and the like keep working while the user's code is stuck.
 """
@@ -33,7 +33,7 @@ __all__ = ("Answer", "ControlRequests", "asking", "decode_answer")
 
 Answer = Callable[[Any], Any | Awaitable[Any]]
 asking: contextvars.ContextVar[bytes | str] = contextvars.ContextVar("asking", default="")
-"""Who asks what is being answered, in answers that wait: `Session.owner`, or empty for this node itself."""
+"""The requester of the asynchronous answer being made: `Session.owner`, or empty for this node itself."""
 
 _log = logging.getLogger("fdn.runtime.control_requests")
 _encode = msgspec.msgpack.Encoder().encode
@@ -55,7 +55,8 @@ class ControlRequests:
         find_answer: Looks up a name that `answers` lacks.
         hooks: Callbacks by request, which get the caller's id before the request is answered.
         is_closed: Whether `close` was called.
-        object_to: Why a session may not ask this with that payload, None if it may. Without it everybody may.
+        object_to: Why a session may not ask this with that payload, None if it may. Without it every request is
+            allowed.
         object_to_answer: Why it may not be told the answer, for which it may have waited for long.
     """
 
@@ -114,7 +115,7 @@ class ControlRequests:
             self._pending.pop(call_id, None)
 
     def on_gone(self, node: str) -> None:
-        """A member is dead or has left: once its last words have had time to arrive, nobody waits for its answers."""
+        """Fail the requests to a member that is dead or has left, after its last answers have had time to arrive."""
         waiting = [future for asked, future in self._pending.values() if asked == node]
         if waiting:
             self._loop.call_later(_LAST_WORDS_S, _give_up, node, waiting)
@@ -144,7 +145,7 @@ class ControlRequests:
         return True
 
     async def close(self) -> None:
-        """Give up what is being answered, and fail who waits for an answer: nobody is left to hear it."""
+        """Cancel the answers in progress, and fail this node's pending requests."""
         self.is_closed = True
         for node, future in self._pending.values():
             if not future.done():

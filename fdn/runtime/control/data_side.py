@@ -1,4 +1,4 @@
-"""The control plane's way to the user's loop: views, facts and beats handed over, nothing waited for."""
+"""Hands views, facts and beats from the control plane to the user's loop, without waiting."""
 
 import asyncio
 import collections

@@ -1,4 +1,4 @@
-"""Large messages of all peers as they come in, piece by piece, beside the data plane.
+"""Receives large messages from all peers in pieces, for the data plane.
 
 A message that is whole goes to the handler of its kind as if it had come in one batch. What it takes of the memory for
 large messages is given back when that handler has taken it up, and only then may its sender begin another.
@@ -44,7 +44,7 @@ class BulkTicket:
 
 
 class BulkIntake:
-    """See the module. All methods belong to the user's loop.
+    """Reassembles large incoming messages and passes them to their handlers. All methods belong to the user's loop.
 
     Args:
         limits: Bounds.
@@ -122,7 +122,7 @@ class BulkIntake:
             ticket.release()
 
     def _make_room(self, excess: int) -> bool:
-        """Let transfers that hardly get on give way to one that wants to begin, the slowest first."""
+        """Drop transfers that barely progress, slowest first, to make room for a new one."""
         dawdling = sorted(
             (
                 (pace, number, size, session)

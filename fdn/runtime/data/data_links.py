@@ -33,12 +33,12 @@ _STALL_CHECK_S = 1.0  # between two looks for connections in a long retransmissi
 
 
 class DataLinks:
-    """See the module. All methods belong to the user's loop.
+    """The outgoing links of the data plane. All methods belong to the user's loop.
 
     Args:
         publish: Takes facts.
         on_relayed_batch: Called with what comes in over relays, as a listener's batches are.
-        on_sweep: Called at each look for idle links, for whoever else has something to clear away.
+        on_sweep: Called at each look for idle links, so that other components can clean up.
 
     Attributes:
         first: By node and channel: lane 0 of each, whatever its state.
@@ -172,7 +172,7 @@ class DataLinks:
             aside.close()
 
     def lead_elsewhere(self, node: str, endpoints: Mapping[str, str]) -> bool:
-        """Whether we have a link, made to answer somebody unknown, that leads elsewhere than to this member."""
+        """Return whether a link made to answer a then unknown peer leads to another address than this member's."""
         links = (self.first.get((node, channel)) for channel in DATA_CHANNELS)
         return any(link is not None and link.endpoint != endpoints.get(link.channel.value) for link in links)
 
@@ -246,7 +246,9 @@ class DataLinks:
         return bool(self.first) or not self._routes.is_empty()
 
     def in_use(self) -> Mapping[str, bool] | None:
-        """To whom messages are sent, for the choice of ways; see `DataRoutes.report`. To be asked now and then."""
+        """Return the members that messages are sent to, for route selection; see `DataRoutes.report`. Call it
+        periodically.
+        """
         for node in self._routes.unconfirmed():
             member = self.view.members.get(node)
             self.choose_way(node, () if member is None else member.via)
@@ -283,7 +285,7 @@ class DataLinks:
         return link
 
     def make(self, node: str, channel: Channel, endpoint: str, lane: int = 0) -> Link:
-        """A link to wherever somebody listens, on the way that is in use to it."""
+        """Make a link to an endpoint, over the route in use to its node."""
         link = self._new_link(node, channel, endpoint, lane, self._transport_to(node))
         if not lane:
             self.first[node, channel] = link
@@ -397,7 +399,7 @@ class DataLinks:
         self._on_sweep()
         for link in list(self.every()):
             if link.connection is None:
-                # Made to answer somebody who never became a member: those have no end.
+                # It was made to answer a peer that never became a member, and nothing else would remove it.
                 if link.state is LinkState.IDLE and link.peer not in self.view.members and not link.lane:
                     del self.first[link.peer, link.channel]
                     self._lanes.pop((link.peer, link.channel), None)

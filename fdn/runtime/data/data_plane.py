@@ -1,7 +1,7 @@
 """The data plane: what comes in on the `data` and `events` channels, on the user's own loop.
 
-It hands each envelope to whoever registered for its kind; what an envelope means is messaging's business. What is sent
-leaves on its `links`. It learns of the cluster only from the control plane's immutable views.
+It hands each envelope to the handler registered for its kind, and leaves its meaning to the messaging layer. What is
+sent leaves on its `links`. It learns of the cluster only from the control plane's immutable views.
 """
 
 import asyncio
@@ -51,7 +51,7 @@ from fdn.transports.wire.handshake import Hello, Refused
 __all__ = ("DATA_FEATURES", "DataPlane", "DataPlaneStats", "Handler", "NoTicket", "Origin", "Ticket")
 
 _log = logging.getLogger("fdn.runtime.data_plane")
-_LAST_WORDS_S = 1.0  # for the answers of a member that has left, which the word of it may have overtaken
+_LAST_WORDS_S = 1.0  # for answers that the news of their sender's leaving may have overtaken
 _OVERDREW_S = 1.0  # between two facts about a peer that sends without credit
 _SENT = int(Kind.SENT)
 _AGED_S = 0.02  # on the way, beyond the shortest: until then nothing is looked at
@@ -159,7 +159,7 @@ class DataPlaneStats:
 
 
 class _Late:
-    """What comes in was long on its way: which of it would still be of use?"""
+    """Decides which messages are still useful after a long transit."""
 
     __slots__ = ("_age_s", "_began", "_now")
 
@@ -172,22 +172,22 @@ class _Late:
         """Take the time that it was on its way from what it has left; True if that is too little to be answered in."""
         gone_s = self._age_s + self._now() - self._began  # those before it in the batch took their time, too
         left_s = envelope.deadline_ms / 1000 - gone_s
-        if left_s <= _ANSWER_S + gone_s / 32:  # who has waited for long is measured less precisely
+        if left_s <= _ANSWER_S + gone_s / 32:  # a long wait is measured less precisely
             return True
         envelope.deadline_ms = int(left_s * 1000) or 1
         return False
 
 
 class DataPlane:
-    """See the module. All methods belong to the user's loop.
+    """One node's data plane. All methods belong to the user's loop.
 
     Attributes:
         handlers: By kind; filled in by messaging before `listen`.
         protocols: Of CORE, by the protocol that `to` names.
         links: Ours to other nodes.
-        on_caller_gone: Called with a node id when nobody waits there for answers any more.
-        on_client_session_closed: Called with the session of a client that has ended. Its id would not do: that is the
-            client's own word, and may be another's.
+        on_caller_gone: Called with a node id when that node no longer waits for answers.
+        on_client_session_closed: Called with the session of a client that has ended. Its id would not do: a client
+            chooses its own id, which another may share.
         on_stream_credit: Called with a CREDIT that is about one stream.
         map_shared: Called with the messages of a batch among which there are handles to shared memory; returns those
             that can be handled.
@@ -280,7 +280,7 @@ class DataPlane:
         for node, member in view.members.items():
             was = former.members.get(node)
             if member.status in ("dead", "left") and (was is None or was.status not in ("dead", "left")):
-                # The word that it left may overtake what it sent last, and its goodbye comes behind that: listen on.
+                # The news that it left may overtake its last messages, and its goodbye follows those. Keep listening.
                 self._forget(node, f"{member.name} is {member.status}: {member.reason}", listen=member.status == "left")
             elif was is not None and member.endpoints != was.endpoints:
                 self._forget(node, f"{member.name} has moved")
@@ -394,7 +394,7 @@ class DataPlane:
         ticket.release()
 
     def _overdrew(self, session: Session, messages: int) -> None:
-        """Somebody sends without credit: one fact a second and connection tells of it."""
+        """Report a peer that sends without credit, with at most one fact a second for each connection."""
         self._overdrawn += messages
         session.listener.blame(session.source, messages)
         if session not in self._overdrawing:
@@ -474,7 +474,7 @@ class DataPlane:
                 return
 
     def _on_bulk_refused(self, origin: Origin, message: Envelope | None, reason: str) -> None:
-        """A large message of ours was not taken: whoever waits for it, here or there, is told."""
+        """Handle the refusal of our large message: fail the local or remote caller that waits for it."""
         if message is None:
             return
         error = Overloaded(
@@ -484,7 +484,7 @@ class DataPlane:
             may_have_run(error)
             origin.answer(Envelope(Kind.ERROR, "", message.id, body=msgspec.Raw(_encode(to_wire(error)))))
             on_cancel = self.handlers.get(Kind.CANCEL)
-            if message.kind == Kind.ITEM and on_cancel is not None:  # whoever yields further items need not
+            if message.kind == Kind.ITEM and on_cancel is not None:  # the producer of further items can stop
                 on_cancel(origin, Envelope(Kind.CANCEL, "", message.id), _NO_TICKET)
         else:
             self.links.on_refused(origin.peer, message, error)

@@ -1,4 +1,4 @@
-"""Which way the data plane takes to each member, and what the control plane must know to choose it.
+"""The data plane's route to each member, and the reports that the control plane needs to choose it.
 
 The control plane chooses (`fdn.topologies.relay`) and tells in its views. What it cannot see from where it is: to whom
 messages are sent, and whether a direct connection for them can be had.
@@ -13,12 +13,12 @@ from fdn.runtime.links.link import Link, LinkState
 __all__ = ("DataRoutes", "Relays")
 
 Relays = tuple[str, ...]
-_KEEP_S: Final = 15.0  # a member is in use for so long after its last link was: a new way begins without one
+_KEEP_S: Final = 15.0  # a member stays in use this long after its last link: a new route begins without one
 _CONFIRM_S: Final = 2.0  # an adopted way that the control plane does not know by then is given up
 
 
 class DataRoutes:
-    """See the module.
+    """The direct or relayed route to each member, as the data plane uses it.
 
     Args:
         loop: For the time.

@@ -100,7 +100,8 @@ class _Flow:
 
 
 class Governor:
-    """See the module. All methods belong to the data plane's loop.
+    """Probes the links in use, and adjusts their windows, batch sizes and lanes. All methods belong to the data plane's
+    loop.
 
     Args:
         links: All our links.

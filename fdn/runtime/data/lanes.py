@@ -1,4 +1,4 @@
-"""The links to one peer on one channel, side by side: each has its own connection, credit and link epoch."""
+"""Lanes: parallel links to one peer on one channel. Each has its own connection, credit and link epoch."""
 
 from collections.abc import Callable, Sequence
 from typing import Final
@@ -17,7 +17,8 @@ _NO_ROOM: Final = "the receiver's handlers or the network cannot keep up: slow d
 
 
 class Lanes:
-    """See the module. Lane 0 is the link that exists anyway; others are made and opened when they are first chosen.
+    """The lanes to one peer on one channel. Lane 0 is the link that exists anyway; others are made and opened when they
+    are first chosen.
 
     Order: messages of one key arrive in the order of sending (those of one priority, if they have any); so do all
     messages while there is only one lane. Between messages without a key on several lanes nothing is promised.
@@ -59,7 +60,7 @@ class Lanes:
         return self.table.active
 
     def limit(self, lanes: int) -> None:
-        """Use at most so many from now on; at least one."""
+        """Set the largest number of lanes in use; at least one."""
         self._limit = max(1, min(lanes, self.lanes_max))
         self._adjust()
 

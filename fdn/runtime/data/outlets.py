@@ -1,4 +1,4 @@
-"""Ways out for what must keep its order and may have to wait: the elements of streams.
+"""Outlets: ordered senders with back-pressure for the items of a stream.
 
 When the connection that carried an outlet's envelopes is lost, some of them may be lost, and so nothing more may
 follow.
@@ -20,7 +20,7 @@ __all__ = ("ClientOutlet", "LinkOutlet", "Outlet", "does_not_fit_frame", "send_t
 
 _PAUSE_S: Final = 0.002  # before a client whose queue was full is tried again; doubles
 _PAUSE_S_MAX: Final = 0.1
-_PATIENCE_S: Final = 30.0  # a client that takes nothing for so long is held gone, even if it is still connected
+_PATIENCE_S: Final = 30.0  # a client that reads nothing for this long counts as gone, even if connected
 
 
 class Outlet(Protocol):
@@ -138,7 +138,7 @@ class ClientOutlet:
 
 
 def does_not_fit_frame(error: OversizedEnvelope, node: str) -> BadRequest:
-    """What it means to whoever sends that a message is too large for a peer."""
+    """Return the error for the sender of a message that is too large for a peer."""
     return BadRequest(
         f"node {node} takes {error.limit} bytes at once, and this is {error.size}",
         hint="it takes no large messages in pieces (or data.body_bytes_max is less): send less at once",

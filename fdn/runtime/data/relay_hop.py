@@ -1,4 +1,4 @@
-"""The way to the next node of a path: one queue for everything that is relayed over one direct link."""
+"""The next hop of relayed traffic: one queue for everything that is relayed over one direct link."""
 
 import asyncio
 import collections
@@ -29,7 +29,7 @@ class Hop:
     Args:
         link: The direct link as it is now.
         messages_max: Envelopes of one origin that may wait; past it, further ones are refused.
-        bytes_max: The same in bytes.
+        bytes_max: Bytes of one origin that may wait.
     """
 
     def __init__(

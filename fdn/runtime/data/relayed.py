@@ -1,4 +1,4 @@
-"""Connections over relays: the same as direct ones to whoever uses them.
+"""Connections over relays. They have the same interface as direct connections.
 
 A frame that a direct connection would hand to its socket goes into an envelope of kind RELAY, to the first node of the
 path. Handshake, credit, lanes and sessions are those of any connection, end to end; relays see none of that. A
@@ -47,7 +47,7 @@ Relays = tuple[str, ...]
 
 
 class RelayCarrier(Protocol):
-    """What connections over relays need of whoever passes their envelopes on."""
+    """The interface that relayed connections need from the code that forwards their envelopes."""
 
     node: str
     loop: asyncio.AbstractEventLoop

@@ -1,9 +1,9 @@
 """Relaying on the data plane: our connections over others, those of others that end here, and what we pass on.
 
 A relay follows the path that the origin has written down, over its own direct links, and reads nothing else. It passes
-on only between living members, and only what came from the node before it on that path; so nobody outside the cluster
-can have anything relayed, and a member can put no other member's name under what it sends but where it is on the path.
-A path names no node twice and each node sends to the next one only: nothing can loop, whatever anybody believes.
+on only between living members, and only what came from the node before it on that path; so no outsider can have
+anything relayed, and a member can put no other member's name under what it sends but where it is on the path. A path
+names no node twice and each node sends to the next one only: nothing can loop, even if views differ.
 """
 
 import asyncio
@@ -46,7 +46,7 @@ Relays = tuple[str, ...]
 
 
 class PreviousHop(Protocol):
-    """From whom an envelope came directly."""
+    """The node from which an envelope came directly."""
 
     @property
     def peer(self) -> str: ...
@@ -84,7 +84,7 @@ class RelayingStats:
 
 @dataclass(slots=True)
 class _Inbound:
-    """A connection that somebody has dialled to us over relays."""
+    """A connection that a peer has dialled to this node over relays."""
 
     origin: str
     number: int
@@ -96,7 +96,7 @@ class _Inbound:
 
 
 class Relaying:
-    """See the module. All methods belong to the data plane's loop.
+    """Carries relayed connections, and forwards other members' frames. All methods belong to the data plane's loop.
 
     Args:
         node: Our node id.
@@ -281,7 +281,7 @@ class Relaying:
         def receive(batch: Batch) -> None:
             first = batch.envelopes[0]
             if first.kind == Kind.HELLO and not _is_from(first, origin):
-                self._n_malformed += 1  # a session is believed to be who its HELLO says: the path must say the same
+                self._n_malformed += 1  # a session's identity comes from its HELLO, and the path must agree
                 del self._inbound[source]
                 return
             self._plane.on_relayed_batch(channel, listener, batch)

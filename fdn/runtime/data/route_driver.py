@@ -67,7 +67,7 @@ class RouteDriver:
         ]
 
     def on_in_use(self, targets: Mapping[str, bool]) -> None:
-        """To whom messages are sent, and whether a direct connection for them can be had."""
+        """Record the members that messages are sent to, and whether a direct connection to each is possible."""
         self.feed(relay.InUse({NodeId(node): connects for node, connects in targets.items()}))
 
     def on_reached(self, node: str, relays: Sequence[str]) -> None:

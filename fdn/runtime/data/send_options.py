@@ -1,4 +1,4 @@
-"""What a caller may say of one message beside its payload: a key, a priority, a name that supersedes, and patience.
+"""The send options of one message: partition key, priority, conflation name, and whether to wait for room.
 
 They travel as meta 2, 3, 23 and 24 of docs/spec/0001-wire.md. A message without any of them never meets this module.
 """
@@ -159,7 +159,7 @@ def node_of_key(key: Key, nodes: Sequence[str]) -> str:
 
 
 def rank_by(key: Key) -> Callable[[str], bytes]:
-    """How much a node is the one of this key; who ranks highest has it."""
+    """Return a node's rendezvous score for a key. The node with the highest score owns the key."""
     packed = key.encode() if isinstance(key, str) else key
     return lambda node: blake3.blake3(packed + node.encode()).digest(length=8)
 

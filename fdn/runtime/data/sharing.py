@@ -1,8 +1,8 @@
 """Shared memory between the nodes of one host: segments for users to fill, passed as handles.
 
 A peer is on this host when it has seen our probe (`fdn.transports.shm.probe`), which its WELCOME says. The connections
-to it then pass attachments that lie in segments as handles. Whoever receives one maps it when the message arrives, and
-says so in a message of the core protocol `fdn.shm`, whose body is an array of the tokens of the handles.
+to it then pass attachments that lie in segments as handles. The receiver maps it when the message arrives, and says so
+in a message of the core protocol `fdn.shm`, whose body is an array of the tokens of the handles.
 """
 
 import asyncio
@@ -43,7 +43,7 @@ class Sharing:
     Attributes:
         probe: What to tell peers; empty when nothing is shared.
         staging: The limit for large messages in shared memory; None if they travel as frames.
-        malformed: Words of peers on handles that could not be read.
+        malformed: Peers' messages about handles that could not be read.
     """
 
     def __init__(self, node: str, settings: SharedSettings, loop: asyncio.AbstractEventLoop) -> None:
@@ -103,8 +103,8 @@ class Sharing:
         """Put memory in the place of the handles in received messages, and say that it is done.
 
         Returns:
-            The messages that can be handled. One whose memory is not there any more is not, and whoever waits for what
-            it would have begun, or answered, hears an error.
+            The messages that can be handled. One whose memory is not there any more is not, and the caller that waits
+            for it gets an error.
         """
         good: list[Envelope] = []
         tokens: list[int] = []

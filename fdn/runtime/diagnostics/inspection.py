@@ -1,4 +1,4 @@
-"""What the threads and the user's loop of this process are doing, seen from another thread.
+"""Inspects the stacks of this process's threads and of the user's loop, from another thread.
 
 Nothing here asks the user's loop: it may be stuck, and that is when these are wanted. What is read may therefore have
 moved on by the time that it is shown.

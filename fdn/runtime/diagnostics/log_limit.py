@@ -1,4 +1,6 @@
-"""Nobody fills a disk by what he makes a node write, however he does it: each place in our code has its share."""
+"""Rate limit for log lines. Each logging call in the library has a quota, so that no peer can fill the
+disk with logs.
+"""
 
 import atexit
 import logging
@@ -9,12 +11,12 @@ from typing import Final
 __all__ = ("LINES_MAX", "ROOMS", "LogLimit")
 
 ROOMS: Final = ("fdn", "transports", "topologies", "consensus")
-LINES_MAX: Final = 2000  # of one place within a minute: a thousand members may come, or go, at once
+LINES_MAX: Final = 2000  # per logging call and minute: a thousand members may join or leave at once
 _MINUTE_S: Final = 60.0
 
 
 class LogLimit(logging.Filter):
-    """For a handler of a process that is ours. What user code writes is not limited."""
+    """Limits the library's log lines on a handler that fdn has set up. Lines from user code are not limited."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""Is the user's loop turning? The control plane beats, the data plane answers; the oldest unanswered beat is the lag.
+"""Detects a blocked user loop. The control plane sends beats, and the age of the oldest unanswered beat is the lag.
 
 A node whose user loop is wedged must not look healthy: the lag is gossiped, and past a limit the node is alive but not
 reachable. Pure: the driver sends the beats and tells of the answers.

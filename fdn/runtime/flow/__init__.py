@@ -1,4 +1,4 @@
-"""What decides how a node sends, as pure cores: which lane, how much at once, what goes first when not all can.
+"""Flow control as pure cores: lane choice, congestion windows, batch sizes and transit times.
 
 Nothing here waits, reads a clock or touches a socket. The driver is `fdn.runtime.data.governor`.
 """

@@ -1,4 +1,4 @@
-"""Which of several parallel connections to a peer a message takes.
+"""Chooses the lane of a message: one of several parallel connections to a peer.
 
 Messages with a partition key keep their order: keys are hashed into buckets, and a bucket stays on one lane. When the
 number of lanes in use changes, a bucket moves only once everything that was sent of it is known to have been received;
@@ -48,7 +48,7 @@ class LaneTable:
         self._received: dict[int, int] = {}  # by lane: those of them that are known to have been received, or lost
 
     def set_active(self, lanes: int) -> None:
-        """Use so many lanes from now on; buckets move when they are quiet."""
+        """Set the number of lanes in use. A bucket moves once it is quiet."""
         self.active = lanes
 
     def lane_of(self, key: str | bytes) -> int:

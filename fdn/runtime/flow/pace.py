@@ -1,4 +1,4 @@
-"""How much one link may have under way: additive increase, multiplicative decrease of a share of the peer's credit.
+"""Congestion control of one link: additive increase and multiplicative decrease of its share of the peer's credit.
 
 Intuition: credit says what the receiver could hold, not what it is good to send. What is under way cannot be overtaken
 by an urgent message, expires unseen, and could have gone to another node. So when a round trip takes far longer than it
@@ -27,7 +27,7 @@ _CUT_INFLATED: Final = 0.7
 _CUT_BACKLOG: Final = 0.8
 _HOLD_S: Final = 0.1  # between two cuts at least, and a round trip: before that the first cannot have been felt
 _INFLATED_TIMES: Final = 4.0
-_INFLATED_S: Final = 0.025  # loops of Python hold a probe up for so long without any congestion
+_INFLATED_S: Final = 0.025  # Python's loops can delay a probe this long without any congestion
 _FLOOR_AGE_S: Final = 30.0  # of each of the spans that the least round trip is kept for
 _FLOOR_SPANS: Final = 10
 _RATE_WEIGHT: Final = 0.3
@@ -57,7 +57,7 @@ class PaceSample:
 
 
 class SendPace:
-    """See the module.
+    """The congestion state of one link.
 
     Args:
         backlog_s: Seconds of work that may be under way to the receiver.

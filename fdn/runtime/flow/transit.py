@@ -1,10 +1,10 @@
-"""How long messages of one peer have been on their way, although its clock is not ours.
+"""Estimates the queueing delay of a peer's messages without synchronised clocks.
 
-A deadline travels as the time that is left, and nobody counts the time on the way: not our sockets, not those of the
-peer, not the network. While all is well that is no matter. When we cannot keep up it is seconds, and we would work for
-callers who have long given up. The peer says now and then what its clock shows. What our clock shows then differs from
-that by an unknown offset, by the shortest way there is, and by the time that was lost in queues; the least difference
-of the last minutes is the first two.
+A deadline travels as the time that is left, and the time in either side's sockets and in the network is not subtracted.
+Normally that time is negligible. When we cannot keep up it is seconds, and we would work for callers who have long
+given up. The peer says now and then what its clock shows. What our clock shows then differs from that by an unknown
+offset, by the shortest way there is, and by the time that was lost in queues; the least difference of the last minutes
+is the first two.
 
 After the one-way delays of LEDBAT (RFC 6817, section 3.4.2): least of minutes, so that clocks that drift do no harm.
 """

@@ -1,4 +1,4 @@
-"""How large batches are, and how many lanes are used: slow decisions, each with bounds, a dead band and patience.
+"""Tunes a link's batch size and number of lanes, slowly, with bounds and hysteresis.
 
 Batches. While a batch leaves nothing can overtake it, so it should take about `BATCH_S` at the rate of the link: 64 KiB
 are 0.1 ms on a fast one and 60 ms at 1 MB/s. The size is a power of two; it changes when the right one was off by a
@@ -56,7 +56,7 @@ class TunerSample:
 
 
 class Tuner:
-    """See the module.
+    """Chooses the batch size and the number of lanes for one peer.
 
     Args:
         lanes_max: The bound of `lanes`.
@@ -65,8 +65,8 @@ class Tuner:
     Attributes:
         batch_bytes: Bytes at which a batch is closed, `BATCH_BYTES_MIN` to `BATCH_BYTES_MAX`.
         lanes: 1 to `lanes_max`.
-        why_batch: Why it is so.
-        why_lanes: Why there are so many.
+        why_batch: The reason for `batch_bytes`.
+        why_lanes: The reason for `lanes`.
     """
 
     def __init__(self, lanes_max: int, lanes: int = 1) -> None:

@@ -1,4 +1,4 @@
-"""How each who has said HELLO is answered: a node on our own link to it, a client on its own connection."""
+"""Chooses the reply path of each session: this node's own link for a node, and the dialled connection for a client."""
 
 import asyncio
 from collections.abc import Callable
@@ -20,7 +20,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class Answering:
-    """See the module. All methods belong to the user's loop.
+    """Gives each new session its reply path. All methods belong to the user's loop.
 
     Args:
         node: Our node id.
@@ -41,7 +41,7 @@ class Answering:
         self.unanswerable = 0
 
     def introduce(self, session: Session) -> None:
-        """Somebody has said HELLO: from now on the session knows how to answer."""
+        """Set up the reply path of a session that has sent its HELLO."""
         if session.is_client:
             session.answer = lambda envelope: self._answer_client(session, envelope)
             session.outlet = lambda: ClientOutlet(
@@ -78,7 +78,9 @@ class Answering:
         return link
 
     def _lane_back(self, session: Session) -> Link | None:
-        """The link back of the same number, if we have so many: what came side by side goes back side by side."""
+        """Return the link back with the same lane number, if it exists, so that parallel requests get
+        parallel answers.
+        """
         first = self._links.first.get((session.peer, session.channel)) or self._link_back(session)
         if first is None:
             return None
@@ -117,17 +119,17 @@ class Answering:
             session.listener.send(session.source, Envelope(Kind.ERROR, "", envelope.id, body=refusal))
 
     def _endpoint_of(self, identity: Identity, channel: Channel) -> str:
-        """Where a node listens that has said HELLO. Its own word counts only where membership does not know it: or
-        whoever borrows a member's identity would be sent its answers.
+        """Return the endpoint of a node that has sent a HELLO. The endpoint in the HELLO counts only if membership does
+        not know the node. Otherwise an impostor would get that member's answers.
         """
         member = self._links.view.members.get(identity.node)
         return (identity if member is None else member).endpoints.get(channel.value, "")
 
     def _is_said_elsewhere(self, session: Session) -> bool:
-        """Whether a member claims a newer life at another address, of which membership has not heard.
+        """Return whether a member claims a newer incarnation at another address, of which membership has not heard.
 
-        It was started again a moment ago, or somebody has borrowed its name. So it is answered where it says, and
-        nothing else goes there.
+        The member has just restarted, or an impostor uses its name. So answers go to the claimed address, and nothing
+        else does.
         """
         identity, channel = session.hello.identity, session.channel.value
         member = self._links.view.members.get(identity.node)

@@ -1,4 +1,4 @@
-"""Where a node listens: four channels over two planes, on one base port or the next free group."""
+"""Binds a node's four channels, on one base port or on the next free group of ports."""
 
 import dataclasses
 import errno

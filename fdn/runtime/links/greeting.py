@@ -1,4 +1,4 @@
-"""What a node says in a handshake, and how it judges what others say.
+"""Builds this node's handshake messages, and checks those of its peers.
 
 Each plane has its own, built from the same immutable facts, so that neither asks the other before it admits a peer.
 """
@@ -25,7 +25,7 @@ from fdn.transports.wire.handshake import (
 __all__ = ("HANDSHAKE_BYTES_MAX", "Greeter", "fingerprint")
 
 Vouch = Callable[[bytes | None, str, Role, str], str]
-# What is said in a handshake is kept, shown and echoed, so nobody may say as much as fits into a frame.
+# Handshake fields are stored, shown and echoed, so their size limit is far below that of a frame.
 HANDSHAKE_BYTES_MAX = 16 * 1024
 
 
@@ -40,7 +40,7 @@ class Greeter:
 
     Args:
         cluster: The cluster's name.
-        identity: Who we are; replaced with `now_known_as` when the incarnation rises.
+        identity: This node's identity; replaced with `now_known_as` when the incarnation rises.
         fingerprint_: See `fingerprint`.
         credit: (messages, bytes) that a peer may send per link epoch before our first CREDIT.
         object_to: A further judgement of a HELLO that is otherwise good; None admits.
@@ -51,7 +51,7 @@ class Greeter:
         vouch: Why a peer with this key may not be that node or client, or be called so; None without keys.
 
     Attributes:
-        cluster_id: See `Hello`; nobody with another one is admitted.
+        cluster_id: See `Hello`; a peer with another one is refused.
         on_rival: Called with the name and cluster id of a node that belongs to another consensus group.
     """
 
@@ -110,7 +110,7 @@ class Greeter:
         )
 
     def answer(self, hello: Hello, channel: Channel, key: bytes | None = None) -> Welcome | Refused:
-        """Judge a HELLO that came in on `channel` from whoever holds `key`. A refusal names both sides."""
+        """Judge a HELLO that came in on `channel` from a peer with `key`. A refusal names both sides."""
         version = common_version(hello.versions)
         if version is None:
             ours, theirs = PROTOCOL_VERSIONS, hello.versions

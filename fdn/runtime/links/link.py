@@ -1,4 +1,4 @@
-"""A link: our way to one endpoint of one peer on one channel, or one of several side by side (lanes).
+"""A link: the outgoing connection to one peer on one channel, with its handshake and redials. Parallel links are lanes.
 
 One connection is one DEALER for one attempt. The link dials, says HELLO, waits for WELCOME, and only then lets
 messages pass; when the connection ends it tells its owner why and, if it is a kept one, dials again after a jittered,
@@ -55,7 +55,7 @@ class LinkState(enum.Enum):
 
 
 class LinkOwner(Protocol):
-    """Who is told about a link. None of these may raise."""
+    """The receiver of a link's events. Its methods must not raise."""
 
     def on_link_open(self, link: "Link", welcome: Welcome) -> None: ...
 
@@ -68,7 +68,7 @@ class LinkOwner(Protocol):
 
 
 class Link:
-    """See the module. All methods belong to the loop of the plane.
+    """An outgoing link to one endpoint. All methods belong to the loop of the plane.
 
     Args:
         transport: Makes the connections.
@@ -82,7 +82,7 @@ class Link:
     Attributes:
         connection: The connection while the link is open, else None: the hot path sends on it directly.
         losses: Attempts and connections that ended otherwise than by our own wish: what was sent may be lost.
-        users: Who counts on the connection to stay: while there are any, it is not closed as idle.
+        users: The users that need the connection to stay: while there are any, it is not closed as idle.
         lanes_admitted: How many lanes the peer took when it last said WELCOME.
         siblings: Of lane 0: the links of the other lanes, in their order.
         first: Lane 0 of those to this peer on this channel: itself, if it is.
@@ -124,7 +124,7 @@ class Link:
         self.patience: Callable[[], float] = lambda: 1
         self.was_connected = False
         self._dialled_at = self._timeout_s = 0.0
-        self._key: bytes | None = None  # of who answered
+        self._key: bytes | None = None  # of the peer that answered
         self.state = LinkState.IDLE
         self.connection: Connection | None = None
         self.opened_count = 0
@@ -313,7 +313,7 @@ class Link:
                 self.peer,
             )
         except TransportError as error:
-            # A peer may claim any endpoint. Not at once: whoever made us dial must first be able to wait for it.
+            # A peer may claim any endpoint. Fail later, so that the code that asked for the dial can first wait for it.
             self._timer = self._loop.call_later(0, self._lost, EventKind.FAILED, str(error))
             return
         self._greet(self._dialled)
@@ -355,7 +355,7 @@ class Link:
                 Refused(RefusedCode.WRONG_CLUSTER, f"{self.endpoint} belongs to cluster {welcome.cluster!r}")
             )
         if self.peer and welcome.identity.node != self.peer:
-            # The address is another node's now, so nobody of that id listens there.
+            # The address belongs to another node now, so the expected node does not listen there.
             return self._lost(EventKind.REFUSED, f"node {welcome.identity.node} answers there now")
         vouch, them = self._greeter.vouch, welcome.identity
         if vouch is not None and (why := vouch(key, them.node, Role.NODE, them.name)):
@@ -427,7 +427,7 @@ class Link:
         self._owner.on_link_lost(self, ConnectionEvent(kind, self.endpoint, detail), was_open, dropped)
 
     def _end_attempt(self, failure: str) -> int:
-        """Close the connection, fail who waits, and pause or dial again. Returns how many messages were dropped."""
+        """Close the connection, fail the waiters, and pause or dial again. Returns how many messages were dropped."""
         dropped = len(self._pending)
         self._pending.clear()
         self._pending_bytes = 0

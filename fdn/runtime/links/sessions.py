@@ -1,9 +1,9 @@
-"""Who is on the other side of our listeners: no frame is believed before its connection has said HELLO.
+"""Sessions: the identified peers of this node's listeners. No frame is accepted before its connection has sent a HELLO.
 
 A ROUTER tells connections apart by a routing id, which a peer may choose: not that of a connection that is open, but of
 one that has ended. So a session is known by its key as well. What libzmq does not tell is that a connection ended; a
 session therefore goes when its peer says BYE or is declared dead, and when there are too many, of one peer or in all,
-those that are unused for longest go, of whoever has most.
+the least recently used sessions of the peer with the most go.
 
 A member's newer connection replaces its older ones on the same channel and lane with its first message. Otherwise, what
 TCP retransmits on an abandoned connection after a cut would arrive behind newer messages. A member without the feature
@@ -102,7 +102,7 @@ class Session:
 
     @property
     def owner(self) -> bytes | str:
-        """Whose it is: its key, which may go by any number of ids, or the id where there are no keys."""
+        """Return the session's owner: its key, which may use any number of ids, or its id in a cluster without keys."""
         return self.key or self.peer
 
     def _answer_here(self, envelope: Envelope) -> None:
@@ -129,7 +129,7 @@ class Sessions:
 
     Args:
         greeter: Judges HELLOs.
-        sessions_max: How many are held; past that the longest unused goes, of whoever has most.
+        sessions_max: How many are held; past that the least recently used session of the owner with the most is closed.
         credit: (messages, bytes) window that each gets.
         on_open: Called with each new session, after its WELCOME was sent.
         on_refused: Called with the HELLO and the refusal.
@@ -252,7 +252,9 @@ class Sessions:
                 session.is_replaceable = False
 
     def _most_dispensable(self) -> Session:
-        """Of those whose owner has most, the one that is unused for longest: nobody pushes the others out."""
+        """Return the least recently used session of the owner with the most, so that no peer can push the
+        others out.
+        """
         most = max(self._of_owner.values())
         return next(session for session in self._by_source.values() if self._of_owner[session.owner] == most)
 

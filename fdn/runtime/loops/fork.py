@@ -1,4 +1,4 @@
-"""Forking is allowed; using the node in the child is not.
+"""Fork safety: a process with a node may fork, but the child must not use the node.
 
 The child has neither the threads behind the sockets nor a right to them. What it inherits is marked, so that using it
 is a clear error, and nothing of it is waited for when the child exits. The child gives up its copies of the node's

@@ -1,4 +1,4 @@
-"""One loop asks another of the same process, and does not wait for ever: user code may hold that loop."""
+"""Runs a coroutine on another event loop of this process, with a timeout, because user code may block that loop."""
 
 import asyncio
 from collections.abc import Callable, Coroutine

@@ -1,4 +1,4 @@
-"""Waiting by a given loop's clock."""
+"""Sleeping by the clock of a given event loop."""
 
 import asyncio
 
@@ -6,7 +6,7 @@ __all__ = ("pause",)
 
 
 async def pause(loop: asyncio.AbstractEventLoop, seconds: float) -> None:
-    """Return after so many seconds."""
+    """Sleep for the given number of seconds."""
     done: asyncio.Future[None] = loop.create_future()
     timer = loop.call_later(seconds, _end, done)
     try:

@@ -1,4 +1,4 @@
-"""Where a plane runs: on a thread with its own loop, or on the caller's.
+"""The event loop of a plane: on its own thread, or shared with the caller.
 
 The two planes talk only through `post`, which hands a callable's run to the other loop in order, and through immutable
 snapshots. Nothing else is shared, so that the control plane can become a process behind the same seam.
@@ -66,7 +66,7 @@ class PlaneLoop(asyncio.SelectorEventLoop):
 
 
 class PlaneThread:
-    """A plane on a thread of its own, named for whoever looks with a debugger.
+    """A plane on a thread of its own, with a name that shows in a debugger.
 
     The thread is a daemon, so that a program that forgets to stop its node can still exit; `Node` stops it at exit.
     """
@@ -75,7 +75,7 @@ class PlaneThread:
         self._ready = threading.Event()
         self._on_end: Callable[[], object] = lambda: None
         self._loop: asyncio.AbstractEventLoop | None = None
-        # An empty context: the plane must not inherit a trace or a deadline from whoever started the node.
+        # An empty context: the plane must not inherit a trace or a deadline from the code that started the node.
         self._thread = threading.Thread(target=_EMPTY.copy().run, args=(self._run,), name=name, daemon=True)
         self._thread.start()
         self._ready.wait()

@@ -37,7 +37,7 @@ class Driven(Generic[_Input]):
     """One core with its driver.
 
     Args:
-        pump: See there.
+        pump: The pump that drives the core.
         core: The core.
         carry_out: Called with each effect, in order.
         after: Called when the effects of one input have been carried out.
@@ -76,7 +76,7 @@ class Driven(Generic[_Input]):
 
 
 class CorePump:
-    """See the module.
+    """Feeds inputs to the cores of one loop, carries out their effects, and runs their timers.
 
     Args:
         loop: For the time, and the timer.

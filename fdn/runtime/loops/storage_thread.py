@@ -44,11 +44,11 @@ class Disk(Protocol[_Write_contra, _Opened_co]):
 
 
 class StorageThread(Generic[_Write, _Opened]):
-    """One storage, for one loop. How much may wait is bounded by whoever writes: Raft's `uncommitted_bytes_max`.
+    """One storage, for one loop. How much may wait is bounded by the writer: Raft's `uncommitted_bytes_max`.
 
     Args:
-        storage: Used by nobody else.
-        name: Of the thread, for whoever looks with a debugger.
+        storage: Must not be used by other code.
+        name: The thread's name, which shows in a debugger.
         loop: Where everything is called back.
         on_failure: Called once, when a write has failed: nothing is known of the disk any more.
     """

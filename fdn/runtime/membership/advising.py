@@ -33,7 +33,7 @@ _log = logging.getLogger("fdn.runtime.advising")
 
 
 class Advising:
-    """See the module. All methods belong to the control plane's loop.
+    """Feeds the overlay advisor, and acts on its recommendations. All methods belong to the control plane's loop.
 
     Args:
         overlays: Whose overlay is judged, and changed if `overlay.automatic` says so.

@@ -1,4 +1,4 @@
-"""How the view of the cluster is made of what the cores know."""
+"""Builds the view of the cluster from the state of the cores."""
 
 import types
 from collections.abc import Callable, Iterable, Mapping
@@ -64,11 +64,11 @@ def make_view(
         records: What each node says of itself.
         rtt_s: The measured round trip to it.
         is_linked: Whether our coordination link to it is open.
-        neighbours: To whom links are wanted; None: to all.
-        broadcast_peers: With whom broadcasts are exchanged.
+        neighbours: The members to which links are wanted; None: to all.
+        broadcast_peers: The members with which broadcasts are exchanged.
         routes: Relays to those that are not talked to directly.
-        former: The view before: members and offers that are as they were stay the same objects, so that whoever gets
-            both sees at a glance what has changed.
+        former: The view before: members and offers that are as they were stay the same objects, so that a reader of
+            both can see by identity what has changed.
         changed: The claims of all members that may differ from `former`. It counts while a neighbour is linked.
     """
     members: dict[str, Member] = {}

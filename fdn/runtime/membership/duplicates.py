@@ -37,7 +37,7 @@ def lives_elsewhere(identity: Identity, claim: MemberClaim | None) -> str:
 
 
 class _CheckGreeter(Greeter):
-    """Greets as a client, so that a stranger who has taken over the address gains no member."""
+    """Greets as a client, so that a foreign node at that address does not gain a member."""
 
     def hello(self, channel: Channel, epoch: int, lane: int = 0) -> Hello:
         return msgspec.structs.replace(super().hello(channel, epoch, lane), role=Role.CLIENT)

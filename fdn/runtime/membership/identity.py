@@ -1,4 +1,4 @@
-"""Who a node is: its id, and how often it has booted.
+"""A node's persistent identity: its id and its boot generation.
 
 The name is for people; the node id is the name and 64 random bits. With a data directory both the bits and a boot
 counter survive a restart, so that the restarted node is the same member with a newer incarnation. Without one every
@@ -201,7 +201,7 @@ def _lock(directory: Path) -> int:
 
 
 def visit(data_dir: str) -> NodeIdentity:
-    """The identity kept in a data directory, without a new life of it. It stays locked until `release`.
+    """The identity kept in a data directory, without raising its boot generation. It stays locked until `release`.
 
     Raises:
         ConfigError: There is none, or it cannot be read.
@@ -230,7 +230,7 @@ def _renew(directory: Path, name: str, lock_fd: int) -> NodeIdentity:
         identity = _identity(directory, kept, lock_fd)
         identity.generation += 1
         if identity.has_log and not (directory / LOG_FOLDER).exists():
-            # It has voted, and does not remember how: only as somebody else it may vote again.
+            # The node has voted and lost its record of the vote. It may vote again only under a new id.
             identity.node, identity.generation = f"{identity.name}-{os.urandom(8).hex()}", 1
             identity.has_log = False
     identity.keep()

@@ -57,7 +57,7 @@ class Joiner:
         self._settled: asyncio.Future[None] | None = None
         self._feed: Callable[[Any], None] = lambda message: None
         self._joinings: list[Joining] = []
-        self._told: set[NodeId] = set()  # the living that have told us who is in the cluster
+        self._told: set[NodeId] = set()  # live members that have sent their member list
         self._found: tuple[str, ...] | None = None if settings.discovery.looks else ()
         self._answered: dict[str, str] = {}  # the node id behind each seed
 
@@ -85,11 +85,10 @@ class Joiner:
         return bool(self._joinings) and not self._told
 
     async def join(self, seeds: Sequence[str], *, found: bool = False) -> None:
-        """Find the cluster through any of `seeds`, and learn who is in it.
+        """Find the cluster through any of `seeds`, and get its member list.
 
-        A list that names somebody whom we know already is fulfilled at once. So is one that names ourselves, when
-        nobody listens at the others: it is everybody's list, and somebody has to be the first. The others are dialled
-        on all the same.
+        A list that names a known member succeeds at once. So does a list that names this node, if no other seed
+        listens: all nodes share that list, and one has to be first. The other seeds are still dialled.
 
         Args:
             seeds: Base addresses.

@@ -1,4 +1,4 @@
-"""One attempt to join a cluster: what was heard of each seed, and whether it is done."""
+"""One attempt to join a cluster: the outcome for each seed, and whether the attempt is done."""
 
 import asyncio
 from collections.abc import Collection, Sequence
@@ -22,11 +22,11 @@ _KEY_HINT = "issue a key with `fdn keys issue NAME`, and name it with key_file (
 
 
 class Joining:
-    """See the module.
+    """The state of one attempt to join.
 
     Args:
         seeds: Endpoints that are dialled.
-        done: Set when a member has told us who is in the cluster, or to the reason why none can.
+        done: Set when a member has sent its member list, or to the reason why none can.
         now: Seconds.
         has_key: Whether this node has a `key_file`.
     """
@@ -72,7 +72,7 @@ class Joining:
                     self._nobody_else.discard(endpoint)
 
     def learned(self, by: str, endpoints: Collection[str] = ()) -> None:
-        """A member has told us who is in the cluster; it counts if it is one of those that were asked.
+        """A member has sent its member list. It counts if that member is one of the seeds.
 
         It may have found us before our dial found it: then its endpoints tell which seed it is.
         """

@@ -1,4 +1,4 @@
-"""Whether far more threads want to run on this machine than it has processors."""
+"""Detects an overloaded machine: far more runnable threads than processors."""
 
 import os
 from typing import Final

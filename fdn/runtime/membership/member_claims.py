@@ -36,7 +36,7 @@ def is_ours_to_tell(change: swim.MemberChanged, me: NodeId) -> bool:
     before, after = change.before, change.after
     if after is None or after.by != me:
         return False
-    # All who hold it suspect declare it dead at about the same time; one of them is enough.
+    # All members that suspect it declare it dead at about the same time. One broadcast is enough.
     return after.status is swim.Status.SUSPECT or (before is not None and before.by == me)
 
 

@@ -1,4 +1,4 @@
-"""What membership believes, told to people and programs: one line and one fact for each change of a member's status."""
+"""Reports each change of a member's status as one log line and one fact."""
 
 import logging
 from collections.abc import Iterable

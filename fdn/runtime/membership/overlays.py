@@ -44,10 +44,10 @@ Decided = Callable[[int, str], None]  # is given the revision, or why it was not
 
 
 class OverlaysOwner(Protocol):
-    """Who is told; the control plane."""
+    """The receiver of overlay events: the control plane."""
 
     def on_neighbours(self) -> None:
-        """The neighbours are others, or whether everybody is one."""
+        """The neighbours have changed, or the overlay has changed to or from a full mesh."""
 
     def fact(self, fact: facts.Fact) -> None: ...
 
@@ -65,7 +65,7 @@ class OverlaysOwner(Protocol):
 
 
 class Overlays:
-    """See the module. All methods belong to the control plane's loop.
+    """Drives one node's overlay and its switches. All methods belong to the control plane's loop.
 
     Args:
         me: What we say of ourselves.
@@ -117,7 +117,7 @@ class Overlays:
 
     @property
     def neighbours(self) -> frozenset[NodeId] | None:
-        """To whom links are wanted; None: to all members."""
+        """Return the members to which links are wanted; None means all."""
         return self._core.neighbours() if self._core.shape.is_partial else None
 
     @property
@@ -129,12 +129,12 @@ class Overlays:
 
     @property
     def broadcast_peers(self) -> frozenset[NodeId]:
-        """Where broadcasts go; nowhere while everybody is linked to everybody."""
+        """Return the targets of broadcasts. A full mesh has none."""
         return self._core.broadcast_peers()
 
     @property
     def coordinator(self) -> NodeId:
-        """Who leads a switch."""
+        """Return the member that leads a switch."""
         return self._core.coordinator
 
     @property
@@ -263,7 +263,7 @@ class Overlays:
             self._driven.feed_now(change)
 
     def on_admitted(self, joiners: Collection[NodeId], adapts: Callable[[NodeId], bool | None]) -> None:
-        """Say that the full mesh is over, if it is, before the news of a batch makes anybody extend it."""
+        """Say that the full mesh is over, if it is, before the news of a batch makes any member extend it."""
         told = joiners if self._core.has_grown else tuple(self.members)
         self.grow(adapts)
         self.on_joined()

@@ -1,4 +1,4 @@
-"""What this node says of itself to all: what it serves, its part in consensus, and whether its user's loop turns."""
+"""The record that this node gossips: its services, its role in consensus, and whether its user loop is blocked."""
 
 import asyncio
 import logging
@@ -26,7 +26,7 @@ _TICK = Tick()
 
 
 class OwnRecord:
-    """See the module. All methods belong to the control plane's loop.
+    """Composes and publishes this node's record. All methods belong to the control plane's loop.
 
     Args:
         settings: How long the user's loop may stand still.

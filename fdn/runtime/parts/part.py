@@ -90,7 +90,7 @@ class Part:
         """Return the part's counters as a frozen dataclass, or None."""
 
     def problems(self) -> Iterable["Problem"]:
-        """Return what is wrong now, from state in memory. While somebody watches, this runs up to once a second."""
+        """Return what is wrong now, from state in memory. While a client watches, this runs up to once a second."""
         return ()
 
     # -- called on the control plane's loop, so also while user code blocks the user's loop
