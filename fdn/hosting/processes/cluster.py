@@ -15,8 +15,7 @@ from typing import Any, Final
 
 from fdn._dataclass import dataclass
 from fdn.errors import ConfigError, Conflict, DeadlineExceeded, Error, from_wire
-from fdn.hosting.processes import leash
-from fdn.hosting.processes.spawning import spawn
+from fdn.hosting.processes.spares import ChildProcess, NodeSpawner
 from fdn.transports.channel import Channel
 
 __all__ = ("DRIVER", "VIEWER", "ClusterPlan", "LocalCluster", "LocalNode", "describe_end", "start_error")
@@ -83,7 +82,7 @@ class LocalNode:
         self.bind = bind
         self.ready: Mapping[str, Any] = {}
         self.starts = 0
-        self.process: asyncio.subprocess.Process | None = None
+        self.process: ChildProcess | None = None
         self.pump: asyncio.Task[None] | None = None
 
     @property
@@ -120,6 +119,7 @@ class LocalCluster:
     def __init__(self, plan: ClusterPlan) -> None:
         self.plan = plan
         self.nodes: list[LocalNode] = []
+        self._spawner = NodeSpawner()
 
     async def start(self, count: int) -> None:
         """Start `count` nodes and return when each is ready; they may not have met all others yet.
@@ -141,14 +141,15 @@ class LocalCluster:
                     hint="set XDG_STATE_HOME to a directory that this user may write to",
                 ) from error
             self.nodes.append(node)
-        await self._start(self.nodes[0])  # the others need somebody to join
-        starts = [asyncio.create_task(self._start(node)) for node in self.nodes[1:]]
-        try:
-            await asyncio.gather(*starts)
-        finally:
-            for start in starts:
-                start.cancel()
-            await asyncio.gather(*starts, return_exceptions=True)
+        async with self._spawner.preforked(count):
+            await self._start(self.nodes[0])  # the others need somebody to join
+            starts = [asyncio.create_task(self._start(node)) for node in self.nodes[1:]]
+            try:
+                await asyncio.gather(*starts)
+            finally:
+                for start in starts:
+                    start.cancel()
+                await asyncio.gather(*starts, return_exceptions=True)
 
     async def restart(self, node: LocalNode) -> None:
         """Start an ended node again, on its ports and with its data directory; return when it is ready.
@@ -190,17 +191,10 @@ class LocalCluster:
 
     async def _start(self, node: LocalNode) -> None:
         seeds = [other.endpoint for other in self.nodes if other is not node and other.runs and other.endpoint]
-        command = leash.command("fdn.cli", "node", "run", *self._arguments(node, seeds))
+        arguments = ["node", "run", *self._arguments(node, seeds)]
         log_size = node.log.stat().st_size
         with node.log.open("ab") as log:
-            node.process = await spawn(
-                command,
-                # The other end of the leash, and nothing to read: the terminal is not for the nodes.
-                stdin=asyncio.subprocess.PIPE,
-                stdout=asyncio.subprocess.PIPE,
-                stderr=log,
-                env=_environment(os.environ),
-            )
+            node.process = await self._spawner.spawn(arguments, _environment(os.environ), stderr=log)
         node.starts += 1
         assert node.process.stdout is not None
         try:

@@ -17,10 +17,9 @@ from typing import Any, Final
 
 from fdn._dataclass import dataclass
 from fdn.errors import DeadlineExceeded, Error, from_wire
-from fdn.hosting.processes import leash
 from fdn.hosting.processes.cluster import describe_end
 from fdn.hosting.processes.interrupt import Interrupt
-from fdn.hosting.processes.spawning import spawn
+from fdn.hosting.processes.spares import ChildProcess, NodeSpawner
 from fdn.hosting.processes.watchdog import WorkerWatchdog
 from fdn.hosting.processes.watching import SourceWatch, syntax_errors
 from fdn.hosting.restarts import RESTART_STATUS, SUPERVISED, WATCHDOG, feed_systemd
@@ -84,7 +83,7 @@ class Worker:
     def __init__(self, plan: WorkerPlan, label: str) -> None:
         self.plan = plan
         self.label = label  # before each of its lines
-        self.process: asyncio.subprocess.Process | None = None
+        self.process: ChildProcess | None = None
         self.ready: Mapping[str, Any] = {}
         self.error: Error | None = None
         self.watchdog: asyncio.Task[None] | None = None
@@ -126,6 +125,7 @@ class WorkerProcesses:
     def __init__(self, order: WorkerOptions, note: Callable[[str], None]) -> None:
         self._order = order
         self._note = note
+        self._spawner = NodeSpawner()
         several = len(order.plans) > 1
         self.workers = [Worker(plan, f"[{plan.name}] " if several else "") for plan in order.plans]
 
@@ -137,14 +137,15 @@ class WorkerProcesses:
         """
         for worker in self.workers:
             worker.ready = {}
-        await self._start(self.workers[0])  # the others need somebody to join
-        starts = [asyncio.create_task(self._start(worker)) for worker in self.workers[1:]]
-        try:
-            await asyncio.gather(*starts)
-        finally:
-            for start in starts:
-                start.cancel()
-            await asyncio.gather(*starts, return_exceptions=True)
+        async with self._spawner.preforked(len(self.workers)):
+            await self._start(self.workers[0])  # the others need somebody to join
+            starts = [asyncio.create_task(self._start(worker)) for worker in self.workers[1:]]
+            try:
+                await asyncio.gather(*starts)
+            finally:
+                for start in starts:
+                    start.cancel()
+                await asyncio.gather(*starts, return_exceptions=True)
 
     async def keep(self) -> int:
         """Start again whoever dies. Return 1 when none is left; one that was told to leave is let go."""
@@ -274,14 +275,10 @@ class WorkerProcesses:
         told = {SUPERVISED: "1", WATCHDOG: f"{os.getpid()}:{watchdog.descriptor}"}
         process = None
         try:
-            worker.process = process = await spawn(
-                leash.command("fdn.cli", "--json", *worker.plan.arguments, *joins),
-                # The other end of the leash, and nothing to read: the terminal is the parent's.
-                stdin=asyncio.subprocess.PIPE,
-                stdout=asyncio.subprocess.PIPE,
-                stderr=asyncio.subprocess.PIPE,
+            worker.process = process = await self._spawner.spawn(
+                ["--json", *worker.plan.arguments, *joins],
+                {**os.environ, **(told if self._order.watch is None else {SUPERVISED: "0"})},
                 limit=_LINE_BYTES_MAX,
-                env={**os.environ, **(told if self._order.watch is None else {SUPERVISED: "0"})},
                 pass_fds=(watchdog.descriptor,),
             )
         except OSError as error:

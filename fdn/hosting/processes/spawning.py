@@ -4,9 +4,10 @@ import asyncio
 import contextlib
 import os
 import signal
+from collections.abc import Callable
 from typing import Any, Final
 
-__all__ = ("spawn",)
+__all__ = ("end_group", "spawn")
 
 _PIPES_S: Final = 1.0  # for the last output of an ended process, whose children may keep its pipes open
 
@@ -19,16 +20,21 @@ class _Supervised(asyncio.subprocess.SubprocessStreamProtocol):
         super().connection_made(transport)
 
     def process_exited(self) -> None:
-        if self.transport.get_returncode():
-            with contextlib.suppress(ProcessLookupError, PermissionError):  # the process group is empty
-                os.killpg(self.transport.get_pid(), signal.SIGKILL)
-        asyncio.get_running_loop().call_later(_PIPES_S, self._close_pipes)  # `Process.wait` waits for them
+        end_group(self.transport.get_pid(), self.transport.get_returncode() or 0, self._close_pipes)
         super().process_exited()
 
     def _close_pipes(self) -> None:
         for number in range(3):
             if (pipe := self.transport.get_pipe_transport(number)) is not None:
                 pipe.close()
+
+
+def end_group(pid: int, status: int, close_pipes: Callable[[], None]) -> None:
+    """Clean up after an ended process: kill its children if it has crashed, and close its pipes soon."""
+    if status:
+        with contextlib.suppress(ProcessLookupError, PermissionError):  # the process group is empty
+            os.killpg(pid, signal.SIGKILL)
+    asyncio.get_running_loop().call_later(_PIPES_S, close_pipes)  # `Process.wait` waits for them
 
 
 async def spawn(command: list[str], *, limit: int = 2**16, **options: Any) -> asyncio.subprocess.Process:

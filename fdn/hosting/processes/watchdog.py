@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from fdn.errors import Error
+from fdn.hosting.processes.spares import ChildProcess
 
 __all__ = ("WorkerWatchdog",)
 
@@ -36,7 +37,7 @@ class WorkerWatchdog:
         self._beat_at = 0.0
         self._has_beat = asyncio.Event()
 
-    def begin(self, process: asyncio.subprocess.Process) -> "asyncio.Task[None]":
+    def begin(self, process: ChildProcess) -> "asyncio.Task[None]":
         """Return a task that watches until the process has ended, and then closes the pipe."""
         self._loop.add_reader(self._reading, self._read)
         task = self._loop.create_task(self._watch_until(process))
@@ -55,7 +56,7 @@ class WorkerWatchdog:
         self._beat_at = self._loop.time()
         self._has_beat.set()
 
-    async def _watch_until(self, process: asyncio.subprocess.Process) -> None:
+    async def _watch_until(self, process: ChildProcess) -> None:
         watching = self._loop.create_task(self._watch())
         try:
             await process.wait()

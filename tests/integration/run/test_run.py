@@ -19,11 +19,13 @@ pytestmark = [pytest.mark.slow]
 
 LOCAL = ("--json", "--bind", "tcp://127.0.0.1:0", "--cluster", "test", "--alone")
 APP = """
-import asyncio, os
+import asyncio, os, random
 from pathlib import Path
 import fdn
+from fdn.scopes.context import _ids
 from .answer import ANSWER
 
+IMPORTED_BY = os.getpid()
 app = fdn.App("shop")
 
 
@@ -35,6 +37,11 @@ def answer() -> str:
 @app.service("who")
 def who(node: fdn.Node) -> str:
     return node.name
+
+
+@app.service("origin")
+def origin() -> list[object]:
+    return [IMPORTED_BY, os.getppid(), os.getsid(0), random.random(), _ids.random(), hash("shared after a fork")]
 
 
 @app.service("held")
@@ -129,6 +136,27 @@ def test_workers_are_a_cluster_and_none_is_missed(cluster: ProcessCluster, shop:
     run.process.send_signal(signal.SIGINT)
     assert run.process.wait(60) == 0
     assert "the workers drain; Ctrl-C again ends them at once" in run.said
+    gone(*run.pids)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux forks the workers")
+@pytest.mark.parametrize("end", [signal.SIGINT, signal.SIGKILL])
+def test_forked_workers_are_children_with_their_own_app_and_random_numbers(cluster: ProcessCluster, shop: Path, end):
+    cluster.environment["PYTHONHASHSEED"] = "random"
+    run = Running(cluster, "--workers", "4", "--name", "shop")
+    found = []
+    for number in range(4):
+        with run.client(number) as client:
+            found.append(client.call(f"origin@shop-{number + 1}"))
+    importers, parents, sessions, numbers, ids, hashes = zip(*found, strict=True)
+    assert list(importers) == list(sessions) == run.pids
+    assert (set(parents), len(set(numbers)), len(set(ids)), len(set(hashes))) == ({run.process.pid}, 4, 4, 1)
+    assert sorted(it.pid for it in psutil.Process(run.process.pid).children()) == sorted(run.pids)
+    os.kill(run.pids[1], signal.SIGKILL)
+    eventually("it is started again", lambda: "worker shop-2 runs again" in run.said)
+    assert "worker shop-2 was ended by SIGKILL" in run.said
+    run.process.send_signal(end)
+    assert run.process.wait(60) == (0 if end == signal.SIGINT else -end)
     gone(*run.pids)
 
 

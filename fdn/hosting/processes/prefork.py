@@ -1,0 +1,67 @@
+"""A program that imports fdn once, forks a spare process for each socket that it is given, and ends.
+
+A spare process waits for a command line on its socket, and then runs it as a new interpreter would. Nothing of the
+user's app is imported before the fork. `fdn.hosting.processes.spares` is the parent's side.
+"""
+
+import fcntl
+import gc
+import importlib
+import json
+import os
+import runpy
+import socket
+import sys
+from typing import Final
+
+__all__ = ("MODULES",)
+
+# With their imports, these are nearly all modules that a starting node loads.
+MODULES: Final = (
+    *("fdn.cli.root", "fdn.cli.run", "fdn.cli.node", "fdn.cli.log_setup", "fdn.hosting.running", "fdn.hosting.loading"),
+    *("fdn.node", "fdn.assembly", "fdn.kernel", "fdn.transports.zmq.transport", "fdn.calls.gateway"),
+    *("fdn.events.gateway", "fdn.events.delivery.courier", "fdn.registry.announcer", "fdn.registry.balancing.service"),
+    *("fdn.registry.resilience.service", "fdn.registry.system.introspection", "fdn.services.blackbox.part"),
+)
+_DESCRIPTORS_MAX: Final = 8
+
+
+def _fork_spares(sockets: list[socket.socket]) -> socket.socket:
+    """Send each spare's process id on its socket. Only a spare returns, with its socket."""
+    for name in MODULES:
+        importlib.import_module(name)
+    gc.freeze()  # a node's collector would write to the shared pages
+    while sockets:
+        own = sockets.pop()
+        if not (pid := os.fork()):
+            os.setsid()
+            for other in sockets:
+                other.close()
+            return own
+        with own:
+            own.sendall(b"%d" % pid)
+    os._exit(0)
+
+
+def _obey(own: socket.socket) -> None:
+    """Take over the descriptors, environment and command line that the parent sends."""
+    with own, own.makefile("rb") as rest:
+        first, received, _, _ = socket.recv_fds(own, 1, _DESCRIPTORS_MAX)
+        if not first:  # the parent needs no further node
+            os._exit(0)
+        command, environment, numbers = json.loads(first + rest.read())
+    moved = [fcntl.fcntl(it, fcntl.F_DUPFD, max(numbers) + 1) for it in received]  # out of the way of `numbers`
+    for descriptor in received:
+        os.close(descriptor)
+    for descriptor, number in zip(moved, numbers, strict=True):
+        os.dup2(descriptor, number)
+        os.close(descriptor)
+    os.environ.clear()
+    os.environ.update(environment)
+    sys.orig_argv = command
+    sys.argv = command[2:]  # after `python -m`
+    runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+
+
+if __name__ == "__main__":
+    _obey(_fork_spares([socket.socket(fileno=int(it)) for it in sys.argv[1:]]))

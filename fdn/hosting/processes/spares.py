@@ -1,0 +1,146 @@
+"""Starts many nodes for the price of one import: `prefork` forks spare processes, and this process adopts them.
+
+Only the first start of a group uses spares. A later start runs a new interpreter, and so the fdn installed by then.
+"""
+
+import asyncio
+import contextlib
+import ctypes
+import json
+import os
+import signal
+import socket
+import sys
+import threading
+from collections.abc import AsyncIterator, Mapping, Sequence
+from typing import IO, Final, TypeAlias
+
+from fdn.hosting.processes import leash
+from fdn.hosting.processes.spawning import end_group, spawn
+
+__all__ = ("ChildProcess", "NodeSpawner")
+
+_FORK_FROM: Final = 4  # nodes; fewer start as quickly side by side
+_PR_SET_CHILD_SUBREAPER: Final = 36  # prctl(2)
+
+
+class _Spare:
+    """An adopted process, with what its users need of `asyncio.subprocess.Process`."""
+
+    def __init__(self, pid: int, orders: socket.socket) -> None:
+        self.pid = pid
+        self.orders = orders
+        self.returncode: int | None = None
+        self.stdout: asyncio.StreamReader | None = None
+        self.stderr: asyncio.StreamReader | None = None
+        self._loop = asyncio.get_running_loop()
+        self._ended = asyncio.Event()
+        self._pipes = contextlib.ExitStack()
+        threading.Thread(target=self._reap, name="fdn-reaper", daemon=True).start()
+
+    async def wait(self) -> int:
+        await self._ended.wait()
+        assert self.returncode is not None
+        return self.returncode
+
+    async def run(
+        self, command: list[str], env: Mapping[str, str], stderr: IO[bytes] | None, limit: int, pass_fds: Sequence[int]
+    ) -> None:
+        with self.orders, contextlib.ExitStack() as theirs:
+            stdin, leash_end = os.pipe()
+            theirs.callback(os.close, stdin)
+            self._pipes.callback(os.close, leash_end)
+            self.stdout, output = await self._pipe(theirs, limit)
+            self.stderr, errors = await self._pipe(theirs, limit) if stderr is None else (None, stderr.fileno())
+            order = json.dumps([command, dict(env), [0, 1, 2, *pass_fds]]).encode()
+            socket.send_fds(self.orders, [order[:1]], [stdin, output, errors, *pass_fds])
+            await self._loop.sock_sendall(self.orders, order[1:])
+
+    async def _pipe(self, theirs: contextlib.ExitStack, limit: int) -> tuple[asyncio.StreamReader, int]:
+        reading, writing = os.pipe()
+        theirs.callback(os.close, writing)
+        reader = asyncio.StreamReader(limit)
+        file = os.fdopen(reading, "rb", buffering=0)
+        transport, _ = await self._loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), file)
+        self._pipes.callback(transport.close)
+        return reader, writing
+
+    def _reap(self) -> None:
+        status = os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
+        with contextlib.suppress(RuntimeError):  # the loop has closed
+            self._loop.call_soon_threadsafe(self._on_end, status)
+
+    def _on_end(self, status: int) -> None:
+        self.returncode = status
+        self._ended.set()
+        end_group(self.pid, status, self._pipes.close)
+
+
+ChildProcess: TypeAlias = asyncio.subprocess.Process | _Spare
+
+
+class NodeSpawner:
+    """Starts nodes as children of this process, each in a session of its own. Use it on the main thread."""
+
+    def __init__(self) -> None:
+        self._spares: list[_Spare] = []
+
+    @contextlib.asynccontextmanager
+    async def preforked(self, count: int) -> AsyncIterator[None]:
+        """Keep spare processes for the next `count` starts within the block, if this system allows it."""
+        try:
+            if count >= _FORK_FROM and sys.platform == "linux":
+                with contextlib.suppress(OSError):  # each node then meets the fault itself, and names it
+                    await self._fork(count)
+            yield
+        finally:
+            while self._spares:
+                self._spares.pop().orders.close()
+
+    async def spawn(
+        self,
+        arguments: Sequence[str],
+        env: Mapping[str, str],
+        *,
+        stderr: IO[bytes] | None = None,
+        limit: int = 2**16,
+        pass_fds: Sequence[int] = (),
+    ) -> ChildProcess:
+        """Run `fdn` with `arguments` on a leash, which is its standard input. Its output is piped."""
+        command = leash.command("fdn.cli", *arguments)
+        if self._spares:
+            spare = self._spares.pop()
+            with contextlib.suppress(ConnectionError):  # the spare has died
+                await spare.run(command, env, stderr, limit, pass_fds)
+                return spare
+        pipe = asyncio.subprocess.PIPE
+        options = {"stdin": pipe, "stdout": pipe, "stderr": stderr or pipe, "env": env, "pass_fds": pass_fds}
+        return await spawn(command, limit=limit, **options)
+
+    async def _fork(self, count: int) -> None:
+        with contextlib.ExitStack() as stack:
+            pairs = [tuple(map(stack.enter_context, socket.socketpair())) for _ in range(count)]
+            numbers = [theirs.fileno() for _, theirs in pairs]
+            reading, writing = os.pipe()  # Python notes at its start that its standard streams are pipes
+            stack.callback(os.close, reading)
+            stack.callback(os.close, writing)
+            _adopt_orphans(1)
+            stack.callback(_adopt_orphans, 0)
+            command = leash.command("fdn.hosting.processes.prefork", *map(str, numbers))
+            forker = await spawn(command, stdin=reading, stdout=writing, stderr=writing, pass_fds=numbers)
+            try:
+                await forker.wait()
+            except asyncio.CancelledError:
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(forker.pid, signal.SIGKILL)
+                await forker.wait()
+                raise
+            for ours, _ in pairs:
+                ours.setblocking(False)
+                with contextlib.suppress(BlockingIOError):  # the fork has failed
+                    self._spares.append(_Spare(int(ours.recv(32)), ours.dup()))
+
+
+def _adopt_orphans(is_on: int) -> None:
+    if ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_CHILD_SUBREAPER, is_on, 0, 0, 0):
+        raise OSError(ctypes.get_errno(), "prctl")
