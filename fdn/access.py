@@ -1,6 +1,6 @@
-"""What a node with keys does about them: who gets in, who may do what, and what is written down of it.
+"""Access control of a node with keys: authentication, permissions and the audit log.
 
-Made only where there is a `key_file`: without one a node asks nobody for anything.
+It exists only with a `key_file`. A node without one makes no access checks.
 """
 
 import asyncio
@@ -33,7 +33,7 @@ _log = logging.getLogger(__name__)
 
 
 class Access:
-    """See the module. It is made on the loop of the user's code, and told there of changes.
+    """One node's keys, permissions and audit log. It is made on the user's loop, and is notified of changes there.
 
     Args:
         settings: Name the key, and the audit log.
@@ -79,9 +79,11 @@ class Access:
         self.keyring.on_changed = on_changed
 
     def vouch(self, key: bytes | None, node: str, role: Role, called: str) -> str:
-        """Why a peer may not be who it says; empty if it may. From the loop of either plane."""
+        """Return why a peer may not use the identity that it claims; empty if it may. Either plane's loop
+        may call it.
+        """
         why = self.keyring.objection(key, node, role, called)
-        owner = self.keyring.authorized.owner(key) if key else None  # the id is anybody's choice
+        owner = self.keyring.authorized.owner(key) if key else None  # a peer chooses its own id
         if why and self._told.is_new(owner.name if owner else "", why):
             _log.warning("refused peer %s: %s", node[:100], why, extra={"peer": node[:100]})
             self.audit("peer denied", node, why)
@@ -163,7 +165,9 @@ class Access:
         return denied
 
     def _object_to_answer(self, session: Session, request: str, payload: Any) -> Denied | None:
-        """What has changed since it was asked: a watch waits for long. What was done is told in any case."""
+        """Check the permission again before answering, because a watch may wait long. The outcome of a change is always
+        sent.
+        """
         if permission_of(request).act != "read":
             return None
         if why := self.keyring.objection(session.key, session.peer, session.hello.role):

@@ -47,7 +47,7 @@ __all__ = (
 )
 
 DEFAULT_FILES: Final = (Path("fdn.toml"), Path("/etc/fdn/fdn.toml"))
-# What a context file holds beside settings: who made it.
+# The fields of a context file beside settings: they identify its creator.
 CONTEXT_KEYS: Final = frozenset({"pid"})
 # Variables that the command line reads itself.
 OTHER_VARIABLES: Final = frozenset(

@@ -1,4 +1,4 @@
-"""Everything that fdn raises for its users: one tree, and its form on the wire.
+"""The exceptions that fdn raises for its users, and their form on the wire.
 
                                .code  .retryable  on the wire
     Error                        1                error
@@ -148,7 +148,7 @@ class Cancelled(Error):
 
 
 class Conflict(Error):
-    """Somebody else was first: a name, a lock, a port, a directory or a revision is taken."""
+    """A name, a lock, a port, a directory or a revision is already taken."""
 
     code = 8
     wire_code = "conflict"
@@ -381,7 +381,7 @@ def _own_to_wire(error: Error, node: str) -> dict[str, Any]:
 def from_wire(body: object) -> Error:
     """The error that an ERROR envelope reports. Never raises, whatever a peer has sent.
 
-    A code that this version does not know becomes a `RemoteError`, and keeps it, and the peer's word on `retryable`.
+    A code that this version does not know becomes a `RemoteError`, and keeps it, and the peer's value of `retryable`.
     """
     fields = body if isinstance(body, Mapping) else {}
     wire_code = _text(fields, "code", _FACT_CHARACTERS_MAX)
@@ -404,7 +404,7 @@ def from_wire(body: object) -> Error:
         )
         error.retryable = fields.get("retryable") is True
         if wire_code:
-            error.wire_code = wire_code  # passed on as it came: whoever hears of it next may know it
+            error.wire_code = wire_code  # passed on unchanged: the next receiver may know it
     # Not through the constructor: a peer's fact named "hint" must not become an argument.
     error.facts = facts
     if isinstance(subclass := fields.get("subclass"), Mapping):

@@ -1,4 +1,4 @@
-"""Gives `App` and the four faces (`Node`, `Client` and their blocking forms) the members that are written elsewhere.
+"""Adds the parts' members to `App`, `Node`, `Client` and the blocking forms of the last two.
 
 A member is made at its first use, so it costs no import before. `fdn/face_types.pyi` holds the generated types.
 """

@@ -1,4 +1,4 @@
-"""What the balance of a policy is worth: shares of equal instances, and the tail of latencies while one is slow."""
+"""The load balancing benchmark: the shares of equal instances, and the tail latency while one instance is slow."""
 
 import collections
 import contextlib

@@ -1,4 +1,4 @@
-"""An earlier run's figures beside those of this one."""
+"""Compares a benchmark's figures with those of a saved run."""
 
 import json
 from collections.abc import Iterator, Mapping

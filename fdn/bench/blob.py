@@ -1,4 +1,4 @@
-"""A large object from one process to another: how fast, checked on arrival, and with how much memory."""
+"""The blob benchmark: the speed and memory of a verified transfer between two processes."""
 
 import contextlib
 import dataclasses

@@ -25,7 +25,7 @@ _TIMEOUT_S: Final = 300.0
 
 
 def holder(endpoint: str, folder: str, shared: bool) -> None:
-    """Make a blob of a file, or of shared memory, for whoever asks."""
+    """Make a blob from a file or from shared memory, on request."""
     app = App("bench")
 
     @app.service("bench.make")
@@ -94,7 +94,7 @@ async def _take(blob: fdn.Blob, cuts: int) -> dict[str, Any]:
 
 
 def _cut_connections() -> int:
-    """End every TCP connection of this process under the feet of whoever uses it, as a network does that fails.
+    """Break every TCP connection of this process, as a failing network does.
 
     What is on its way is lost. Returns how many there were.
     """

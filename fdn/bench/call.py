@@ -1,4 +1,4 @@
-"""Round trips: fdn's calls to each kind of handler and bare pyzmq, one at a time and many at once, in turns."""
+"""The call benchmark: round trips to each kind of handler and over bare pyzmq, sequential and concurrent."""
 
 from typing import Any
 

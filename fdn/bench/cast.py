@@ -1,4 +1,4 @@
-"""One-way messages: fdn's casts to each kind of handler and bare pyzmq, in turns within one run."""
+"""The cast benchmark: one-way messages to each kind of handler and over bare pyzmq, interleaved in one run."""
 
 from typing import Any
 

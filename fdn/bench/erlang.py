@@ -1,4 +1,4 @@
-"""Distributed Erlang beside fdn: two nodes of it, started for one measurement, where it is installed.
+"""Runs two nodes of Distributed Erlang for a comparison benchmark, if Erlang is installed.
 
 They get a name server (epmd) and a cookie of their own, so that they neither meet nor disturb another Erlang on this
 machine, and nothing is left running.

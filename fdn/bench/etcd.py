@@ -1,4 +1,4 @@
-"""etcd beside fdn: three or five members of it, started for one measurement, where it is installed.
+"""Runs an etcd cluster of three or five members for a comparison benchmark, if etcd is installed.
 
 The client speaks gRPC over one connection that is kept, written here from the specifications (RFC 9113, RFC 7541, the
 gRPC protocol over HTTP/2): as little between the measurement and the wire as there can be.

@@ -1,4 +1,4 @@
-"""etcd's lock beside ours: its own lock service (`v3lock`), asked over one connection that is kept."""
+"""Benchmarks etcd's lock service (`v3lock`) over one persistent connection, for comparison."""
 
 import itertools
 import time

@@ -100,7 +100,7 @@ def subscriber(endpoint: str, join: str) -> None:
 
 
 def publisher(endpoint: str) -> None:
-    """Publish as ordered, to whoever has subscribed."""
+    """Publish to the subscribers, as ordered."""
 
     async def main() -> None:
         async with Node(settings=Settings(name="publisher", cluster=CLUSTER, bind=endpoint)) as node:

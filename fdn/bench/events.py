@@ -141,7 +141,7 @@ def report(figures: dict[tuple[int, str], list[Figure]]) -> dict[str, Any]:
     sent = sum(n * figure.sent for (n, _), rounds in figures.items() for figure in rounds)
     received = sum(figure.received for figure in every)
     return {
-        # Of the first form, at the top, for whoever wants one number.
+        # The first form's figure is repeated at the top level, as the headline number.
         "events_per_s": next(iter(result.values()))["events_per_s"],
         "iterator_to_callback": _ratios(figures, "callback"),
         "iterator_to_function": _ratios(figures, "function"),
@@ -190,5 +190,5 @@ def _median(rounds: Sequence[Figure], name: str, digits: int | None = None) -> f
 
 
 def _shares(n: int, processes: int) -> list[int]:
-    """`n` in so many parts, as even as can be."""
+    """Split `n` into the given number of parts, as evenly as possible."""
     return [n // processes + (number < n % processes) for number in range(processes)]

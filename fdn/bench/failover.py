@@ -1,7 +1,7 @@
-"""The leader is lost, again and again: when do the others have a new one, and how long does nobody get an answer?
+"""The failover benchmark: the time from the loss of the leader to a new leader, and the gap without answered writes.
 
-It is killed (SIGKILL: its connections close), stopped (SIGSTOP: they stay open), or nothing that it sends or should
-hear comes through, and nobody is told. All with one set of settings, the defaults.
+The leader is killed (SIGKILL: its connections close), frozen (SIGSTOP: they stay open), or silently partitioned. All
+trials use the default settings.
 """
 
 import contextlib

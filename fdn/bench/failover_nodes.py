@@ -1,4 +1,6 @@
-"""Voters that tell when they learned who leads, and a member beside them that writes without a pause."""
+"""The processes of the failover benchmark: voters that report each new leader, and a member that writes
+continuously.
+"""
 
 import asyncio
 import contextlib
@@ -25,7 +27,7 @@ _TIMEOUT_S: Final = 10.0
 
 
 class _Gate:
-    """Between a node and its network: shut, it lets nothing through, and nobody is told."""
+    """A switch between a node and its network. When shut, it silently drops everything."""
 
     def __init__(self) -> None:
         self.is_shut = False
@@ -66,7 +68,7 @@ class _GatedTransport(ZmqTransport):
 
 
 def voter(endpoint: str, join: str, voters: int, data_dir: str) -> None:
-    """Vote, and answer when and whom this node learned to lead."""
+    """Run a voter, and report when it learned of which leader."""
 
     async def run() -> None:
         gate = _Gate()

@@ -1,4 +1,4 @@
-"""From what was measured to what is reported: percentiles within a round, medians over rounds."""
+"""Statistics for benchmarks: percentiles within a round, and medians over rounds."""
 
 import math
 import statistics

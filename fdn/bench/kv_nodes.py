@@ -18,7 +18,7 @@ _LOOK_S: Final = 0.05
 
 
 def settings_of(endpoint: str, join: str, voters: int, **given: Any) -> Settings:
-    """Of a node in a cluster of which so many vote; nobody else holds the log."""
+    """Return a node's settings for a cluster with this number of voters, and no learners."""
     consensus = ConsensusSettings(voters_target=voters, learners_target=0)
     return Settings(cluster=CLUSTER, bind=endpoint, join=(join,) if join else (), consensus=consensus, **given)
 
@@ -46,7 +46,7 @@ def writer(endpoint: str, join: str, voters: int) -> None:
 
 
 async def all_vote(node: Node, voters: int) -> None:
-    """Return when so many living members vote, one of them as the leader, as this one sees it."""
+    """Return when this node sees the given number of live voters, one of them the leader."""
     async with asyncio.timeout(_FORMED_S):
         while True:
             roles = [it.standing.role for it in node.members() if it.standing is not None and it.status == "alive"]

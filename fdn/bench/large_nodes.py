@@ -73,7 +73,7 @@ def _settings(name: str, endpoint: str, advertise: str, lanes: int, *join: str, 
 async def _send(
     node: Node, order: str, size: int, seconds: float, count: int | None, in_flight: int = 4, keyed: bool = False
 ) -> dict[str, Any]:
-    """One round: `cast`, each awaited singly; or `call`, so many under way, each answered with the length.
+    """One round: `cast`, each awaited singly; or `call`, with several in flight, each answered with the length.
 
     With `keyed`, each of those that call has a partition key of its own, which spreads them over the lanes.
     """

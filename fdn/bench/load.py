@@ -27,7 +27,7 @@ _IN_FLIGHT: Final = 32  # of each node, when it is measured what they could do a
 _STEPS: Final = (0.4, 0.5, 0.6, 0.7, 0.8, 0.9, 1.0)
 _STEP_S: Final = 0.7
 _KEPT_UP: Final = 0.95  # of the calls are answered by the time that the last one is due
-_SEARCHED: Final = 32  # the rate that makes the load is looked for from so little a part of the capacity on
+_SEARCHED: Final = 32  # the search for the rate of the wanted load starts at the capacity divided by this
 _HALVINGS: Final = 5  # of the distance: the last is a tenth of the rate
 _STATES: Final = ("quiet", "bulk", "by_rate")
 
@@ -137,7 +137,7 @@ class LoadRun:
     def calls(
         self, state: str, rate: float, seconds: float, meanwhile: Callable[[], None] = lambda: None
     ) -> dict[str, Any]:
-        """An open loop of so many calls a second; and what is done while it lasts."""
+        """Run an open loop at the given calls per second, and the work that goes with it."""
         plan = self._plan
         bulk = {"bulk_to": "node-2", "bulk_size": plan.bulk_size, "bulk_mb_s": plan.bulk_mb_s}
         for number, member in enumerate(self._members):

@@ -65,7 +65,7 @@ class _Calls:
         return {}
 
     async def capacity(self, size: int, seconds: float, in_flight: int) -> dict[str, Any]:
-        """A closed loop: so many always under way."""
+        """Run a closed loop, with a constant number of calls in flight."""
         numbers, answered = until(1 << 62, seconds, 1), 0
         data = bytes(size)
 

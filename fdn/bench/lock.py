@@ -1,4 +1,4 @@
-"""Locks and barriers of a cluster with its log on disk: how many a second, how fair, how fast they are handed on.
+"""The lock benchmark: the rate, fairness and hand-over time of locks and barriers, with the log on disk.
 
 etcd's lock stands beside it where etcd is installed. Both keep their data on the same disk and take turns, so that a
 disk that others use too is as slow for both; and both are asked through one connection.
@@ -22,7 +22,7 @@ __all__ = ("LockPlan", "measure_lock")
 
 _ROUNDS: Final = 3
 _MEETINGS: Final = 10  # of each size, in each round
-_PAUSE_S: Final = 0.2  # for the one who waits for a lock to stand in line
+_PAUSE_S: Final = 0.2  # time for the waiter to join the lock's queue
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -55,8 +55,8 @@ def measure_lock(plan: LockPlan) -> dict[str, Any]:
         `locks_per_s`, `p50_ms` and `p99_ms` of one task alone, which takes a lock and gives it back; under `contended`
         those of many, with `hand_over` times and `fairness`, the share of grants in the order of requests; under
         `barriers` the time from the last arrival until all go on; `after_death_s` from the end of the holder's process
-        to the next grant, which is his `ttl_s` and what it takes to notice. The first two also under `etcd`, or None,
-        and why under `skipped`. `p50_to_etcd` is the ratio of the uncontended latencies, or None without etcd.
+        to the next grant, which is the holder's `ttl_s` plus the time to notice. The first two also under `etcd`, or
+        None, and why under `skipped`. `p50_to_etcd` is the ratio of the uncontended latencies, or None without etcd.
     """
     reason = etcd.missing()
     with contextlib.ExitStack() as stack:

@@ -1,4 +1,4 @@
-"""How long it takes to find instances among many, while some change all the time.
+"""The registry benchmark: the time to look up instances among many, while some change constantly.
 
 One thread does what a control plane does with news of a member: it makes a view of the whole cluster, and hands it to
 the loop of the user's thread. There the registry takes it in, between one look-up and the next. The network is left
@@ -115,7 +115,7 @@ async def _measure(plan: LookupPlan) -> dict[str, Any]:
         changes = directory.on_view(view)
         changing.append(time.perf_counter() - began)
         changed += len(changes)
-        for change in changes[:1]:  # whoever asks for what has just changed waits longest
+        for change in changes[:1]:  # a look-up of what has just changed is the slowest
             began = time.perf_counter()
             directory.index.instances(change.instance.service)
             middle = time.perf_counter()

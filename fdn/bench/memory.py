@@ -1,4 +1,4 @@
-"""Memory of processes over time, and whether it grows."""
+"""Measures the memory of processes over time, and its growth."""
 
 import contextlib
 import threading

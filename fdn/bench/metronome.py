@@ -1,8 +1,8 @@
-"""Ticks at times that are fixed beforehand, from a process of their own: the load of an open loop.
+"""A process that emits ticks on a fixed schedule, to pace the load of an open-loop benchmark.
 
-Who measures latency by "send, wait, send again" leaves out what waited meanwhile (coordinated omission): a stall of
-one second is one slow request, and not the thousand that should have been sent during it. Here the schedule is fixed
-when it starts; each latency counts from the time at which the request was due, whoever was late.
+A benchmark that measures latency by "send, wait, send again" leaves out what waited meanwhile (coordinated omission): a
+stall of one second is one slow request, and not the thousand that should have been sent during it. Here the schedule is
+fixed when it starts; each latency counts from the time at which the request was due, whichever side was late.
 
 It is a process, because a timer of the measured event loop is as late as that loop, and up to a millisecond late by
 itself (epoll counts in milliseconds). Libraries in other languages are driven by the same one.
@@ -24,7 +24,7 @@ __all__ = ("RATE_MAX", "Metronome", "command", "main")
 RATE_MAX: Final = 10_000.0  # above, one process cannot keep its times
 _TICK: Final = struct.Struct("!Q")
 _READ_BYTES: Final = 64 * 1024
-_LEAD_NS: Final = 20_000_000  # whoever reads it gets ready meanwhile
+_LEAD_NS: Final = 20_000_000  # time for the reader to get ready
 _NICE: Final = -10  # where allowed: its own lateness would count as the measured library's
 
 

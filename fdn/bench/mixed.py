@@ -36,7 +36,7 @@ class MixedPlan:
         rate: Round trips that are due in a second.
         size: Bytes of an object.
         senders: How many send objects at once, each the next one as soon as the last was taken.
-        peers: Of `PEERS`, who is measured besides fdn.
+        peers: Of `PEERS`, the systems measured besides fdn.
         rounds: How many, idle and saturated.
         scenario_s: How long each of `SCENARIOS` lasts; 0 leaves them out.
         say: Told what begins.
@@ -54,7 +54,7 @@ class MixedPlan:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Contestant:
-    """Whoever is measured.
+    """One system under measurement.
 
     Attributes:
         run: Carries out one round, by the order's name and arguments.
@@ -76,8 +76,8 @@ def measure_mixed(plan: MixedPlan) -> dict[str, Any]:
         `received` objects; `incidents`, the round trips of the saturated rounds that were later than the idle 99th
         percentile and 10 ms, without the time in which the machine itself stood still; `excused`, those that were later
         only with it; for each of `scenarios` the same figures; and all of it again under `b0` and `erlang`. `machine`
-        says whether its pauses were watched, how long they were together, and the longest. `skipped` says who was not
-        measured, and why.
+        says whether its pauses were watched, how long they were together, and the longest. `skipped` says which systems
+        were not measured, and why.
     """
     skipped = {"erlang": reason} if "erlang" in plan.peers and (reason := erlang.missing()) else {}
     rounds: dict[str, dict[str, list[dict[str, Any]]]] = {}
@@ -209,7 +209,7 @@ def _b0() -> Iterator[Contestant]:
             receiver.answer(ANSWER_S)
             return result
 
-        # Its pairs have each a connection of their own: a stopped third process holds nobody up there either.
+        # Each of its pairs has its own connection, so a stopped third process delays no other pair there either.
         yield Contestant(run, None, ("reader_stopped", "loop_blocked"))
 
 

@@ -50,7 +50,7 @@ def receiver(endpoint: str, name: str, join: str = "") -> None:
 
     @app.service("bench.stuck", concurrency=1)
     class Stuck:
-        """A consumer that stops reading: whoever comes first holds up all others."""
+        """A consumer that stops reading: the first message blocks all later ones."""
 
         def __init__(self) -> None:
             self._ends_at: float | None = None
@@ -103,7 +103,7 @@ class _Source:
     async def run(
         self, order: str, rate: float, seconds: float, senders: int = 1, size: int = _STUCK_BYTES
     ) -> dict[str, Any]:
-        """One round: round trips at this rate for so long, under the load that `order` names.
+        """One round: round trips at this rate for the given time, under the load that `order` names.
 
         Returns:
             `round_trips`, of each when it was due and how many seconds later its answer came; `unanswered` of them; and
@@ -143,7 +143,7 @@ class _Source:
         return {}
 
     async def _casts(self, target: str, payload: Any, ends_at: float, senders: int) -> int:
-        """Cast from so many tasks, each as soon as its last one has been taken. Returns how many were."""
+        """Cast from the given number of tasks, each as soon as its last cast was taken. Return the number of casts."""
         sent = 0
 
         async def keep_sending() -> None:
@@ -163,7 +163,7 @@ class _Source:
         return sent
 
     async def _held_up(self, target: str, payload: Any, ends_at: float, senders: int) -> dict[str, Any]:
-        """The same to a receiver that reads no more: a sender waits for as long as that does."""
+        """Cast to a receiver that has stopped reading. Each sender waits as long as the receiver does."""
         try:
             async with asyncio.timeout_at(ends_at + _LOOK_S):
                 await self._casts(target, payload, ends_at, senders)

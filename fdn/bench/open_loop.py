@@ -1,4 +1,4 @@
-"""Requests at times that are fixed beforehand, made on the event loop that is measured.
+"""An open-loop load generator: it makes requests on a fixed schedule, on the event loop that is measured.
 
 Unlike `fdn.bench.metronome` it is bound to the loop's own timers, which are up to a millisecond late; in return it
 makes tens of thousands of requests a second. Latencies count from the time at which a request was due, so that what
@@ -45,7 +45,7 @@ def steady(rate: float, seconds: float) -> Iterator[float]:
 
 
 def poisson(rate: float, seconds: float, rng: random.Random) -> Iterator[float]:
-    """The same as independent users make them: exponential times between."""
+    """Return the due times of independent users: a Poisson process, with exponential gaps."""
     at = rng.expovariate(rate)
     while at < seconds:
         yield at
@@ -63,7 +63,7 @@ async def offer(
     Args:
         request: Makes one; its errors of fdn are counted, any other one is a bug and ends the run.
         times: Ascending, in seconds from now.
-        under_way_max: Beyond so many, the next is counted as turned away in place of being made.
+        under_way_max: Limit on open requests. Past it, the next request is not made, and counts as turned away.
         window: Seconds from now between which answers count: after queues have filled, before they are drained.
     """
     loop = asyncio.get_running_loop()

@@ -1,4 +1,4 @@
-"""Twice as much as a node can do: what still gets done in time, what memory does, and what is lost.
+"""The overload benchmark: goodput, memory and losses when a node is offered twice its capacity.
 
 Capacity is measured first, in a closed loop. Then requests come in an open loop at a multiple of it, whatever becomes
 of the ones before: as calls with a deadline, whose goodput is what was answered in time; and as casts, each of which is
@@ -57,10 +57,10 @@ def measure_overload(plan: OverloadPlan) -> dict[str, Any]:
 
     Returns:
         For the first kind of handler `capacity_per_s`, `offered_per_s`, `goodput_per_s` (answered in time), their ratio
-        `goodput_to_capacity`; `outcomes` of all calls offered; `wasted`, requests carried out for nobody; the latencies
-        of those answered; `memory` of each process during it; and under `casts` how many were `offered`, `accepted`
-        (the promised ones), `handled`, `lost`, and `memory`. Each further kind has its name as key.
-        An actor takes no casts.
+        `goodput_to_capacity`; `outcomes` of all calls offered; `wasted`, requests carried out after their caller gave
+        up; the latencies of those answered; `memory` of each process during it; and under `casts` how many were
+        `offered`, `accepted` (the promised ones), `handled`, `lost`, and `memory`. Each further kind has its name as
+        key. An actor takes no casts.
     """
     reports = {}
     with _cluster(plan) as (server, clients):
@@ -154,7 +154,7 @@ class _Run:
 
     def round(self, seconds: float) -> dict[str, Any]:
         plan = self._plan
-        self.settled()  # what the last round left behind is carried out for nobody, and takes its time
+        self.settled()  # the last round's backlog still runs, although its callers are gone
         capacity, asked = self.capacity(max(0.2, seconds / 2))
         rate = plan.factor * capacity
         answers = self.all_clients("calls", rate=rate / len(self._clients), seconds=seconds, deadline_s=plan.deadline_s)

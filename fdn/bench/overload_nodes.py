@@ -21,7 +21,7 @@ _WORKERS: Final = 4  # of the `async def` handler
 _STILL_S: Final = 1.0
 _LOOK_S: Final = 0.002
 _TALLY_TIMEOUT_S: Final = 60.0
-_WAITING_CASTS_MAX: Final = 4096  # a client that has so many waiting to be taken turns further ones away itself
+_WAITING_CASTS_MAX: Final = 4096  # past this many waiting casts, a client turns further ones away itself
 
 
 def spin(seconds: float) -> None:
@@ -97,7 +97,7 @@ def _caller(node: Node, handler: str, timeout_s: float | None) -> Callable[[int]
 
 
 async def _capacity(node: Node, handler: str, seconds: float, in_flight: int) -> dict[str, Any]:
-    """A closed loop: so many always under way."""
+    """Run a closed loop, with a constant number of calls in flight."""
     numbers, answered = until(1 << 62, seconds, 1), 0
     call = _caller(node, handler, None)
 
@@ -124,7 +124,7 @@ async def _calls(
 
 
 async def _casts(node: Node, handler: str, rate: float, seconds: float, rng: random.Random) -> dict[str, Any]:
-    """Casts are promised to nobody until `await cast(...)` has returned; from then on to a link that stays."""
+    """A cast is promised only once `await cast(...)` has returned, and then only while its link stays."""
     request = functools.partial(node.cast, f"bench.{handler}", 1)
     offered = await offer(request, poisson(rate, seconds, rng), _WAITING_CASTS_MAX)
     return {"outcomes": dict(offered.outcomes)}

@@ -1,4 +1,4 @@
-"""When the machine itself stood still, so that nobody who is measured is blamed for it.
+"""Detects pauses of the machine itself, so that a benchmark does not blame them on the measured system.
 
 A virtual machine is stopped by its host once it has had its share of the real processors, and work inside the system's
 kernel may hold one for longer than any time slice. Measured on a small one under load: 4 ms ten times a second, now and
@@ -6,7 +6,7 @@ then 25. Whatever waits then is late, however it is written.
 
 One witness for each processor sleeps for a millisecond at a time, with real-time priority: no program can keep it
 waiting, so what does was the machine. That takes the right to such a priority (root, or CAP_SYS_NICE); without it
-nothing is known of pauses, and nobody is excused.
+nothing is known of pauses, and no delay is excused.
 
 Run: `python -m fdn.bench.pauses PROCESSOR`. Says `watching` when it does, and at the end of its standard input the
 pauses, as JSON.

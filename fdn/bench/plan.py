@@ -1,4 +1,4 @@
-"""What a bench run is asked to do, and the pairs of processes that do it."""
+"""The plan of a benchmark run, and the pairs of processes that carry it out."""
 
 import contextlib
 import dataclasses
@@ -55,7 +55,7 @@ class Plan:
         return self.handlers[0] if kind == "keys" else kind
 
     def round(self, rounds: int = ROUNDS) -> dict[str, Any]:
-        """How much one of so many rounds does, as the workers are told."""
+        """Return the workers' order for one of the given number of rounds."""
         if self.count is None:
             return {"size": self.size, "seconds": self.duration_s / rounds, "count": None}
         return {"size": self.size, "seconds": ANSWER_S / 2, "count": -(-self.count // rounds)}

@@ -1,4 +1,4 @@
-"""Bare pyzmq between two processes: what fdn's figures are laid beside.
+"""Bare pyzmq between two processes: the baseline for fdn's figures.
 
 As fast as pyzmq goes without tricks: blocking sockets, one message a send, copies for small messages. PUSH to PULL one
 way; for round trips two DEALERs, which carry no address frames: if anything kinder to pyzmq than REQ and REP. Large

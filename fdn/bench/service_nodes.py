@@ -69,7 +69,7 @@ def _settings(name: str, endpoint: str, join: str) -> Settings:
 async def _calls(
     node: Node, order: str, policy: dict[str, Any], rate: float, seconds: float, deadline_s: float, seed: int
 ) -> dict[str, Any]:
-    """Calls in an open loop: what became of them, who answered, and how many answers came in each slice of time."""
+    """Make calls in an open loop. Return their outcomes, the answering instances, and the answers per time slice."""
     loop = asyncio.get_running_loop()
     call = functools.partial(node.call, _WORK, returns=str, timeout=deadline_s, policy=Policy(**policy))
     answered_by: collections.Counter[str] = collections.Counter()

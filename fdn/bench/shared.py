@@ -1,8 +1,8 @@
-"""Memory that the processes of one host share, beside frames: the same bytes written and read, and what a handle costs.
+"""The shared memory benchmark: handles compared with frames for the same bytes, and the cost of a handle.
 
 fdn passes shared memory as handles, bare pyzmq sends frames over `ipc` without a copy of its own. At both, the sender
-fills memory with fresh bytes and the receiver reads every one of them. Then a piece of memory is passed that nobody
-looks at, small and large.
+fills memory with fresh bytes and the receiver reads every one of them. Then a piece of memory is passed without being
+read, small and large.
 """
 
 import contextlib

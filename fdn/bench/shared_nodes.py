@@ -71,8 +71,8 @@ async def _pass(node: Node, size: int, count: int, again: bool) -> dict[str, Any
         node: The sender.
         size: Bytes of each.
         count: How many.
-        again: Whether memory is filled anew as soon as its call was answered, by when nobody over there looks at it any
-            more; otherwise each is in fresh memory, which the system has to find and to clear.
+        again: Whether memory is filled anew as soon as its call was answered, when the receiver no longer reads it;
+            otherwise each is in fresh memory, which the system has to find and to clear.
     """
     passed_before = (await node.stats()).shared.passed
     under_way: deque[tuple[Any, asyncio.Task[int]]] = deque()
@@ -103,7 +103,7 @@ async def _pass(node: Node, size: int, count: int, again: bool) -> dict[str, Any
 
 
 async def _handles(node: Node, size: int, count: int) -> dict[str, Any]:
-    """Round trips that pass one filled piece of memory, which nobody looks at."""
+    """Time round trips that pass one filled piece of memory without reading it."""
     buffer = await asyncio.to_thread(node.shared_buffer, size)
     await asyncio.to_thread(fill, buffer, 1)
     durations_s = []

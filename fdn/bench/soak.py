@@ -65,7 +65,7 @@ class SoakPlan:
 
 
 def processes_needed(plan: SoakPlan, files_max: int) -> int:
-    """How many processes it takes, if each may open so many files.
+    """Return the number of processes needed under the given limit on open files.
 
     Raises:
         ConfigError: Not even a single node fits into a process.
@@ -105,7 +105,8 @@ def soak(plan: SoakPlan) -> dict[str, Any]:
         hosts = [stack.enter_context(BenchProcess("soak-host", settings=settings)) for _ in range(processes)]
         result = _Run(plan, hosts, folder).measure()
         for host in hosts:
-            host.close(at_once=True)  # an orderly end of so many takes longer than the measurement, and shows nothing
+            # An orderly stop of all nodes takes longer than the measurement, and shows nothing.
+            host.close(at_once=True)
         return result
 
 
@@ -140,7 +141,7 @@ class _Run:
         return result
 
     def _form(self) -> dict[str, Any]:
-        """From the first node's start until everybody can talk to everybody."""
+        """Measure the time from the first node's start until every node reaches every other."""
         plan = self._plan
         plan.say(f"starting {plan.nodes} nodes")
         begun = time.monotonic()

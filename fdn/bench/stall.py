@@ -1,8 +1,8 @@
-"""What a node whose user code holds its loop, or the GIL, does to a cluster: measured on three processes.
+"""The stall benchmark: the effect on a cluster of a node whose user code blocks its loop or holds the GIL.
 
 A victim is made to block: in `time.sleep`, in a Python loop, in C code that keeps the GIL (sorting floats), in the
 garbage collector. Meanwhile a driver calls a service that all nodes offer, pings the victim's coordination channel, and
-counts who suspects whom.
+counts the suspicions.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""A retry storm: a service is slow for a while, and its callers insist. What gets done, and when it is over.
+"""The retry storm benchmark: goodput and recovery time when a service is slow for a while and its callers retry.
 
 Calls come at a fixed rate that the instances can well do. Then each call takes several times as long: less can be done
 than is asked for, tries run out of time and are made again, which asks for still more. What matters is how much is

@@ -33,7 +33,7 @@ _TIMEOUT_S: Final = 60.0
 
 
 def server(endpoint: str) -> None:
-    """Stream to whoever asks, until there are no more orders."""
+    """Serve streams until there are no more orders."""
     app = App("bench")
 
     @app.service("bench.items")

@@ -1,4 +1,4 @@
-"""A cluster that changes its topology again and again under traffic: what is lost, comes twice, or out of order.
+"""The topology switch benchmark: it counts lost, duplicated and reordered messages during repeated switches.
 
 All nodes run in this process, on real sockets. Each sends numbered casts to every other, and publishes numbered events
 that all get, as fast as asked for, all the time; both are sent at most once, so that nothing repairs a loss.
@@ -135,7 +135,7 @@ async def switch_under_traffic(
     """Change the topology of running nodes, while they talk.
 
     Returns:
-        A map of `sent`, `received`, `lost`, `duplicated`, `reordered`, `errors` (of those who sent), and `switches`, a
+        A map of `sent`, `received`, `lost`, `duplicated`, `reordered`, `errors` (of the senders), and `switches`, a
         list of maps with `topology`, `took_s`, `why_not`, and `neighbours` of all nodes together.
     """
     traffic = _Traffic()

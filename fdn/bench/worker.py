@@ -71,8 +71,8 @@ class BenchProcess:
 
     Args:
         role: Of `ROLES`.
-        program: What to start in place of this module: the command of a worker of somebody else's library, which speaks
-            the same lines.
+        program: What to start in place of this module: the command of a worker of another library, which speaks the
+            same lines.
         **arguments: For the role; plain values.
 
     Attributes:
@@ -184,7 +184,7 @@ def orders(first_answer: Mapping[str, Any], carry_out: Callable[[dict[str, Any]]
 async def orders_on_loop(
     first_answer: Mapping[str, Any], carry_out: Callable[[dict[str, Any]], Awaitable[Mapping[str, Any]]]
 ) -> None:
-    """The same on an event loop, which keeps turning between orders."""
+    """Like `orders`, but on an event loop, which keeps running between orders."""
     answer = first_answer
     while (order := await asyncio.to_thread(exchange, answer)) is not None:
         answer = await carry_out(order)

@@ -1,4 +1,4 @@
-"""`fdn acl`: who may do what in a cluster that has keys."""
+"""`fdn acl`: manages the permissions of a cluster that has keys."""
 
 from pathlib import Path
 from typing import Any, Final

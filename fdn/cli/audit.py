@@ -1,4 +1,4 @@
-"""`fdn audit`: read a node's audit log, and see whether somebody has changed it."""
+"""`fdn audit`: read a node's audit log, and check it for tampering."""
 
 import collections
 from pathlib import Path

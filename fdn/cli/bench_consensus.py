@@ -1,4 +1,4 @@
-"""`fdn bench kv` and `failover`: what the cluster agrees on, how fast, and how soon again."""
+"""`fdn bench kv` and `failover`: the write speed of consensus, and the time to elect a new leader."""
 
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""`fdn bench mixed`, `overload`, `large`, `shared`, `blob`, `load`: large things, and what a load does to the rest."""
+"""`fdn bench mixed`, `overload`, `large`, `shared`, `blob` and `load`: benchmarks of large messages and heavy load."""
 
 from collections.abc import Callable, Mapping
 from pathlib import Path

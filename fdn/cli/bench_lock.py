@@ -1,4 +1,4 @@
-"""`fdn bench lock`."""
+"""`fdn bench lock`: benchmarks locks and barriers."""
 
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""What the commands of locks, semaphores, elections, barriers and queues have in common."""
+"""The shared code of the commands for locks, semaphores, elections, barriers and queues."""
 
 import contextlib
 import os
@@ -83,7 +83,7 @@ def runs(group: click.Group) -> Callable[[Callable[..., int]], click.Command]:
 
 
 def add_ls(group: click.Group, kind: str, example: str, summary: str) -> None:
-    """Give a group the command `ls`, which lists who holds and who waits, of one name or of all."""
+    """Add the command `ls` to a group. It lists the holders and waiters of one name, or of all."""
 
     @examples(f"fdn {kind} ls", f"fdn {kind} ls {example} --json")
     @group.command("ls", help=summary)
@@ -114,7 +114,7 @@ def run_held(
         follow: Run the command again and again, until a signal. The first SIGTERM lets the command finish.
 
     Raises:
-        Conflict: Somebody else has it, and we were not to wait; or it was lost.
+        Conflict: Another holder has it, and the command must not wait; or it was lost.
         DeadlineExceeded: It was not to be had in time.
     """
     signals = _StopSignals(follow)
@@ -154,7 +154,7 @@ def run_held(
 
 
 def _list_lines(invocation: Invocation, kind: str, name: str | None) -> None:
-    """Print who holds and who waits, of one or of all."""
+    """Print the holders and waiters of one name, or of all."""
     with connected(invocation) as client:
         lines = _look(invocation, client, kind, name or "")
     now_ms = time.time() * 1000
@@ -176,10 +176,10 @@ def _list_lines(invocation: Invocation, kind: str, name: str | None) -> None:
 
 
 def break_line(invocation: Invocation, kind: str, name: str, yes: bool) -> None:
-    """Take it away from whoever holds it.
+    """Revoke it from its holders.
 
     Raises:
-        NotFound: Nobody does.
+        NotFound: It has no holder.
     """
     with connected(invocation) as client:
         holders = [claim for line in _look(invocation, client, kind, name) for claim in line["holders"]]
@@ -229,7 +229,7 @@ def _run(
 
 
 def _end(claim: "ClientClaim", child: "subprocess.Popen[bytes]", what: str) -> None:
-    """Ask it to end while nobody else can have the lock yet; once somebody can, do not ask."""
+    """Ask the command to end while no other holder can have the lock yet. After that, kill it."""
     note(f"{what} is about to be lost, or was taken away: the command is ended")
     child.terminate()
     ends_at = time.monotonic() + _GRACE_S

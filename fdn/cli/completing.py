@@ -1,7 +1,7 @@
-"""What the Tab key offers behind a command: names of the running cluster, contexts, settings.
+"""Shell completion of arguments: the names in the running cluster, contexts and settings.
 
-It runs while somebody waits for a prompt: whatever does not answer within a moment is left out, and nothing is ever
-written but the words themselves.
+It runs while the user waits at a prompt. A source that does not answer promptly is left out, and only the candidate
+words are printed.
 """
 
 import contextlib
@@ -40,7 +40,7 @@ def _completion(words: Callable[[Invocation], Iterable[str]]) -> Complete:
                 found = sorted(set(words(invocation)))
             except (Error, OSError, KeyError, TypeError):  # or a node that says what no node of ours would
                 return []
-        # A name may come from anybody in the cluster: the shell gets only what it cannot take for something else.
+        # Any peer may have chosen a name, so the shell gets only names without special characters.
         return [word for word in found if word.startswith(incomplete) and word.isprintable() and " " not in word]
 
     return complete

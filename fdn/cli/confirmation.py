@@ -1,4 +1,4 @@
-"""Asking before something is done that cannot be undone."""
+"""Asks for confirmation before an action that cannot be undone."""
 
 import sys
 
@@ -11,7 +11,7 @@ def confirm(question: str, yes: bool) -> None:
     """Return if the person agrees, or has said --yes.
 
     Raises:
-        click.UsageError: There is nobody to ask.
+        click.UsageError: There is no terminal to ask at.
         click.Abort: The answer is no.
     """
     if yes:

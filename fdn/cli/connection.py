@@ -149,7 +149,7 @@ def node_client(invocation: Invocation, name: str | None) -> Iterator["Client"]:
 
     Raises:
         NotFound: There is no such member.
-        Unreachable: Nobody answers, or that member does not.
+        Unreachable: No node answers, or that member does not.
     """
     with connected(invocation) as client:
         if name is None:

@@ -49,7 +49,7 @@ class ClusterContext:
         except (ProcessLookupError, OverflowError):
             return True
         except PermissionError:
-            pass  # somebody else's process, but a process
+            pass  # the process exists, and belongs to another user
         return False
 
 

@@ -1,4 +1,4 @@
-"""`fdn discover`: whom a node started here would find, and how."""
+"""`fdn discover`: shows which nodes discovery finds from here, and how."""
 
 import asyncio
 from collections.abc import Iterator, Sequence

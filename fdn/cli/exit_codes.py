@@ -41,7 +41,7 @@ def report(error: Error | click.ClickException, as_json: bool) -> int:
         notes = []
         context = error.ctx if isinstance(error, click.UsageError) else None
         if context is not None and not as_json and message == context.get_help():
-            # Several commands in one, and none of them named: this is no mistake, and what there is the answer.
+            # A group without a subcommand is no mistake: its help is the answer.
             sys.stderr.write(f"{message}\n")
             return status
         if context is not None:

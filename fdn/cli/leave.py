@@ -79,7 +79,7 @@ def _ask_to_leave(client: "Client", leaver: dict[str, Any]) -> None:
 
 
 def _await_end(client: "Client", members: list[dict[str, Any]], leaver: dict[str, Any], give_up_at: float) -> str:
-    """`left` when a member that stays has seen it leave, or nobody stays and it is gone; else `draining`."""
+    """Return `left` when a remaining member has seen it leave, or when it is gone and none remains; else `draining`."""
     if not leaver["me"]:
         return _await_left(client, leaver["node"], give_up_at)
     staying = [member for member in members if member["reachable"] and not member["me"]]

@@ -1,4 +1,4 @@
-"""`fdn lock`: run a command on one machine at a time, and see who holds what."""
+"""`fdn lock`: run a command on one machine at a time, and list the holders of locks."""
 
 import click
 

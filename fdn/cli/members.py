@@ -1,4 +1,4 @@
-"""`fdn members`: who is in the cluster, as one node sees it."""
+"""`fdn members`: lists the members of the cluster, as one node sees them."""
 
 import contextlib
 from collections.abc import Iterable, Sequence

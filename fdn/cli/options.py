@@ -131,7 +131,7 @@ class Invocation:
             text = f'context "{name}" belongs to process {context.pid}, which has ended'
             if named:
                 raise Unreachable(text, hint="start the cluster again (fdn up), or name a node: --join HOST:PORT")
-            # Nobody asked for it: it is what a killed `fdn up` has left behind.
+            # The user did not name this context: a killed `fdn up` has left it behind.
             if not self._noted:
                 self._noted = True
                 note(f"note: {text}; it is ignored")

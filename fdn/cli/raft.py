@@ -1,4 +1,4 @@
-"""`fdn raft`: who holds the log of the cluster's consensus, who leads, and why."""
+"""`fdn raft`: shows and changes the voters, learners and leader of the cluster's Raft group."""
 
 import time
 from pathlib import Path

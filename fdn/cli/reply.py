@@ -163,7 +163,7 @@ class _Replier:
         with self._lock:
             try:
                 self._tell(payload, context)
-            except OSError as unwritten:  # nobody reads any more (`| head`): it is answered, and the last
+            except OSError as unwritten:  # the output is closed (`| head`): answer this request, then stop
                 self._error = self._error or unwritten
                 self._ended.set()
         try:

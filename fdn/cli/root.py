@@ -199,7 +199,7 @@ def _drop_output() -> None:
 
 def main() -> None:
     """The `fdn` command."""
-    # Whoever starts us may have closed them (`>&-`). Else the next file or socket would get their numbers.
+    # The parent may have closed them (`>&-`). The next file or socket would then get their numbers.
     sys.stdin = sys.stdin or open(os.devnull)  # noqa: SIM115  # until the process ends, as the others
     sys.stdout = sys.stdout or open(os.devnull, "w")  # noqa: SIM115
     sys.stderr = sys.stderr or open(os.devnull, "w")  # noqa: SIM115

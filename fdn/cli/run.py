@@ -124,7 +124,7 @@ def _idle_workers(data_dir: str) -> list[str]:
 
 
 def _next(written: str, bind: Bind, further: int) -> str:
-    """Where a worker listens: so many ports further than the first."""
+    """Return a worker's address: the first worker's port plus an offset."""
     if bind.port == 0:
         return written
     stem = written.removesuffix("+").rpartition(":")[0]
@@ -146,7 +146,7 @@ def _ready(invocation: Invocation, rows: Sequence[Mapping[str, Any]]) -> None:
             "pid": os.getpid(),
             "workers": [{key: row[key] for key in row if key != "event"} for row in rows],
         }
-        sys.stdout.write(json.dumps(line) + "\n")  # one line, whatever the form: whoever starts us reads just that
+        sys.stdout.write(json.dumps(line) + "\n")  # always one line: the parent reads exactly that
     else:
         for row in rows:
             sys.stdout.write(f"worker {row['name']} is ready at {row['endpoint']} (pid {row['pid']})\n")

@@ -1,4 +1,4 @@
-"""Where an app begins: a folder with a package, its settings, and tests that pass; and further services for it.
+"""Generates a new app (a package, settings and passing tests), and adds services to it.
 
 Everything is worked out, and checked for being free, before the first file is written.
 """

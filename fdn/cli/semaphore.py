@@ -1,4 +1,4 @@
-"""`fdn semaphore`: run so many commands at a time in the whole cluster."""
+"""`fdn semaphore`: limit how many commands run at a time in the whole cluster."""
 
 import click
 

@@ -1,4 +1,4 @@
-"""`fdn service`: what the cluster offers, who offers it, and calls to it."""
+"""`fdn service`: list the cluster's services and their instances, and call them."""
 
 import difflib
 import time

@@ -1,4 +1,4 @@
-"""`fdn service health`, `register`, `deregister` and `drain`: how services are, and what a node says of them."""
+"""`fdn service health`, `register`, `deregister` and `drain`: the health and registration of services."""
 
 from typing import Any, Final
 

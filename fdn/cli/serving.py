@@ -87,7 +87,7 @@ class NodeOptions:
         return dataclasses.replace(loaded, settings=dataclasses.replace(loaded.settings, bind=f"{DEFAULT_TARGET}+"))
 
     def arguments(self, **instead: str) -> list[str]:
-        """The same options on a command line, but for whom to join; `instead` replaces some, and drops empty ones."""
+        """The same options on a command line, without the seeds; `instead` replaces some, and drops empty ones."""
         lists = ("join", "discovery.sources", "insecure", "stateless")
         given = {key: value for key, value in self.flags.items() if key not in lists and value} | instead
         words = [f"--{key.removeprefix('tasks.').replace('_', '-')}={value}" for key, value in given.items() if value]
@@ -203,7 +203,7 @@ def _ready(invocation: Invocation, node: "Node") -> None:
             "endpoints": dict(node.endpoints),
             "pid": os.getpid(),
         }
-        sys.stdout.write(json.dumps(line) + "\n")  # one line, whatever the form: whoever starts us reads just that
+        sys.stdout.write(json.dumps(line) + "\n")  # always one line: the parent reads exactly that
     else:
         others = sum(member.reachable for member in node.members()) - 1
         sys.stdout.write(

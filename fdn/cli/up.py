@@ -111,7 +111,7 @@ def state_folder(env: Mapping[str, str], name: str) -> Path:
 
 
 def _keys(path: Path, count: int) -> Path:
-    """A folder with a key for everybody who takes part; those of an earlier run are used again."""
+    """Return a folder with a key for each participant. The keys of an earlier run are reused."""
     from fdn.hosting.processes.cluster import DRIVER, VIEWER
     from fdn.keys.authorized import AuthorizedKey
     from fdn.keys.files import AUTHORIZED, KeyFolder
@@ -126,7 +126,7 @@ def _keys(path: Path, count: int) -> Path:
         if not known.of(name):
             public, secret = new_keypair()
             folder.issue(AuthorizedKey("client" if name == VIEWER else "node", name, public), secret)
-    folder.rule(Rule("allow", VIEWER, EVERYTHING, ">"))  # it is whoever has started the cluster
+    folder.rule(Rule("allow", VIEWER, EVERYTHING, ">"))  # this key is for the user that started the cluster
     return path
 
 
@@ -189,5 +189,5 @@ class _Face:
             self._line(result)
 
     def _line(self, data: dict[str, Any]) -> None:
-        # One line, whatever the form of JSON: whoever started us reads a line and goes on, while we stay.
+        # Always one line of JSON: the parent reads one line and goes on, while this process stays.
         Printer(Output.NDJSON).emit(data)

@@ -1,4 +1,4 @@
-"""`fdn version`: what runs here."""
+"""`fdn version`: prints the versions of fdn and of its libraries."""
 
 import importlib
 import platform

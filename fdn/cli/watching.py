@@ -42,7 +42,7 @@ def watch_rows(
         passing: Fields whose change alone is not worth showing.
 
     Raises:
-        Unreachable: Nobody answers at the first attempt, or when looking for another node.
+        Unreachable: No node answers at the first attempt, or when looking for another node.
     """
     shown: dict[tuple[Any, ...], _Row] = {}
     first = True

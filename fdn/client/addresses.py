@@ -1,4 +1,6 @@
-"""Whom to dial: the seeds, then whoever the node tells of, and how long to wait before trying all of them again."""
+"""The addresses that a client dials: the seeds, then the members that its node reports, with back-off
+between rounds.
+"""
 
 from collections.abc import Callable, Sequence
 from typing import Any, Final
@@ -15,7 +17,7 @@ class SeedAddresses:
 
     Args:
         seeds: Those that the user gave.
-        chance: A random number from 0 to 1; where everybody's node dies, not everybody goes to the same next one.
+        chance: A random number from 0 to 1; it spreads the clients of a dead node over the other nodes.
     """
 
     def __init__(self, seeds: Sequence[str], chance: Callable[[], float]) -> None:
@@ -62,14 +64,16 @@ class SeedAddresses:
         self._failed_rounds, self._preferred = 0, ""
 
     def round(self) -> list[str]:
-        """Whom to try, in this order: the seeds as given; once something was lost, the other members first."""
+        """Return the addresses to try, in order: the seeds as given or, after a lost connection, the other members
+        first.
+        """
         if not self._lost:
             return list(self._seeds)
         members = [self._preferred, *self._shuffled()] if self._preferred else self._shuffled()
         return [*self.seeds_and(members, self._lost), self._lost]
 
     def pause_s(self) -> float:
-        """Seconds to wait after a round in which nobody answered; doubles with each, with full jitter."""
+        """Seconds to wait after a round without an answer; doubles with each, with full jitter."""
         self._failed_rounds += 1
         return self._chance() * min(_PAUSE_S_MAX, _PAUSE_S * 2.0 ** min(self._failed_rounds - 1, 10))
 

@@ -1,4 +1,4 @@
-"""How a client holds a lock, or whatever else can be held: on a session of its own, which it renews through any node.
+"""A client's claims on locks and other primitives. Each has its own session, which the client renews through any node.
 
 Two verbs run at a time: one that takes and gives back, and `keep`, which renews, and ends when it is lost.
 """
@@ -22,12 +22,12 @@ _PAUSE_S: Final = 0.1  # after an error that may pass
 
 
 class ClaimSteps:
-    """See the module.
+    """The steps that acquire, renew and release one claim.
 
     Args:
         verbs: The client's.
         clock: Seconds; it goes on while the machine sleeps.
-        owner: A name for people who look who holds it.
+        owner: The name shown as the claim's owner.
         kind: `lock`, `election`, `semaphore`, `barrier` or `queue`.
         name: Its name.
         ttl_s: How long this client may be silent before it loses what it holds.
@@ -111,7 +111,7 @@ class ClaimSteps:
         self._is_over = False
 
     def enter(self, timeout: float | None) -> Steps[bool]:
-        """Wait for one's turn; False if it was not to wait, and would have had to.
+        """Wait until the claim is admitted. Return False if it must not wait and cannot hold at once.
 
         Raises:
             DeadlineExceeded: It did not come in time.

@@ -1,4 +1,4 @@
-"""One node at a time: its three channels, and another node when it is lost. Wire format: sections 3 and 5.
+"""A client's connection to one node on three channels, with failover to another node. Wire format: sections 3 and 5.
 
     IDLE ──want──> DIALLING ──WELCOME──> READY ──lost, or BYE──> LEAVING ──> DIALLING, at once, or when this one did
       ^               │                                                      not last, after a pause (WAITING)
@@ -7,8 +7,8 @@
 
 A *round* tries every address that is known, one after the other. The channels `data` and `events` are dialled when they
 are first wanted, and one that fails ends the connection as a whole: its node is not one to stay with. It *fails fast*,
-reporting the first round in which nobody answers, until it was connected once, and always when it was told not to
-reconnect; later it goes on, with pauses.
+reporting the first round without an answer, until it was connected once, and always when it was told not to reconnect;
+later it goes on, with pauses.
 
 Three connections end in no particular order, and a node that stops answers first and says goodbye then. So what has
 come on the others is taken in before a loss counts (`Sweep`), and after a BYE on one of them the answers that are still
@@ -57,7 +57,7 @@ _LASTING_S: Final = 1.0  # a connection lost sooner than that is followed by a p
 
 
 class Phase(enum.Enum):
-    """See the module."""
+    """The state of a client's connection, as in the diagram of the module docstring."""
 
     IDLE = enum.auto()
     DIALLING = enum.auto()
@@ -169,7 +169,7 @@ class ClientLink:
 
 
 class Owner:
-    """Who is told. `fdn.client.core.Core` is one."""
+    """The receiver of connection events, such as `fdn.client.core.Core`."""
 
     def on_ready(self, channel: str, now: float) -> None:
         """A channel may be used."""
@@ -186,23 +186,23 @@ class Owner:
 
 
 class ClientConnection:
-    """See the module.
+    """The state machine that dials, greets and redials nodes.
 
     Args:
-        addresses: Whom to dial.
+        addresses: The addresses to dial.
         cluster: The cluster's name.
         identity: Ours.
         timeout_s: For a handshake; one round shares it among its addresses.
         reconnect: Whether to go on when the node is lost.
         epoch: Where link epochs begin.
-        owner: Who is told.
+        owner: Receives the connection's events.
         emit: Takes the effects.
 
     Attributes:
         node: The node's identity, as it told it; empty before the first WELCOME.
         endpoint: Where it is.
         connected: How often a node has been connected to.
-        failed_rounds: How often nobody answered.
+        failed_rounds: The number of rounds without an answer.
         other_cluster: The name to try if the first nodes refuse the cluster's name, or empty.
         changed: Fires when a channel becomes ready or is lost, and when a round has failed.
     """
@@ -368,7 +368,7 @@ class ClientConnection:
     # -- time
 
     def tick(self, now: float) -> None:
-        """Give up on whoever does not answer, and end pauses."""
+        """Give up on an address that does not answer, and end pauses."""
         if self.phase is Phase.WAITING and now >= self._resumes_at:
             self._begin_round(now)
         if self.phase is Phase.LEAVING and now >= self._leaves_at and not self._sweeps:
@@ -442,7 +442,7 @@ class ClientConnection:
         self._emit(OpenSocket(link.name, endpoint))
 
     def _refused(self, link: ClientLink, error: Error, now: float) -> None:
-        """Somebody is there, and does not want us. Whoever waits for the connection hears it from an exception."""
+        """Handle a node's refusal. Callers that wait for the connection get it as an exception."""
         self._emit(LogNotice(error.message, is_warning=False))
         link.refusal = error
         self._attempt_failed(link, error, now)

@@ -1,4 +1,4 @@
-"""What both clients are made of: the core, its verbs, and what is known of the node that they talk to."""
+"""The base of both clients: the protocol core, its verbs, and the facts about the connected node."""
 
 import os
 import time

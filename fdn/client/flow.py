@@ -93,7 +93,7 @@ class Outflow:
         return granted is None or (self._sent[0] < granted[0] and self._sent[1] < granted[1])
 
     def sent(self, size: int) -> None:
-        """An item with a body of so many octets is on its way."""
+        """Count a sent item with a body of this many octets."""
         self._sent = (self._sent[0] + 1, self._sent[1] + size)
 
     def on_credit(self, body: Any) -> None:

@@ -1,4 +1,4 @@
-"""The events of one subscription that have come and are not read."""
+"""A client's queue of unread events for one subscription."""
 
 import collections
 import types
@@ -145,7 +145,7 @@ class Inbox:
         self.signal.fire()
 
     def on_lost(self) -> None:
-        """The connection is gone: who knows what is published until the next."""
+        """Mark a gap after a lost connection: events published until the next connection are missed."""
         self.unreported = 0
         for event in self._waiting:
             event._number = 0  # the next connection numbers its events from 1

@@ -9,7 +9,7 @@ __all__ = ("ClientKeys",)
 
 
 class ClientKeys:
-    """See the module.
+    """A client's key pair, and the authorised keys of nodes.
 
     Args:
         path: A key file, of a client or a node; the authorised set lies beside it.
@@ -36,5 +36,5 @@ class ClientKeys:
         try:
             self._authorized = read_authorized(self._folder)
         except ConfigError:
-            pass  # it was good when we began: whoever breaks it later does not cut us off
+            pass  # the file was valid at the start: later damage must not cut us off
         return sorted(self._authorized.nodes(self._wall()), key=lambda key: key not in first)

@@ -1,4 +1,4 @@
-"""What waits to be sent on one channel, and the credit for it. Wire format: `docs/spec/0001-wire.md`, section 6.
+"""A client's send queue for one channel, and its credit. Wire format: `docs/spec/0001-wire.md`, section 6.
 
 It outlives connections: what was not sent on one goes out on the next.
 """

@@ -27,7 +27,7 @@ def on_ext(code: int, data: bytes) -> Any:
                 case [dtype, shape, order, bytes(inside)]:
                     return rebuild(dtype, shape, order, inside)
         except (ValueError, TypeError, ImportError, msgpack.UnpackException):
-            pass  # for whoever looks at it: the rest of the message is good
+            pass  # leave it to the reader: the rest of the message is good
     return msgpack.ExtType(code, data)
 
 

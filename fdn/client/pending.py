@@ -1,4 +1,4 @@
-"""Calls under way: what has been asked, and what has come back. Wire format: sections 4.3 and 4.6."""
+"""A client's pending calls: each request, and the answer received so far. Wire format: sections 4.3 and 4.6."""
 
 from typing import Any, Final
 

@@ -1,4 +1,4 @@
-"""What a verb waits for: something may have changed, look again."""
+"""Signals, which wake a waiting verb so that it checks its condition again."""
 
 from collections.abc import Callable
 from typing import NamedTuple
@@ -7,7 +7,7 @@ __all__ = ("Signal", "Wait")
 
 
 class Signal:
-    """Wakes everybody who waits, once. A driver adds a callback; nobody is told twice."""
+    """Wakes each waiter once. A driver waits by adding a callback."""
 
     __slots__ = ("_wakes",)
 
@@ -15,7 +15,7 @@ class Signal:
         self._wakes: dict[Callable[[], object], None] = {}
 
     def __bool__(self) -> bool:
-        """Whether anybody waits."""
+        """Return whether there is a waiter."""
         return bool(self._wakes)
 
     def add(self, wake: Callable[[], object]) -> None:

@@ -1,4 +1,4 @@
-"""The sockets of one client: carries out what the core wants, and hands in what comes. It never waits.
+"""A client's ZeroMQ sockets: they carry out the core's effects, and feed it what arrives. Nothing here waits.
 
 A ZeroMQ socket's descriptor is edge-triggered, so the socket's state is read again after every drain and every send.
 """
@@ -98,7 +98,7 @@ class _Wire:
 
 
 class Wires:
-    """See the module.
+    """The sockets of one client.
 
     Args:
         core: Whose effects are carried out.
@@ -154,7 +154,7 @@ class Wires:
         return self.push() or more
 
     def push(self) -> bool:
-        """The same, but for what has come in on channels that have nothing to send."""
+        """Like `pump`, but do not read channels that have nothing to send."""
         core, more = self._core, False
         core.tick(self._clock())
         self._obey()
@@ -170,7 +170,7 @@ class Wires:
 
     @property
     def is_idle(self) -> bool:
-        """Whether there is nothing to wait for, and something to `release`: nobody was reached, or the node is gone."""
+        """Return whether only `release` is left to do: no node was reached, or the node is gone."""
         return self._context is not None and not self._open and self._core.next_deadline() is None
 
     def release(self) -> "zmq.Context[zmq.Socket[bytes]] | None":
@@ -235,7 +235,7 @@ class Wires:
                 wire.first = frame
 
     def _try_next_key(self, wire: _Wire, link: ClientLink) -> None:
-        """A node hangs up on whoever dials it with a key that it does not hold: it may hold another."""
+        """Retry with the next node key. A node hangs up when dialled with a key that it does not hold."""
         wire.socket.disconnect(wire.endpoint)
         wire.connect()
         if wire.first is not None:

@@ -1,4 +1,4 @@
-"""Registers on replicas that the caller chooses: each operation says how many of them must answer."""
+"""`node.quorum`: leaderless registers on replicas that the caller chooses, with read and write quorums."""
 
 from collections.abc import Awaitable, Callable, Collection
 from typing import Any, NamedTuple

@@ -23,7 +23,7 @@ class FileSource(msgspec.Struct, frozen=True):
 
 
 class Indexed(msgspec.Struct, frozen=True):
-    """An entry, and who made and holds it.
+    """An entry, and the node that made it and holds it.
 
     Attributes:
         entry: What is known of the file.
@@ -69,5 +69,5 @@ class IndexShard:
 
 @app.service("add")
 def add(a: int, b: int, context: Context) -> Sum:
-    """The smallest call there is, which says who answered."""
+    """The smallest possible call. Its answer names the node."""
     return Sum(a + b, context.node)

@@ -1,4 +1,4 @@
-"""The merged index: one entry a file, whoever made it and however often, and what must be true of it in the end."""
+"""The demonstration's merged index, with one entry for each file, and its final checks."""
 
 import collections
 from collections.abc import Collection, Iterable, Mapping

@@ -1,4 +1,4 @@
-"""What the demonstration found: for a program as one object, for people as one line a promise."""
+"""The demonstration's report: one object for programs, or one line for each promise for people."""
 
 import dataclasses
 from collections.abc import Mapping, Sequence

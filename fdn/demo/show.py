@@ -4,8 +4,8 @@
 2. Every file goes as a call to an `index` service that all nodes offer. Half way a node is killed with SIGKILL. Calls
    that were on their way to it are made again elsewhere (`Retry`: indexing a file twice does no harm), and the rest is
    dealt to those that are left.
-3. The node is started again with its data directory, and is the same member in its next life. What it held in memory
-   died with it: those files are dealt again, to all nodes, itself included.
+3. The node is started again with its data directory, and is the same member with a new incarnation. What it held in
+   memory died with it: those files are dealt again, to all nodes, itself included.
 4. Tasks were running on every node at the kill. Those of the killed node run again, and all succeed.
 5. The index is queried on all nodes, and compared with one made by a single process.
 

@@ -52,7 +52,7 @@ class UpOptions:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ClusterReporter:
-    """Who is told what.
+    """The callbacks that report the cluster's progress.
 
     Attributes:
         ready: Told once when the cluster has formed, with one row for each node and the seconds it took.

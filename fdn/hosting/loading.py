@@ -1,4 +1,4 @@
-"""From a name to an app: `shop.app:app` is what `app` is in the module `shop.app`."""
+"""Loads an app by name: `shop.app:app` is the attribute `app` of the module `shop.app`."""
 
 import difflib
 import importlib
@@ -19,7 +19,7 @@ __all__ = ("load_app", "load_apps", "source_folders")
 
 _log = logging.getLogger("fdn.loading")
 _NAME = "expected MODULE:APP: shop:app is `app = fdn.App()` in shop.py"
-# Files whose frames say nothing to whoever wrote the app: this one, and those that import for it.
+# Files whose frames mean nothing to the app's author: this module and the import machinery.
 _OURS: Final = (__file__, importlib.__file__, "<frozen importlib._bootstrap>", "<frozen importlib._bootstrap_external>")
 
 

@@ -1,4 +1,4 @@
-"""What a process does for the node in it, where the process is ours: `fdn node run`, `App.run` and the bench.
+"""Process-wide tuning for a node in a process that fdn owns: `fdn node run`, `App.run` and the benchmarks.
 
 These are settings of the whole process, so the library leaves them alone in programs of others. Those may call
 `settle_process` themselves: once, when everything is imported, and before the node starts.
@@ -38,7 +38,7 @@ _SPARED_BYTES: Final = 1024 * 1024
 _MOMENT_S: Final = 0.2
 _MEMORY: Final = "fdn-memory"
 
-# Most systems allow 1024 unless they are asked. Connections that have not said who they are could take as many.
+# Most systems allow 1024 by default. Unidentified connections alone could take that many.
 _FILES: Final = 65_536
 
 

@@ -1,4 +1,4 @@
-"""From a node to a process: run it until somebody says stop.
+"""Runs a node as the main job of a process, until a signal or a command stops it.
 
     first SIGINT or SIGTERM   drain: tell the cluster, finish what has begun, leave, exit 0
     the second                end at once, exit 130; what was under way is lost, and the peers find the node dead
@@ -55,7 +55,7 @@ def run_node(
     Args:
         node: A node that has not been started.
         on_ready: Called once, when it runs.
-        on_hangup: Called on the event loop on a SIGHUP that somebody sent, and not a terminal that was closed.
+        on_hangup: Called on the event loop on a SIGHUP that does not come from a closed terminal.
         say: Told in a sentence what a signal begins.
         restarter: Starts the process again for `fdn restart`. None leaves that to a declared supervisor.
 
@@ -176,7 +176,7 @@ class _Process:
             signal.SIGUSR1: lambda number, frame: self._post(lambda: self._begin(self._dump())),
             signal.SIGHUP: self._on_sighup,
         }
-        # Nohup leaves SIGHUP ignored: whoever asked for it wants the node to outlive the terminal.
+        # `nohup` leaves SIGHUP ignored: its user wants the node to outlive the terminal.
         self._has_terminal = signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN and _is_terminal_there()
         return [(number, signal.signal(number, handler)) for number, handler in wanted.items()]
 

@@ -1,3 +1,3 @@
-"""Who belongs to the cluster: key files, the authorised set, and what a running node makes of them."""
+"""Authentication and authorisation: key files, the authorised set, access rules and the audit log."""
 
 __all__ = ()

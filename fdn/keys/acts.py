@@ -1,7 +1,7 @@
-"""What a system request does, in the words of `fdn.keys.rules`; `docs/spec/0001-wire.md` lists the requests.
+"""Maps each system request to the permission that it needs (`fdn.keys.rules`). `docs/spec/0001-wire.md` lists them.
 
-Payloads are what a peer has sent. One that is not as it has to be is refused by whoever answers it, so it is enough to
-read here what that one would believe.
+Payloads come from peers. The responder refuses a malformed one, so this module only needs to read what the responder
+would accept.
 """
 
 import re

@@ -1,7 +1,7 @@
-"""The audit log: who was refused and why, and who changed who is authorised; one JSON object a line, appended only.
+"""The audit log: refused peers with reasons, and changes of authorisation. It is append-only, one JSON object a line.
 
-Each line ends with a hash over itself and the one before, so that whoever changes, removes or inserts a line has to
-change every later one, too. What is cut off at the end does not show: keep the newest hash elsewhere to tell.
+Each line ends with a hash over itself and the one before, so that an attacker that changes, removes or inserts a line
+has to change every later one, too. What is cut off at the end does not show: keep the newest hash elsewhere to tell.
 """
 
 import concurrent.futures
@@ -32,11 +32,11 @@ _TEXT_MAX: Final = 1000
 
 
 class AuditLog:
-    """Appends, on a thread of its own: a slow disk holds up nobody.
+    """Appends, on a thread of its own: a slow disk blocks no caller.
 
     Args:
         path: The file; made if missing.
-        node: Who writes.
+        node: The writing node.
         wall: Seconds since 1970.
 
     Raises:

@@ -1,4 +1,4 @@
-"""The authorised set: whose each key is, and who may do what, as lines of text that people can read and compare.
+"""The authorised set: the owner of each key, and the access rules, as readable lines of text.
 
     node n1 8f1c...                ROLE NAME KEY, the key as 64 hexadecimal digits
     client shop 03ab... until 2027-01-31T12:00:00Z
@@ -171,7 +171,7 @@ class Authorized:
         return frozenset(map(str, (*self.entries, *self.rules.all)))
 
     def judge(self, name: str, act: str, what: str) -> Rule | None:
-        """By which rule somebody may do something or not: see `Rules.judge`. None: nobody of that name has a key."""
+        """Return the rule that allows or denies an action; see `Rules.judge`. None if that name has no key."""
         theirs = self._by_name.get(name)
         return None if theirs is None else self._enforced.judge(theirs[0].role, name, act, what)
 
@@ -188,7 +188,7 @@ class Authorized:
         return tuple(entry.key for entry in self.entries if entry.role == "node" and not entry.ended(now))
 
     def may_some(self, name: str, acts: Collection[str]) -> bool:
-        """Whether somebody may do one of these acts to anything at all."""
+        """Return whether a name may do one of these acts to anything at all."""
         theirs = self._by_name.get(name)
         if theirs is None:
             return False
@@ -211,7 +211,7 @@ def _read_line(line: str) -> AuthorizedKey | Rule | None:
 
 
 def _grants(line: str) -> bool:
-    """Whether a line can only add access, so that skipping it admits nobody."""
+    """Return whether a line can only add access, so that skipping it grants nothing."""
     return line.lower().split()[0] in (*ROLES, "allow") and "deny " not in line.lower()
 
 

@@ -1,6 +1,6 @@
 """Key files, and the folder that they share with the authorised set.
 
-    keys/authorized     who may connect, the same on every machine
+    keys/authorized     the accepted keys, the same on every machine
     keys/NAME.key       NAME's own secret: on its machine only, readable by its user only
     keys/storage-keys   the keys that encrypt stored secrets: each node's key file has a copy
 
@@ -88,7 +88,7 @@ def read_key(path: str | Path) -> KeyFile:
 
 
 def read_authorized(folder: Path) -> Authorized:
-    """Read who may connect.
+    """Read the authorised set.
 
     Raises:
         ConfigError: It is missing or damaged, or others can write it.

@@ -1,4 +1,4 @@
-"""Barriers: nobody goes on before all are there."""
+"""Barriers: a barrier blocks its participants until all of them have arrived."""
 
 import contextlib
 
@@ -45,7 +45,8 @@ class Barrier(Claimable):
             DeadlineExceeded: Participants were missing after `timeout`. The caller stops counting as arrived.
         """
         hold = await self.acquire(timeout=timeout)
-        with contextlib.suppress(Error):  # it is given back later; the others have gone on, so this one does
+        # The claim is released later; the other participants have gone on, so this one does too.
+        with contextlib.suppress(Error):
             await hold.release()
         return hold.token
 

@@ -1,4 +1,4 @@
-"""Locks and all that is like them for thin clients: system requests on `coordination`, in plain maps.
+"""The system requests with which thin clients use locks, semaphores, elections, barriers and queues, as plain maps.
 
 `docs/spec/0001-wire.md` lists them. What a client holds stands on a session of its own (`fdn.session.open`), which it
 renews through any node.
@@ -73,7 +73,7 @@ class _Resize(_Asked, forbid_unknown_fields=True, kw_only=True):
 
 
 class ClaimRequests:
-    """See the module. It belongs to the control plane's loop."""
+    """Answers the `fdn.line.*` requests of clients. It belongs to the control plane's loop."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""Who waits for something to happen in a line: each is woken for what he waits for, and not for the rest."""
+"""The requests that wait for a change of a lock or another primitive. Each wakes only for the change that it awaits."""
 
 import asyncio
 from collections.abc import Collection, Iterable
@@ -17,7 +17,7 @@ _SHOWN_MAX: Final = 100  # claims of each sort
 
 
 class ClaimWaits:
-    """See the module. It belongs to the control plane's loop.
+    """The waiting requests on one state machine's lines. It belongs to the control plane's loop.
 
     Args:
         machine: This node's.
@@ -41,7 +41,7 @@ class ClaimWaits:
                 future.set_result(None)
 
     async def wait(self, wanted: LineFor) -> LineIs:
-        """Wait for it, no longer than was said, and return how it is then."""
+        """Wait for the requested condition, at most for the request's timeout, and return the line's state."""
         key = (wanted.kind, wanted.name)
         if wanted.until is not Until.NOW and wanted.wait_s > 0 and not _is_met(self._lines.get(*key), wanted):
             future = self._loop.create_future()

@@ -1,4 +1,4 @@
-"""What can be held for a while: with `async with`, or with `acquire` and `release`."""
+"""The base class of primitives that can be held, with `async with` or with `acquire` and `release`."""
 
 import asyncio
 import logging
@@ -41,7 +41,7 @@ class Claimable(Handle):
         self._ttl = to_seconds("ttl", ttl, longest=TTL_S_MAX)
         self._delay = to_seconds("delay", delay, longest=TTL_S_MAX, required=True)
         self._timeout = to_seconds("timeout", timeout)
-        # By whoever is within `async with`.
+        # The holds of the tasks that are inside `async with`.
         self._held: dict[asyncio.Task[Any] | None, Hold] = {} if beside is None else beside._held
 
     def __repr__(self) -> str:

@@ -1,8 +1,7 @@
-"""How this node's claims get into lines and out of them: what locks, semaphores, elections, barriers and queues share.
+"""Acquires and releases this node's claims: the common code of locks, semaphores, elections, barriers and queues.
 
-A claim stands on a lease: a session that ends when this node is silent for too long, and all its claims with it.
-Whoever stops waiting, for whatever reason, leaves nothing behind: what he asked for is given back as soon as it is
-answered.
+A claim belongs to a lease: a session that ends, with all its claims, when this node is silent for too long. A caller
+that stops waiting leaves nothing behind: its claim is released as soon as it is answered.
 """
 
 import asyncio
@@ -37,8 +36,8 @@ _log = logging.getLogger("fdn.coordination.claims")
 IDLE_S: Final = 3600.0  # after which an idle worker stands in line anew
 _QUEUES_MAX: Final = 4096  # whose last check for retries is remembered
 _LOOK_S: Final = 10.0  # of one question that waits; then it is asked again
-_SETTLE_S: Final = 3600.0  # for what must be carried out though nobody waits for it; the lease ends long before
-_EXPLAIN_S: Final = 0.5  # to find out who holds what was not to be had
+_SETTLE_S: Final = 3600.0  # for an operation that must complete without a waiting caller; the lease ends long before
+_EXPLAIN_S: Final = 0.5  # to find the holders for the error of a failed wait
 _AGAIN_S: Final = 0.2
 _TICK_S: Final = 0.001  # less time than that is none
 _WATCHED: Final = frozenset({ClaimKind.LOCK, ClaimKind.SEMAPHORE, ClaimKind.QUEUE})  # leadership is meant to last
@@ -203,12 +202,12 @@ class ClaimService(Protocol):
 
 
 class MemberClaimService:
-    """See the module. It belongs to the loop of its node.
+    """A member's `ClaimService`. It belongs to the loop of its node.
 
     Args:
         bridge: To consensus.
         check: Raises if the node cannot be used now, or here.
-        timeout_s: Of whoever does not say.
+        timeout_s: The default timeout.
         ttl_s: Default length of a lease.
         hold_warn_s: Seconds after which an unreleased hold is logged; 0 for never.
     """
@@ -241,18 +240,18 @@ class MemberClaimService:
         timeout: float | None = None,
         until_drain: bool = False,
     ) -> Hold | None:
-        """Stand in line until let in; None if it was not to wait, and would have had to.
+        """Wait until the claim is admitted. Return None if it must not wait and cannot hold at once.
 
         Args:
-            wanted: Where, and for what.
+            wanted: The claim to make.
             ttl: Seconds that this node may be silent before it loses what it holds; None takes
                 `consensus.session_ttl_s`.
-            delay: Seconds for which nobody else gets it after it was lost so.
+            delay: The lock delay: seconds for which the lock stays unavailable after the lease expires.
             timeout: Seconds to wait; None takes `calls.timeout_s`.
             until_drain: Return None when the node drains. Otherwise a queue of a draining node seems empty.
 
         Raises:
-            DeadlineExceeded: It was not to be had in time; says who holds it.
+            DeadlineExceeded: The wait timed out. The error names the holders.
             NoQuorum: No majority can be reached.
             Conflict: Others use it in another way.
         """
@@ -317,7 +316,7 @@ class MemberClaimService:
         return answer.result
 
     def leave(self, kind: ClaimKind, name: str, claim: int, *, done: bool = True) -> "asyncio.Future[Answer]":
-        """Give a claim back; it is done in the end, whether anybody waits for it or not."""
+        """Release a claim. The release completes even if no caller waits for it."""
         return self._settle(Leave(kind, name, claim, done))
 
     async def wait_answer(self, answered: "asyncio.Future[Answer]") -> Claim | None:
@@ -329,7 +328,7 @@ class MemberClaimService:
         return _claim_of(await self._within(answered, self._now() + before_deadline(self._timeout_s)))
 
     async def look(self, kind: ClaimKind, name: str = "", *, timeout: float | None = None) -> tuple[LineShown, ...]:
-        """Lines as they are: this one, or all of their kind. Where nobody is, there is none.
+        """Return the state of one line, or of all lines of its kind. An unused name has no line.
 
         Raises:
             Error: As `enter`.
@@ -338,7 +337,7 @@ class MemberClaimService:
         return (await self._ask(LineFor(kind, name), self._ends_at(timeout))).lines
 
     async def watch(self, kind: ClaimKind, name: str) -> AsyncIterator[LineShown | None]:
-        """A line as it is, and again whenever it has changed; None while nobody is there."""
+        """Yield a line's state now and after each change; None while it is unused."""
         seen = -1
         while True:
             self._check()
@@ -354,7 +353,7 @@ class MemberClaimService:
             pass
 
     async def wait_left(self, kind: ClaimKind, name: str, token: int, *, timeout: float | None = None) -> None:
-        """Return when nobody holds it with this token.
+        """Return when no claim holds the line with this token.
 
         Raises:
             Error: As `enter`.
@@ -433,7 +432,7 @@ class MemberClaimService:
             return None
         if held is None or (held.token > 0 and lease.state is not LeaseState.EXPIRED):
             return held
-        # It was let in, and its lease ended before that was heard of here: whoever asked never had it.
+        # The claim was admitted, but its lease ended before this node heard of it. The caller never held it.
         withdraw()
         lease.lease = lease.lease.ended()
         return None
@@ -489,7 +488,7 @@ class MemberClaimService:
 
     def _on_settled(self, operation: LineOperation, answered: "asyncio.Future[Answer]") -> None:
         self._settling.discard(answered)
-        error = None if answered.cancelled() else answered.exception()  # whoever waited has heard it
+        error = None if answered.cancelled() else answered.exception()  # a waiting caller has already got the error
         if isinstance(operation, Leave) and _is_forgotten(error):
             self._settle(operation)  # it does no harm twice
 
@@ -520,7 +519,7 @@ class MemberClaimService:
         return answer.result
 
     async def _ask_on(self, question: LineFor) -> LineIs:
-        """The same, for whoever has all the time there is."""
+        """Ask again without a time limit."""
         while True:
             try:
                 return await self._ask(question, self._now() + question.wait_s)
@@ -549,7 +548,7 @@ def _claim_of(answer: Answer) -> Claim | None:
 
 
 def _is_forgotten(error: BaseException | None) -> bool:
-    """Whether the session that asked has ended, and nobody knows any more if it was done."""
+    """Return whether the requesting session has ended, so that the operation's outcome is unknown."""
     return isinstance(error, Conflict) and bool(error.facts.get("maybe_carried_out"))
 
 
@@ -559,7 +558,7 @@ def outlasts(error: Error) -> bool:
 
 
 def lost(kind: ClaimKind, name: str) -> Conflict:
-    """For whoever believed that he had it."""
+    """Return the error for a holder that has lost its hold."""
     return Conflict(
         f"{kind} {name!r} was lost: its lease has ended, or it was revoked",
         hint="another holder may have acquired it; writes made with guard= are still safe",

@@ -1,4 +1,4 @@
-"""Elections: one leader, whom all can ask for."""
+"""Leader elections: one candidate leads, and any node can look it up."""
 
 from collections.abc import AsyncIterator
 

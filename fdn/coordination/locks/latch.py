@@ -1,4 +1,4 @@
-"""Waiting for something to be ready: gates, and latches that are counted down."""
+"""Gates and countdown latches, which block callers until something is ready."""
 
 from fdn.consensus.machine import ABSENT, Add, Compare, Get, Operator, Property, Put
 from fdn.coordination.key_value.kv import Kv

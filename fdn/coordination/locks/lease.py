@@ -1,9 +1,9 @@
-"""How long a session lives for certain, as its owner can know it: safe, in jeopardy, expired. Pure.
+"""A lease as its holder sees it: safe, in jeopardy, or expired. Pure.
 
-The cluster counts a session's time from when the leader heard its owner, the owner from when it sent, which is
-earlier; and it gives up a little sooner than that, because clocks drift. So whoever acts only while his lease is not
-expired never acts beside the next holder: as long as he can look. A process that is stopped between looking and writing
-cannot, which is what tokens are for. Chubby (OSDI 2006), section 2.8.
+The cluster counts a session's time from when the leader heard its owner. The owner counts from when it sent, which is
+earlier, and gives up a little sooner because clocks drift. So a holder that acts only under an unexpired lease never
+overlaps with the next holder. The exception is a process that is paused between checking and writing; fencing tokens
+cover that case. Chubby (OSDI 2006), section 2.8.
 """
 
 import dataclasses
@@ -34,7 +34,7 @@ class LeaseState(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Lease:
-    """See the module. A value: what changes it returns the next one.
+    """An immutable lease. Each change returns a new value.
 
     Attributes:
         ttl_s: How long the session may be silent.
@@ -48,7 +48,9 @@ class Lease:
     is_over: bool = False
 
     def renewed(self, sent_at: float, now: float) -> "Lease":
-        """A renewal was confirmed that was sent at that time. What has expired before stays so: somebody may know."""
+        """Return the lease after a confirmed renewal sent at this time. An expired lease stays so: its holder may have
+        seen that.
+        """
         if self.state(now) is LeaseState.EXPIRED:
             return self.ended()
         return dataclasses.replace(self, sent_at=max(self.sent_at, sent_at))

@@ -1,7 +1,7 @@
-"""The sessions on which this node's locks stand: opened when needed, shared, renewed, closed when nobody needs them.
+"""The sessions behind this node's locks: opened on demand, shared, renewed, and closed when unused.
 
-They are renewed from the control plane's loop, so that work on the user's costs nobody a lock; a node whose user's loop
-does not turn at all any more renews nothing.
+The control plane's loop renews them, so that a busy user loop loses no lock. A node whose user loop is wedged renews
+nothing.
 """
 
 import asyncio
@@ -33,7 +33,7 @@ class HeldLease:
     Attributes:
         session: Its handle.
         lease: How long it lives for certain: a value, and replaced by the next one.
-        users: How many claims stand on it; whoever has them counts.
+        users: The number of its claims. Their holders update it.
     """
 
     def __init__(self, session: int, lease: Lease, clock: Callable[[], float]) -> None:
@@ -55,10 +55,10 @@ class HeldLease:
 
 
 class LeaseKeeper:
-    """See the module. It belongs to the control plane's loop.
+    """Opens and renews one node's lock sessions. It belongs to the control plane's loop.
 
     Args:
-        name: Of this node, for people who look who holds what.
+        name: This node's name, shown as the owner of its claims.
         clock: Seconds; it goes on while the machine sleeps.
         is_well: Whether the user's loop turns.
     """
@@ -80,11 +80,11 @@ class LeaseKeeper:
         self._timers: dict[int, asyncio.TimerHandle] = {}
 
     async def take(self, ttl_s: float, delay_s: float, timeout_s: float) -> HeldLease:
-        """A session to stand on. It is kept for as long as somebody does, and a while longer.
+        """Return a session for a claim. It is kept while claims use it, and a while longer.
 
         Args:
             ttl_s: How long this node may be silent before it ends.
-            delay_s: How long nobody else gets a lock that it held then.
+            delay_s: How long its locks stay unavailable after it expires.
             timeout_s: Seconds to open one, if there is none.
 
         Raises:
@@ -129,7 +129,7 @@ class LeaseKeeper:
                 answer = error_of(answer.result)
             if isinstance(answer, Error):
                 opened.set_exception(answer)
-                opened.exception()  # whoever asked may be gone: then nobody minds
+                opened.exception()  # mark the error as retrieved: the caller may be gone
                 return
             assert isinstance(answer.result, int)
             held = HeldLease(answer.result, Lease(ttl_s, sent_at), self._clock)
@@ -137,7 +137,7 @@ class LeaseKeeper:
             opened.set_result(held)
 
         opening = OpenSession(self._name, ttl_s, delay_s, new_handle())
-        # Others wait for it too, each for as long as he likes; and after its own time it is worth nothing.
+        # Other callers wait for it too, each with its own timeout. After its own `ttl` the session is useless.
         self._requester.ask(QuestionKind.COMMAND, encode_command(opening), max(_OPEN_S, ttl_s), answered)
         return opened
 

@@ -1,4 +1,4 @@
-"""Things that one node does for all."""
+"""`once`: runs a function once in the cluster, and stores its result."""
 
 from collections.abc import Awaitable, Callable
 
@@ -10,19 +10,19 @@ __all__ = ("once",)
 
 
 async def once(kv: Kv, lock: Lock, name: str, work: Callable[[], Awaitable[bytes | str]]) -> bytes:
-    """Return what `work` returned to whoever did it first; it is kept under `fdn.once/NAME` in the key-value store.
+    """Return the result of the first successful run of `work`. It is kept under `fdn.once/NAME` in the key-value store.
 
-    If it raises, or its node dies, the next one who asks does it: so it must not mind having been begun before.
+    If it raises, or its node dies, the next caller runs it. So `work` must be safe to repeat after a partial run.
 
     Args:
         kv: This node's.
         lock: Held while it is done.
-        name: The same for all who mean the same.
+        name: The cluster-wide name of the work.
         work: What is to be done.
 
     Raises:
         DeadlineExceeded: Another node does it, and was not done in time.
-        Conflict: The lock was lost meanwhile, and somebody else may be doing it.
+        Conflict: The lock was lost meanwhile, and another node may be running it.
         Error: As `Kv.put`.
     """
     key = f"fdn.once/{name}"

@@ -1,4 +1,4 @@
-"""Semaphores: so many at a time in the whole cluster."""
+"""Cluster-wide counting semaphores."""
 
 from fdn.consensus.claims import ClaimKind, Enter, Resize
 from fdn.coordination.locks.claimable import Claimable

@@ -1,6 +1,7 @@
-"""Who holds the log: what the autopilot is told of the cluster, and how its decisions are carried out.
+"""The autopilot's driver: it supplies the cluster's state, and carries out the changes of voters and learners.
 
-Every holder of the log looks on, so that the next leader knows since when somebody is dead; only the leader decides.
+Every holder of the log tracks health, so that the next leader knows how long a member has been dead. Only the leader
+decides.
 """
 
 import asyncio
@@ -114,7 +115,7 @@ def _staying(consensus: LazyConsensus, configuration: Configuration) -> dict[Nod
 def candidates(
     members: Mapping[str, Member], foreign: Collection[str], holders: Collection[NodeId]
 ) -> dict[NodeId, Candidate]:
-    """Who may hold the log.
+    """Return the members that may hold the log.
 
     A dead member whose name a living one has is not among them: that node has lost its data directory and come back
     under a new id, so the old one never will. A member whose storage failed counts as dead.
@@ -122,7 +123,7 @@ def candidates(
     Args:
         members: The cluster, by node id.
         foreign: Members that belong to a cluster with another id.
-        holders: Who holds it now.
+        holders: The present holders of the log.
     """
     successors = {member.name for member in members.values() if member.status == "alive"}
     found = {}

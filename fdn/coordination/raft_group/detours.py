@@ -163,7 +163,7 @@ class Detours:
                 continue
             if ticks >= _PROBE_DIRECTLY or peer in self._relays:
                 self._post(peer, _Step.PROBE, peer)
-            # In a crowd the peer is slow for everybody, and each relay would cost it another connection.
+            # In a crowd the peer is slow for every member, and each relay would cost it another connection.
             if ticks >= _PROBE_RELAYS and (peer in self._relays or not self._control.is_crowded()):
                 for relay in self._candidates(peer):
                     self._post(relay, _Step.PROBE, peer)

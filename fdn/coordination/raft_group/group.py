@@ -1,4 +1,4 @@
-"""One Raft group's member on this node: the core, its storage thread, its state machine, and whoever waits for them.
+"""The driver of this node's Raft member: the core, its storage thread, its state machine, and the waiting requests.
 
 `Persist` goes to the storage thread, and the core hears `Persisted` when it is done. Proposals of one pass of the loop
 go to the core together, and so share a write and a message.
@@ -81,7 +81,7 @@ _LOOKS_AT_CLOCKS: Final = 3  # this thread may have been stopped between the one
 
 
 class Group:
-    """See the module. All of it belongs to one loop.
+    """One running member of a Raft group. All of it belongs to one loop.
 
     Args:
         me: This node.
@@ -89,7 +89,7 @@ class Group:
         storage: Where the log lies.
         send: Sends an encoded message to a peer, if there is a way to it; never waits.
         loop: The control plane's.
-        rng: Chance.
+        rng: The source of randomness.
         changes_max: The number of recent changes that are kept for watches.
         boottime: Seconds of a clock that goes on while the machine sleeps; leases do not survive a jump between it and
             the loop's.
@@ -100,7 +100,7 @@ class Group:
 
     Attributes:
         electable: The only candidates that this member helps to elect while its log is in doubt; otherwise None.
-        malformed: Messages that were none.
+        malformed: The number of malformed messages.
         ages: How long locks have been held, and items have waited.
         on_line: Told of lines that have changed; see `fdn.consensus.claims.ClaimTable`.
     """
@@ -150,7 +150,7 @@ class Group:
         self._requests = 0
         self._proposed: list[Proposal] = []
         self._waiting: dict[int, Callable[[Any], None]] = {}  # what to call with the outcome, or an `Error`
-        self._elections: set[asyncio.Future[NodeId]] = set()  # who waits for one
+        self._elections: set[asyncio.Future[NodeId]] = set()  # the callers that wait for a leader
         self._expiring: dict[int, tuple[LogIndex, ...]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
@@ -170,7 +170,7 @@ class Group:
         self._rearm(self._loop.time())
 
     def close(self) -> None:
-        """Take part no longer. Whoever waits hears that it may have been done. Idempotent."""
+        """Leave the group. Waiting requests fail with an unknown outcome. Idempotent."""
         self._closed = True
         if self._timer is not None:
             self._timer.cancel()
@@ -248,13 +248,13 @@ class Group:
         """Read what is there, having seen everything that was answered before this was called (linearizable).
 
         Args:
-            wanted: See there.
+            wanted: The key or prefix to read.
             timeout_s: Seconds to wait for the leader and a majority.
             lease: A lease of the leader will do, if there is one: no round trip, and right as long as clocks drift no
                 more than `RaftSettings.clock_drift_max`.
 
         Raises:
-            NoQuorum: Nobody confirmed in time that this is the newest.
+            NoQuorum: No majority confirmed in time that this is the newest.
             Error: As `propose`.
         """
         await self.confirm(timeout_s, lease=lease)
@@ -280,7 +280,7 @@ class Group:
             return
 
     async def refresh(self, max_age_s: float, timeout_s: float) -> float:
-        """Return how old this node's state may be, in seconds; infinity if nobody ever confirmed it.
+        """Return how old this node's state may be, in seconds; infinity if it was never confirmed.
 
         Args:
             max_age_s: If it may be older, it is confirmed first; 0 takes it as it is.
@@ -294,10 +294,10 @@ class Group:
         return self._loop.time() - self._confirmed_at
 
     async def leader(self, timeout_s: float) -> NodeId:
-        """Who leads, as far as this node knows; waits for an election if nobody does.
+        """Return the leader that this node knows. Without one, wait for an election.
 
         Raises:
-            NoQuorum: Nobody did in time.
+            NoQuorum: No leader was elected in time.
         """
         if self._closed:
             raise ended()
@@ -339,7 +339,7 @@ class Group:
         await self._wait(request, answer, timeout_s)
 
     async def transfer(self, target: NodeId | None, timeout_s: float) -> None:
-        """Hand leadership over; to whoever is furthest along if nobody is named.
+        """Hand leadership over to the named voter or, without a name, to the most up-to-date one.
 
         Raises:
             Error: As `propose`.
@@ -368,12 +368,12 @@ class Group:
 
     @property
     def known_leader(self) -> NodeId | None:
-        """Who leads, if this node knows."""
+        """Return the leader, if this node knows one."""
         return self._raft.leader
 
     @property
     def configuration(self) -> Configuration:
-        """Who holds the log, as far as it has come here."""
+        """Return the newest configuration in this node's log."""
         return self._raft.configuration
 
     @property
@@ -601,7 +601,7 @@ class Group:
 
 def _settle(answer: "asyncio.Future[Any]", outcome: Any) -> None:
     if answer.done():
-        return  # whoever asked waits no more
+        return  # the caller no longer waits
     if isinstance(outcome, Error):
         answer.set_exception(outcome)
     else:

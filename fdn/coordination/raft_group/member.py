@@ -1,4 +1,4 @@
-"""This node's membership in consensus: when it begins, who holds the log, who leads, and the way there.
+"""This node's membership in consensus: its start, its copy of the log, and its route to the leader.
 
 `fdn.coordination.founding.rule` decides which node founds the group; a node that holds a log continues with it. The
 leader's autopilot chooses the other holders. A member opens its log when the leader first writes to it.
@@ -81,7 +81,7 @@ _VOLATILE: Final = "; if they have ended without a data_dir, stop all nodes and 
 
 
 class ConsensusMember:
-    """See the module. It belongs to the control plane's loop.
+    """This node's share of the Raft group, with or without a log. It belongs to the control plane's loop.
 
     Args:
         consensus: Knows the members, the settings and the data directory.
@@ -150,7 +150,7 @@ class ConsensusMember:
         )
         self.requester.on_overdue = lambda: self._probes.probe(self._known_voters())
         self._copy = KeysCopy(self.requester.ask, loop, rng, own.copy_bytes_max, self._stand_soon)
-        self._copiers: tuple[str, ...] = ()  # who wants to hear what is committed
+        self._copiers: tuple[str, ...] = ()  # the nodes that follow commits to keep a copy
         self._teller: NewsTeller | None = None
         self.leases = LeaseKeeper(consensus.identity.name, self.requester, loop, boottime, self._control.is_well)
         self._kv_requests = KvRequests(self.requester, loop, own.client_sessions_max, self.expiring)
@@ -528,7 +528,7 @@ class ConsensusMember:
         if restrict is None:
             self._control.broadcast(PROTOCOL, body, self._copiers)
             return
-        for node in self._copiers:  # not along the trees: who passes it on may be one who may not read it
+        for node in self._copiers:  # not along the trees: a forwarding node may lack permission to read it
             object_to = restrict(node)
             if object_to is None or object_to("read", beginning("")) is None:
                 self._control.send(node, PROTOCOL, body)

@@ -1,4 +1,4 @@
-"""What `fdn raft` asks: where a member stands and why, and what people decide about the group.
+"""The system requests behind `fdn raft`: a member's Raft status, and an operator's changes to the group.
 
 System requests on `coordination`; those that only the leader can answer are passed on to it.
 """
@@ -25,7 +25,7 @@ _OF_THE_LEADER: Final = frozenset({"fdn.raft.peers", "fdn.raft.transfer", "fdn.r
 
 
 class RaftRequests:
-    """See the module. It belongs to the control plane's loop."""
+    """Answers the `fdn.raft.*` requests. It belongs to the control plane's loop."""
 
     def __init__(self, member: "ConsensusMember", loop: asyncio.AbstractEventLoop) -> None:
         self._member = member

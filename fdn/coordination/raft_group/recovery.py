@@ -1,4 +1,4 @@
-"""Beginning anew when most voters are gone for good: on the data directories that are left, with all nodes stopped.
+"""Offline recovery after the permanent loss of a majority. It works on the surviving data directories of stopped nodes.
 
 See `fdn.consensus.recovery` for what is lost, and what may turn out to have been done.
 """

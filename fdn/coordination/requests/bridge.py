@@ -1,6 +1,7 @@
-"""The way of questions to consensus from the user's loop to the control plane's, and of answers back: once a pass of
-each, however many there are. The commands of a busy writer bypass the control plane: see
-`fdn.coordination.requests.direct`.
+"""Carries consensus requests from the user's loop to the control plane's loop, and their answers back.
+
+Each direction wakes the other loop once a pass, however many there are. The commands of a busy writer bypass the
+control plane: see `fdn.coordination.requests.direct`.
 """
 
 import asyncio
@@ -23,7 +24,7 @@ __all__ = ("Bridge",)
 
 
 class Bridge:
-    """See the module.
+    """The entry to consensus from the user's loop.
 
     Args:
         host: Where the control plane runs.
@@ -64,7 +65,7 @@ class Bridge:
     def ask(
         self, about: QuestionKind, body: bytes, timeout_s: float, max_age_s: float = 0.0
     ) -> "asyncio.Future[Answer]":
-        """Ask whoever leads."""
+        """Send a request to the leader."""
         return self._put((self._loop.create_future(), about, body, timeout_s, max_age_s))
 
     async def wait(self, answered: "asyncio.Future[Answer]", ends_at: float) -> None:

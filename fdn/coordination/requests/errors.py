@@ -1,4 +1,4 @@
-"""What came of a request to Raft, as an error for whoever made it."""
+"""Converts the outcome of a Raft request into the error for its caller."""
 
 from fdn.consensus.raft import Refusal, RequestOutcome, RequestResult
 from fdn.errors import BadRequest, Conflict, Error, NoQuorum, NotLeader, Overloaded

@@ -1,4 +1,4 @@
-"""What a node asks of the one that leads, or that holds the log, and how it is answered.
+"""The requests that a node sends to the leader or to a holder of the log, and their answers.
 
 Questions and answers travel in batches on `coordination`, as core messages `fdn.consensus`. Both are MessagePack
 arrays; fields are only ever appended, with defaults.
@@ -115,16 +115,16 @@ class Until(enum.IntEnum):
     HELD = 1  # the claim holds, or has gone
     GONE = 2  # the claim has gone
     LEFT = 3  # nobody holds with the token
-    CHANGED = 4  # its `changed` is another one; that of a line where nobody is counts as 0
+    CHANGED = 4  # the line's `changed` differs; that of an unused line counts as 0
 
 
 class LineFor(msgspec.Struct, frozen=True, array_like=True):
     """Which line is of interest, and when to answer.
 
     Attributes:
-        kind: See there.
+        kind: The kind of primitive.
         name: Empty for all of this kind, as they are now.
-        until: See there.
+        until: The condition to wait for.
         number: Of the claim, the token, or the change.
         wait_s: How long to wait at most; the requester asks again.
     """
@@ -218,10 +218,10 @@ class Answers(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class News(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """What was committed lately, told to all who keep a copy of the keys.
+    """What was committed lately, sent to all nodes that keep a copy of the keys.
 
     Attributes:
-        since: Whoever has this revision, or a later one, has with `changes` that of `revision`.
+        since: A copy at this revision or later reaches `revision` by applying `changes`.
     """
 
     since: int

@@ -1,4 +1,4 @@
-"""What a member asks whoever leads, in the words of `fdn.keys.rules`: for clusters with keys, before it is answered."""
+"""Checks a member's consensus request against the access rules of `fdn.keys.rules`, in a cluster with keys."""
 
 from collections.abc import Callable, Iterator
 from typing import Final
@@ -23,7 +23,7 @@ _lines = msgspec.msgpack.Decoder(LineFor)
 
 
 def objection(question: Question, object_to: Callable[[str, str], Error | None]) -> Error | None:
-    """Why it is not to be answered; None if it may be. What cannot be read is left to whoever answers it.
+    """Return why a request is denied, or None. A malformed request is left to the responder.
 
     Args:
         question: A member's.

@@ -42,7 +42,7 @@ _STARVED_FACTOR: Final = 8
 _HINTS_MAX: Final = 3  # that one question follows without a pause
 _ASKED_ANYBODY: Final = frozenset(
     {QuestionKind.LOCAL_READ, QuestionKind.WATCH, QuestionKind.COPY}
-)  # whoever holds the log can answer
+)  # any holder of the log can answer
 _RENEWALS: Final = 3  # of a session within its time
 _RENEW_TIMEOUT_S: Final = 5.0
 _GOODBYE_S: Final = 0.25  # to end the session of a node that stops; else it ends by itself
@@ -55,19 +55,19 @@ class LeaderRoutes(Protocol):
     """What a requester needs to know of the cluster, and how it reaches others."""
 
     def leader(self) -> str:
-        """Who leads, as far as this node knows; empty if nobody does."""
+        """Return the leader that this node knows; empty if there is none."""
 
     def holder(self, question: Question) -> str:
-        """Who can answer what need not be asked of the leader, this node before others; empty if nobody is known to."""
+        """Return a holder of the log for requests that need no leader, preferably this node; empty if none is known."""
 
     def ask(self, node: str, questions: Sequence[Question]) -> bool:
         """Send them, to this node itself too. False: there is no way there now."""
 
     def why_not(self) -> str:
-        """Who is missing for a majority, for people."""
+        """Describe which voters are missing for a majority."""
 
     def begin(self) -> None:
-        """Consensus is wanted, and nobody leads: see to it that it begins, if it never has."""
+        """Found consensus if it has never begun. Called when a request finds no leader."""
 
 
 class SentCommand(msgspec.Struct):
@@ -108,10 +108,11 @@ class _Asked:
 
 
 class Requester:
-    """See the module. It belongs to the control plane's loop.
+    """Sends one node's consensus requests, and repeats them until they are answered. It belongs to the control plane's
+    loop.
 
     Args:
-        name: Of this node, for people who look at its session.
+        name: This node's name, shown as the owner of its session.
         session_ttl_s: How long this node may be silent before its session ends.
         unanswered_max: Questions under way; further ones are refused.
         is_well: Whether the user's loop turns: the session of a node that is wedged is not renewed.
@@ -154,7 +155,7 @@ class Requester:
         self._fresh: list[_Asked] = []
         self._is_corked = False
         self.is_telling = False
-        self._hint = ""  # whom the last one that does not lead has named
+        self._hint = ""  # the leader that the last non-leader has named
         self._timer: asyncio.TimerHandle | None = None
         self.session: SessionRequests | None = None
         self._is_opening = False
@@ -168,7 +169,7 @@ class Requester:
     # -- what is asked
 
     def ask(self, about: QuestionKind, body: bytes, timeout_s: float, done: Done, max_age_s: float = 0.0) -> None:
-        """Ask whoever leads; `done` is called once, and never within this call."""
+        """Send a request to the leader. `done` is called once, and never within this call."""
         self._ask(about, body, self._loop.time() + timeout_s, done, max_age_s)
 
     def _ask(self, about: QuestionKind, body: bytes, ends_at: float, done: Done, max_age_s: float = 0.0) -> "_Asked":
@@ -270,7 +271,7 @@ class Requester:
     # -- what is answered
 
     def on_answers(self, answers: Iterable[Answer]) -> None:
-        """Somebody has answered."""
+        """Handle a batch of answers from a node."""
         self.is_telling = True
         try:
             self._take(answers)
@@ -326,7 +327,7 @@ class Requester:
                 self._look_later()
 
     async def close(self) -> None:
-        """End the session, if it can be done at once, and answer whoever waits. Idempotent."""
+        """End the session, if that is possible at once, and fail the waiting requests. Idempotent."""
         if self._closed:
             return
         session, self.session = self.session, None
@@ -487,7 +488,7 @@ def new_handle() -> int:
 
 
 def error_of(failure: Failure) -> Error:
-    """What whoever asked for it is to be told."""
+    """Return the error for the caller."""
     match failure.code:
         case FailureCode.NO_SESSION:
             return Conflict(
@@ -505,7 +506,7 @@ def error_of(failure: Failure) -> Error:
 
 
 def settle(answered: "asyncio.Future[Answer]", answer: Answer | Error) -> None:
-    """Hand an answer to whoever waits for it."""
+    """Pass an answer to its waiting caller."""
     if answered.done():
         return  # the node stops
     if isinstance(answer, Error):

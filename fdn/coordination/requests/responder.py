@@ -47,7 +47,7 @@ _copies = msgspec.msgpack.Decoder(CopyFor)
 
 
 class Responder:
-    """See the module. It belongs to the control plane's loop.
+    """Answers consensus requests from this node's log. It belongs to the control plane's loop.
 
     Args:
         node: This node, for errors.
@@ -86,7 +86,7 @@ class Responder:
         self._group.flush()
 
     def on_applied(self) -> None:
-        """The state has changed: whoever asked for that is told, and whoever watches what changed looks again."""
+        """After a change of the state, answer the requests that caused it, and wake the affected watches."""
         if self._out:
             self._flush()
         self._watchers.on_applied()
@@ -131,8 +131,8 @@ class Responder:
                     outcome = copied(self._group.machine, lacks)
                 case QuestionKind.LINE:
                     line = _lines.decode(question.body)
-                    # Numbers of claims and tokens are revisions: whoever has applied them knows whether
-                    # it was held, and what has been let go never comes back. All else must be the newest.
+                    # Claim numbers and tokens are revisions. A node that has applied one knows whether it was held, and
+                    # a released claim never returns. Every other question needs the newest state.
                     if line.until not in _ONCE or line.number > self._group.machine.index:
                         await self._group.confirm(_CONFIRM_S)
                     outcome = await self._line_waits.wait(msgspec.structs.replace(line, wait_s=_bounded(line.wait_s)))
@@ -205,7 +205,7 @@ def _bounded(wait_s: float) -> float:
 
 
 def cut(found: Sequence[KeyChange], index: int, most: int = _CHANGES_MAX) -> Changes:
-    """The first of these changes, up to `index`: so many at most, but all of a revision or none."""
+    """Return the first changes up to `index`, within the limit on their number, without splitting a revision."""
     if len(found) <= most:
         return Changes(tuple(found), index + 1)
     last = found[most].revision

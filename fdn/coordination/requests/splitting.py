@@ -1,4 +1,4 @@
-"""What is sent together, in as many messages as it takes: questions and answers are few bytes, or a mebibyte each."""
+"""Splits a batch of questions or answers into messages that fit. Each may have a few bytes, or a mebibyte."""
 
 from collections.abc import Callable, Sequence
 from typing import TypeVar

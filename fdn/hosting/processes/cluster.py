@@ -22,7 +22,7 @@ __all__ = ("DRIVER", "VIEWER", "ClusterPlan", "LocalCluster", "LocalNode", "desc
 
 HOST: Final = "127.0.0.1"
 DRIVER: Final = "driver"  # the demonstration's own node
-VIEWER: Final = "viewer"  # a client: who looks at the members, and the commands of other terminals
+VIEWER: Final = "viewer"  # the client that watches the members, and that commands in other terminals use
 _START_S: Final = 20.0
 _END_S: Final = 20.0  # a node drains for up to 10 s and stops within 5
 _LOG_TAIL_BYTES: Final = 64 * 1024
@@ -39,7 +39,7 @@ class ClusterPlan:
         base_port: Base port of the first node; the others follow in steps of four. 0 takes ephemeral ports.
         search: Whether a group of ports that is taken means to try the next one.
         apps: MODULE:APP that every node serves.
-        keys: Holds a key file for each node, and one for who looks at them; None uses no keys.
+        keys: Holds a key file for each node, and one for the viewing client; None uses no keys.
     """
 
     folder: Path
@@ -142,7 +142,7 @@ class LocalCluster:
                 ) from error
             self.nodes.append(node)
         async with self._spawner.preforked(count):
-            await self._start(self.nodes[0])  # the others need somebody to join
+            await self._start(self.nodes[0])  # the other nodes need a seed to join
             starts = [asyncio.create_task(self._start(node)) for node in self.nodes[1:]]
             try:
                 await asyncio.gather(*starts)
@@ -270,7 +270,7 @@ def _tail(log: Path, start: int) -> str:
 
 
 async def _copy(stdout: asyncio.StreamReader, log: Path) -> None:
-    """What the node's apps print goes to its log; a pipe that nobody reads would stop them."""
+    """Copy the output of the node's apps to its log. An unread pipe would block them."""
     with log.open("ab", buffering=0) as stream:
         while chunk := await stdout.read(_READY_BYTES_MAX):
             stream.write(chunk)

@@ -1,6 +1,7 @@
-"""Becomes another program: `fdn.hosting.processes.leash` runs it, so that a command ends with whoever started it.
+"""Replaces this process with a command. `fdn.hosting.processes.leash` runs it, so that the command ends with its
+parent.
 
-On Linux the leash outlives the change of program; elsewhere it does not.
+On Linux the leash survives the `exec`; elsewhere it does not.
 """
 
 import os

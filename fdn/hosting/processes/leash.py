@@ -1,7 +1,7 @@
 """Run a module in a process that cannot outlive its parent, even one that is killed with SIGKILL.
 
-`python -m fdn.processes.leash PARENT_PID MODULE [ARGUMENTS]` runs MODULE as `python -m` would. Whoever starts it gives
-it a pipe as standard input and keeps the other end open for as long as it lives.
+`python -m fdn.processes.leash PARENT_PID MODULE [ARGUMENTS]` runs MODULE as `python -m` would. The parent gives it a
+pipe as standard input and keeps the other end open for as long as it lives.
 
 On Linux the kernel sends SIGKILL when the parent is gone, which also ends a process that is stopped or stuck in C code.
 Elsewhere a thread waits for the end of the pipe, which the kernel closes with the parent; it needs the GIL to act.
@@ -62,5 +62,5 @@ if __name__ == "__main__":
     _parent, _module = int(sys.argv[1]), sys.argv[2]
     sys.argv = sys.argv[2:]
     die_with(_parent)
-    # By name: the command line stands above this room, and is what a process here is started as.
+    # Imported by name: the command line is a higher layer than this package, and is what these processes run.
     runpy.run_module(_module, run_name="__main__", alter_sys=True)

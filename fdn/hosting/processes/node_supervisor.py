@@ -31,7 +31,7 @@ INTERRUPTED: Final = 130
 _START_S: Final = 60.0  # an app may have much to set up
 _PAUSE_S: Final = 0.5
 _PAUSE_MAX_S: Final = 30.0
-_SETTLED_S: Final = 30.0  # who lives for so long is not said to die at the start
+_SETTLED_S: Final = 30.0  # a worker that has lived this long did not crash at its start
 _DEATHS_MAX: Final = 10  # one after the other, none of them settled
 _LAST_WORDS_S: Final = 1.0  # a process of its own that it left behind may hold its pipes for ever
 _LINE_BYTES_MAX: Final = 1024 * 1024
@@ -39,7 +39,7 @@ _LINE_BYTES_MAX: Final = 1024 * 1024
 
 @dataclass(frozen=True, slots=True)
 class WorkerPlan:
-    """One worker: its node's name, and the arguments of `fdn` that run it, but for whom it joins."""
+    """One worker: its node's name, and the `fdn` arguments that run it, without the seeds."""
 
     name: str
     arguments: tuple[str, ...]
@@ -51,7 +51,7 @@ class WorkerOptions:
 
     Attributes:
         plans: The workers.
-        seeds: Whom they join, beside one another.
+        seeds: The seeds that they join, beside one another.
         looks: Whether they look for others by themselves, so that one without seeds is not alone.
         end_s: How long a worker may take to end in good order.
         watch: Folders of source; when something changes there, all workers are replaced. None watches nothing.
@@ -66,7 +66,9 @@ class WorkerOptions:
 
 @dataclass(frozen=True, slots=True)
 class WorkerReporter:
-    """Who is told what: all workers that run, once and after each reload; and a line for the person at the terminal."""
+    """The callbacks that report all running workers, at the start and after each reload, and print a line
+    for the user.
+    """
 
     ready: Callable[[Sequence[Mapping[str, Any]]], None]
     note: Callable[[str], None]
@@ -138,7 +140,7 @@ class WorkerProcesses:
         for worker in self.workers:
             worker.ready = {}
         async with self._spawner.preforked(len(self.workers)):
-            await self._start(self.workers[0])  # the others need somebody to join
+            await self._start(self.workers[0])  # the other workers need a seed to join
             starts = [asyncio.create_task(self._start(worker)) for worker in self.workers[1:]]
             try:
                 await asyncio.gather(*starts)
@@ -148,7 +150,7 @@ class WorkerProcesses:
                 await asyncio.gather(*starts, return_exceptions=True)
 
     async def keep(self) -> int:
-        """Start again whoever dies. Return 1 when none is left; one that was told to leave is let go."""
+        """Restart each worker that dies, except one that was told to leave. Return 1 when none is left."""
         tends = [asyncio.create_task(self._tend(worker)) for worker in self.workers]
         try:
             await asyncio.gather(*tends)
@@ -381,7 +383,7 @@ async def _tell(stream: asyncio.StreamReader, worker: Worker) -> None:
 
 
 async def _copy(stdout: asyncio.StreamReader) -> None:
-    """What the app prints goes to our standard output; a pipe that nobody reads would stop it."""
+    """Copy the app's output to this process's standard output. An unread pipe would block the app."""
     while chunk := await stdout.read(_LINE_BYTES_MAX):
         sys.stdout.buffer.write(chunk)
         sys.stdout.buffer.flush()

@@ -1,4 +1,4 @@
-"""What each node believes of the others, asked over and over of the node itself.
+"""Polls each node for its view of the members.
 
 A node answers on its control plane, so that it answers while it is busy. Each is asked from a thread of its own: what
 one of them sees must not wait for another's answer.

@@ -1,4 +1,4 @@
-"""Which source files have changed, found by looking: a few hundred files cost a millisecond, and no dependency."""
+"""Detects changed source files by polling. A few hundred files cost a millisecond, and it needs no dependency."""
 
 import asyncio
 import os
@@ -12,7 +12,7 @@ from fdn.transports.offload import offload
 __all__ = ("FILES_MAX", "POLL_S", "SourceWatch", "syntax_errors")
 
 POLL_S: Final = 0.3
-# Past these a folder is no app's, but somebody's home: what is there beyond is not watched.
+# A folder past these limits is probably a home folder, not an app. Files beyond them are not watched.
 FILES_MAX: Final = 10_000
 _FOLDERS_MAX: Final = 2_000
 _SUFFIXES: Final = (".py", ".toml")
