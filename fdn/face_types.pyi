@@ -563,6 +563,8 @@ class BlockingNodeVerbs:
         headers: Mapping[str, str] | None = ...,
     ) -> None:
         """Send a one-way message to one instance of a service. The default delivery is at most once."""
+    def cast_many(self, target: str, payloads: Iterable[Any]) -> None:
+        """Cast each payload in order, as a loop over `cast` would, but with less work for each message."""
     @property
     def children(self) -> BlockingChildren:
         """The cluster's supervision trees: `node.children`."""

@@ -1,7 +1,7 @@
 """Two fdn nodes in two processes, as the bench commands drive them.
 
 The receiver serves a `def` handler that takes bytes and an `async def` one that takes a Struct, once for casts and once
-for calls. Each cast is an `await node.cast(...)` of its own, and is counted in the handler.
+for calls. Each cast is an `await node.cast(...)` of its own, but for the kind `many`. The handlers count the casts.
 """
 
 import asyncio
@@ -24,6 +24,7 @@ __all__ = ("CLUSTER", "Sample", "receiver", "run_loop", "sender", "service_app")
 
 CLUSTER: Final = "fdn-bench"
 _STILL_S: Final = 5.0  # without a further message for this long, the missing ones are lost
+_BULK: Final = 1000  # payloads of one `cast_many`
 _LOOK_S: Final = 0.0005
 _TALLY_TIMEOUT_S: Final = 60.0
 
@@ -106,10 +107,16 @@ def run_loop(main: Callable[[], Coroutine[Any, Any, None]]) -> None:
 async def _cast(node: Node, handler: str, size: int, seconds: float, count: int | None) -> dict[str, Any]:
     data = bytes(size)
     cast, number = node.cast, -1
+    is_bulk, handler = handler == "many", handler.replace("many", "def")
     before, _, cpu_there = await node.call("bench.tally", {"handler": handler, "expected": 0})
     bytes_before = await _bytes_sent(node)
     started, cpu_here = time.perf_counter(), time.process_time()
-    if handler == "def":
+    if is_bulk:
+        limit, number = count or sys.maxsize, -1
+        for batch in until(-(-limit // _BULK), seconds, 1):
+            number = min(limit, (batch + 1) * _BULK) - 1
+            await node.cast_many("bench.take", [data] * (number + 1 - batch * _BULK))
+    elif handler == "def":
         for number in until(count or sys.maxsize, seconds, 256):  # noqa: B007 - read after the loop
             await cast("bench.take", data)
     else:

@@ -7,7 +7,7 @@ A call that may have run is made again only if its caller gave a `Retry`.
 import asyncio
 import random
 from asyncio import Future
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from math import floor
 from typing import Any, Final
 
@@ -183,6 +183,18 @@ class Caller(PendingCalls):
             return self._sent
         note_callee(target)  # of some casts only, and of the first to each target
         return self._give_turn()
+
+    async def cast_many(
+        self, target: str, payloads: Iterable[Any], cast: Callable[[str, Any], Awaitable[None]]
+    ) -> None:
+        """Add payloads to the open run of `target`. A payload that does not fit takes the whole way, through `cast`."""
+        run = CLOSED_RUN
+        for payload in payloads:
+            if run.room and run is self._run and run.add(payload if type(payload) is bytes else encode(payload)):
+                continue
+            await cast(target, payload)
+            is_ours = self._run_route is self._routes.get(target) and get_scope() is None
+            run = self._run if is_ours else CLOSED_RUN
 
     def _count_run(self) -> None:
         if self._run_route is not None and (joined := len(self._run.bodies) - self._run_counted):

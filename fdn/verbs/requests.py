@@ -2,7 +2,7 @@
 
 import dataclasses
 import functools
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, overload
 
@@ -101,6 +101,21 @@ class RequestVerbs(Assembly):
             return self._cast_as(target, payload, **options)
         cast = self._cast  # CPython calls a local faster than a function that is an attribute
         return cast(target, payload)
+
+    async def cast_many(self, target: str, payloads: Iterable[Any]) -> None:
+        """Cast each payload in order, as a loop over `cast` would, but with less work for each message.
+
+        The handler gets one payload at a time. The node's loop reads `payloads`, and stops under back-pressure.
+
+        Raises:
+            Error: As `cast` raises it. The payloads before the failed one were sent.
+        """
+        self._check_running()
+        if self._cast == self._caller.cast:
+            await self._caller.cast_many(target, payloads, self.cast)
+        else:  # an interceptor, an observer or a lane needs each message
+            for payload in payloads:
+                await self.cast(target, payload)
 
     def call(
         self,

@@ -124,6 +124,7 @@ def result() -> dict[str, Any]:
     rows = [
         row("cast", 100, "fdn def", 1.6e6, sent=5, received=5),
         row("cast", 100, "fdn async", 1.1e6, sent=5, received=5),
+        row("cast", 100, "fdn many", 2.6e6, sent=5, received=5),
         row("cast", 100, "zenoh", 1.0e6, sent=5, received=5),
         row("cast", 100, "erlang", 0.25e6, sent=5, received=5),
         row("latency", 64, "fdn def", 100.0, p99_us=250.0),
@@ -296,7 +297,10 @@ def test_a_peer_counts_what_arrives(peer: Contestant) -> None:
 def test_ours_count_what_arrives() -> None:
     peers = ["pyzmq"] if erlang.missing() else ["pyzmq", "erlang"]
     with contestants.everyone(peers, None, 8) as found:
-        assert set(found) == {"fdn def", "fdn async", "fdn call", "fdn tcp", "fdn spin", "pyzmq-asyncio", *peers}
+        assert set(found) == {f"fdn {it}" for it in ("def", "async", "many", "call", "tcp", "spin")} | {
+            "pyzmq-asyncio",
+            *peers,
+        }
         for who in found.values():
             for work in (who.cast, who.large):
                 if work is not None:
@@ -330,6 +334,7 @@ def test_the_whole_run(tmp_path: Path) -> None:
     assert {row["who"] for row in result["rows"]} == {
         "fdn def",
         "fdn async",
+        "fdn many",
         "fdn call",
         "fdn tcp",
         "fdn spin",

@@ -246,6 +246,7 @@ BUDGETS: Final[tuple[tuple[str, str, _Judge], ...]] = (
     ("one way, 100 B, `async def`, Struct", "1.0 M/s", _at_least("cast", 100, "fdn async", 1.0e6, "/s")),
     ("one way, 100 B, beside Zenoh", "1.3x", _times("cast", 100, "fdn def", "zenoh", 1.3)),
     ("one way, 100 B, beside Distributed Erlang", "5x", _times("cast", 100, "fdn def", "erlang", 5.0)),
+    ("one way by `cast_many`, beside Distributed Erlang", "5x", _times("cast", 100, "fdn many", "erlang", 5.0)),
     ("lone call, 64 B, p50, beside pyzmq on asyncio", "1.25x at most", _lone_call),
     ("call, 64 B, idle, p50, beside pyzmq", "1.7x at most", _latency("fdn def", "median", 1.7)),
     ("call, 64 B, idle, p99, beside pyzmq", "3x at most", _latency("fdn def", "p99_us", 3.0)),

@@ -100,9 +100,11 @@ def _fdn(nodes: Pair, large: Pair, in_flight: int) -> dict[str, Contestant]:
         return do
 
     singly = "each `await node.cast(...)` or `call(...)` singly"
+    bulk_form = "`await node.cast_many(...)` of 1,000 payloads"
     return {
         "fdn def": Contestant("fdn", singly, "bytes, in a `def` handler", large=bulk("cast"), **work("def")),
         "fdn async": Contestant("fdn", singly, "a Struct, in an `async def` handler", **work("async")),
+        "fdn many": Contestant("fdn", bulk_form, "bytes, in a `def` handler", cast=work("many")["cast"]),
         "fdn call": Contestant("fdn", "four `await node.call(...)` under way", "bytes; answers", large=bulk("call")),
     }
 

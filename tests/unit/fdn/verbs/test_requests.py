@@ -1,3 +1,4 @@
+import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -52,3 +53,39 @@ async def test_options_of_a_cast_that_do_not_fit():
         await node.cast("take", 2, delivery="at_most_once", latest="x")
         await node.call("take", 3)
         assert got == [2, 3]
+
+
+@pytest.mark.parametrize("interceptors", [(), (Seen(),)])
+@virtual
+async def test_cast_many_sends_what_a_loop_over_cast_sends(interceptors):
+    payloads = [number if number % 7 else "x" * number for number in range(3000)] + [None, b"\x01"]
+    got, others = [], []
+
+    def take(value: Any, context: fdn.Context) -> None:
+        got.append((value, context.headers.get("tenant")))
+
+    def mixed_with_another_target():
+        for number, payload in enumerate(payloads):
+            if number % 500 == 250:
+                others.append(asyncio.ensure_future(sender.cast("other", number)))
+            yield payload
+
+    async with World() as world:
+        receiver = await world.start("n1")
+        sender = await world.start("n2", interceptors=interceptors)
+        receiver.serve("take", take)
+        receiver.serve("other", lambda _: None)
+        await asyncio.sleep(2)
+        for payload in payloads:
+            await sender.cast("take", payload)
+        await asyncio.sleep(1)
+        expected, got[:] = got[:], []
+        await sender.cast_many("take", mixed_with_another_target())
+        with fdn.headers({"tenant": "acme"}):
+            await sender.cast_many("take", [1, 2])
+        with pytest.raises(fdn.BadRequest):
+            await sender.cast_many("take", [3, 4, object(), 5])
+        await asyncio.gather(*others, asyncio.sleep(1))
+    assert len(expected) >= 3000
+    assert got == [*expected, (1, "acme"), (2, "acme"), (3, None), (4, None)]
+    assert all(it.targets.count("take") == 2 * len(payloads) + 5 for it in interceptors)
