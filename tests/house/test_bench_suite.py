@@ -124,7 +124,6 @@ def result() -> dict[str, Any]:
     rows = [
         row("cast", 100, "fdn def", 1.6e6, sent=5, received=5),
         row("cast", 100, "fdn async", 1.1e6, sent=5, received=5),
-        row("cast", 100, "fdn many", 2.6e6, sent=5, received=5),
         row("cast", 100, "zenoh", 1.0e6, sent=5, received=5),
         row("cast", 100, "erlang", 0.25e6, sent=5, received=5),
         row("latency", 64, "fdn def", 100.0, p99_us=250.0),
@@ -141,6 +140,7 @@ def result() -> dict[str, Any]:
             for n in (1, 4, 16)
             for who in ("fdn def", "fdn tcp", "pyzmq")
         ),
+        row("cast", 100, "fdn many", 2.6e6, sent=5, received=5),
     ]
     mixed = {"saturated": tail, "bulk_mb_s": 2000.0, "scenarios": {"reader_stopped": quiet}} | quiet
     erlang_part = {"saturated": {"p99_us": 12_000.0}, "bulk_mb_s": 1400.0, "incidents": 50}
