@@ -1,4 +1,4 @@
-"""The lifespans of a node's apps: what they set up around the node's work, and take down again.
+"""Runs the lifespans of a node's apps: their set-up before the node's work, and their tear-down after it.
 
 All live in one task, from the start to the end: what is around a `yield` there (a task group, a timeout, a cancel
 scope) may count on that.

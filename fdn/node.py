@@ -169,7 +169,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         carry_through_executors(self._loop)
         self._thread = get_ident()
         self._stopped = asyncio.Event()
-        token = scope_var.set(None)  # the node must not inherit a trace or deadline from whoever starts it
+        token = scope_var.set(None)  # the node must not inherit a trace or deadline from the code that starts it
         try:
             self._identity = establish(self._name_to_go_by(), self.settings.data_dir)
             await self._assemble(self._identity, self._stop_soon)
@@ -194,7 +194,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             given_up = self._state == "giving up"
             await self._tear_down()
             if given_up and self._starting is not None and isinstance(error, asyncio.CancelledError):
-                self._starting.uncancel()  # it was `stop` that cancelled, not whoever waits for the start
+                self._starting.uncancel()  # `stop` has cancelled it, not the caller that waits for the start
                 why = self._failure() or Error("this node was stopped while it started", hint="make a new Node")
                 raise why from None
             raise

@@ -1,1 +1,1 @@
-"""The one door for chores: `python3 -m tools VERB`. Runs on a bare Python, with nothing installed."""
+"""The entry point for development tasks: `python3 -m tools VERB`. It runs on a bare Python, with nothing installed."""

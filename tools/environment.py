@@ -1,7 +1,7 @@
 """The `.venv` of the checkout: made when missing, completed when out of date, remade when its making was broken off.
 
 A stamp inside it says what it holds. It is written as "not ready" before anything is done and as "ready" after all is
-done, so that an installation that was interrupted never looks finished. A `.venv` without a stamp is somebody's own:
+done, so that an installation that was interrupted never looks finished. A `.venv` without a stamp belongs to the user:
 we install into it, and never delete it.
 """
 
@@ -67,7 +67,7 @@ class Plan(enum.Enum):
     KEEP = "keep"  # complete as it is
     INSTALL = "install"  # install into it
     MAKE = "make"  # delete what may be left, then make it
-    REFUSE = "refuse"  # somebody's own, and broken
+    REFUSE = "refuse"  # the user's own, and broken
 
 
 def plan(held: Stamp | None, wanted: Stamp, *, exists: bool, works: bool) -> Plan:
@@ -110,7 +110,7 @@ def ensure(root: Path, extras: Collection[str]) -> Path:
         Its interpreter.
 
     Raises:
-        StepFailedError: It could not be made, or is somebody's own and broken.
+        StepFailedError: It could not be made, or is the user's own and broken.
     """
     venv = root / ".venv"
     python = venv / "bin" / "python"

@@ -32,7 +32,7 @@ _KEY: Final = re.compile(r"(?<= [0-9a-f]{16})[0-9a-f]{48}")  # but for the digit
 
 
 class Keyring:
-    """See the module; it is the `fdn.transports.keys.Keys` of both planes.
+    """A node's key pair and authorised set. It is the `fdn.transports.keys.Keys` of both planes.
 
     Args:
         path: The node's key file; the authorised set lies beside it.
@@ -41,8 +41,8 @@ class Keyring:
         data_dir: Holds a second copy of the agreed set, because the key folder may be read-only or reset at each start.
 
     Attributes:
-        name: Whose keys they are.
-        on_changed: Told in words what has changed in who is authorised.
+        name: The name of the keys' owner.
+        on_changed: Called with a description of each change of the authorised set.
 
     Raises:
         ConfigError: A file cannot be used, or the key is no node's that is authorised.
@@ -94,7 +94,9 @@ class Keyring:
         return [key for key in self._authorized.nodes(self._wall()) if key != self.public] + [self.public]
 
     def on_refused(self, endpoint: str, who: str, reason: str) -> None:
-        """See `Keys.on_refused`. The same of the same peer is told once a minute: a stranger must not fill the log."""
+        """See `Keys.on_refused`. A peer's repeated refusal is reported once a minute, so that it cannot
+        fill the log.
+        """
         if not who and len(self._authorized.nodes(self._wall())) > 1:
             self._failed.failed(endpoint, reason)
         else:
@@ -117,10 +119,10 @@ class Keyring:
     # -- what the planes ask
 
     def objection(self, key: bytes | None, node: str, role: Role, called: str = "") -> str:
-        """Why a peer may not be who it says; empty if it may.
+        """Return why a peer may not use the identity that it claims; empty if it may.
 
         Args:
-            key: Its key; None over relays, whose word is taken for who is behind them.
+            key: Its key; None over relays, which are trusted to name the peer behind them.
             node: The id that it claims: the name that its key was issued to, `-`, and whatever it likes.
             role: What it claims to be.
             called: The name that it claims beside its id, by which others find a member; empty if it is not looked at.
@@ -145,7 +147,7 @@ class Keyring:
         return self._authorized
 
     def may_change(self, key: bytes | None) -> bool:
-        """Whether who holds this key may change who is authorised: nodes may."""
+        """Return whether the holder of this key may change the authorised set. Only nodes may."""
         entry = None if key is None else self._authorized.owner(key)
         return entry is not None and self.is_member(entry)
 
@@ -186,7 +188,7 @@ class Keyring:
         return self._agreed is self._kept and (self._data_dir is None or self._stored is self._authorized)
 
     def take_over(self) -> bool:
-        """Read the file again if it has changed; whether somebody else is authorised now."""
+        """Read the file again if it has changed. Return whether the authorised set differs now."""
         mark = self._look()
         if mark == self._mark:
             former, self._ended = self._ended, self._count_ended()

@@ -1,4 +1,4 @@
-"""What was said a moment ago need not be said again: nobody must be able to fill a log."""
+"""Suppresses repeated log entries, so that no peer can fill a log."""
 
 import collections
 import time
@@ -13,7 +13,9 @@ _PEERS_MAX: Final = 4096
 
 
 class Repetitions:
-    """Remembers the last things that were said. Any thread may ask; two at once may both be told that it is new."""
+    """Remembers the recent entries. Any thread may ask; two concurrent callers may both be told that an
+    entry is new.
+    """
 
     def __init__(self) -> None:
         self._said: collections.OrderedDict[tuple[str, ...], float] = collections.OrderedDict()
@@ -21,7 +23,9 @@ class Repetitions:
         self._counted_from = 0.0
 
     def is_new(self, who: str, *what: str) -> bool:
-        """Whether this was not said of `who` within the last minute, nor too much else; then it is taken for said."""
+        """Return whether this entry about `who` is new within the last minute, and within the limit. If
+        so, record it.
+        """
         said, now = (who, *what), time.monotonic()
         if now - self._counted_from >= _AGAIN_S or len(self._counts) >= _PEERS_MAX:
             self._counts.clear()

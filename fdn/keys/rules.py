@@ -1,10 +1,11 @@
-"""What those who are authorised may do: lines of text that people can read and compare.
+"""Access rules: what each authorised key may do, as readable lines of text.
 
     allow shop call billing.>        EFFECT WHO ACT WHAT
     deny @node admin topology.set
 
-WHO is a name, or `@node` or `@client`: whoever has such a key. WHAT is a pattern as for events: parts joined by dots,
-and of keys and locks by slashes; `*` is one part, `>` at the end is the rest, at least one. Pure: no file is touched.
+WHO is a name, or `@node` or `@client`: every holder of a key with that role. WHAT is a pattern as for events: parts
+joined by dots, and of keys and locks by slashes; `*` is one part, `>` at the end is the rest, at least one. Pure: no
+file is touched.
 """
 
 import re
@@ -106,11 +107,11 @@ DEFAULTS: Final = {  # for what no rule speaks of
 
 
 class Rules:
-    """An immutable set of rules, in which their order means nothing: a deny beats every allow.
+    """An immutable set of rules, whose order means nothing: a deny rule overrides every allow rule.
 
     Attributes:
         all: As they stand in the file.
-        denied: Of whom a deny speaks.
+        denied: The names and roles that a deny rule names.
     """
 
     def __init__(self, rules: Iterable[Rule] = ()) -> None:
@@ -118,11 +119,11 @@ class Rules:
         self.denied = frozenset(rule.who for rule in self.all if rule.effect == "deny")
 
     def about(self, role: str, name: str) -> Sequence[Rule]:
-        """Those that speak of somebody, by his name or the role of his key."""
+        """Return the rules that apply to a name, or to the role of its key."""
         return [rule for rule in self.all if rule.who in (name, f"@{role}")]
 
     def judge(self, role: str, name: str, act: str, what: str) -> Rule:
-        """The rule by which somebody may do something, or may not: see its `effect`.
+        """Return the rule that allows or denies an action. Its `effect` says which.
 
         Args:
             role: Of the key: `node` or `client`.

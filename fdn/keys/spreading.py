@@ -1,7 +1,7 @@
-"""The authorised set as the whole cluster agrees on it: one value in its key-value store, which every node follows.
+"""Replicates the authorised set through consensus: one value in the key-value store, which every node follows.
 
-Each node keeps a copy on disk, beside its key: it must know whom to let in before it can ask anybody. The copy has the
-revision of the set, which never goes back. A node that is cut off from the majority goes by the copy that it has.
+Each node keeps a copy on disk, beside its key: it must know the accepted keys before it can ask any peer. The copy has
+the revision of the set, which never goes back. A node that is cut off from the majority goes by the copy that it has.
 
 Nothing is asked of consensus before the cluster has begun one for some reason.
 """
@@ -27,7 +27,7 @@ _PAUSE_S: Final = 1.0  # between two checks whether the cluster has consensus
 
 
 def reserved(request: str, payload: Any) -> bool:
-    """Whether a request changes who is authorised: only nodes may send such a one."""
+    """Return whether a request changes the authorised set. Only nodes may send such a request."""
     if request == "fdn.keys.put":
         return True
     if request != "fdn.kv.txn" or not isinstance(payload, Mapping):

@@ -1,5 +1,4 @@
-"""The blocking twins, safe from any thread: the verbs of `fdn.Client` and `fdn.Node` for scripts and for programs with
-threads.
+"""The blocking, thread-safe forms of `fdn.Client` and `fdn.Node`, for scripts and for programs with threads.
 
 `fdn.sync.Client` needs no event loop anywhere; `fdn.sync.Node` runs one in a thread of its own, and is imported when it
 is first used.

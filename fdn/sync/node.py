@@ -111,7 +111,7 @@ class Node(BlockingNodeVerbs):
         self._pid = os.getpid()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
-        # What is handed to the loop before its end is cancelled with it; behind it nobody would ever answer. Reentrant,
+        # Work that reaches the loop before its end is cancelled with it. Later work would never be answered. Reentrant,
         # because a generator that is collected as garbage may come here from anywhere.
         self._gate = threading.RLock()
         self._is_ending = False
@@ -473,6 +473,6 @@ def _forsake() -> None:
         try:
             node._do(node._node.stop, _EXIT_S)
         except Exception as error:
-            # The peers will find out. What its pending tasks say as they are torn down is of no use to anybody.
+            # The peers will notice. The messages of pending tasks that are torn down are of no use.
             node._loop.set_exception_handler(lambda loop, context: None)
             _log.debug("the node was left behind: %r", error)

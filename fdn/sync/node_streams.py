@@ -1,4 +1,4 @@
-"""What comes one after the other through a blocking node: streamed replies, events, and the items of a caller."""
+"""The iterators of a blocking node: streamed replies, events, and a caller's request items."""
 
 import asyncio
 import collections

@@ -1,6 +1,6 @@
-"""Clusters for tests: of real processes, with a network that can be made bad; or in one loop, on a clock that jumps.
+"""Clusters for tests: of real processes, with network faults; or in one loop, in virtual time.
 
-Each name is imported when first used: the pytest plugin is loaded in every test run of whoever has fdn installed.
+Each name is imported when first used: the pytest plugin is loaded in every test run where fdn is installed.
 """
 
 import importlib

@@ -1,4 +1,4 @@
-"""Time that jumps: an event loop whose clock skips whatever nobody does anything in.
+"""Virtual time: an event loop whose clock jumps over idle periods.
 
 A minute of heartbeats takes milliseconds, and comes out the same each time. Only threads still take real time, and
 while one works for the loop the clock stands still. The library's own disk jobs run one after another.
@@ -158,7 +158,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         else:
             future = super().run_in_executor(executor, func, *args)
         self._jumping.threads += 1
-        # Nobody's context: the callback must not keep alive what the caller's held.
+        # An empty context: the callback must not keep the caller's context alive.
         future.add_done_callback(self._on_thread_done, context=contextvars.Context())
         return future
 

@@ -1,7 +1,7 @@
 """Whole clusters in one event loop: real nodes on the in-memory network, without ports, threads or waiting.
 
-Run it under `fdn.testing.virtual`, where the clock jumps: an hour of membership takes a moment. All chance comes from
-one seed, so that what went wrong once goes wrong again.
+Run it under `fdn.testing.virtual`, where the clock jumps: an hour of membership takes a moment. All randomness comes
+from one seed, so that a failure can be replayed.
 """
 
 import asyncio
@@ -346,7 +346,9 @@ class Cluster:
         return node
 
     def _identity(self, name: str) -> str:
-        """A data directory with an identity that depends on the seed alone: who sorts before whom is chance, too."""
+        """Create a data directory whose identity depends only on the seed, because the order of node ids is
+        random too.
+        """
         if self._identities is None:
             self._identities = tempfile.TemporaryDirectory(prefix="fdn-")
         taken = any(node.name == name for node in self._running())

@@ -1,11 +1,11 @@
-"""A bad network for real nodes: a TCP proxy that cuts, delays, slows and drops, between those that are named to it.
+"""A TCP proxy that injects network faults between named real nodes: cuts, delays, bandwidth limits and loss.
 
-Each node binds addresses that only the proxy knows and advertises the proxy's. Who dials, the proxy reads in the HELLO
-on the connection, so that every pair of nodes, either way, on every channel, can have a fault of its own. Whoever is
-none of its nodes, a client say, is passed on untouched.
+Each node binds addresses that only the proxy knows and advertises the proxy's. The proxy reads the dialler's name from
+the connection's HELLO, so that every pair of nodes, either way, on every channel, can have a fault of its own. Any
+other peer, such as a client, is passed on untouched.
 
-One event loop in one thread, whatever the number of connections. What CURVE encrypts is passed on too, but whose it is
-cannot be read.
+One event loop in one thread, whatever the number of connections. What CURVE encrypts is passed on too, but its sender
+cannot be identified.
 """
 
 import asyncio

@@ -93,7 +93,7 @@ class NodeProcess:
         self.ready: dict[str, Any] = {}
         self.log_file = plan.folder / f"{name}.log"
         self._plan = plan
-        self._seeds = seeds  # whom it may join when it starts
+        self._seeds = seeds  # the seeds that it may join when it starts
         self._log_begins_at = 0  # of the last process
         self._process: subprocess.Popen[bytes] | None = None
 

@@ -21,7 +21,7 @@ def cluster(request: pytest.FixtureRequest, tmp_path: "Path") -> "Iterator[Proce
 
     `one, two, three = cluster(3, app="shop:app")`; with `faults=True` there are `cut`, `heal`, `slow` and `lossy` too.
     """
-    # Only now: whoever has fdn installed pays for this module in every test run.
+    # Imported late: every test run loads this module where fdn is installed.
     from fdn.testing.processes import ProcessCluster
 
     with ProcessCluster(tmp_path / "cluster") as running:

@@ -122,7 +122,7 @@ class ProcessCluster:
         for index in range(n):
             self._started += 1
             fresh.append(self._make(names[index] if names else f"n{self._started}", arguments, app or ""))
-        # The others need somebody to join; after that, all at once.
+        # The other nodes need a seed to join. They then start all at once.
         waits = [] if join is not None or self._running() else fresh[:1]
         for group in (waits, fresh[len(waits) :]):
             for node in group:
@@ -311,7 +311,7 @@ class ProcessCluster:
         return [node for node in self.nodes if node.runs]
 
     def _seeds(self, node: NodeProcess) -> list[str]:
-        """Whom a node joins by itself: all that are ready."""
+        """Return the default seeds of a node: all nodes that are ready."""
         return [other.endpoint for other in self._running() if other is not node and other.ready]
 
     def _find(self, which: Which) -> NodeProcess:
@@ -337,7 +337,7 @@ class ProcessCluster:
     def _make(self, name: str, arguments: Sequence[str], app: str) -> NodeProcess:
         bind, advertise = "tcp://127.0.0.1:0", ""
         if self._proxy is not None:
-            # Where nobody but the proxy looks, and where no port can be taken by somebody else meanwhile.
+            # Only the proxy knows this path, and no other program can take it meanwhile, as it could a port.
             base = Endpoint("ipc", str(self._home / f"s{len(self._all_nodes)}"))
             behind = {channel.value: str(base.for_channel(channel)) for channel in Channel}
             bind = str(base)
@@ -350,7 +350,7 @@ class ProcessCluster:
 
 
 def _own_environment(home: Path) -> dict[str, str]:
-    """This environment without anything that could lead a process to somebody else's cluster or settings."""
+    """Return this environment without the variables that could lead a process to another cluster or its settings."""
     kept = {key: value for key, value in os.environ.items() if not key.startswith("FDN_") and key != "NO_COLOR"}
     # What this process can import, its tests' apps among them, the nodes can.
     path = os.pathsep.join(os.path.abspath(entry) for entry in sys.path)

@@ -96,7 +96,7 @@ class Switchboard(Protocol):
 
 
 class Relay:
-    """A connection that somebody dialled to a node, and the one that was dialled on to it.
+    """A connection dialled to the proxy, and the proxy's connection on to the node.
 
     Args:
         switchboard: Knows the faults.
@@ -104,7 +104,7 @@ class Relay:
         channel: The channel that it is dialled on.
 
     Attributes:
-        dialler: Name of the node that dialled, as its HELLO says; empty before, and for whoever is no node.
+        dialler: Name of the node that dialled, as its HELLO says; empty before, and for a peer that is no node.
         stripe_token: What the stripes of this connection show instead of a HELLO; empty without an offer.
         joins_token: The token of a stripe whose link is not known yet; otherwise empty.
     """
@@ -454,5 +454,5 @@ def _name_in_hello(frames: list[bytes]) -> str:
             return ""
         hello = msgspec.msgpack.decode(envelope.body, type=Hello)
     except (RemoteProtocolError, msgspec.MsgspecError, ValueError, TypeError, RecursionError, IndexError):
-        return ""  # somebody else, whom no fault befalls
+        return ""  # not one of the nodes, so no fault applies
     return hello.identity.name if hello.role == Role.NODE else ""

@@ -1,6 +1,6 @@
 """ZMTP, the protocol of ZeroMQ over TCP, read from outside: where its commands and messages begin and end.
 
-For whoever stands between two ZeroMQ sockets and must not cut a message in half. Nothing is decrypted, answered or
+It is for a proxy between two ZeroMQ sockets, which must not cut a message in half. Nothing is decrypted, answered or
 changed: the bytes of all pieces, joined, are the bytes that came in. ZMTP 3.0 and 3.1, rfc.zeromq.org/spec/23 and 37;
 of anything else only that it is something else is said.
 """

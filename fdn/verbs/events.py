@@ -1,4 +1,4 @@
-"""To everybody who wants it: `publish`, `subscribe`, and `flush` for what is to be acknowledged."""
+"""The event verbs of a node: `publish`, `subscribe`, and `flush` for acknowledged delivery."""
 
 from collections.abc import Awaitable, Callable, Mapping
 from threading import get_ident

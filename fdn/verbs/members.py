@@ -1,4 +1,4 @@
-"""What a node knows of itself and the others, and what it can ask them."""
+"""The membership verbs of a node: its own identity, the other members, and system requests to them."""
 
 import dataclasses
 import functools

@@ -1,4 +1,4 @@
-"""What is large: blobs that others fetch, and memory that nodes of one host share."""
+"""The verbs for large objects: blobs that other nodes fetch, and shared memory between nodes of one host."""
 
 import math
 from typing import TYPE_CHECKING, Any
@@ -74,7 +74,7 @@ class ObjectVerbs(Assembly):
         Raises:
             BadRequest: `shape` or `dtype` is invalid.
         """
-        import numpy  # whoever does not use it does not pay for it
+        import numpy  # imported late: only its users pay for it
 
         try:
             kind = numpy.dtype(dtype)

@@ -1,4 +1,4 @@
-"""What several verbs are told alike: how long, of what type, and with which key, priority and patience."""
+"""The options that several verbs share: timeout, result type, key, priority and `when_full`."""
 
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any, Literal

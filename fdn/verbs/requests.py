@@ -1,4 +1,4 @@
-"""To one node that offers it: `call`, `cast`, `stream`, and a service as an object."""
+"""The request verbs of a node: `call`, `cast`, `stream` and `proxy`."""
 
 import dataclasses
 import functools

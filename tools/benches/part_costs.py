@@ -1,4 +1,4 @@
-"""`bench parts`: the cost of an observer, of an interceptor, and of parts that nobody uses, beside a released commit.
+"""`bench parts`: the cost of an observer, of an interceptor, and of unused parts, beside a released commit.
 
 Each figure comes from a child process that runs this file against one source tree.
 Two identical nodes differ by more than an observer costs, so one pair of nodes runs with and without the observer.

@@ -1,4 +1,4 @@
-"""Every error message in the source, with what it advises: so that whoever is shown one can look it up.
+"""Indexes every error message in the source with its hint, so that a user can look it up.
 
 Read from the syntax tree, not by raising anything. The changing parts of a message become `...`.
 """

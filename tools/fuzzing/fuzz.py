@@ -64,10 +64,9 @@ def run(arguments: Sequence[str]) -> int:
 
 
 def faults(log: str) -> dict[str, int]:
-    """Exceptions that nobody had foreseen, by what and where they were, in what a node has written.
+    """Return the unexpected exceptions in a node's log, by type and place.
 
-    Whatever a loop, a task, a thread or a handler raises and nobody catches is logged with its traceback, and nothing
-    else is.
+    Only an uncaught exception of a loop, a task, a thread or a handler is logged with its traceback.
     """
     found: collections.Counter[str] = collections.Counter()
     for trace in _TRACEBACK.finditer(log):

@@ -2,8 +2,8 @@
 
     python3 -m tools.fuzzing.hostile '{"endpoints": {...}, "cluster": "test", "seconds": 60, "seed": 1, ...}'
 
-`tools fuzz` starts it as a process of its own. It says how far it is, a JSON object a line, and ends when nobody reads
-that any more.
+`tools fuzz` starts it as a process of its own. It says how far it is, a JSON object a line, and ends when its output is
+closed.
 """
 
 import collections
@@ -74,7 +74,7 @@ _CORES: Final[
     ),
     "fdn.consensus": (questions.Questions | questions.Answers, 0),
 }
-# Whoever is let in may ask a node to leave, and that is no fault.
+# Any admitted peer may ask a node to leave, and that is no fault.
 _SPOKEN: Final = tuple(kind for kind in Kind if kind not in (Kind.HELLO, Kind.BYE))  # they end a session
 _EXEMPT: Final = (Kind.CANCEL, Kind.CREDIT, Kind.REPLY, Kind.SUBSCRIBE, Kind.ACK, Kind.CORE)
 _REQUESTS: Final = (
@@ -103,7 +103,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         cluster: Its cluster.
         words: Ids, names, subjects and services that mean something there.
         seconds: How long.
-        seed: Of all chance.
+        seed: The random seed.
         per_second: Messages, but for floods, which go as fast as they can.
     """
 
@@ -119,7 +119,7 @@ class Grammar:
     """Values of any type that msgspec knows, as plain MessagePack: most of them sound, and absurd.
 
     Args:
-        rng: All chance.
+        rng: The source of randomness.
         words: What strings are made of.
     """
 
@@ -237,7 +237,7 @@ class Inputs:
     """Hostile messages of many kinds.
 
     Args:
-        rng: All chance.
+        rng: The source of randomness.
         words: See `Plan`.
         cluster: The one that is greeted.
         endpoints: Where we say that we listen.
@@ -286,7 +286,7 @@ class Inputs:
         return [batch([Kind.HELLO, "", 0, 0, None, hello])]
 
     def answer(self, node: str, epoch: int) -> Frames:
-        """What to say to whoever greets us: mostly that it is welcome."""
+        """Return the answer to a peer's HELLO: usually a WELCOME."""
         if self._rng.random() < 0.3:
             return self.make()[1]
         welcome = self._grammar.of(Welcome)

@@ -1,4 +1,4 @@
-"""What the node under attack serves, for `tools fuzz`: one handler of each form."""
+"""The app of the node under attack in `tools fuzz`: one handler of each form."""
 
 from collections.abc import AsyncIterator
 

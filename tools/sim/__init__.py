@@ -1,6 +1,6 @@
-"""The deterministic simulator: cores and whole programs on a virtual clock, where everything that can go wrong does.
+"""The deterministic simulator: cores and whole programs on a virtual clock, with injected faults.
 
-One seed decides all chance, so a run that failed can be seen again, exactly. Start with `tools.sim.simulation` and
+One seed decides all randomness, so a failed run can be replayed exactly. Start with `tools.sim.simulation` and
 `tools.sim.process`; `tools.sim.scenarios` holds what `python3 -m tools sim` plays.
 """
 

@@ -1,4 +1,4 @@
-"""Several futures of what has been simulated so far, each played by a process that is forked for it.
+"""Forks a simulation into branches, so that several continuations start from the same state.
 
 To grow an overlay of ten thousand nodes takes minutes, and to copy it nearly as long. A forked process has it at once,
 shares the memory of all that its future does not touch, and may run beside others.

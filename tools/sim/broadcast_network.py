@@ -31,7 +31,7 @@ class BroadcastNetwork:
 
     Attributes:
         trees: By host.
-        hops: Of each broadcast, who delivered it after how many hops.
+        hops: Of each broadcast, the hop count at which each host delivered it.
         missed: Which host missed what.
         twice: Deliveries that were not the first.
         sent: Messages by kind; clear it at will.
@@ -81,7 +81,7 @@ class BroadcastNetwork:
         self._set_timer(host)
 
     def reliability(self, id: BroadcastId) -> float:
-        """Which share of those who live have delivered it."""
+        """Return the share of live hosts that have delivered the broadcast."""
         living = self.network.living()
         return sum(host.id in self.hops[id] for host in living) / len(living)
 

@@ -29,7 +29,7 @@ class Clock:
         return self._shown + (self._world.now - self._true) * self._rate
 
     def run_at(self, rate: float) -> None:
-        """From now on let so many seconds pass in one true second.
+        """Set the clock's rate from now on, in seconds per true second.
 
         Raises:
             ValueError: The clock would stand still or go back.

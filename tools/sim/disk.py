@@ -1,9 +1,9 @@
 """A simulated disk: what was synced survives a crash; what was not is kept, lost or torn, write by write.
 
-It holds one list of records. `persist` writes records and syncs them; it comes back as durable, as failed, or as
-"disk full". After a sync that failed nobody knows what is on the disk, and syncing again does not help, though it says
-that it did: the kernel has marked the pages clean (the finding of 2018 about PostgreSQL and `fsync`). So the records of
-a failed sync are readable until the process ends, and then as uncertain as any unsynced write, while later ones last.
+It holds one list of records. `persist` writes records and syncs them; it comes back as durable, as failed, or as "disk
+full". After a sync that failed the disk's content is unknown, and syncing again does not help, though it says that it
+did: the kernel has marked the pages clean (the finding of 2018 about PostgreSQL and `fsync`). So the records of a
+failed sync are readable until the process ends, and then as uncertain as any unsynced write, while later ones last.
 
 `Journal` reads records the way a write-ahead log is read: a chain of checksums, and nothing after the first bad link.
 """
@@ -108,7 +108,7 @@ class Disk:
         self._life += 1
         self._free_at = self._world.now
         if not power:
-            return  # it stays in the kernel, where the next life reads it; and a crash may still lose it
+            return  # it stays in the kernel, where the next process reads it; a crash may still lose it
         uncertain, self._uncertain = self._uncertain, []
         for write in uncertain:
             if write.durable:
@@ -173,7 +173,7 @@ class Journal:
     Attributes:
         values: What could be read, in order.
         broken_count: Records that could not. Before anything is appended, those must go (`persist(rewrite=True)`), or
-            nobody will ever read past them.
+            no reader will ever get past them.
     """
 
     def __init__(self, records: Sequence[bytes] = ()) -> None:

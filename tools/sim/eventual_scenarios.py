@@ -1,4 +1,5 @@
-"""What must hold of counters, sets and maps that all change at once: in the end all are equal, and nothing is missing.
+"""Scenarios for CRDTs: after concurrent changes of counters, sets and maps, all replicas are equal and nothing is
+missing.
 
 Each process changes its own replica, whatever happens to it and to the network. What it was told is on its disk must be
 everywhere afterwards.

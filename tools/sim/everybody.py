@@ -1,4 +1,4 @@
-"""Large clusters in which all know all, and nobody comes or goes: what everybody knows is held once.
+"""Shared member tables for simulating large, static clusters in which every member knows all others.
 
 Ten thousand members with tables of ten thousand entries would be a hundred million entries, and gigabytes. Here each
 has a table of its own changes over one that all share, and a place in one order in which all are probed.
@@ -57,7 +57,7 @@ class Layer(dict[NodeId, _Value]):
 
 
 class Everybody:
-    """All members of a cluster, as all of them know them.
+    """The member table and the probe order that all members share.
 
     Args:
         claims: What each says of itself.
@@ -67,7 +67,8 @@ class Everybody:
         self._claims = claims
         self._unmeasured: dict[NodeId, float | None] = dict.fromkeys(claims)
         self._places = {node: place for place, node in enumerate(claims)}
-        self._order = 2 * list(claims)  # nobody comes to the end of it, who begins behind himself
+        # Doubled, so that a walk that starts behind a member's own place never reaches the end.
+        self._order = 2 * list(claims)
 
     def known_to(self, me: NodeId) -> Layer[MemberClaim]:
         """The others, for the table of members."""

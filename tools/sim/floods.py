@@ -26,7 +26,7 @@ class Floods:
         self._read()
 
     def hops(self, origin: NodeId) -> Mapping[NodeId, int]:
-        """Send one; returns who got it after how many hops, the origin included."""
+        """Send one broadcast. Return the hop count of each node that got it, the origin included."""
         if self._is_quiet(origin):
             return distances(self._open, origin)
         flood = self._network.flood(origin)

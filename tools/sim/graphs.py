@@ -12,7 +12,7 @@ Graph = Mapping[NodeId, Sequence[NodeId]]  # the neighbours of each; all neighbo
 
 
 def distances(graph: Graph, source: NodeId) -> dict[NodeId, int]:
-    """Hops to everybody who can be reached, the source itself included."""
+    """Return the hops to each reachable node, the source included."""
     found = {source: 0}
     queue = deque([source])
     while queue:
@@ -59,7 +59,7 @@ def path_length(graph: Graph, sources: Sequence[NodeId]) -> float:
 
 
 def random_regular(count: int, degree: int, rng: random.Random) -> Graph:
-    """A random graph in which everybody has so many neighbours, or one less where the last could not be paired.
+    """Return a random regular graph of the given degree. A node that could not be paired has one neighbour fewer.
 
     The configuration model: ends of links are paired at random; pairs that would be loops or doubles exchange partners
     with random others.

@@ -125,7 +125,7 @@ def from_json_lines(lines: Iterable[str]) -> list[Operation]:
 
 
 def write_gap_s(operations: Iterable[Operation], until_s: float | None = None) -> float:
-    """The longest time, in seconds, in which nobody was told that a write was done.
+    """The longest time, in seconds, without an acknowledged write.
 
     Args:
         operations: Everything but a "get" is a write.

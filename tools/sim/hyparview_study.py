@@ -34,9 +34,7 @@ _SHARES: Final = (10, 20, 30, 40, 50, 60, 70, 80, 90, 95)  # per cent of the nod
 _MODES: Final = ("reactive", "on_use", "off")
 _SOURCES_MAX: Final = 200  # for the mean path; all of them up to a thousand nodes
 _EXACT_TO: Final = 1000
-_RARE: Final = (
-    90  # from this share on so few are left that who they are decides, and the mean of several draws is taken
-)
+_RARE: Final = 90  # from this share on, so few survive that the choice of them decides; several draws are averaged
 _DRAWS: Final = 5
 _HEALING_CYCLES_MAX: Final = 20
 _HEALING_BROADCASTS: Final = 10
@@ -57,7 +55,7 @@ def paper_settings() -> HyParViewSettings:
 
 
 def grow(nodes: int, seed: int, cycles: int) -> OverlayNetwork:
-    """An overlay of so many that joined one by one, after so many cycles."""
+    """Return an overlay whose nodes joined one by one, after the given number of cycles."""
     settings = paper_settings()
     network = OverlayNetwork(seed, settings=settings)
     network.start("n0")
@@ -142,7 +140,7 @@ def _dead(network: OverlayNetwork, share: int, number: int) -> list[NodeId]:
 
 
 def _views_allow(network: OverlayNetwork, dead: Collection[NodeId]) -> float:
-    """What no repair can surpass that knows only the views: survivors of whom no survivor knows are lost to it."""
+    """Return the upper bound for any repair that uses only the views: a survivor that no survivor knows is lost."""
     gone = set(dead)
     known: dict[NodeId, list[NodeId]] = {host.id: [] for host in network.living() if host.id not in gone}
     for node in known:
@@ -155,7 +153,7 @@ def _views_allow(network: OverlayNetwork, dead: Collection[NodeId]) -> float:
 
 
 def _mean_reach(graph: Graph) -> float:
-    """The share of all that a broadcast reaches, if anybody may send it: it fills the component of its origin."""
+    """Return the mean share of nodes that a broadcast from a random origin reaches. It fills its origin's component."""
     return sum(size**2 for size in components(graph)) / len(graph) ** 2
 
 
@@ -175,7 +173,7 @@ def _reached(network: OverlayNetwork, messages: int) -> list[float]:
 
 
 def _healing_cycles(network: OverlayNetwork, dead: Collection[NodeId]) -> int | None:
-    """How many cycles of ten broadcasts it takes until all of them reach everybody again; None: more than were run."""
+    """Return how many cycles of ten broadcasts pass until all reach every node again; None if the run was too short."""
     network.kill(dead)
     for cycle in range(1, _HEALING_CYCLES_MAX + 1):
         network.run(paper_settings().shuffle_interval_s)
@@ -185,7 +183,7 @@ def _healing_cycles(network: OverlayNetwork, dead: Collection[NodeId]) -> int | 
 
 
 def _control(request: StudyRequest) -> dict[str, Any]:
-    """The same of a random graph of that degree, which no protocol made and none repairs."""
+    """Return the reach in a random graph of that degree, which no protocol made and none repairs."""
     network = OverlayNetwork(request.seed)
     rng = network.world.rng("control")
     degree = paper_settings().active_max

@@ -123,7 +123,7 @@ class KvClient:
     messages: the second copy might do something yet.
 
     Args:
-        settings: See there.
+        settings: The client's behaviour.
         history: Where it writes down what it does.
         number: Its number in the history.
         process: Where it runs.

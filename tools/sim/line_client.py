@@ -52,7 +52,7 @@ class LineClientSettings:
         kinds: What it uses.
         ttl_s: Of its lease.
         guarded: Writes carry the token.
-        clocks_hold: Nobody's clock goes wrong, so no lease may end before its time.
+        clocks_hold: No clock goes wrong, so no lease may end before its time.
         ends_at_s: It takes nothing new after this much virtual time.
     """
 
@@ -65,10 +65,10 @@ class LineClientSettings:
 
 
 class LineClient:
-    """The program of one client; see the module.
+    """The program of one client that takes locks, permits, leadership and items.
 
     Args:
-        settings: See there.
+        settings: The client's behaviour.
         history: Where it writes down what it does.
         number: Its number in the history.
         process: Where it runs.

@@ -1,8 +1,8 @@
-"""What a lock, a semaphore, an election and a queue do when only one client uses them: models for the checker.
+"""Sequential models of a lock, a semaphore, an election and a queue, for the linearizability checker.
 
-A lease may end at any time after its owner fell silent, or never. That is an operation without an answer: whoever
-writes the history adds an `expire` for each claim, called when the lease can have ended at the earliest. No model
-knows anything else of time.
+A lease may end at any time after its owner fell silent, or never. That is an operation without an answer: the writer of
+the history adds an `expire` for each claim, called when the lease can have ended at the earliest. No model knows
+anything else of time.
 
 Claims are named by their input: any value that no other claim has. Of a claim whose `acquire` or `take` had no answer
 the token or the item is not known.
@@ -17,11 +17,11 @@ __all__ = ("Holders", "WorkQueue")
 
 
 class Holders:
-    """A lock, a semaphore or an election: whoever was let in holds it until he releases it or his lease ends.
+    """A lock, a semaphore or an election: an admitted claim holds it until its release or the end of its lease.
 
     `acquire` has a claim as input, or the pair of a claim and its permits, and the token as output; `release` has the
-    claim, and whether it was held; `write` the claim, and whether what it protects let it write; `observe` has all who
-    hold it as output, in the order in which they came.
+    claim, and whether it was held; `write` the claim, and whether what it protects let it write; `observe` has all
+    holders as output, in the order in which they came.
 
     Args:
         size: Permits. Where it is 1, as for locks and elections, tokens rise.
@@ -67,7 +67,7 @@ class Holders:
 
 
 class WorkQueue:
-    """A queue: the first item that nobody holds is handed out, and comes back to its place if its holder falls silent.
+    """A queue: the first unheld item is handed out, and comes back to its place if its holder falls silent.
 
     `push` has an item as input; `take` a claim, and the item as output; `done` the claim, and whether it still had it.
     """

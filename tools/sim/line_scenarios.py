@@ -1,4 +1,4 @@
-"""What must hold of locks, semaphores, elections and queues under every fault there is, clients included.
+"""Scenarios for locks, semaphores, elections and queues under every kind of fault, clients included.
 
 Members and clients are stopped, killed and cut off while clients take what they can get. Afterwards the history must
 have an order that the models explain, leases ending no earlier than promised; and the counter that is written under the
@@ -102,9 +102,10 @@ def _play(guarded: bool, clocks_hold: bool, simulation: Simulation, count: int, 
 
 
 def check_meetings(operations: Sequence[Operation]) -> int:
-    """At a barrier so many meet, and the next ones only when all of these have left; returns how many meetings.
+    """Check that each barrier round has all its parties, and begins after the last round has left. Return the rounds.
 
-    When somebody left is not known to the instant: not before he asked to, or his lease could have ended.
+    The time of leaving is not known exactly. It is no earlier than the request to leave, or the possible end of the
+    lease.
     """
     left_after = dict[str, int]()
     for operation in operations:

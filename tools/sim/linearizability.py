@@ -1,4 +1,4 @@
-"""Is a history linearizable: could each operation have happened at one instant between its call and its return?
+"""A linearizability checker: could each operation have happened at one instant between its call and its return?
 
 The search is Wing and Gong's (1993) with Lowe's memory (2017): try to take an operation that nothing still untaken
 must precede, go on from the state it leaves, and step back when stuck; a set of operations taken and the state reached

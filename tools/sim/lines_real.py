@@ -40,7 +40,7 @@ def play(arguments: Sequence[str]) -> int:
 
 
 class LineClients(raft_real.Clients):
-    """See the module. In the history a key is what it is, a slash, and its name."""
+    """Clients that use every coordination primitive. A key in the history is the kind, a slash, and the name."""
 
     def __init__(self, endpoints: Callable[[], Sequence[str]], count: int, seed: int) -> None:
         self._added: set[str] = set()
@@ -90,7 +90,7 @@ class LineClients(raft_real.Clients):
         return True
 
     async def _write_guarded(self, client: Client, number: int, name: str, me: str, token: int) -> None:
-        """What the lock protects lets him write only while he has it."""
+        """Write to the resource that the lock protects. It accepts the write only from the current holder."""
         write = self.history.invoke(number, "write", name, me)
         guard = {"kind": "lock", "name": name, "token": token}
         put = {"op": "put", "key": name, "value": me}

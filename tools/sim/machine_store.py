@@ -1,7 +1,7 @@
 """The real state machine under simulated Raft: sessions, keys and lines, with the leader's leases.
 
 Operations: `command` has an encoded command as input and goes into the log; `get` reads a key; `claim` reads a claim,
-given as [kind, name, number]; `line` reads the values of who holds a line, given as [kind, name]; `renew` tells that a
+given as [kind, name, number]; `line` reads the values of a line's holders, given as [kind, name]; `renew` tells that a
 session's owner lives, and is answered by the leader alone: others answer None.
 """
 
@@ -17,7 +17,7 @@ __all__ = ("MachineStore",)
 
 
 class MachineStore(StateMachine):
-    """See the module.
+    """The production state machine and leases, behind the simulator's `StateMachine` interface.
 
     Args:
         data: What an earlier one dumped.

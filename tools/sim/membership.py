@@ -1,8 +1,9 @@
 """The membership of production in a simulated process: SWIM, an overlay and the healer, and a driver for them.
 
 With an overlay, messages travel over links as they do in production: dialled with a handshake, redialled when lost, and
-what a link tells is evidence for SWIM. Without one each message is a datagram to whoever runs under that name: that is
-the setting of the SWIM and Lifeguard papers, and a thousand members fit in one process because there are no links.
+what a link tells is evidence for SWIM. Without one each message is a datagram to the process that runs under that name:
+that is the setting of the SWIM and Lifeguard papers, and a thousand members fit in one process because there are no
+links.
 """
 
 import dataclasses
@@ -66,10 +67,11 @@ class MemberSettings:
         swim: Its settings.
         healer: Its settings.
         seeds: Names of processes to join through.
-        overlay: Makes the overlay of a life from our own claim and chance; None: no links, every message is a datagram.
-        is_partial: Not everybody is linked to everybody, so SWIM is told who our neighbours are. What it has to say to
-            others goes over a connection made for it, in the place of the relays of production.
-        core: Makes the SWIM core of a life.
+        overlay: Makes the overlay at each start, from our own claim and a random generator; None: no links, every
+            message is a datagram.
+        is_partial: The overlay is no full mesh, so SWIM is told its neighbours. What it has to say to others goes over
+            a connection made for it, in the place of the relays of production.
+        core: Makes the SWIM core at each start.
         redial_least_s: Pause before the first redial of a lost link. It doubles each time, jittered by half.
         redial_most_s: At most.
         keeps_changes: For `Member.changes`. Of a thousand members they fill gigabytes.
@@ -97,12 +99,12 @@ class Member:
     """The program of one member. Make it with `functools.partial(Member, settings)`.
 
     Args:
-        settings: See there.
-        process: Where it runs; its name is the node id, and its life the boot generation.
+        settings: The member's components.
+        process: Where it runs; its name is the node id, and its start count the boot generation.
 
     Attributes:
         swim: The core, to be looked at.
-        changes: All that it came to believe in this life, unless the settings say otherwise.
+        changes: All that it came to believe since its start, unless the settings say otherwise.
         on_changed: Called after each of them.
     """
 
@@ -124,14 +126,14 @@ class Member:
         self._redials: dict[NodeId, float] = {}  # lost links, and when each is dialled again
         self._asides: dict[NodeId, list[Any]] = {}  # for peers that are no neighbours, until a dial is answered
         self._neighbours: frozenset[NodeId] = frozenset()
-        self._believed: set[str] = set()  # who has greeted, and has not been declared dead since
+        self._believed: set[str] = set()  # peers that have greeted, and have not been declared dead since
 
     def view(self) -> dict[str, Status]:
-        """What is believed of whom, ourselves included."""
+        """Return the believed status of each member, this one included."""
         return {subject: claim.status for subject, claim in self.swim.members().items()}
 
     def linked(self) -> set[str]:
-        """To whom there is an open link."""
+        """Return the peers with an open link."""
         return {peer for peer, link in self._links.items() if link.opened}
 
     def learn(self, claims: Mapping[NodeId, MemberClaim]) -> None:
@@ -154,7 +156,7 @@ class Member:
         self._know(others, dict.fromkeys(others), order, 0)
 
     def learn_with_all(self, everybody: Everybody) -> None:
-        """The same for thousands, who then neither come nor go, and have no links."""
+        """Like `learn`, for thousands of members that then neither join nor leave, and have no links."""
         me = NodeId(self._process.name)
         self._know(everybody.known_to(me), everybody.watched_by(me), *everybody.order_for(me))
 

@@ -5,11 +5,11 @@ the path for a while, or cuts it: a partition is two rules, a one-way cut is one
 
 Two ways to talk, and a program may mix them:
 
-- `send` alone is a datagram: whoever runs under that name gets it, unless it is lost.
-- `dial` shakes hands: it is answered, refused (nobody runs there) or not answered in time. `link` keeps the connection
-  that an answered dial has made: from then on `send` uses it, and its loss is told, as a kernel does: at once when the
-  peer's process ends, never while the path is cut, and with the next message when the peer has started again or hung
-  up meanwhile.
+- `send` alone is a datagram: the process under that name gets it, unless it is lost.
+- `dial` shakes hands: it is answered, refused (no process runs there) or not answered in time. `link` keeps the
+  connection that an answered dial has made: from then on `send` uses it, and its loss is told, as a kernel does: at
+  once when the peer's process ends, never while the path is cut, and with the next message when the peer has started
+  again or hung up meanwhile.
 """
 
 import dataclasses
@@ -93,7 +93,7 @@ class Network:
     Args:
         world: Time and chance.
         path: Where no rule says otherwise.
-        dial_timeout_s: When a dial that nobody answers has failed.
+        dial_timeout_s: The time after which an unanswered dial fails.
 
     Attributes:
         weigh: How many bytes a message has; None: they are not counted, which saves time.
@@ -207,7 +207,7 @@ class Network:
             self._tell_closed(target, source)
 
     def on_ended(self, name: str) -> None:
-        """A process ended: its kernel closes its connections, and whoever can be reached is told."""
+        """Handle the end of a process: its kernel closes its connections, and each reachable peer is told."""
         for links in self._links.values():
             links.pop(name, None)
         for source in self._links.get(name, {}):

@@ -1,4 +1,4 @@
-"""What it costs to be a cluster: messages and bytes of coordination that a node sends in a second, on virtual time.
+"""A study of coordination overhead: the messages and bytes that a node sends per second, in virtual time.
 
 Whole members (SWIM, overlay, healer) with the settings of one site, first idle, then while members are killed and
 started again all the time. A full mesh up to fifty members, HyParView above, as in production.

@@ -33,7 +33,7 @@ __all__ = ("Flood", "Host", "Link", "OverlayNetwork", "claim_of", "is_server", "
 _REDIAL_S: Final = 0.5
 
 
-@functools.cache  # one for all who speak of it, as ten thousand times the same would take most of the memory
+@functools.cache  # one shared object: ten thousand equal copies would take most of the memory
 def claim_of(node: str, status: Status = Status.ALIVE, generation: int = 1, reason: str = "") -> MemberClaim:
     """What membership says of a node."""
     endpoints = {"gossip": f"tcp://{node}:{generation}"}
@@ -91,7 +91,7 @@ class OverlayNetwork:
     """Hosts, links between them, and a clock.
 
     Args:
-        seed: Of all chance.
+        seed: The random seed.
         make: Makes the overlay of a node.
         settings: Of HyParView, which is made if `make` is None.
         latency: Of one message in seconds, uniformly drawn; a constant if both are equal; or a function of both ends.
@@ -148,7 +148,7 @@ class OverlayNetwork:
         return host
 
     def start_member(self, name: str, generation: int = 1) -> Host:
-        """A new node; membership tells it of everybody, and everybody of it."""
+        """Start a node. Membership tells it of every member, and every member of it."""
         former = self.hosts.get(NodeId(name))
         before = None if former is None else Status.DEAD
         others = [host for host in self.living() if host.id != name]
@@ -158,7 +158,7 @@ class OverlayNetwork:
         return host
 
     def bury(self, names: Iterable[NodeId], status: Status = Status.DEAD) -> None:
-        """Membership tells everybody that these are gone."""
+        """Let membership tell every node that these nodes are gone."""
         for node in names:
             for host in self.living():
                 self.tell(host, node, status, before=Status.ALIVE)
@@ -239,7 +239,7 @@ class OverlayNetwork:
         }
 
     def asymmetric(self) -> list[tuple[NodeId, NodeId]]:
-        """Who takes a living node for its neighbour without being its neighbour."""
+        """Return the one-sided links: a node lists a live neighbour that does not list it."""
         neighbours = {host.id: host.overlay.neighbours() for host in self.living()}
         return [
             (node, peer) for node, peers in neighbours.items() for peer in peers if node not in neighbours.get(peer, ())

@@ -1,10 +1,10 @@
-"""How long it takes until a parted cluster is one again, link by link of the chain, on virtual time.
+"""A study of partition healing: the time until a split cluster is one again, stage by stage, in virtual time.
 
 Whole members (SWIM, overlay, healer) as in production, with the settings of one site. The network is cut in four ways,
-for seconds to a day, and mended; then the clock runs. The links of the chain:
+for seconds to a day, and mended; then the clock runs. The stages:
 
-- `contact`: somebody holds a member of another side alive again.
-- `views`: everybody holds everybody alive.
+- `contact`: a member holds a member of another side alive again.
+- `views`: every member holds all others alive.
 - `links`: and all links that the overlay asks for are open, so that it joins all.
 
 Of a long cut all processes live through the beginning, in which views change, and sleep through the rest, as laptops
@@ -60,7 +60,7 @@ def settings_for(count: int) -> MemberSettings:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Split:
-    """Who is on which side; somebody on both is a bridge."""
+    """The members of each side. A member on both sides is a bridge."""
 
     one: tuple[str, ...]
     other: tuple[str, ...]
@@ -212,7 +212,8 @@ class _Cluster:
     def _is_agreed(self) -> bool:
         for place, name in enumerate(self._names):
             if not self._knows_all_alive(self._member(name)):
-                self._names.insert(0, self._names.pop(place))  # most looks end with whom the last one ended
+                # The member that failed the last check usually fails the next one too.
+                self._names.insert(0, self._names.pop(place))
                 return False
         return True
 

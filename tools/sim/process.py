@@ -1,8 +1,8 @@
 """One simulated machine: a process that runs a program, with its clock and its disk; killed, stopped, started again.
 
-A program is the shell around one or several cores, and the counterpart of a driver in `fdn.runtime`: it feeds them
-what comes in and carries out their effects with what the process offers. It never waits. What takes time is given a
-function, which is called when it is over, in this life only.
+A program is the shell around one or several cores, and the counterpart of a driver in `fdn.runtime`: it feeds them what
+comes in and carries out their effects with what the process offers. It never waits. What takes time is given a
+function, which is called when it is over, unless the process has ended meanwhile.
 """
 
 import dataclasses
@@ -43,7 +43,7 @@ class Program(Protocol):
         """When to be called next, by the clock of this machine; asked after everything that the program does."""
 
     def on_greeting(self, sender: str, greeting: Any) -> Any:
-        """Somebody dialled us; returns what to answer."""
+        """Return the answer to a peer that has dialled this process."""
 
     def on_closed(self, peer: str) -> None:
         """The link that we hold to `peer` is gone."""
@@ -241,7 +241,7 @@ class Process:
         self._in_life(self.life, self.program.on_closed, peer)
 
     def on_clock_changed(self) -> None:
-        """Whoever has turned the clock says so: timers are due at another true time."""
+        """Call this after changing the clock: the timers are then due at another true time."""
         self._armed = None
         if self.up:
             self._arm()
@@ -360,7 +360,7 @@ class CoreProgram(Generic[_Input, _Effect]):
         return self.core.next_deadline()
 
     def on_greeting(self, sender: str, greeting: Any) -> None:
-        """Whoever dials is answered."""
+        """Answer every dialler."""
 
     def on_closed(self, peer: str) -> None:
         """Nothing: such a core knows no links."""

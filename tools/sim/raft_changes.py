@@ -1,4 +1,4 @@
-"""An operator who cannot leave a Raft group alone: members come and go, and leadership is handed over.
+"""Raft faults that an operator causes: membership changes and leadership transfers.
 
 These are faults like any other, in the schedule of a seed, so a failing run is shrunk to the changes that it takes.
 """
@@ -18,7 +18,7 @@ __all__ = ("Change", "HandOver", "changes")
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Change:
-    """Whoever leads is asked to make these the members."""
+    """Ask the leader to make these the members."""
 
     at_s: float
     voters: tuple[str, ...]
@@ -34,7 +34,7 @@ class Change:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class HandOver:
-    """Whoever leads is asked to hand over; to the one furthest along if nobody is named."""
+    """Ask the leader to hand over to the named voter or, without a name, to the most up-to-date one."""
 
     at_s: float
     target: str | None = None

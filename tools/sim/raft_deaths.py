@@ -1,8 +1,8 @@
-"""Voters die for good, one after the other, until most are gone: how fast may that go, if autopilot is to keep up?
+"""A study of the autopilot: how fast may voters die for good, one after the other, while the group stays writable?
 
 Raft alone stops when a majority of its voters is dead, whether they died at once or over a year. Autopilot takes the
 dead out as they die, so the majority is always one of the living. What it needs between two deaths is the time to
-believe in them, and to change the members. The study looks for the shortest interval at which somebody can always
+believe in them, and to change the members. The study looks for the shortest interval at which a client can always
 write: no second passes without a write that is answered.
 """
 

@@ -108,7 +108,7 @@ class RaftMemberSettings:
     Attributes:
         raft: Settings of the core.
         voters: The founding members.
-        spares: Who knows nothing of the group until it is added.
+        spares: The nodes that know nothing of the group until they are added.
         witnesses: Those of the founders that hold no data: one at most.
         lease_reads: Gets are content with a lease.
         store: Makes the state machine from what an earlier one dumped, or from nothing.
@@ -133,7 +133,7 @@ class RaftMember:
     """The program of one member. Make it with `functools.partial(RaftMember, settings, watch)`.
 
     Args:
-        settings: See there.
+        settings: The member's configuration.
         watch: Of the whole group.
         process: Where it runs; its name is the node id.
 
@@ -210,7 +210,7 @@ class RaftMember:
         return self._turns_at if self.raft.is_behind else self.raft.next_deadline()
 
     def on_greeting(self, sender: str, greeting: Any) -> None:
-        """Whoever dials is answered."""
+        """Answer every dialler."""
 
     def on_closed(self, peer: str) -> None:
         self._open.discard(peer)
@@ -227,7 +227,7 @@ class RaftMember:
             case _Written():
                 self._take(record.term, record.voted_for, record.entries)
             case _Filed():
-                pass  # whoever wrote it ended before it was used
+                pass  # its writer ended before it was used
             case _:
                 assert_never(record)
 
@@ -408,7 +408,7 @@ class RaftMember:
         self._feed(Propose((Proposal(self._request_count, command),)))
 
     def ask(self, make: Callable[[int], ChangeMembers | TransferLeadership]) -> None:
-        """Have the group changed, if we lead it. Nobody waits for the answer."""
+        """Request a change of the group, if this member leads it. The answer is not awaited."""
         if self.raft is not None:
             self._request_count += 1
             self._feed(make(self._request_count))

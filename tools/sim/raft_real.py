@@ -90,7 +90,7 @@ class Clients:
         if op == "txn":
             return await self._transact(client, number, f"{key}/{_PAIR}", rng)
         value = f"{number}-{len(self.history.operations)}"
-        if op == "cas":  # one that expects what is there succeeds, unless somebody was faster
+        if op == "cas":  # a cas that expects the current value succeeds, unless another client was faster
             row = await self._read(client, number, key)
             if row is _UNANSWERED:
                 return False
@@ -165,7 +165,7 @@ class Nemesis:
 
     Args:
         kinds: `kill` is SIGKILL, `pause` SIGSTOP, `cut` lets nothing through.
-        seed: Of whom it meets, when, and for how long.
+        seed: Decides each fault's victim, start and duration.
     """
 
     def __init__(self, cluster: ProcessCluster, kinds: Sequence[str], seed: int) -> None:

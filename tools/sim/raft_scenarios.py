@@ -1,4 +1,4 @@
-"""What must hold of Raft under every fault there is: nothing answered is lost, and what was answered has an order.
+"""Raft scenarios under every kind of fault: no acknowledged write is lost, and the history is linearizable.
 
 Clients put, get and compare-and-set while the nemesis is loose; the properties of figure 3.2 are checked as things
 happen, and afterwards that the group serves again, that all stores are equal, and that the history of the clients is
@@ -59,7 +59,7 @@ class _Group:
         lease_reads: Gets are content with a lease.
         spares_count: Nodes beside the founders that may be added.
         has_witness: The last of the founders holds no data.
-        write_gap_max_s: So long at most may nobody be told that a write was done.
+        write_gap_max_s: The longest allowed time without an acknowledged write.
     """
 
     raft: RaftSettings = _SETTINGS

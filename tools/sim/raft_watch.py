@@ -1,4 +1,4 @@
-"""What must hold of a Raft group after every step: figure 3.2 of the dissertation, and what its proof rests on.
+"""Checks Raft's invariants after every step: figure 3.2 of the dissertation, and what its proof rests on.
 
 The watch sees all members at once, which no member can. It looks at what the cores say of themselves and at what they
 send, so that a bug shows where it is made and not where, with luck, it does harm; the harm itself is for the history of
@@ -69,7 +69,7 @@ class RaftWatch:
 
     Attributes:
         leaders: By term.
-        applied: What was applied at each index, by anybody.
+        applied: What was applied at each index, by any member.
         answered_index: Of the last entry whose effect any client was told.
         cores: The core of each member, in its last life.
     """

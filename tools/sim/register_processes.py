@@ -92,7 +92,7 @@ class RegisterClientSettings:
     """How a client behaves.
 
     Attributes:
-        quorum: Whom it asks, and how many must answer.
+        quorum: The replicas that it asks, and how many must answer.
         stand_ins: For a sloppy quorum; None for one that is none.
         keys: What it reads and writes.
         ends_at_s: It begins nothing new after this much virtual time.
@@ -108,7 +108,7 @@ class RegisterClient:
     """The program of one client; it has one operation at a time.
 
     Args:
-        settings: See there.
+        settings: The client's behaviour.
         history: Where it writes down what it does.
         number: Its number in the history.
         process: Where it runs.

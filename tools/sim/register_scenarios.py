@@ -1,4 +1,4 @@
-"""What must hold of registers on N replicas, of which R and W must answer: what each N, R and W promises, no more.
+"""Scenarios for quorum registers on N replicas: each choice of R and W must keep exactly its promise.
 
 The seeds go through all R and W. Where `R + W > N` the history of the clients must be linearizable, whatever happened
 to replicas and clients. Where it is not, and of sloppy quorums, a read may be behind; but it must have been written,
@@ -29,7 +29,7 @@ _KINDS: Final = ("kill", "crash", "pause", "partition", "one-way", "loss", "slow
 
 
 def _quorums(count: int, strict: bool) -> list[tuple[int, int]]:
-    """Every R and W of so many replicas that promise, or do not."""
+    """Return each R and W for this number of replicas, either the strict ones or the others."""
     each = range(1, count + 1)
     return [(r, w) for r, w in itertools.product(each, each) if (r + w > count) == strict]
 
@@ -85,7 +85,7 @@ def _play(strict: bool, sloppy: bool, simulation: Simulation, count: int, schedu
 
 
 def _check_reads(operations: Sequence[Operation]) -> None:
-    """What was read somebody has written, or nobody has written anything."""
+    """Check that each read returned a written value, or nothing."""
     written = {(it.key, it.input) for it in operations if it.op == "put"}
     for it in operations:
         if it.op == "get" and it.output is not None and (it.key, it.output) not in written:
@@ -93,7 +93,7 @@ def _check_reads(operations: Sequence[Operation]) -> None:
 
 
 def _check_copies(nodes: Sequence[Copies], replicas: int, clients: Sequence[RegisterClient]) -> None:
-    """All replicas hold the same, none of it older than what was answered; and nobody keeps anything for others."""
+    """Check that all replicas are equal, that none is older than an acknowledged write, and that no hint is left."""
     for key in {key for client in clients for key in client.answered}:
         stamps = {copies.load(key).stamp for copies in nodes[:replicas]}
         answered = max(client.answered.get(key, NEVER.stamp) for client in clients)

@@ -70,7 +70,7 @@ class Run:
 
     Attributes:
         scenario: Its name.
-        seed: Of all chance.
+        seed: The random seed.
         nodes: How many processes.
         digest: Equal for equal runs.
         event_count: Things that happened.
@@ -120,7 +120,7 @@ def run(
 
     Args:
         scenario: What to play.
-        seed: Of all chance.
+        seed: The random seed.
         nodes: How many processes; the scenario's own number if None.
         only: Places in the schedule: the other faults are left out. None: all of them happen.
         shrink_runs_max: How many runs may be spent on finding out which faults it takes; 0: none.

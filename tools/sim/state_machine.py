@@ -1,4 +1,4 @@
-"""What a simulated member of a Raft group applies its log to, and answers its clients from."""
+"""The interface of a simulated Raft member's state machine, which applies the log and answers clients."""
 
 import dataclasses
 from typing import Any, Protocol
@@ -29,13 +29,15 @@ class Reply:
 
 
 class StateMachine(Protocol):
-    """See the module. One that has nothing to do while its member leads leaves the last four methods as they are."""
+    """A simulated member's state machine. Override the last four methods only if it has work to do while its member
+    leads.
+    """
 
     def on_entry(self, entry: Entry, now: float) -> Any:
         """Apply a committed entry; returns what its client is told."""
 
     def dump(self) -> bytes:
-        """All of it: the same for all who have applied the same entries."""
+        """Return the whole state. It is equal on all members that have applied the same entries."""
 
     def command(self, client: str, request: Request) -> bytes | None:
         """What to put into the log for a request; None if it only reads."""

@@ -19,7 +19,7 @@ class StudyRequest:
 
     Attributes:
         nodes: How many.
-        seed: Of all chance.
+        seed: The random seed.
         messages: Broadcasts for each figure that is a mean over broadcasts.
         cycles: Cycles before measuring; one cycle is a shuffle interval.
         edges: Where to write the links and the hops of each broadcast, for other tools to compute the same.

@@ -1,4 +1,4 @@
-"""What must hold of SWIM in production settings (`lan`), under faults.
+"""Fault scenarios for SWIM with production settings (`lan`).
 
 The bounds within which something must have happened are derived from the settings below, and not from what runs
 happened to take.
@@ -37,9 +37,10 @@ def member(process: Process) -> Member:
 
 
 def detection_s_max(settings: SwimSettings, count: int) -> float:
-    """When the last of `count` members must hold dead whoever was killed, though no connection told them.
+    """Return the time by which all `count` members must declare a killed member dead, without evidence from
+    connections.
 
-    The first probe fails within two rounds over all members at the latest, but with many who probe it takes a few
+    The first probe fails within two rounds over all members at the latest, but with many probers it takes a few
     intervals; the suspicion is confirmed, or runs its full time; then the news spreads.
     """
     probed_s = min(2 * count, 10) * settings.probe_interval_s
@@ -58,7 +59,7 @@ def form(simulation: Simulation, count: int, settings: MemberSettings = _SETTING
 
 
 def agreed(simulation: Simulation) -> bool:
-    """Whether all who run hold exactly those alive who run."""
+    """Return whether every running member believes exactly the running members alive."""
     running = simulation.running()
     names = {process.name for process in running}
     # Cheaply first: this is asked after every event.
@@ -79,7 +80,7 @@ def _views(simulation: Simulation) -> str:
 
 
 def _verdicts(simulation: Simulation, status: Status) -> list[tuple[str, str]]:
-    """Who holds, or held in this life, whom to be so."""
+    """Return which members believe, or have believed since their start, which others to have this status."""
     return [
         (process.name, change.subject)
         for process in simulation.processes.values()
@@ -94,7 +95,7 @@ def _no_faults(simulation: Simulation, count: int) -> tuple[Fault, ...]:
 
 
 def _play_loss(simulation: Simulation, count: int, schedule: Sequence[Fault]) -> Figures:
-    """One message in ten is lost, for five minutes: some are suspected, and nobody is held dead who lives."""
+    """Lose one message in ten for five minutes. Some members are suspected, and no live member is declared dead."""
     form(simulation, count)
     everybody = [*simulation.processes]
     simulation.network.impose(everybody, everybody, Path(loss=0.1))
@@ -112,7 +113,7 @@ def _plan_crash(simulation: Simulation, count: int) -> tuple[Fault, ...]:
 
 
 def _play_crash(simulation: Simulation, count: int, schedule: Sequence[Fault]) -> Figures:
-    """A member is killed: all others hold it dead within the bound, and nobody else."""
+    """Kill a member. All others declare it dead within the bound, and no other member."""
     form(simulation, count)
     faults.unleash(simulation, schedule)
     simulation.run(max((fault.at_s for fault in schedule), default=0.0) + 1e-6)
@@ -129,12 +130,12 @@ def _play_crash(simulation: Simulation, count: int, schedule: Sequence[Fault]) -
 
 def _plan_pause(simulation: Simulation, count: int) -> tuple[Fault, ...]:
     rng = simulation.world.rng("faults")
-    # From what nobody notices to what makes everybody hold it dead.
+    # From a pause that no member notices, to one after which all declare it dead.
     return (Pause(rng.uniform(0.0, 5.0), rng.choice([0.3, 2.0, 4.0, 60.0]), f"n{rng.randrange(count)}"),)
 
 
 def _play_pause(simulation: Simulation, count: int, schedule: Sequence[Fault]) -> Figures:
-    """A member is stopped and goes on: it refutes what was said of it, and blames nobody."""
+    """Stop and resume a member. It refutes the claims against it, and accuses no other member."""
     form(simulation, count)
     faults.unleash(simulation, schedule)
     simulation.run(max((fault.at_s + fault.lasts_s for fault in schedule), default=0.0) + 1e-6)
@@ -197,7 +198,7 @@ def _plan_crashes(simulation: Simulation, count: int) -> tuple[Fault, ...]:
 
 
 def _play_partial(simulation: Simulation, count: int, schedule: Sequence[Fault]) -> Figures:
-    """With a few links each, a tenth is killed: dead to everybody within the bound, and nobody else."""
+    """Kill a tenth of a sparse overlay. All survivors declare exactly those members dead within the bound."""
     took = form(simulation, count, _PARTIAL)
     simulation.run(10.0)  # neighbours settle
     faults.unleash(simulation, schedule)

@@ -1,8 +1,8 @@
 """SWIM and Lifeguard as the Lifeguard paper measured them (Dadgar, Phillips, Currey, 2017), on virtual time.
 
 Some members are slow: what they send and what is sent to them waits for a while, goes on for a moment, and waits again,
-while their timers run. They accuse others wrongly. Counted are *false positives*: that a member which was never
-slow is held dead, at anybody, and at those who were never slow themselves. Then members are killed while all are well,
+while their timers run. They accuse others wrongly. Counted are *false positives*: that a member which was never slow is
+held dead, by any member, and by members that were never slow themselves. Then members are killed while all are well,
 and the time to the first verdict is taken, and to the last member's.
 
 Five rows switch the three parts of Lifeguard on and off, without what fdn adds; the sixth is fdn as it is, which also
@@ -121,7 +121,7 @@ def _measure(request: StudyRequest) -> Mapping[str, Any]:
 
 
 def _formed(settings: MemberSettings, seed: int, count: int) -> Simulation:
-    """A cluster in which everybody has heard of everybody."""
+    """Return a cluster in which every member knows all others."""
     simulation = Simulation(seed)
     for number in range(count):
         simulation.add(f"n{number}", functools.partial(Member, settings))

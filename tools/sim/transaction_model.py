@@ -1,4 +1,4 @@
-"""What a few keys do when transactions over them come one after the other: a model for the checker.
+"""A sequential model of transactions over a few keys, for the linearizability checker.
 
 The keys of one model are checked together, as one, so there should be few of them, and few operations.
 """

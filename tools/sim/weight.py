@@ -1,4 +1,4 @@
-"""How much memory things take, with all that only they hold."""
+"""Measures the memory of objects, including everything that they refer to."""
 
 import gc
 import sys

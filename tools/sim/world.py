@@ -1,9 +1,9 @@
-"""Time, order and chance of one simulated run.
+"""The event scheduler, clock and randomness of one simulated run.
 
 Everything that happens is an entry in one heap, ordered by its time and then by when it was put there: no thread, no
-event loop, no real clock. All chance comes from generators that are made from the seed and the name of what they
-decide, so that switching one fault on does not shift the dice of another, and a seed gives the same run in any process
-whatever `PYTHONHASHSEED` is.
+event loop, no real clock. All randomness comes from generators that are made from the seed and the name of what they
+decide, so that switching one fault on does not change the random choices of another, and a seed gives the same run in
+any process whatever `PYTHONHASHSEED` is.
 
 What happens is noted. The notes are hashed (`digest`: two runs with the same digest were the same run), and the last
 of them are kept for the report of a run that failed.
@@ -28,13 +28,13 @@ class World:
     """One run.
 
     Args:
-        seed: All chance comes from it.
+        seed: The random seed.
         notes_max: How many of the last notes are kept; older ones are only in the digest.
 
     Attributes:
         now: True time, seconds.
-        event_count: So much has happened.
-        is_noted: Whether notes are taken: a study of a thousand members, which nobody asks for them, has millions.
+        event_count: The number of events so far.
+        is_noted: Whether notes are taken: a study of a thousand members would take millions, and reads none.
     """
 
     def __init__(self, seed: int, notes_max: int = 200) -> None:
@@ -75,7 +75,7 @@ class World:
         heapq.heappush(self._queue, (when, self._order, act, arguments))
 
     def after(self, delay_s: float, act: Callable[..., object], *arguments: Any) -> None:
-        """Have something done so many seconds from now."""
+        """Schedule an action this many seconds from now."""
         if delay_s < 0.0:
             raise ValueError(f"{act!r} was to happen {-delay_s} s ago; nothing happens in the past")
         self._order += 1

@@ -112,13 +112,13 @@ __all__ = ("Swim",)
 
 _LIVE = (Status.ALIVE, Status.SUSPECT)
 _REASON_CHARS_MAX = 512
-_PAUSE_INTERVALS = 3.0  # that we did not run, after which somebody has probed us in vain
+_PAUSE_INTERVALS = 3.0  # a pause this long means that another member's probe of us has failed
 _PAUSES_APART = 30.0  # intervals between two such pauses that are told
 _SETTLED_INTERVALS = 3.0  # after the last arrival of a crowd, when views are compared
 _DOUBTED_INTERVALS = 10.0  # after a member's return, while its old verdicts still circulate
 _BUSY = Gossip((), is_busy=True)
 _STARVED_TURNS_SKIPPED = 3
-_EVERYBODY = NodeId("")  # who said what came by a broadcast
+_EVERYBODY = NodeId("")  # the sender of a claim that came by broadcast
 
 
 class Swim:
@@ -126,8 +126,8 @@ class Swim:
 
     Args:
         me: Our claim about ourselves: ALIVE, with all that others need to reach us.
-        settings: See there.
-        rng: Seeded by the driver; the only source of chance.
+        settings: Intervals and limits.
+        rng: Seeded by the driver; the only source of randomness.
         is_overloaded: Returns whether the machine lacks processors just now. Asked after a pause, which it explains.
 
     Attributes:
@@ -204,7 +204,7 @@ class Swim:
         return self._admission.claims
 
     def why(self, peer: NodeId) -> tuple[Statement, ...]:
-        """What led to what we believe of another member: who accused it, who confirmed that, when it refuted."""
+        """Return the claims behind a member's status: accusations, confirmations and refutations."""
         return self._statements.about(peer)
 
     def stats(self) -> SwimStats:
@@ -317,7 +317,8 @@ class Swim:
 
     def _come_back(self, lag_s: float, now: float) -> None:
         """After a pause in which others must have accused us: refute before we are told, and hear what we missed."""
-        if now < self._back_again_at or self.is_starved(now):  # telling everybody would make all of them later
+        # A message to every member would slow all of them further.
+        if now < self._back_again_at or self.is_starved(now):
             return
         self._back_again_at = now + _PAUSES_APART * self._settings.probe_interval_s
         former = self.me
@@ -405,7 +406,7 @@ class Swim:
                 assert_never(message)
         self._prober.heard(sender, now)
         held = self._membership.get(sender)
-        # One that has really left says so itself, and does not listen. Of one that does not say so it was a lie.
+        # A member that has really left announces that itself, and no longer listens. Otherwise the claim was false.
         accused = (
             held is not None
             and held.status in (Status.DEAD, Status.LEFT)
@@ -426,9 +427,11 @@ class Swim:
         return isinstance(message, Gossip) and message.is_told
 
     def _accuses_a_past_life(self, message: Message) -> bool:
-        """Whether the sender holds against us what we have refuted, by now old news to everybody else.
+        """Return whether the sender repeats an accusation that this node has refuted, and that gossip no longer
+        corrects.
 
-        That we answer it refutes nothing: it would go on to declare us dead, and only a push-pull would help it.
+        An ordinary answer is no refutation. The sender would declare this node dead, and only a push-pull would correct
+        it.
         """
         me = self.me
         return not self._left and any(
@@ -470,7 +473,7 @@ class Swim:
         held = self._membership.get(claim.subject)
         if held is None:
             return
-        # It does not know what is said of it, or that a later life of it is believed in: tell it, and it rises above.
+        # The sender does not know the claim against it, or its higher incarnation. Tell it, so that it refutes.
         if held.status is not Status.ALIVE or held.incarnation > claim.incarnation:
             self._send(claim.subject, Gossip((self._membership.dated(held, now),)))
 
@@ -520,9 +523,10 @@ class Swim:
         self._is_broadcast = False
 
     def _remind(self, now: float) -> None:
-        """Tell suspects so again; but for those who are no neighbours ask one that is: they would hear from everybody.
+        """Repeat each suspicion to its suspect. For a non-neighbour ask a neighbour, or the suspect would hear from
+        every node.
 
-        A refutation has by then reached all whom gossip reaches; whom it missed would wait for a push-pull.
+        By then gossip has spread any refutation. A node that it missed would otherwise wait for a push-pull.
         """
         self._remind_at = self._next_reminder_at(now)
         strangers = []
@@ -570,12 +574,13 @@ class Swim:
 
         Args:
             message: Holds the claims.
-            subjects: The last one of each subject: a liar who says more of it could take it up by many steps.
+            subjects: The last one of each subject: with more, a forged message could raise its incarnation by many
+                steps.
             sender: Of the message.
             now: Monotonic seconds.
 
         Returns:
-            Whether some of it may be about a life that is over.
+            Whether some of it may be about an outdated incarnation.
         """
         count = len(message.claims)
         self._ignored_count += max(0, count - CLAIMS_MAX)
@@ -642,8 +647,8 @@ class Swim:
         if self._left:
             return
         if heard.status is Status.ALIVE:
-            # Somebody believes in a later life of ours: a data directory was restored, or it runs twice. Two that run
-            # would outbid each other for ever, so this is done at a walk.
+            # A peer holds a higher incarnation of this node: a data directory was restored, or the node runs twice. Two
+            # running copies would outbid each other for ever, so this step is rate-limited.
             if now < self._rise_at:
                 return
             self._rise_at = now + self._settings.probe_interval_s
@@ -670,7 +675,7 @@ class Swim:
             self._statements.forget(peer)
             self._doubted_until.pop(peer, None)
             return
-        if before is not None or after.status is not Status.ALIVE:  # that somebody has joined needs no witnesses
+        if before is not None or after.status is not Status.ALIVE:  # a join needs no witnesses
             self._statements.add(after, sender, now)
         is_arrival = after.status in _LIVE and (before is None or before.status not in _LIVE)
         if is_arrival or after.status is Status.ALIVE:
@@ -764,7 +769,7 @@ class Swim:
             self._teller.spread(claim, now)
 
     def _linked(self) -> list[NodeId]:
-        """Whom to talk to unasked."""
+        """Return the peers that this node may contact unasked."""
         return self._membership.live() if self._neighbours is None else self._prober.watched
 
     def _is_live(self, peer: NodeId) -> bool:
@@ -793,7 +798,7 @@ class Swim:
 
 
 def _leaps(claim: MemberClaim, held: MemberClaim | None) -> bool:
-    """Whether a claim takes its subject so far up that, with a few more, it could not rise above a lie any more."""
+    """Return whether a claim raises the incarnation so far that a few more would leave its subject unable to refute."""
     generation, counter = claim.incarnation
     if held is None:  # it may have refuted many lies before we heard of it
         return counter > COUNTER_FIRST_MAX

@@ -1,3 +1,5 @@
-"""Which services call which: learned by every node from its own traffic, and put together by whoever asks."""
+"""Service dependencies: each node learns from its own traffic which services call which, and a query merges the
+results.
+"""
 
 __all__ = ()

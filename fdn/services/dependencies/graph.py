@@ -1,4 +1,4 @@
-"""Who depends on whom, from edges: what falls with a service, what nobody could do without, what goes in circles."""
+"""The dependency graph of services: the impact of a failure, the critical services, and cycles."""
 
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
@@ -20,11 +20,11 @@ def service_of(target: str, services: Iterable[str]) -> str:
 
 
 class Dependencies:
-    """A directed graph; an edge leads from who calls to who is called.
+    """A directed graph; an edge leads from the caller to the callee.
 
     Args:
         edges: (caller, callee); callers may be nodes, which nothing depends on.
-        services: Those that are offered, whether or not anybody calls them, with how many nodes offer each.
+        services: The offered services, called or not, each with its number of nodes.
     """
 
     def __init__(self, edges: Iterable[tuple[str, str]], services: Mapping[str, int]) -> None:
@@ -43,15 +43,15 @@ class Dependencies:
         return name in self._calls
 
     def names(self) -> list[str]:
-        """Everybody, sorted."""
+        """Return all names in the graph, sorted."""
         return sorted(self._calls)
 
     def calls(self, name: str) -> list[str]:
-        """Whom it calls itself."""
+        """Return the direct callees."""
         return sorted(self._calls[name])
 
     def called_by(self, name: str) -> list[str]:
-        """Who calls it itself."""
+        """Return the direct callers."""
         return sorted(self._called_by[name])
 
     def edges(self) -> Iterator[tuple[str, str]]:
@@ -59,7 +59,7 @@ class Dependencies:
         return ((caller, callee) for caller in self.names() for callee in self.calls(caller))
 
     def impact(self, name: str) -> dict[str, int]:
-        """Who is hit when a service fails, each with how many calls away it is, the nearest first."""
+        """Return the callers that a service's failure affects, each with its distance in calls, the nearest first."""
         hit: dict[str, int] = {}
         wave, away = {name}, 0
         while wave:

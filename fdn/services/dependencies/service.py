@@ -1,4 +1,4 @@
-"""What one node has seen its services call, for whoever puts the answers of all nodes together."""
+"""Reports the calls that one node has seen its services make. The requester merges the answers of all nodes."""
 
 from collections.abc import Iterable, Mapping
 from typing import Any, Final

@@ -1,3 +1,5 @@
-"""Clusters that use each other's services: gateways tell what there is, and pass calls and events on."""
+"""Federation: clusters use each other's services through gateways, which list the services and forward calls and
+events.
+"""
 
 __all__ = ()

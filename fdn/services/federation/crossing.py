@@ -1,7 +1,7 @@
-"""A thin client of the other cluster that asks what members of this one want to know.
+"""A gateway's thin client of the other cluster, through which it forwards this cluster's calls and events.
 
-It stays with the gateways that it was given, and never looks for further nodes: the others may not be reachable from
-here. When its node is lost, everything fails at once; who owns it makes another.
+It uses only the configured gateways, because other remote nodes may be unreachable from here. When its node is lost,
+everything fails at once, and its owner makes a new client.
 """
 
 import time
@@ -20,7 +20,7 @@ _LOOK_S: Final = 0.05
 
 
 class Crossing(Client):
-    """See the module. `meta` is that of the message that is passed on."""
+    """One connection to a remote gateway. Each `meta` argument is that of the forwarded message."""
 
     def __init__(self, gateways: tuple[str, ...], cluster: str, timeout_s: float, key_file: str) -> None:
         super().__init__(*gateways, cluster=cluster, timeout=timeout_s, reconnect=False, key_file=key_file)
@@ -62,7 +62,7 @@ class Crossing(Client):
         return self._core.node_drains
 
     async def leave(self, patience_s: float) -> None:
-        """Close once nothing is under way; after so many seconds all the same."""
+        """Close once nothing is in flight, or after the given seconds at the latest."""
         ends_at = time.monotonic() + patience_s
         while self._core.awaits_answers() and time.monotonic() < ends_at:
             await self._do(self._verbs.sleep(_LOOK_S))

@@ -1,4 +1,4 @@
-"""The way back over a link that only one side can dial. Wire format: spec 0001, section 4.20.
+"""Calls in the reverse direction over a link that only one side can dial. Wire format: spec 0001, section 4.20.
 
 The side that dials serves a *gate* in the other cluster, as clients serve: two names that take any call and pass it on
 here. A gateway over there asks them where it would else ask a connection of its own: `WayBack` has the verbs of a
@@ -90,7 +90,7 @@ class ReverseGateway:
                 call.close()
 
     def _enter(self, target: str, meta: object, left_s: float) -> SendOptions:
-        """Let a call in, and have what it does belong to whoever makes it."""
+        """Admit a call, and attribute its work to its original caller."""
         if not self._exports.allows(target):
             raise Denied(
                 f"{target[:200]!r} is not exported to this cluster", hint="`fdn federation export` changes that"
@@ -113,7 +113,7 @@ class ReverseGateway:
 
 
 class WayBack:
-    """The connection that the other side has made, as this one uses it; see the module."""
+    """The connection that the other side has dialled, used in reverse. It has the methods of a `Crossing`."""
 
     endpoint = ""
     drains = False
@@ -142,7 +142,7 @@ class WayBack:
         return _Answer(self, f"{self._gate}.converse", question, items, left_s)
 
     async def tell(self, target: str, payload: Any, meta: Mapping[int, Any]) -> None:
-        """A cast; over there it is a call, for whose answer nobody waits."""
+        """Send a cast. The remote side gets a call whose answer is not awaited."""
         async with self._lost():
             await self._here.caller.cast(f"{self._gate}.ask", [target, payload, meta, _CAST_S])
 

@@ -1,4 +1,4 @@
-"""One link to another cluster, as a gateway keeps it: looks at it again and again, and passes on what goes over it.
+"""A gateway's link to another cluster: it polls the remote side, and forwards calls and events.
 
 What the other side offers is asked for every `check_interval_s`; that is the link's heartbeat, too. When no answer
 comes, the connection is given up, what is under way over it fails, and the next gateway over there is dialled, after
@@ -87,7 +87,7 @@ class Host(Here, Protocol):
 
 
 class FederationLink:
-    """See the module.
+    """One gateway's link to another cluster: it polls the remote services, and forwards calls and events.
 
     Attributes:
         name: What the other cluster is called here.
@@ -149,7 +149,7 @@ class FederationLink:
                 failures += 1
                 self._on_failure(error, failures)
                 pause = self._host.rng.random() * min(_REDIAL_S_MAX, _REDIAL_S * 2.0 ** min(failures, 10))
-                if not self._gateways:  # to see whether somebody has dialled costs nothing
+                if not self._gateways:  # checking whether the other side has dialled costs nothing
                     pause = self.settings.check_interval_s
             else:
                 failures = 0

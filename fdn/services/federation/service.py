@@ -81,7 +81,7 @@ class Federation(Part):
     # -- what links need
 
     def offers_changed(self, link: "FederationLink") -> None:
-        """Offer here what a link brings now, as far as nobody else on this node does, and there is room."""
+        """Offer a link's current services here, unless this node already serves their names or has no room."""
         changed = False
         for name in [name for name, owner in self._offered.items() if owner is link and name not in link.offers]:
             self._withdraw(name)
@@ -191,7 +191,7 @@ class Federation(Part):
             raise BadRequest(str(error)) from error
 
         async def change() -> None:
-            while name in self._links:  # again, if somebody else has changed it meanwhile
+            while name in self._links:  # again, if another request has changed it meanwhile
                 await self._end(name)
             self._open(name, wanted)
 

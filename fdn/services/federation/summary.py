@@ -1,8 +1,8 @@
-"""What a cluster tells another of its services, and what that one makes of it. Wire format: spec 0001, section 4.20.
+"""The summary of services that a cluster exports, and the rules for importing it. Wire format: spec 0001, section 4.20.
 
-Names never go in circles. A service that is offered on has with it the clusters that a call passes, so that nobody
-takes one whose way leads through himself; and whatever is passed on says where it has been (`may_pass`), for as long as
-what two clusters know of each other is out of date.
+Routes cannot loop. A re-exported service lists the clusters that a call passes, so no cluster imports a route through
+itself. Each forwarded message also lists where it has been (`may_pass`), which covers the time in which summaries are
+out of date.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -56,8 +56,8 @@ class Exported(msgspec.Struct, frozen=True, omit_defaults=True):
         methods: Those that may be called; empty for a plain function.
         version: The highest, if several are offered.
         capabilities: Of all that offer it.
-        labels: Those that all have who offer it.
-        idempotent: What of it may run twice, by all who offer it; its own name for a plain function.
+        labels: The labels that all its instances have.
+        idempotent: The methods that all its instances declare idempotent; its own name for a plain function.
         clusters: Behind the one that tells of it, the nearest first; empty for its own.
     """
 
@@ -77,7 +77,7 @@ class Summary(msgspec.Struct, frozen=True):
         digest: Of `services`.
         services: Sorted by name; None if they are what the requester has.
         left_off: How many were too many.
-        takes: Whether whoever answers wants to use the requester's services, and has no way to dial him.
+        takes: Whether the responder wants to use the requester's services, and cannot dial the requester.
     """
 
     digest: str
@@ -162,7 +162,7 @@ def _joined(one: Exported, other: Exported) -> Exported:
 
 
 def summary(services: Sequence[Exported], known: str, takes: bool = False) -> Summary:
-    """The answer to somebody who has the summary of digest `known`."""
+    """Return the answer for a requester that holds the summary with the digest `known`."""
     told = tuple(services[:_SERVICES_MAX])
     digest = blake3.blake3(msgspec.msgpack.encode(told)).hexdigest(length=8)
     return Summary(digest, None if digest == known else told, len(services) - len(told), takes)

@@ -1,8 +1,7 @@
-"""The services that those outside may see: the ones that say where they themselves listen.
+"""The service catalog for programs outside fdn: the services that declare their own endpoint. Pure.
 
-Whoever does not speak fdn (a proxy, Prometheus, `dig`) can do something with these alone. Each answer that may be
-waited for has an index, which grows when that answer changes; what outsiders are not told, such as load, changes none.
-Pure.
+Only these are of use to a proxy, Prometheus or `dig`. Each answer that a client can wait for has an index, which grows
+when that answer changes. Hidden fields, such as load, change no index.
 """
 
 from collections.abc import Mapping
@@ -75,7 +74,7 @@ class Catalog:
 
     Args:
         registry: Where they come from; read when something is asked after a change.
-        first: The first index. One that is higher than all of a former life tells clients that much is new.
+        first: The first index. One that is higher than all before a restart tells clients that much is new.
     """
 
     def __init__(self, registry: RegistryReader, first: int) -> None:

@@ -49,7 +49,7 @@ class ConsulQuery:
 
 
 class ConsulApi:
-    """See the module.
+    """Answers the read-only requests of Consul's HTTP API.
 
     Args:
         catalog: What there is.

@@ -1,4 +1,4 @@
-"""`GET /sd`: the services that those outside may see, as Prometheus takes them from `http_sd_configs`. Pure."""
+"""`GET /sd`: the catalog's services in the format of Prometheus' `http_sd_configs`. Pure."""
 
 import re
 from collections.abc import Iterable

@@ -42,14 +42,14 @@ _WAIT_MAX_S: Final = 600.0
 _WAITING_MAX: Final = 1024
 _GATHER_S: Final = 0.05  # changes that come together are told together,
 _SHARE: Final = 20  # and so seldom that telling them takes a twentieth of the loop's time at most
-_ANSWERS_KEPT: Final = 32  # for several who ask the same
+_ANSWERS_KEPT: Final = 32  # for several clients with the same query
 _SECONDS: Final = {"ns": 1e-9, "us": 1e-6, "\u00b5s": 1e-6, "\u03bcs": 1e-6, "ms": 1e-3, "s": 1, "m": 60, "h": 3600}
 _DURATION_PART: Final = re.compile(rf"([0-9]+(?:\.[0-9]*)?|\.[0-9]+)({'|'.join(_SECONDS)})")
 _DURATION: Final = re.compile(rf"[-+ ]?(?:{_DURATION_PART.pattern})+")  # a + in a query arrives as a blank
 
 
 class HttpService(HttpListener):
-    """See the module.
+    """The HTTP server of one node: the catalog, the probes, and the routes of other parts.
 
     Args:
         registry: Every instance.

@@ -380,7 +380,7 @@ class ModelReplica:
 
 
 def _clear_frames(error: BaseException | None) -> None:
-    """Keep an error that somebody stores from holding the model and its batch in memory."""
+    """Keep a stored error from holding the model and its batch in memory."""
     for _ in range(_CAUSES_MAX):
         if error is not None:
             traceback.clear_frames(error.__traceback__)

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 __all__ = ("Timers", "TimersStats")
 
 _log = logging.getLogger("fdn.runtime.timers")
-# While a timer that goes by the wall clock waits, somebody may set that clock: it is read again at least this often.
+# The wall clock may be set while a cron timer waits, so it is read again at least this often.
 _RECHECK_S: Final = 60.0
 _STEP_S: Final = 1.0  # a smaller step back is waited out
 _SET_BACK_S: Final = 3600.0  # after a smaller step back, no job at a fixed time is repeated
@@ -93,7 +93,7 @@ class Timers:
         A run that `may_run` refuses is dropped, unless `may_wait` lets it wait. `progress` stores each finished run.
 
         Raises:
-            ConfigError: It takes something that nobody can give it.
+            ConfigError: The handler has a parameter that the node cannot supply.
         """
         wanted = wants(f"timer {name}", handler, {*self._givens, Context})
         given = {parameter: self._givens[kind] for parameter, kind in wanted.items() if kind is not Context}
@@ -366,7 +366,8 @@ class _Timer:
         except BaseException as error:
             if self._stopped if isinstance(error, asyncio.CancelledError) else ends_task(error):
                 raise
-            # A cancellation that nobody here asked for is the handler's own: it awaited something that was cancelled.
+            # A cancellation that the timer did not request is the handler's own: it awaited something that was
+            # cancelled.
             self.n_failed += 1
             self._errors.append(type(error).__name__)
             self._meter.failed(began, scope_var.get(), "", error)

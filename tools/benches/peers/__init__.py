@@ -1,3 +1,3 @@
-"""Other libraries in fdn's place, in the same run: nothing of them is ever a dependency of fdn."""
+"""Other libraries, benchmarked beside fdn in the same run. None of them is ever a dependency of fdn."""
 
 __all__ = ()

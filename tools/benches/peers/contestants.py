@@ -1,4 +1,5 @@
-"""Who is measured side by side, each behind the same three functions: one way, there and back, many at once.
+"""The libraries that are measured side by side, each behind the same functions: one-way, round trip and concurrent
+calls.
 
 Each is used in the way that its own makers recommend for speed, and what a figure includes is said beside it: what the
 sender waits for, and what the receiver is handed.
@@ -33,9 +34,9 @@ class Contestant:
         library: Whose it is, of `PEERS` or `fdn`.
         awaits: What the sender waits for with each message.
         reads: What the receiver is handed.
-        cast: Sends so many messages of that size; `sent`, `received`, `elapsed_s`.
-        latency: Makes so many round trips one after the other; `p50_us`, `p99_us`.
-        calls: The same with 256 under way; `calls`, `elapsed_s`.
+        cast: Sends the given number of messages of that size; `sent`, `received`, `elapsed_s`.
+        latency: Makes the given number of round trips one after the other; `p50_us`, `p99_us`.
+        calls: Makes round trips with 256 in flight; `calls`, `elapsed_s`.
         large: As `cast`, for large messages.
         version: Of the library, where it says so itself.
     """

@@ -1,4 +1,4 @@
-"""A longer way between two ends: a TCP proxy that delays, in a process of its own.
+"""A TCP proxy that adds latency between two ends, in a process of its own.
 
 Each connection passes whole and in order, so much later, and holds no more than one window of bytes on the way in each
 direction: then it reads no more, as a sender's TCP stops when the receiver's window is full. That window is why one
@@ -25,7 +25,7 @@ _HOST: Final = "127.0.0.1"
 
 
 class DelayProxy:
-    """Listens for connections and passes them on to somebody else's port. Belongs to one event loop.
+    """Listens for connections and passes them on to another program's port. Belongs to one event loop.
 
     Attributes:
         delay_s: What is read from now on passes so much later.

@@ -120,7 +120,7 @@ def versions(python: Path) -> dict[str, str]:
 
 
 def _held(stamp: Path) -> set[str] | None:
-    """The requirements that are installed; None when nobody can say, or another Python has been at it."""
+    """Return the installed requirements; None if they are unknown, or another Python has installed them."""
     try:
         python, *held = json.loads(stamp.read_text(encoding="utf-8"))
     except (OSError, ValueError):

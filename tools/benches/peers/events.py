@@ -95,7 +95,7 @@ def measure(
 
 
 def calibrated(figure: Figure, n: int, seconds: float) -> int:
-    """How many events to publish, so that delivering them to `n` subscribers takes about so long."""
+    """Return how many events to publish, so that delivering them to `n` subscribers takes about the given time."""
     return max(1, min(_COUNT_MAX, round(figure.events_per_s * seconds / n)))
 
 

@@ -172,7 +172,7 @@ def summary(result: Mapping[str, Any], other: str) -> dict[str, float]:
     }
 
 
-# -- who takes part, each with the proxy between its two processes
+# -- the contestants, each with the proxy between its two processes
 
 
 @contextlib.contextmanager
@@ -235,7 +235,7 @@ def _erlang(proxy: BenchProcess) -> Iterator[Puts]:
 
 
 def _free_base() -> int:
-    """A base port with three free ones above it, below those that the system gives to whoever asks for any."""
+    """Return a base port with three free ports above it, below the system's range of ephemeral ports."""
     for _ in range(100):
         with contextlib.ExitStack() as stack, contextlib.suppress(OSError):
             base = random.randrange(10_000, 32_000, len(_CHANNELS))

@@ -1,4 +1,4 @@
-"""What a run ran on, and how busy that was with what is not ours."""
+"""Describes the machine of a benchmark run, and its load from other processes."""
 
 import contextlib
 import os

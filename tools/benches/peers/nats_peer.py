@@ -16,7 +16,7 @@ _WORKER: Final = Path(__file__).with_name("nats_worker.py")
 
 @contextlib.contextmanager
 def contestant(python: Path, processes: int) -> Iterator[EventContestant]:
-    """A server, one publishing client and so many that subscribe; ended with the block."""
+    """Run a server, one publishing client and the subscribing clients. They end with the block."""
     with contextlib.ExitStack() as stack:
         server = stack.enter_context(servers.nats(python.with_name("nats-server")))
         program = (str(python), str(_WORKER))

@@ -1,4 +1,4 @@
-"""What `fdn doctor` looks at in keys and who may use them: mistakes that let strangers in, or keep members out.
+"""The security checks of `fdn doctor`: mistakes in keys and permissions that admit strangers or lock members out.
 
 Like its other checks each answers one question and never raises. What cannot be asked is left out: the rest of the
 keys, if the secret cannot be read, and the cluster, if none runs.

@@ -1,4 +1,4 @@
-"""What `fdn doctor` asks a node that runs: whether the services of its cluster are well."""
+"""The service checks of `fdn doctor`: it asks a running node whether the cluster's services are healthy."""
 
 from typing import Final
 
@@ -18,7 +18,7 @@ def examine_services(invocation: Invocation) -> list[CheckResult]:
         with connected(invocation) as client:
             rows = ask(client, "fdn.node.services")
     except Error:
-        return []  # none runs, or it has none of our business: other checks say so
+        return []  # no node runs, or it refuses us: other checks report that
     if not rows:
         return []
     ill = sorted(f"{row['service']} on {row['node']}" for row in rows if row.get("health") == "critical")

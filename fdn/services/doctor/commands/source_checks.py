@@ -1,4 +1,4 @@
-"""Does each source of `discovery.sources` answer, and if not, what is missing? Asked once, as a node would."""
+"""The discovery checks of `fdn doctor`: each source in `discovery.sources` is queried once, as a node would."""
 
 import asyncio
 from typing import TYPE_CHECKING, Final

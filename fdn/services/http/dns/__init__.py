@@ -1,3 +1,3 @@
-"""What a node answers to questions of DNS."""
+"""The DNS listener, which resolves the names of services."""
 
 __all__ = ()

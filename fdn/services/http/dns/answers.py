@@ -1,4 +1,4 @@
-"""What is answered to one question of DNS about services. Pure.
+"""Builds the answer to one DNS query about services. Pure.
 
 | name | type | |
 |---|---|---|
@@ -10,7 +10,8 @@ Instances that take no work, or that their checks call critical, are left out. T
 the others only when there is no better one, or in SRV with a worse priority. A name that does not exist is denied with
 the zone's SOA (RFC 2308), for as short a time as everything else is true.
 
-By UDP as many records come as fit; if there are more, the answer is marked as cut, and who wants all asks by TCP.
+By UDP as many records come as fit; if there are more, the answer is marked as cut, and a client that wants all asks by
+TCP.
 """
 
 import ipaddress
@@ -63,7 +64,7 @@ class UnresolvedHosts(Exception):
 
 
 class DnsZone:
-    """See the module.
+    """The DNS zone `fdn.`, answered from the catalog.
 
     Args:
         catalog: What there is.
@@ -245,7 +246,7 @@ def _record(kind: Any, code: dns.rdatatype.RdataType, *fields: object) -> dns.rd
 
 
 def _glue(services: Sequence[dns.rdata.Rdata]) -> Iterator[dns.rrset.RRset]:
-    """The addresses that SRV records lead to, which spare whoever asked another question."""
+    """Return the glue records: the addresses of the SRV targets, which save the client another query."""
     for target in dict.fromkeys(record.target for record in services if isinstance(record, dns.rdtypes.IN.SRV.SRV)):
         address = _address_of(target.labels[0].decode("latin-1")) if target.is_subdomain(_ZONE) else None
         if address is not None:

@@ -27,7 +27,7 @@ _LENGTH: Final = struct.Struct("!H")
 
 
 class DnsService(asyncio.DatagramProtocol):
-    """See the module.
+    """The DNS server of one node, on UDP and TCP.
 
     Args:
         catalog: What there is.
@@ -112,7 +112,7 @@ class DnsService(asyncio.DatagramProtocol):
             self._datagrams.sendto(answer, addr)
 
     def error_received(self, exc: Exception) -> None:
-        """Whoever asked is gone."""
+        """Ignore the error: the client is gone."""
         _log.debug("an answer did not arrive: %s", exc)
 
     async def _on_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
