@@ -1,17 +1,17 @@
-"""Who should vote: replaces dead voters by spares, keeps enough of both, and never risks the majority for it. Pure.
+"""The Raft autopilot: it replaces dead voters with learners, keeps enough of both, and never risks the majority. Pure.
 
-It decides on the leader alone and proposes one change of members at a time; Raft makes it by joint consensus. The
-others look on, so that who is leader next knows since when somebody is dead: leaders die, too. Its rules are those of
-HashiCorp's autopilot, but for the swap: a dead voter goes and a spare comes in one change, so there is no moment with
+It decides on the leader alone and proposes one change of members at a time; Raft makes it by joint consensus. The other
+members track health too, so that the next leader knows how long a member has been dead. Its rules are those of
+HashiCorp's autopilot, but for the swap: a dead voter goes and a learner comes in one change, so there is no moment with
 one vote less.
 
 - Nothing while a change is under way, and nothing that would leave less than a majority of healthy voters.
-- Without a spare for it, a dead voter is taken out only if that leaves fewer who must agree.
+- Without a learner to replace it, a dead voter is removed only if that lowers the quorum.
 - At most a minority of the voters is taken out at a time, and never below `voters_min`.
-- Dead spares go before dead voters; a member that left goes at once, one that is dead after `dead_after_s`.
-- A spare becomes a voter when it has been in contact and close behind for `stable_s`.
+- Dead learners go before dead voters; a member that left goes at once, one that is dead after `dead_after_s`.
+- A learner becomes a voter when it has been in contact and close behind for `stable_s`.
 - A group below `voters_min` survives no failure. It takes that many voters as soon as they exist, without that wait.
-- The group grows only while all its voters live: three with a dead one and a spare become three, not four.
+- The group grows only while all its voters live: three with a dead one and a learner become three, not four.
 - Of several, one in a failure zone that has the fewest voters comes first.
 - A witness votes beside an even number of voters with data, where it lets one more of them die.
 - Volatile members never hold exactly half of the votes. That survives no more failures than one volatile voter fewer,
@@ -147,7 +147,7 @@ class Autopilot:
         self._asked_at = now
         if (
             status.term != self._term or status.role is not RaftRole.LEADER
-        ):  # of whom others are in contact with, nothing is known
+        ):  # the contacts of an earlier term or of another leader are unknown
             self._term = status.term
             self._well_since.clear()
         self._observe(status, candidates, now)
@@ -197,7 +197,7 @@ class Autopilot:
             and candidate.alive
             and peer.contact_age_s <= self._settings.contact_max_s
             and (
-                node in status.configuration.witnesses  # asked for nothing while nobody needs its voice
+                node in status.configuration.witnesses  # it is asked for nothing while its vote is not needed
                 or status.last_index - peer.match_index <= self._settings.behind_max
             )
         )
@@ -277,7 +277,7 @@ class _Chooser:
             added -= self._surplus(self._voters | added, added)
         with_data = len(self._voters) + len(added) - len(self._configuration.witnesses)
         if with_data % 2:
-            witness = frozenset()  # it would help nobody: of three or four voters one may die
+            witness = frozenset()  # it would not help: of three or four voters, one may die
         if not added | witness:
             return None
         reason = f"{len(self._voters)} of {self._settings.voters_target} voters: promoting {_named(added | witness)}"

@@ -1,4 +1,4 @@
-"""From flags, environment, context and files to one checked `Settings`, and where each value came from.
+"""Loads one checked `Settings` from flags, environment, context and files, and records the origin of each value.
 
 Strongest first: flag, `FDN_*` variable, context, `./fdn.toml`, `/etc/fdn/fdn.toml`, what `environment` brings
 (`fdn.settings.environments`), default. A value that a stronger source overrides is checked all the same: a mistake in a

@@ -213,8 +213,8 @@ class RemoteError(Error):
     """A handler on another node raised something that is not an `fdn.Error`.
 
     Attributes:
-        remote_type: The class's qualified name over there; it is not imported here.
-        remote_traceback: The traceback over there, at most `TRACEBACK_BYTES_MAX`; also shown as a note.
+        remote_type: The class's qualified name on the remote node; it is not imported here.
+        remote_traceback: The remote traceback, at most `TRACEBACK_BYTES_MAX`; also shown as a note.
     """
 
     wire_code = "remote"

@@ -142,7 +142,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         self._guard.on_fork = self._disown
         self._shut_verbs()
 
-    # -- life
+    # -- life cycle
 
     async def __aenter__(self) -> "Node":
         await self.start()

@@ -1,4 +1,4 @@
-"""What soaks and benchmarks share: the command line, the report, and the verdict.
+"""The shared code of soaks and benchmarks: the command line, the report, and the verdict.
 
 A run returns its result as plain values. Its module's `verdict` is a pure function from that result to the misses.
 This module needs only the standard library.

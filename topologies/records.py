@@ -217,7 +217,7 @@ class RecordsSettings:
 
     @classmethod
     def local(cls) -> "RecordsSettings":
-        """Loopback: bytes cost little, and nobody waits for a repair."""
+        """Loopback: bytes cost little, so repairs can be frequent."""
         return cls(sync_interval_s=1.0)
 
 
@@ -239,7 +239,7 @@ class Records:
     Args:
         me: Our node id.
         generation: Our boot generation: the first half of our versions.
-        settings: See there.
+        settings: Limits and intervals.
         rng: For the choice of peers and the jitter.
         is_starved: Returns whether the machine lacks processors. Records are then passed on in fewer messages.
     """
@@ -462,7 +462,7 @@ class Records:
             self._ignored_count += 1
             return
         if isinstance(message, Entries):
-            each = {entry.key: entry for entry in message.entries}  # nobody honest says two things of one at once
+            each = {entry.key: entry for entry in message.entries}  # a correct peer sends one entry for each key
             self._take(sender, tuple(entry for entry in each.values() if self._is_welcome(sender, entry)))
         else:
             self._feed(AntiEntropyReceived(sender, message))

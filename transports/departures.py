@@ -1,4 +1,4 @@
-"""When and how the queued messages of a connection leave. `outbox.py` puts them into the queues.
+"""Drains the send queues of a connection: batching, credit and back-pressure. `outbox.py` fills the queues.
 
 Envelopes queue in a list that becomes one batch. The first of an idle period leaves at once; those that follow within
 the same pass of the event loop leave together at its end, or earlier when they fill a batch (or, of answers, a share of

@@ -239,7 +239,7 @@ class Connection(Protocol):
         """
 
     def send_cast(self, to: str, body: Any) -> OpenRun:
-        """The same as `send` of a CAST that has nothing but these two: those for one address leave as one envelope.
+        """Queue a CAST that has only an address and a body. Consecutive casts to one address leave as one envelope.
 
         Args:
             to: Is compared by identity.

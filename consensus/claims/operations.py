@@ -42,7 +42,7 @@ class ClaimKind(enum.StrEnum):
     LOCK = "lock"  # one, or all first ones that share
     ELECTION = "election"  # one
     SEMAPHORE = "semaphore"  # as many as there are permits for; a large claim holds up the smaller ones behind it
-    BARRIER = "barrier"  # `size` at once, and nobody more until all of these have left
+    BARRIER = "barrier"  # `size` at once, and no more until all of these have left
     QUEUE = "queue"  # one for each item
 
 

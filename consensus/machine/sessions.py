@@ -18,7 +18,7 @@ __all__ = ("HANDLE_BITS", "MachineSession", "MachineSessions")
 
 HANDLE_BITS: Final = 53  # past every number, and whole in a double, for languages that have no more
 _SHORT_BYTES: Final = 4096  # of an answer that is kept in any case
-_NONE: Final = -1  # the handle of a session that nobody can speak for
+_NONE: Final = -1  # the handle of a session that no client can use
 
 
 class MachineSession(msgspec.Struct, array_like=True):

@@ -29,7 +29,7 @@ from fdn.consensus.raft.settings import RaftSettings
 
 __all__ = ("ElectionTimer",)
 
-_SPREAD = 8  # of two that ask at random within so many elections' time, one in four pairs meets
+_SPREAD = 8  # two nodes that ask at random within this many election times collide in one case of four
 _RETRY_DOUBLINGS_MAX = 16  # far past T for any settings; keeps the power small
 
 

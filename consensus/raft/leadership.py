@@ -215,7 +215,7 @@ class Leadership:
         agreed_round = self._agreed_round()
         if self._reads.is_waiting and self._knows_commit_index() and agreed_round == self._rounds.newest:
             self._beat()
-            agreed_round = self._agreed_round()  # alone in the group we need nobody's answer
+            agreed_round = self._agreed_round()  # a sole member needs no answer
         for index, read in self._reads.on_agreed(agreed_round):
             self._serve(index, read)
 

@@ -143,7 +143,7 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag=_name):
     commit_index: LogIndex  # no higher than what this follower is known to hold
     round: int  # rises with each broadcast of one leader, echoed in the answer
     rank: int = -1  # the receiver's turn to campaign if the leader falls silent; -1 for a non-voter
-    lease_s: float = 0.0  # elect nobody else for this long after hearing this
+    lease_s: float = 0.0  # elect no other leader for this long after hearing this
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, tag=_name):

@@ -118,7 +118,7 @@ class Raft:
         self._state = State(me, durable, settings, chance, now)
         self._timer = ElectionTimer(settings, chance, now)
         if self._state.configuration.voters == (me,):
-            self._timer.deadline = now  # nobody to wait for
+            self._timer.deadline = now  # no other member to wait for
         self._leadership: Leadership | None = None
         self._forwarded = ForwardedReads(settings.election_timeout_s, chance)
         self._follower = Follower(self._state)

@@ -155,6 +155,6 @@ class ForwardedReads:
         """The leader is lost, or does not answer."""
         requests = self._asked + self._waiting
         self._asked, self._waiting, self._lease = [], [], True
-        self._context += 1  # a late answer is nobody's
+        self._context += 1  # a late answer then matches no question
         self.deadline = math.inf
         return requests

@@ -23,29 +23,29 @@ class RaftSettings:
         lease_s: How long voters promise a leader that they elect no other, counted from each heartbeat; 0 for none.
             With it lease reads need no round trip, and a closed connection no longer speeds up an election.
             At most `election_timeout_s`, and longer than `heartbeat_interval_s` to be of use.
-        lease_idle_s: Promises are asked for until nobody has read under a lease for so long. The first such read costs
-            a round trip; raising it spares that to those who read seldom.
+        lease_idle_s: Promises are asked for until no lease read has occurred for this long. The first such read costs a
+            round trip; raising it spares infrequent readers that cost.
         clock_drift_max: How far two nodes' clocks may drift apart, as a share of the time passed. The leader takes that
             much off its lease. A machine past this bound may read stale values under a lease, never with ReadIndex.
-        disk_timeout_s: A leader whose disk has finished no write for so long hands over: the others commit without it,
-            but it can take no more than `uncommitted_bytes_max`. Raising it rides out slower disks.
+        disk_timeout_s: A leader whose disk has finished no write for this long hands over: the others commit without
+            it, but it can take no more than `uncommitted_bytes_max`. Raising it rides out slower disks.
         defer_s: During a streak of commits, a follower outside their majority gets one append in this time. A commit
             notice then waits this long for an append to carry it. 0 sends everything at once.
         defer_after_commits: The length of such a streak. Shorter bursts reach every follower at once.
         append_bytes_max: Entries in one message. A single larger entry goes alone.
         append_entries_max: Entries in one message.
         inflight_messages_max: Appends on the way to one follower. Past it the follower waits for its answers.
-        inflight_bytes_max: The same, in bytes.
+        inflight_bytes_max: Bytes on the way to one follower.
         uncommitted_bytes_max: Entries of a leader that are not yet committed, or not yet on its own disk. Past it
             proposals are refused; the one that crosses it is taken.
         proposal_bytes_max: One proposal. Larger ones are refused. The default, 2 MiB and 64 KiB, fits a
             compare-and-swap of one 1 MiB value for another.
         apply_bytes_max: Committed entries handed over at once. Raising it makes a node that starts again ready a little
-            sooner, and deaf for longer at a time until then.
+            sooner, and unresponsive for longer at a time until then.
         reads_max: Reads that wait for their confirmation, on one node. Past it reads are refused.
         snapshot_after_bytes: A snapshot is asked for when this much was applied since the last one. Raising it costs
             memory and restart time, and saves snapshots.
-        snapshot_after_entries: The same, in entries.
+        snapshot_after_entries: Entries applied since the last snapshot after which a new one is asked for.
         trailing_entries: Entries kept behind the snapshot, so that a follower a little behind needs no snapshot.
         snapshot_chunk_bytes: A snapshot travels in pieces of this size, one at a time to each follower.
         snapshot_chunk_timeout_s: A piece without an answer is asked about again after this long.

@@ -1,6 +1,6 @@
 """The Raft state that all roles share, and the effects of the current input.
 
-Roles come and go; term, vote, log, commit index and what was promised to whom stay. The parts of the core (`raft`,
+Roles come and go; term, vote, log, commit index and the promises to leaders stay. The parts of the core (`raft`,
 `leadership`, `replication`) share one `State`, change it through these methods, and `flush` turns what changed into
 effects: one write for all of it, and each message either now or when what it says is on the disk.
 """

@@ -1,4 +1,4 @@
-"""How many replicas must answer: N, R and W of Gifford, "Weighted Voting for Replicated Data" (SOSP 1979)."""
+"""Quorum sizes: N, R and W of Gifford, "Weighted Voting for Replicated Data" (SOSP 1979)."""
 
 from dataclasses import dataclass
 

@@ -15,7 +15,7 @@ __all__ = ("locker",)
 _GRANT: Final = "/etcdserverpb.Lease/LeaseGrant"
 _LOCK: Final = "/v3lockpb.Lock/Lock"
 _UNLOCK: Final = "/v3lockpb.Lock/Unlock"
-_TTL_S: Final = 600  # longer than any measurement, so that nobody has to renew
+_TTL_S: Final = 600  # longer than any measurement, so that no renewal is needed
 
 
 def locker(port: int) -> None:

@@ -20,7 +20,7 @@ _BODY_BYTES_MAX: Final = 1024 * 1024 * 1024  # 16 MiB of data are a few bytes mo
 
 
 def receiver(endpoint: str, advertise: str = "", lanes: int = 1) -> None:
-    """Serve at `endpoint` until there are no more orders; advertise another, and use so many lanes."""
+    """Serve at `endpoint` until there are no more orders; advertise another, and use the given number of lanes."""
     app = App("bench")
     received = {"count": 0, "bytes": 0}
 

@@ -44,7 +44,7 @@ def member(endpoint: str, name: str, seed: int, join: str = "", voters: int = 0,
 
 
 class _Calls:
-    """Calls of one node to all the others, each to one by chance."""
+    """One node's calls to the other nodes, each to a random one."""
 
     def __init__(self, node: Node, rng: random.Random) -> None:
         self._node = node

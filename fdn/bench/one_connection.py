@@ -90,7 +90,7 @@ class _Round:
         self._due: dict[int, float] = {}
         self._round_trips: list[tuple[float, float]] = []
         self._sent = self._acknowledged = 0
-        self._first_id = self._next_id = time.monotonic_ns()  # what is late from an earlier round is nobody's
+        self._first_id = self._next_id = time.monotonic_ns()  # late answers from an earlier round then match no request
 
     def run(self) -> dict[str, Any]:
         poller = zmq.Poller()

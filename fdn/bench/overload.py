@@ -175,7 +175,7 @@ class _Run:
         return count
 
     def settled(self) -> int:
-        """The same once no more come."""
+        """Return the number of requests carried out, once no more arrive."""
         return self.done(_NEVER)
 
 

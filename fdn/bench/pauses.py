@@ -69,7 +69,7 @@ class Pauses:
 
 
 def merged(pauses: Iterable[Pause]) -> list[Pause]:
-    """The same time without overlaps, in order."""
+    """Return the pauses in order, with overlapping ones merged."""
     apart: list[Pause] = []
     for began, ended in sorted(pauses):
         if apart and began <= apart[-1][1]:

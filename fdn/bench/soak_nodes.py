@@ -109,4 +109,4 @@ class _Nodes:
 
 
 def _nothing() -> None:
-    """What is served matters to nobody."""
+    """A handler without work: only its announcement matters."""

@@ -97,7 +97,7 @@ class BenchProcess:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *exception: object) -> None:
-        # After a failure or Ctrl-C nobody waits for a round to end.
+        # After a failure or Ctrl-C, do not wait for the round to end.
         self.close(at_once=kind is not None)
 
     def tell(self, order: str, **arguments: Any) -> None:

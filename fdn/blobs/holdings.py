@@ -89,7 +89,7 @@ class HeldBlob:
         self.readers = 0
 
     def close_unused(self) -> None:
-        """Close the content if nobody needs it."""
+        """Close the content if no holder or reader needs it."""
         if not self.times and not self.readers:
             self.content.close()
 
@@ -110,9 +110,7 @@ class Holdings:
         self.reads = self.bytes_read = 0
 
     def check_room(self, memory: int = 0) -> None:
-        """Raises: Overloaded: Another blob with this many bytes in memory would exceed a limit.
-        Overloaded: One more, with so many bytes in memory, would be too much.
-        """
+        """Raise `Overloaded` if another blob, with `memory` bytes in memory, would exceed a limit."""
         if len(self._held) >= self._held_max:
             raise Overloaded(
                 f"this node holds {len(self._held)} blobs (blobs.held_max)",

@@ -123,7 +123,7 @@ class PendingCalls:
                 pending[1].set_exception(error)
         elif message.kind in (Kind.CALL, Kind.ITEM):
             self.streams.on_refused(node, message.id, error)
-        else:  # at most once, so nobody waits to hear of it
+        else:  # at most once, so no caller waits for the outcome
             _log.warning("a large message to %s is lost: %s", message.to, error, extra={"peer": node})
 
     def count_stray(self, origin: Origin, envelope: Envelope) -> None:
@@ -184,7 +184,7 @@ class PendingCalls:
         return pending
 
     def _on_left(self, call_id: int) -> None:
-        """Nobody awaits this call any more."""
+        """Handle a call whose caller has stopped waiting."""
         self._n_cancelled += 1
         pending = self._forget(call_id)
         if pending is not None:

@@ -1,4 +1,4 @@
-"""`fdn bench`: what this machine carries, beside bare pyzmq in the same run."""
+"""`fdn bench`: measures messaging on this machine, beside bare pyzmq in the same run."""
 
 from collections.abc import Callable
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""What the bench commands share: they measure processes of their own, and keep the result."""
+"""The shared code of the bench commands, which measure processes of their own and save the result."""
 
 import json
 import sys

@@ -1,4 +1,4 @@
-"""What the commands that talk to services and subjects share: arguments as JSON, headers, streams of items, results.
+"""The shared code of the commands that call services and publish: JSON arguments, headers, item streams and results.
 
 A result is printed as one line of JSON, so that a streamed reply is NDJSON, item by item as they come. Only a person
 at a terminal gets it spread over lines.

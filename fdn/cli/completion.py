@@ -1,4 +1,4 @@
-"""`fdn completion`: what a shell needs so that the Tab key knows the command, and the cluster's names."""
+"""`fdn completion`: prints the shell script that completes commands and the cluster's names."""
 
 import sys
 from collections.abc import Mapping

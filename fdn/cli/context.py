@@ -1,4 +1,4 @@
-"""`fdn context`: which cluster the other commands talk to."""
+"""`fdn context`: selects the cluster that the other commands talk to."""
 
 import dataclasses
 import os

@@ -1,4 +1,4 @@
-"""`fdn debug`: what a running node is doing, and what wire bytes mean."""
+"""`fdn debug`: inspects a running node, and decodes wire bytes."""
 
 import binascii
 import json

@@ -1,4 +1,4 @@
-"""`fdn service deps`: which services call which, and what a failure would take with it."""
+"""`fdn service deps`: shows which services call which, and the impact of a failure."""
 
 import collections
 import difflib

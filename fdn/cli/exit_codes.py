@@ -1,4 +1,4 @@
-"""How a command ends: its exit status, and what it says on standard error when it failed."""
+"""The exit statuses of commands, and their error reports on standard error."""
 
 import enum
 import json

@@ -1,4 +1,4 @@
-"""`fdn keys`: who may connect to a cluster that has keys."""
+"""`fdn keys`: manages the keys that let nodes and clients connect."""
 
 import math
 import time

@@ -175,7 +175,7 @@ def watch(invocation: Invocation, /, prefix: str, since: int) -> None:
                 changes = ask(client, "fdn.kv.watch", wanted)
             except Unreachable as lost:
                 if not lost.facts.get("maybe_carried_out"):
-                    raise  # nobody is left to be asked
+                    raise  # no other node is left to ask
                 note(f"note: {lost.message}; looking for another node")
                 continue
             if changes["compacted"]:

@@ -1,4 +1,4 @@
-"""What commands print: one set of data as a table for people, or as JSON for programs, on standard output.
+"""Prints a command's result on standard output: as a table for people, or as JSON for programs.
 
 Everything else (progress, notes, errors) goes to standard error, so that a pipe only ever carries data.
 """

@@ -1,4 +1,4 @@
-"""`fdn service policy`: how nodes treat the services that they call, and what came of it."""
+"""`fdn service policy`: shows the call policies in use, with their circuit breakers and ejections."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any, Final

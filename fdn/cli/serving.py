@@ -1,4 +1,4 @@
-"""What `fdn node run` and `fdn run` share: the options of a node, and serving apps with it in this process."""
+"""The shared code of `fdn node run` and `fdn run`: a node's options, and serving apps in this process."""
 
 import dataclasses
 import json

@@ -1,4 +1,4 @@
-"""`fdn topology`: which members hold links to one another, and how to change it."""
+"""`fdn topology`: shows and changes the overlay, which decides the links between members."""
 
 from collections.abc import Sequence
 from typing import Any, Final

@@ -252,7 +252,7 @@ class ClientConnection:
 
     @property
     def fails_fast(self) -> bool:
-        """Whether a round in which nobody answers is reported."""
+        """Return whether a round without an answer is reported."""
         return not self._reconnect or not self.connected
 
     def want(self, channel: str, now: float) -> ClientLink:

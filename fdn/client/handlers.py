@@ -1,4 +1,4 @@
-"""How a handler of a client takes its arguments. Imported when something is served: `inspect` and `typing` are slow."""
+"""Passes arguments to a client's handler. It is imported on first use, because `inspect` and `typing` import slowly."""
 
 import collections.abc
 import inspect

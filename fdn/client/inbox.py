@@ -139,7 +139,7 @@ class Inbox:
         self.signal.fire()
 
     def close(self) -> None:
-        """Nobody reads any more."""
+        """Close the inbox, because its reader is gone."""
         self.closed = True
         self._waiting.clear()
         self.signal.fire()

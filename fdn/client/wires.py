@@ -327,7 +327,7 @@ class Wires:
             try:
                 wire.socket.send(farewell, zmq.NOBLOCK)
             except zmq.ZMQError:
-                pass  # the peer is gone or full: there is nobody to say goodbye to
+                pass  # the peer is gone or full, so it gets no goodbye
         wire.close(linger_ms)
 
 

@@ -1,4 +1,4 @@
-"""How far the work is: a bar on a terminal, and otherwise a line now and then."""
+"""The demonstration's progress display: a bar on a terminal, and otherwise an occasional line."""
 
 import dataclasses
 from collections.abc import Mapping

@@ -1,4 +1,4 @@
-"""The same index made by one process that never met a cluster: what the demonstration's result is compared with.
+"""The demonstration's reference result: the index made by one process, without a cluster.
 
 `python -m fdn.demo.reference` writes a `ReferenceResult` as MessagePack to standard output.
 """

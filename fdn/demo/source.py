@@ -1,4 +1,4 @@
-"""What the demonstration works on: Python's own standard library, file by file, and what is known of one file.
+"""The demonstration's input and its parser: the files of Python's standard library, and the index entry of one file.
 
 All of it is plain functions, so that the nodes of a cluster and a single process do exactly the same.
 """

@@ -1,4 +1,4 @@
-"""What becomes of each of libcluster's strategies: sources of fdn, and what each option has to do with them.
+"""Converts each libcluster strategy, option by option, into discovery sources of fdn.
 
 libcluster 3.5 names nodes, `base@host`, and finds their ports through a name daemon. fdn dials a host and port; where a
 port is needed, it is 7400, the base port of a node that says no other.
@@ -60,7 +60,7 @@ class Options:
         return None if isinstance(value, Code) else value
 
     def need(self, option: str, became: str) -> str:
-        """The same of one without which there is no source; empty then."""
+        """Return a required option's value. If it is missing, the result is empty and there is no source."""
         value = self.take(option, became)
         if not value:
             self.why_not = f"{option} is not given as a value"

@@ -206,7 +206,7 @@ class EventQueue:
         items = self.items
         first = items.popleft()
         if type(first) is Dropped:
-            mark = first  # of those before, which nobody has heard of yet
+            mark = first  # of earlier drops, which the reader has not seen yet
         else:
             mark = Dropped()
             items.appendleft(first)

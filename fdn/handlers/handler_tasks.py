@@ -84,7 +84,7 @@ class Run:
 
     @property
     def left(self) -> int:
-        """Messages that nobody has taken."""
+        """Return the number of messages that have not been taken."""
         return operator.length_hint(self._messages)
 
     def clear(self) -> None:
@@ -374,7 +374,7 @@ class Workers:
         return None
 
     async def _take_from(self, run: Run, series: "_Series") -> bool:
-        """The same for messages of a run. Returns whether the series may go on with what is behind it."""
+        """Like `_run_series`, for the messages of a run. Return whether the series may go on after the run."""
         context, coroutines, left = series.context, run.coroutines, series.left
         before, observer = context.copy(), self._observer
         while left:

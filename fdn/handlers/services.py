@@ -82,7 +82,7 @@ class Method:
         admission: Refuses the calls that cannot finish in time under overload.
         plain: An `async def` that wants neither context nor request stream: its coroutine is the job.
         fast_decode: Decodes the one argument of a method that takes nothing else; None for others, or if it is relayed.
-        decode_run: The same for the arguments of several casts at once.
+        decode_run: Decodes the arguments of several casts at once.
         has_streams: Its reply or its request may be a stream.
         idempotent: Whether it is marked as one that may run twice.
         relay: Does the job, decoding nothing, for a method that a client or another cluster serves through this node;
@@ -171,7 +171,7 @@ class Service:
         threads: Run plain `def` methods on this many threads, because they block; 0 runs them inline.
         retries: How often the handler of a cast runs again after it has raised.
         relay: Does the jobs of `target`, a function, which then only stands for them.
-        system: It is the node's own (`fdn.*`): every node has it, so nobody is told.
+        system: It is the node's own (`fdn.*`): every node has it, so it is not announced.
         yields: Another service of its name may take its place.
         is_tunable: Whether `concurrency` is the node's default, which self-tuning may change.
         runner: Surrounds the methods. None gives them no hooks.

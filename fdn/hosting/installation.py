@@ -1,4 +1,4 @@
-"""Where an installed `fdn` command and an app keep their code. A sandboxed service must see these folders."""
+"""Finds the folders with the code of an installed `fdn` command and of an app. A sandboxed service must see them."""
 
 import contextlib
 import json

@@ -1,4 +1,4 @@
-"""How a node's process is started again: by its supervisor, or by replacing its own program.
+"""Restarts a node's process: through its supervisor, or by replacing its own program.
 
 `fdn run` and `App.run` register their node here, and the part `restart` looks it up. A node that another program
 embeds has no entry, because its process is not fdn's to end.

@@ -120,7 +120,7 @@ def _hand_back_signals(former: Sequence[tuple[int, Any]]) -> None:
 
 
 class _Process:
-    """The life of one process around one node."""
+    """The life cycle of a process that runs one node."""
 
     def __init__(
         self,

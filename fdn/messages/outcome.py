@@ -9,5 +9,5 @@ class Outcome(enum.Enum):
     """What became of a message that was handed over."""
 
     ACCEPTED = "accepted"
-    REFUSED = "refused"  # nobody here wants it: it may go elsewhere
+    REFUSED = "refused"  # no subscriber or service here wants it: it may go elsewhere
     FULL = "full"  # not now: it is to come again

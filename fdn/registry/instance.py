@@ -136,4 +136,4 @@ def _health(said: str) -> Health:
     try:
         return Health(said)
     except ValueError:
-        return Health.WARNING  # a word of a later version
+        return Health.WARNING  # a value from a later version

@@ -130,7 +130,7 @@ class Node(BlockingNodeVerbs):
     def __exit__(self, *exception: object) -> None:
         self.stop()
 
-    # -- life
+    # -- life cycle
 
     def start(self) -> None:
         """Start the node on a new thread. Raises the errors of `fdn.Node.start`."""
@@ -375,7 +375,7 @@ class Node(BlockingNodeVerbs):
         except concurrent.futures.CancelledError:
             raise Error("this node was stopped meanwhile", hint="make a new Node") from None
         except BaseException:
-            future.cancel()  # an interrupt, or the timeout: nobody waits any more
+            future.cancel()  # an interrupt or the timeout: the caller no longer waits
             raise
 
     def _forward(self, name: str, verb: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:

@@ -28,7 +28,7 @@ from fdn.values.durations import Duration, to_seconds
 __all__ = ("Cluster", "Which")
 
 _log = logging.getLogger(__name__)
-_SEED_STRIDE: Final = 1_000_003  # apart, so that neighbouring seeds share no node's chance
+_SEED_STRIDE: Final = 1_000_003  # apart, so that neighbouring seeds share no node's random sequence
 _SETTLE_S: Final = 60.0
 _MIDNIGHT: Final = 1_767_225_600.0  # of 1 January 2026, UTC: what the wall clock says when the virtual one starts
 _ALWAYS_SIMULATED_S: Final = 2 * 3600.0

@@ -86,7 +86,7 @@ class ConfigWorld:
 
 
 class ConfigNode:
-    """One life of a node."""
+    """One run of a node, from its start to its end."""
 
     def __init__(self, shared: ConfigWorld, process: Process) -> None:
         self.process = process

@@ -58,8 +58,8 @@ class Disk:
     """The disk of one process. It outlives the process.
 
     Args:
-        world: Time and chance.
-        name: Whose disk: it has dice of its own.
+        world: The clock and randomness.
+        name: The owner's name, which selects the disk's own random generator.
         conditions: May be replaced at any time.
     """
 

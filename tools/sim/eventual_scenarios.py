@@ -105,7 +105,7 @@ class Changer:
         return min(self._changes_at, self.replica.next_deadline() or math.inf)
 
     def on_greeting(self, sender: str, greeting: Any) -> None:
-        """Nobody dials."""
+        """Never called: this process is not dialled."""
 
     def on_closed(self, peer: str) -> None:
         """It holds no links."""

@@ -1,4 +1,4 @@
-"""What clients asked for and were told, with the times: the input of every consistency checker.
+"""Records client operations with their answers and times. This history is the input of every consistency checker.
 
 An operation that was not answered has an unknown outcome: it may have had its effect, may have it later, or never.
 Histories are written as JSON lines, one operation each, which other checkers can read.

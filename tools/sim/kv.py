@@ -193,7 +193,7 @@ class KvClient:
         return min(deadlines, default=None)
 
     def on_greeting(self, sender: str, greeting: Any) -> None:
-        """Nobody dials a client."""
+        """Never called: a client is not dialled."""
 
     def on_closed(self, peer: str) -> None:
         """It holds no links."""

@@ -1,4 +1,4 @@
-"""How long things take: distributions that draw from a generator and print themselves."""
+"""Latency distributions, which draw from a random generator and print themselves."""
 
 import dataclasses
 import math

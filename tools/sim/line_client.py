@@ -134,7 +134,7 @@ class LineClient:
         return min([at for at in (*times, self._wakes_at, self._renews_at) if at is not None], default=None)
 
     def on_greeting(self, sender: str, greeting: Any) -> None:
-        """Nobody dials a client."""
+        """Never called: a client is not dialled."""
 
     def on_closed(self, peer: str) -> None:
         """It holds no links."""
@@ -270,7 +270,7 @@ class LineClient:
         left = yield self._do(Leave(kind, name, number))
         if taken.return_ns is None:  # it gave up waiting, and may have got it just then
             if left is None:
-                return  # what became of it nobody knows
+                return  # its outcome is unknown
             if not left.token:
                 self._history.fail(taken)
                 self._history.fail(release)

@@ -99,7 +99,7 @@ class LineClients(raft_real.Clients):
         except Conflict:
             self.history.ok(write, False)
         except Error:
-            return  # nobody knows
+            return  # the outcome is unknown
         else:
             self.history.ok(write, True)
 

@@ -35,7 +35,7 @@ class DialOutcome(enum.Enum):
     """What came of dialling."""
 
     ANSWERED = "answered"
-    REFUSED = "refused"  # the machine is there, nobody listens
+    REFUSED = "refused"  # the machine is there, but has no listener
     UNREACHABLE = "unreachable"  # no answer in time
 
 
@@ -81,7 +81,7 @@ class NetworkStats:
 
     sent: int
     arrived: int
-    dropped: int  # lost, cut, or nobody there
+    dropped: int  # lost, cut, or without a receiver
     duplicated: int
     dials: int
     bytes: int  # of what was sent, while `weigh` was set
@@ -91,7 +91,7 @@ class Network:
     """Carries messages between the processes of one world.
 
     Args:
-        world: Time and chance.
+        world: The clock and randomness.
         path: Where no rule says otherwise.
         dial_timeout_s: The time after which an unanswered dial fails.
 
@@ -196,7 +196,7 @@ class Network:
         self._links.setdefault(target, {})[source] = self._processes[target].life
 
     def unlink(self, source: str, target: str) -> None:
-        """The dialler's end: it is gone, and nobody is told."""
+        """End a connection silently at the dialler's side."""
         self._links.get(target, {}).pop(source, None)
 
     def hang_up(self, source: str, target: str) -> None:

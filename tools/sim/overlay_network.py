@@ -98,7 +98,7 @@ class OverlayNetwork:
         own_rng: Each node has a generator of its own, as in production; else all share one, which saves memory.
 
     Attributes:
-        world: Time and chance.
+        world: The clock and randomness.
         hosts: By id, dead ones included.
         cut: Whether nothing gets from one node to another.
         drop: Whether the network loses this message.

@@ -31,7 +31,7 @@ class Program(Protocol):
     """What a process runs during one of its lives. The factory that makes it is handed the process."""
 
     def on_start(self) -> None:
-        """The process runs; what an earlier life left is on `process.disk`."""
+        """Called when the process starts. The data of earlier runs is on `process.disk`."""
 
     def on_message(self, sender: str, message: Any) -> None:
         """A message came in."""
@@ -53,16 +53,16 @@ class Process:
     """One machine.
 
     Args:
-        world: Time and chance.
+        world: The clock and randomness.
         network: Where it is reachable under its name.
         name: Its name.
-        program: Makes the program of a life.
+        program: Makes the program at each start.
 
     Attributes:
-        life: Counts the lives; the first is 1, and before it 0.
+        life: The number of starts so far.
         up: It runs, or is stopped; it has not ended.
         stopped: It exists and gets no processor.
-        program: Of this life, or what the last one left.
+        program: The running program, or the last one.
         loop: What it shares with others, and waits for; None: what it does takes no time.
     """
 
@@ -128,11 +128,11 @@ class Process:
         self.disk.persist(records, lambda outcome: self._in_life(life, done, outcome), rewrite=rewrite)
 
     def after(self, seconds: float, done: Callable[..., object], *arguments: Any) -> None:
-        """Have `done` called when something is over that another thread does meanwhile; never after this life."""
+        """Call `done` when the work of another thread is over, unless the process has ended by then."""
         self.world.after(seconds, self._in_life, self.life, done, *arguments)
 
     def fail(self, reason: str, restart_after_s: float) -> None:
-        """Give up this life, as on a fault that only a fresh start can cure; its supervisor starts it again."""
+        """End the process, as on a fault that only a restart can cure. Its supervisor starts it again."""
         self.note("gives up", reason)
         self.crash(power=False)
         self.world.after(restart_after_s, self.start)
@@ -144,7 +144,7 @@ class Process:
     # -- what happens to it
 
     def start(self) -> None:
-        """Begin a life. Does nothing to one that is up."""
+        """Start the process, unless it is up."""
         if self.up:
             return
         self.life += 1
@@ -155,7 +155,7 @@ class Process:
         self._run(self.program.on_start, ())
 
     def crash(self, *, power: bool = True) -> None:
-        """End this life without warning.
+        """End the process without warning.
 
         Args:
             power: The whole machine goes down, and its disk may lose what was not synced. Else only the process was

@@ -81,7 +81,7 @@ class Clients:
                     while await self._operate(client, number, rng) and not self._stopping:
                         pass
             except Error:
-                await asyncio.sleep(_PAUSE_S)  # nobody there; another may be
+                await asyncio.sleep(_PAUSE_S)  # this node does not answer; another may
 
     async def _operate(self, client: Client, number: int, rng: random.Random) -> bool:
         """One operation. Returns whether it was answered."""

@@ -85,7 +85,7 @@ class RaftWatch:
         self._claims: dict[str, tuple[Term, LogIndex]] = {}  # the last term in which a member said what it holds
 
     def on_start(self, name: str, raft: Raft, durable: Durable) -> None:
-        """A life begins, with what the disk kept."""
+        """Note a member's start, with the content of its disk."""
         self.cores[name] = raft
         self._synced[name] = SyncedLog(durable)
         self._seen[name] = raft.status()

@@ -81,7 +81,7 @@ class RegisterReplica:
         return self._hands_over_at
 
     def on_greeting(self, sender: str, greeting: Any) -> None:
-        """Nobody dials."""
+        """Never called: this process is not dialled."""
 
     def on_closed(self, peer: str) -> None:
         """It holds no links."""
@@ -123,7 +123,7 @@ class RegisterClient:
         self._history = history
         self._number = number
         self._process = process
-        self._serial = process.life * _SERIALS_A_LIFE  # a late answer to a former life must not meet a new question
+        self._serial = process.life * _SERIALS_A_LIFE  # a late answer to an earlier run must not match a new question
         self._asked: dict[int, tuple[Ask, float]] = {}  # and when to ask again
         self._operation = Operation(settings.quorum)
         self._key = ""
@@ -171,7 +171,7 @@ class RegisterClient:
         return min([*times, self._next_at])
 
     def on_greeting(self, sender: str, greeting: Any) -> None:
-        """Nobody dials a client."""
+        """Never called: a client is not dialled."""
 
     def on_closed(self, peer: str) -> None:
         """It holds no links."""
@@ -179,7 +179,7 @@ class RegisterClient:
     def _begin(self) -> None:
         settings, rng, now = self._settings, self._process.rng, self._process.now
         self._asked.clear()
-        self._noted = None  # what became of the last one, if it is not over, nobody knows
+        self._noted = None  # if the last operation is not over, its outcome is unknown
         if self._process.world.elapsed_s >= settings.ends_at_s:
             self._next_at = math.inf
             return

@@ -17,7 +17,7 @@ class Simulation:
         path: What the network is like; see `Network`.
 
     Attributes:
-        world: Time, chance and notes.
+        world: The clock, randomness and notes.
         network: Between the processes.
         processes: By name, in the order in which they were added.
     """

@@ -1,4 +1,4 @@
-"""What some tests need besides Python: found, or installed, or missing with the reason.
+"""Finds or installs the programs that some tests need besides Python, or reports why they are missing.
 
 Nothing fails for want of it: the tests that need it are skipped, and say why.
 """

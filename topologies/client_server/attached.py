@@ -22,7 +22,7 @@ class AttachedClients:
     """The clients of one server.
 
     Args:
-        settings: See there.
+        settings: Limits and timeouts.
     """
 
     def __init__(self, settings: ClientServerSettings) -> None:

@@ -26,7 +26,7 @@ class Distances:
         self._took_s: dict[NodeId, float] = {}
 
     def opened(self, node: NodeId, took_s: float) -> None:
-        """The link is open; 0: nobody knows how long that took."""
+        """Record that the link is open. A duration of 0 means unknown."""
         if took_s > 0.0:
             self._took_s[node] = took_s
 

@@ -742,7 +742,7 @@ class HyParView:
         self._out += self._links.hold(node, endpoints)
 
     def _release(self, node: NodeId, why: str) -> None:
-        """Give up a link if nobody needs it any more."""
+        """Close a link that is no longer needed."""
         needed = node in self._active or node in self._requests or node in self._draining
         if not needed and self._pinned.get(node) is None:
             self._out += self._links.release(node, why)

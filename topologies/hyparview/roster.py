@@ -33,7 +33,7 @@ class Roster:
         return [peer for node, peer in self._contacts.items() if node not in but]
 
     def is_gone(self, peer: Peer) -> bool:
-        """Whether membership holds this life of a peer to be over."""
+        """Return whether membership believes this incarnation of a peer dead or left."""
         gone = self._gone.get(peer.node)
         return gone is not None and peer.incarnation <= gone
 

@@ -1,10 +1,10 @@
 """Plumtree: broadcasts that cost one message a node, and survive what breaks the tree.
 
-The problem: flooding an overlay is reliable and sends each message several times to everybody; a tree sends it once and
-breaks with each node. Plumtree (Leitao, Pereira, Rodrigues, SRDS 2007, "Epidemic Broadcast Trees") grows a tree inside
-a gossip overlay: a message is pushed to the *eager* neighbours, and only announced to the *lazy* ones. A node that gets
-a message twice prunes the later sender, so that after the first messages the eager links are a tree; a node that is
-told of a message that does not come grafts the announcer back in. The flood's other links repair the tree.
+The problem: flooding an overlay is reliable and sends each message several times to every node; a tree sends it once
+and breaks with each node. Plumtree (Leitao, Pereira, Rodrigues, SRDS 2007, "Epidemic Broadcast Trees") grows a tree
+inside a gossip overlay: a message is pushed to the *eager* neighbours, and only announced to the *lazy* ones. A node
+that gets a message twice prunes the later sender, so that after the first messages the eager links are a tree; a node
+that is told of a message that does not come grafts the announcer back in. The flood's other links repair the tree.
 
 Invariants: each message is delivered once. A neighbour is either eager or lazy on each tree. A node that has delivered
 a message pushes or announces it to every neighbour but the one it came from.

@@ -234,7 +234,7 @@ class RelayRoutes:
         return out
 
     def next_deadline(self) -> float | None:
-        """When the next `Tick` is due; None while nobody is in use."""
+        """Return when the next `Tick` is due; None while no member is in use."""
         return self._tick_at if self._targets else None
 
     # -- inputs

@@ -41,7 +41,7 @@ class Dissemination:
         self._max = subjects_max
         # Of one subject only the latest claim, and for a suspicion those of further accusers, which confirm it.
         self._news: dict[NodeId, dict[NodeId, _News]] = {}  # subject -> accuser -> what it says
-        # The same by how often it was sent, the latest last: half the cluster may be news at once.
+        # The same claims, grouped by how often each was sent, the latest last. Half the cluster may be news at once.
         self._waiting: list[dict[_News, None]] = [{}]
 
     def __bool__(self) -> bool:

@@ -42,7 +42,7 @@ _OVERRIDES: Final[Mapping[tuple[Status, Status], _Compare]] = {
     (Status.ALIVE, Status.SUSPECT): operator.ge,  # bad news wins a tie
     (Status.ALIVE, Status.DEAD): operator.ge,
     (Status.ALIVE, Status.LEFT): operator.ge,
-    (Status.SUSPECT, Status.ALIVE): operator.gt,  # only a newer life refutes
+    (Status.SUSPECT, Status.ALIVE): operator.gt,  # only a newer incarnation refutes
     (Status.SUSPECT, Status.SUSPECT): operator.gt,
     (Status.SUSPECT, Status.DEAD): operator.ge,
     (Status.SUSPECT, Status.LEFT): operator.ge,
@@ -175,7 +175,7 @@ class Membership:
     def next_deadline(self) -> float | None:
         heap = self._graves_heap
         while heap and self._graves.get(heap[0][1]) != heap[0][0]:
-            heapq.heappop(heap)  # came back to life, or was buried again
+            heapq.heappop(heap)  # it is alive again, or has a newer tombstone
         return heap[0][0] if heap else None
 
     def _worth_learning(self, claim: MemberClaim) -> bool:

@@ -1,37 +1,38 @@
-"""SWIM: who is alive, as one node sees it.
+"""The SWIM protocol core: one node's view of which members are alive.
 
-The problem: n nodes want to know of each other who is alive, without a central watcher, at a cost per node that does
-not grow with n. SWIM (Das, Gupta, Motivala, DSN 2002) has each node probe one member per interval, directly and
-then through helpers (`probe`), gives a member that did not answer time to refute (`suspicion`), and lets the news ride
-on the probes (`dissemination`). What outranks what is a table (`membership`). From Lifeguard (Dadgar, Phillips, Currey,
-2017): suspicions shortened by independent confirmations, each message to a suspect tells it first that it is one, and a
-node that gets no answers doubts itself first (`awareness`).
-From memberlist: a gossip round of its own while there is news, and push-pull.
+The problem: each of n nodes must know which others are alive, without a central watcher, at a cost per node that does
+not grow with n. SWIM (Das, Gupta, Motivala, DSN 2002) has each node probe one member per interval, directly and then
+through helpers (`probe`), gives a member that did not answer time to refute (`suspicion`), and lets the news ride on
+the probes (`dissemination`). A table gives the precedence of claims (`membership`). From Lifeguard (Dadgar, Phillips,
+Currey, 2017): suspicions shortened by independent confirmations, each message to a suspect tells it first that it is
+one, and a node that gets no answers doubts itself first (`awareness`). From memberlist: a gossip round of its own while
+there is news, and push-pull.
 
 Where we depart, and why:
 
-- Connections are evidence. A connection that ended has its peer probed at once; a refused redial proves that nobody
-  listens where the member listened, so the suspect has one probe interval to refute instead of several.
-- DEAD is not final (see `membership`). Whoever hears from a member that it holds dead tells it so, and the member
-  refutes: that is how a stopped process comes back and a partition heals, once someone has dialled (`healer`).
+- Connections are evidence. A connection that ended has its peer probed at once; a refused redial proves that the
+  member's listener is gone, so the suspect has one probe interval to refute instead of several.
+- DEAD is not final (see `membership`). A node that hears from a member that it holds dead tells it so, and the member
+  refutes: that is how a stopped process comes back and a partition heals, once a node has dialled (`healer`).
 - DEAD that arrives by push-pull about a member that we hold alive only makes it suspect: after a partition each side
-  holds the whole other side dead, and one exchange would otherwise bury everybody twice. The same holds for a verdict
-  whose author was itself accused just now: it may have been isolated, and its old messages arrive when it returns.
-- Whoever still holds a member suspect says so to its face every two or three intervals: if it lives, it answers that it
-  has refuted long ago. So does anybody who is told of a suspicion that he knows to be refuted. Gossip reaches all but a
+  holds the whole other side dead, and one exchange would otherwise declare every member dead again. The same holds for
+  a verdict whose author was itself accused just now: it may have been isolated, and its old messages arrive when it
+  returns.
+- A node that still suspects a member tells it directly every two or three intervals: if it lives, it answers that it
+  has refuted long ago. So does any node that hears a suspicion which it knows to be refuted. Gossip reaches all but a
   few, and those would declare it dead; once is not enough, since the network may be parted just then.
 - Under an overlay of few links (`Neighbours`) neighbours alone are probed, by way of their other neighbours, whom they
-  name in their Acks; suspicions and verdicts spread by gossip along the links. Every member still hears of everybody.
-  Each neighbour is told each claim once (`flood`), not some log n random members: the links lead to everybody.
-  But a link that was lost has its peer probed though it is a neighbour no more, and now and then everybody probes a
-  member that is none (`strangers`). In a large cluster, two neighbours take turns to probe each other (`probe`),
-  and many deaths at once have rules of their own (`deaths`).
-- Time when this node itself did not run (a stopped process, a long pause of the host) counts against nobody: all timers
-  that would accuse a peer move by as much. After more than a probe interval its probes begin again: the others have
-  closed the links over which it had asked, and it would accuse them for not answering.
+  name in their Acks; suspicions and verdicts spread by gossip along the links. Every member still hears of every other.
+  Each neighbour is told each claim once (`flood`), not some log n random members: the links reach every member. But a
+  link that was lost has its peer probed though it is a neighbour no more, and now and then each node probes a member
+  that is none (`strangers`). In a large cluster, two neighbours take turns to probe each other (`probe`), and many
+  deaths at once have rules of their own (`deaths`).
+- Time when this node itself did not run (a stopped process, a long pause of the host) counts against no peer: all
+  timers that would accuse a peer move by as much. After more than a probe interval its probes begin again: the others
+  have closed the links over which it had asked, and it would accuse them for not answering.
 - While a crowd arrives (`crowd`), silence proves little: probes and suspicions last longer, and a member that many
-  joiners dial answers them in batches. A joiner does not pass on its first member list, which is news to nobody else.
-  Silence proves as little on a `Starved` machine, where a crowd shows before any joiner has dialled.
+  joiners dial answers them in batches. A joiner does not pass on its first member list, which is news to no other
+  member. Silence proves as little on a `Starved` machine, where a crowd shows before any joiner has dialled.
 
 The driver's duties, in order:
 
@@ -39,12 +40,12 @@ The driver's duties, in order:
 2. For each input call `handle(input, now)` and carry out the effects in their order: `MemberChanged` comes before the
    `Send`s that it calls for, so that the overlay can open a link first. `Send` never waits and may fail.
 3. Where claims are also broadcast, hand in what arrives that way as `Told`: gossip is then for what a broadcast missed.
-   Whoever said a claim first (`by`) broadcasts it.
+   The origin of a claim (`by`) broadcasts it.
 4. Give `Met` for each HELLO and WELCOME of a member that was believed (not of clients), `Evidence` when a link to a
    member ends, its redial is refused or times out; not of links to addresses that a member no longer has.
 5. On `Refuted` greet with the new incarnation from then on.
-6. A `Send` to a peer that is no neighbour (dead, or just met) needs a connection made for it: without one nobody ever
-   learns that it must refute. And a driver that stops believing a dead peer's connection must end it, or tell the
+6. A `Send` to a peer that is no neighbour (dead, or just met) needs a connection made for it: without one the peer
+   never learns that it must refute. And a driver that stops believing a dead peer's connection must end it, or tell the
    peer so: a process that was stopped and goes on would otherwise talk into that connection for ever.
 7. Call `handle(Tick(), now)` when `next_deadline()` has come; ask for it again after every input. One that notices that
    it runs late itself says so (`Late`), and reads what has come meanwhile before the `Tick`.
@@ -449,7 +450,7 @@ class Swim:
             return
         if self._neighbours is None or target in self._neighbours:
             self._carry_out(self._prober.help(sender, seq, target, now), now)
-        else:  # no longer: we would have to open a link, and so would all whom others ask, when many fall silent
+        else:  # no longer a neighbour: if many members fall silent, each helper would have to open a link
             self._send(sender, Nack(seq, self._claims_for(sender)))
 
     def _holds(self, claim: MemberClaim, now: float) -> bool:

@@ -58,7 +58,7 @@ def open_shared(folder: str, name: str) -> int:
     """Open a file that another process has made, for reading, locked as used by this process, too.
 
     Raises:
-        OSError: It is not there, nobody uses it any more, or it is not a file of this user.
+        OSError: It is not there, no process uses it any more, or it is not a file of this user.
         ValueError: It is no name.
     """
     if not is_name(name):

@@ -28,7 +28,7 @@ from fdn.transports.shm.segment import Segment, make_segment, release_segment, r
 __all__ = ("Loan", "PoolStats", "SegmentPool")
 
 _PAGE: Final = 4096
-_WASTE: Final = 2  # a spare may be so many times larger than what is wanted
+_WASTE: Final = 2  # a spare may be this many times larger than the request
 
 
 @dataclass(frozen=True, slots=True)

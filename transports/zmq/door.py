@@ -55,7 +55,7 @@ class Door:
         self._strangers: dict[int, int] = {}  # descriptor -> checks that found it unidentified; oldest first
         self._descriptors: dict[bytes, int] = {}  # by routing id, of those that have introduced themselves
         self._sources: dict[int, bytes] = {}  # the other way round
-        self._nameless: set[bytes] = set()  # routing ids of peers whose descriptor nobody tells
+        self._nameless: set[bytes] = set()  # routing ids of peers whose descriptor libzmq does not report
         self._timer: asyncio.TimerHandle | None = None
         self._flood_per_s = limits.flood_per_s
         self._blamed: dict[bytes, int] = {}  # by routing id, in this second

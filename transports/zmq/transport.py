@@ -213,5 +213,5 @@ class ZmqTransport:
         self._context.term()
         try:
             self._loop.call_soon_threadsafe(terminated.set)
-        except RuntimeError:  # the loop was closed meanwhile: nobody waits
+        except RuntimeError:  # the loop was closed meanwhile, so no caller waits
             logger.debug("the loop was closed before the ZeroMQ context had ended")

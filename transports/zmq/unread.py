@@ -34,7 +34,7 @@ _TCP_INFO: Final = getattr(socket, "TCP_INFO", 0)
 _RECEIVED: Final = struct.Struct("=128xQ")  # tcpi_bytes_received
 _CURVE_OCTETS: Final = 33  # that it adds to each frame
 _GREETING_OCTETS: Final = 4096  # of a ZMTP handshake, at most
-_PINGS_PER_S: Final = 128  # octets of heartbeats, at most: nobody reads them
+_PINGS_PER_S: Final = 128  # octets of heartbeats, at most; they never reach the reader
 _FRAME_MEMORY: Final = 128  # that libzmq takes for each, beside its octets
 _ENDED_MAX: Final = 1024  # connections that have ended, of which something may still be read
 _ENDED_S: Final = 300.0  # after which all of it has been read: the reading thread itself reports the ends

@@ -37,7 +37,7 @@ class ZapHandler:
         self._pump = SocketPump(reactor, self._socket, Channel.COORDINATION, self._read)
 
     def close(self) -> None:
-        """Answer no more: from now on nobody is let in."""
+        """Stop answering, so that no further peer is admitted."""
         self._pump.close()
         self._socket.close(0)
 

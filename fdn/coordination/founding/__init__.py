@@ -1,3 +1,5 @@
-"""How a cluster gets exactly one consensus group: the founding rule, its inputs, and the report of a second group."""
+"""Bootstraps exactly one consensus group for a cluster: the founding rule, its inputs, and the report of a second
+group.
+"""
 
 __all__ = ()

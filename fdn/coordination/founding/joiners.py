@@ -1,4 +1,4 @@
-"""Which processes on this host join a loopback address, including frozen processes.
+"""Finds the processes on this host that join a loopback address, including frozen processes.
 
 No timeout tells a frozen survivor from an empty host, but the kernel can. Each joining node binds an abstract Unix
 socket that never listens. The name lasts as long as the process, and belongs to the network namespace, as loopback

@@ -1,4 +1,4 @@
-"""Whether a `join` address can lead only to this node.
+"""Decides whether a `join` address can lead only to this node.
 
 A handshake cannot decide this: a load balancer, or a name with several addresses, may lead every node to itself.
 """

@@ -1,4 +1,4 @@
-"""When and where a queue item is set aside. Nodes, clients and the command line share these rules.
+"""The dead-letter rules of job queues: when and where an item is set aside. Nodes, clients and commands share them.
 
 The taker moves the item with the ordinary operations `Push` and `Leave`, so members of every version apply the same
 log. A taker that dies between the two operations leaves a duplicate, never a gap.

@@ -29,7 +29,7 @@ class Watchers:
         try:
             changed = {change.key for change in self._machine.history.since(first)}
         except Compacted:
-            changed = None  # nobody knows
+            changed = None  # unknown
         for future, (key, exact) in self._waiting.items():
             if future.done():
                 continue

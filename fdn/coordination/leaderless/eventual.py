@@ -100,7 +100,7 @@ class EventualDriver:
         self._me = writer
 
     def close(self) -> None:
-        """Talk to nobody any more."""
+        """Stop exchanging messages with other replicas."""
         self._forgetting.cancel()
         self._pump.close()
 

@@ -1,4 +1,4 @@
-"""How long locks have been held and queue items have waited. Pure.
+"""Tracks how long locks have been held and queue items have waited. Pure.
 
 The log holds no times. Each log holder therefore notes on its own clock when it applies a change. A node that has
 started later than a change knows only a lower bound of the age.

@@ -493,7 +493,7 @@ class MemberClaimService:
             self._settle(operation)  # it does no harm twice
 
     def _undo(self, wanted: Enter, entered: "asyncio.Future[Answer]") -> None:
-        """Nobody waits for it any more, and here it is."""
+        """Release a claim that was granted after its caller stopped waiting."""
         if entered.cancelled():
             return
         if _is_forgotten(entered.exception()):

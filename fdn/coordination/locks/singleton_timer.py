@@ -55,7 +55,7 @@ class SingletonTimer:
         return self._hold is not None
 
     def bound(self, handler: Callable[..., Any]) -> Callable[..., Any]:
-        """The same function; while it runs, it is cancelled if another node may soon lead."""
+        """Wrap a function so that its run is cancelled if another node may soon lead."""
 
         @functools.wraps(handler)
         async def run(*arguments: Any, **given: Any) -> Any:

@@ -30,7 +30,7 @@ _VOTERS_MIN: Final = 3  # the smallest group that survives a failure
 
 
 class AutopilotDriver:
-    """See the module. It belongs to the control plane's loop.
+    """Runs the autopilot for one member. It belongs to the control plane's loop.
 
     Args:
         consensus: Knows the cluster.

@@ -1,4 +1,4 @@
-"""What a node does with its vote when it stops gracefully.
+"""Gives up or passes on a node's Raft vote when the node stops gracefully.
 
 An even number of voters tolerates no more failures than one voter fewer, so the node gives up its vote. A node without
 `data_dir` always does, because it never returns as the same member. The only voter first makes another member a voter.

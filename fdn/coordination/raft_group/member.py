@@ -158,7 +158,7 @@ class ConsensusMember:
         self._line_requests = ClaimRequests(self.requester, loop, self.retries, self.takes_new_commands)
         self._raft_requests = RaftRequests(self, loop)
 
-    # -- life
+    # -- life cycle
 
     async def start(self) -> None:
         """Go on with the log, if there is one.

@@ -1,4 +1,4 @@
-"""How a retiring node leaves the consensus group: one change of the members at a time, as the leader confirms them."""
+"""Removes a retiring node from the consensus group: one membership change at a time, as the leader confirms each."""
 
 from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final

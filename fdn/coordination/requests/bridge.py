@@ -208,7 +208,7 @@ class Bridge:
         try:
             self._loop.call_soon_threadsafe(self._settle, answered)
         except RuntimeError:
-            pass  # the user's loop is closed: nobody is left to tell
+            pass  # the user's loop is closed, so there is no receiver
 
 
 def _wake(woken: "asyncio.Future[None]") -> None:

@@ -12,7 +12,7 @@ def ended() -> Error:
 
 
 def unknown(why: str) -> Error:
-    """Nobody can say whether it was carried out, or will be."""
+    """Return the error for a request whose outcome is unknown."""
     return Error(
         f"{why} while a request to consensus was under way",
         hint="it may yet be carried out; ask again within the same session",

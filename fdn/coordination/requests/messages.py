@@ -114,7 +114,7 @@ class Until(enum.IntEnum):
     NOW = 0  # nothing: how it is
     HELD = 1  # the claim holds, or has gone
     GONE = 2  # the claim has gone
-    LEFT = 3  # nobody holds with the token
+    LEFT = 3  # no claim holds with the token
     CHANGED = 4  # the line's `changed` differs; that of an unused line counts as 0
 
 
@@ -212,7 +212,7 @@ class Questions(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Answers(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """The same."""
+    """A batch of answers."""
 
     answers: tuple[Answer, ...]
 

@@ -483,7 +483,7 @@ class Requester:
 
 
 def new_handle() -> int:
-    """What a new session is to go by. Nobody guesses it."""
+    """Return an unguessable handle for a new session."""
     return 1 << HANDLE_BITS - 1 | secrets.randbits(HANDLE_BITS - 1)
 
 

@@ -92,7 +92,7 @@ class Responder:
         self._watchers.on_applied()
 
     async def close(self) -> None:
-        """Answer nobody any more."""
+        """Stop answering."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)

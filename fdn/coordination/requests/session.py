@@ -1,4 +1,4 @@
-"""One session's requests: their numbers, and up to which of them the answers have come."""
+"""Numbers the requests of one session, and tracks up to which of them the answers have arrived."""
 
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Final

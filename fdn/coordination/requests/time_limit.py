@@ -1,4 +1,6 @@
-"""How long a request to consensus may wait inside a handler, so that its error still reaches the handler's caller."""
+"""Shortens the timeout of a consensus request inside a handler, so that its error still reaches the
+handler's caller.
+"""
 
 import asyncio
 from typing import Final

@@ -6,7 +6,7 @@ __all__ = ("Backoff",)
 
 
 class Backoff:
-    """Exponential, with equal jitter: a half that is certain and a half by chance.
+    """Exponential, with equal jitter: a fixed half and a random half.
 
     The certain half gives an acknowledgement that is under way its time; the other keeps senders that lost one receiver
     together from coming back together (Exponential Backoff and Jitter, AWS Architecture Blog, 2015).

@@ -73,7 +73,7 @@ class Message:
         self.waiter: Any = None
 
     def copy(self) -> "Message":
-        """The same for others, to be submitted by itself."""
+        """Return a copy for other receivers, to be submitted separately."""
         return Message(
             self.kind,
             self.to,

@@ -542,7 +542,7 @@ class Courier:
                 return None
             left = next((each for each in publisher.route(message.to).groups if each.name == group.name), None)
             if left is None:
-                return None  # nobody wants it any more
+                return None  # it has expired
             node = node_of_key(asked.key, left.nodes) if asked.key else left.next()
             if node != self._node:
                 copy = message.copy()

@@ -84,7 +84,7 @@ class DeliveryIntake:
     def on_message(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """A CAST or EVENT came in."""
         if self._closed:
-            return  # nobody would handle it; its sender hears that we left
+            return  # no handler would run; its sender hears that we left
         meta = envelope.meta or {}
         tag = read_tag(meta)
         if tag is None:

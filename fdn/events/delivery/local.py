@@ -29,7 +29,7 @@ class _Kept:
         self.held = 0
 
     def release(self) -> None:
-        """Nobody granted anything for it."""
+        """Do nothing: a local message holds no credit."""
 
 
 class LocalDelivery:

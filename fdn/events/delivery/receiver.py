@@ -125,7 +125,7 @@ class Receiver:
         self._serial = itertools.count()
         self._to_acknowledge: dict[_Stream, None] = {}
         self._dropped: list[Any] = []  # items that were held
-        self._offered: set[MessageId] = set()  # handed over, and nobody has told what became of it
+        self._offered: set[MessageId] = set()  # handed over, with no outcome reported yet
         self._held = 0
         self._accepted = self._refused = self._duplicates = self._overflowed = self._overdue = 0
 

@@ -195,7 +195,7 @@ class Sender:
         return self.release(consignment)
 
     def give_up(self, consignment: Consignment, reason: str) -> list[Effect]:
-        """Nobody is left for one that lost its node."""
+        """Give up a copy that lost its node and has no other receiver."""
         self._given_up += not consignment.was_queued
         consignment.message.unconfirmed.append((consignment.tried[-1] if consignment.tried else "", reason))
         return [GaveUp(consignment, reason), *self.release(consignment)]
@@ -355,7 +355,7 @@ class Sender:
                 if keep is not None:
                     keep(consignment)
                 effects += self.release(consignment)
-        if newest is not None and newest.sends == 1:  # of one sent again nobody knows which time is meant (Karn)
+        if newest is not None and newest.sends == 1:  # the round trip of a retransmitted copy is ambiguous (Karn)
             outbound.on_round_trip(now - newest.sent_at)
         return effects
 

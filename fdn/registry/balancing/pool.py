@@ -192,7 +192,7 @@ class Choice:
 
     @property
     def watch(self) -> Callable[[str, Any], None] | None:
-        """See `Balance`: nobody wants to know."""
+        """See `Balance`. Calls are not watched."""
         return None
 
     def next(self) -> str:
@@ -204,7 +204,7 @@ class Choice:
         return self._choose(self._usable, now, self._rng).node
 
     def next_but(self, avoid: Collection[str]) -> str:
-        """The same, but one that is not in `avoid`, if there is any."""
+        """Like `next`, but prefer a node that is not in `avoid`."""
         now = self._look()
         others = [backend for backend in self._usable if backend.node not in avoid]
         # Rather one that was left out, or is far away, than one that has just failed.

@@ -150,7 +150,7 @@ class Safeguard:
         return max(policy.hedge_after_s, usual_s or 0.0)
 
     def stats(self) -> SafeguardStats:
-        """See there."""
+        """Return the policy's counters for this service."""
         return SafeguardStats(
             breaker=self._breaker.state.value,
             under_way=self._under_way,

@@ -1,7 +1,7 @@
 """Calls by a policy: limits, breaker, further tries and hedges around what `Caller.call` does.
 
-A service without a policy, or with one that only says who is next, never comes here: `Resilience.call` hands its calls
-on as they are. The layers have one order, which `fdn.settings.policy` names.
+A service without a policy, or with one that only selects the load balancing, never comes here: `Resilience.call` hands
+its calls on as they are. The layers have one order, which `fdn.settings.policy` names.
 """
 
 import asyncio
@@ -59,7 +59,7 @@ class _Aim:
     Attributes:
         idempotent: Whether it may run twice.
         own: Whether the policy is one of single calls, which the directory does not know.
-        choices: Then, by what instances must be like: who is next.
+        choices: For such a policy, the instance picker of each match expression.
     """
 
     __slots__ = ("choices", "idempotent", "own", "safeguard")
@@ -174,7 +174,7 @@ class Resilience:
         return self._guarded(_Call(target, payload, aim, deadline_at, decoder, options), retry)
 
     def stats(self) -> ServicesStats:
-        """See there."""
+        """Return the counters of each service that has a policy."""
         now = self._now()
         by_service: dict[str, dict[str, SafeguardStats]] = {service: {} for service in self._balancing.pools}
         for (service, policy), safeguard in self._safeguards.items():
@@ -379,6 +379,6 @@ async def _raise(error: Error) -> None:
 
 
 def _forget(task: "asyncio.Task[Any]") -> None:
-    """Nobody asks for its outcome any more."""
+    """Discard an attempt whose outcome is no longer wanted."""
     if not task.cancelled():
         task.exception()

@@ -29,7 +29,7 @@ _OF_LINKS: Final = (
     "packed_bytes_in",
     "packed_bytes_out",
 )
-_NO_FLOWS: Final[Mapping[str, FlowStats]] = {}  # of the control plane, whose traffic nobody governs
+_NO_FLOWS: Final[Mapping[str, FlowStats]] = {}  # the control plane's traffic has no governor
 
 
 def channel_report(

@@ -101,7 +101,7 @@ class RoundTrips:
             if channel in _CONTROL:
                 await here()
             else:
-                # Each ping has its own bound over there, unless user code holds that loop.
+                # Each ping has its own timeout on the user's loop, unless user code blocks that loop.
                 await run_on(self._loop, there, timeout_s * (wish.count + 1))
         except Error as problem:
             error = problem.message

@@ -1,4 +1,4 @@
-"""When a timer is due by a cron expression. The clock's reading is handed in.
+"""Cron schedules: computes the due times of a cron expression. The caller passes the time.
 
 In a module of its own, so that apps without such a timer do not pay for its imports.
 """

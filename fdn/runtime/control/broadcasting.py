@@ -105,7 +105,8 @@ class Broadcasting:
             said = _decoder.decode(payload)
         except (ValueError, RecursionError) as error:
             self._unreadable += 1
-            if self._unreadable & (self._unreadable - 1) == 0:  # the first and each doubling: nobody may fill the disk
+            # The first and each doubling, so that no peer can fill the disk.
+            if self._unreadable & (self._unreadable - 1) == 0:
                 _log.warning("a broadcast of %s cannot be read: %s", root, error, extra={"peer": root})
             return
         self._deliver(root, said.protocol, said.body)

@@ -141,7 +141,7 @@ class ControlRequests:
             if future is not None and node == session.peer and not future.done():
                 self._settle(future, envelope)
         else:
-            return envelope.kind == Kind.CANCEL  # answers here are quick; a late one finds nobody waiting
+            return envelope.kind == Kind.CANCEL  # answers here are quick; a late one finds no waiting request
         return True
 
     async def close(self) -> None:

@@ -132,7 +132,7 @@ class LoopSide:
             self._is_woken = True
             try:
                 self._loop.call_soon_threadsafe(self._take_posted)
-            except RuntimeError:  # a program forgot to stop its node, and nobody is left to tell
+            except RuntimeError:  # a program forgot to stop its node, and its loop is closed
                 self._posted.clear()
                 self._is_woken = False
 

@@ -177,7 +177,7 @@ class DataLinks:
         return any(link is not None and link.endpoint != endpoints.get(link.channel.value) for link in links)
 
     def link(self, node: str, channel: Channel) -> Link:
-        """Our link to a member, made on first use and opened by whoever waits for it.
+        """Our link to a member, made on first use and opened by the first sender that waits for it.
 
         Raises:
             Unreachable: No such member, or it says nothing of that channel.

@@ -103,7 +103,7 @@ class DataRoutes:
         used = dict.fromkeys(self._used_at, True)
         for node in list(self._failing):
             if node in self._routes and node not in used:
-                self._failing.discard(node)  # nobody has talked to it for long: the next to do so will see
+                self._failing.discard(node)  # unused for long: the next sender will find out
             else:
                 used[node] = False
         if used == self._reported:

@@ -132,7 +132,7 @@ class Lanes:
     def _shed(self, link: Link, connection: Connection, options: SendOptions, size: int) -> bool:
         dropped = connection.shed(options.priority, size)
         for envelope in dropped:
-            if envelope.kind == Kind.CALL:  # nobody waits for the others
+            if envelope.kind == Kind.CALL:  # only a call has a waiting caller
                 self._on_shed(
                     link.peer, envelope, Overloaded(f"dropped for a more urgent message: {_FULL}", hint=_NO_ROOM)
                 )

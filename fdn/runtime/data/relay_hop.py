@@ -75,7 +75,7 @@ class Hop:
         self._room.append(callback)
 
     def close(self) -> None:
-        """Drop what waits; nobody is told. Idempotent."""
+        """Drop the queued envelopes silently. Idempotent."""
         self._queue.clear()
         self._held.clear()
         self._room.clear()

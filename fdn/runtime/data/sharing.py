@@ -142,7 +142,7 @@ class Sharing:
         )
 
     async def close(self) -> None:
-        """Keep nothing that nobody refers to. Idempotent."""
+        """Release all unreferenced memory. Idempotent."""
         if self._sweep is not None:
             self._sweep.cancel()
             self._sweep = None

@@ -112,7 +112,7 @@ class Answering:
             refusal = msgspec.Raw(_encode(to_wire(error, node=self._node)))
             sent = session.listener.send(session.source, Envelope(Kind.ERROR, "", envelope.id, body=refusal))
         if not sent and session.listener.gone:
-            self._close(session)  # nobody tells us that a client has died; this does
+            self._close(session)  # a failed send is the only sign that a client has died
         elif not sent and envelope.kind == Kind.REPLY:
             full = Overloaded("too much waits to be read by this client", hint="read it, and ask for less at once")
             refusal = msgspec.Raw(_encode(to_wire(may_have_run(full), node=self._node)))

@@ -131,7 +131,7 @@ class Link:
         self.losses = 0
         self.users: weakref.WeakSet[object] = weakref.WeakSet()
         self.last_failure = ""
-        self._dialled: Connection | None = None  # in any state of its life
+        self._dialled: Connection | None = None  # the connection, in any state
         self._transport = transport
         self._greeter = greeter
         self._owner = owner
@@ -479,7 +479,7 @@ class Link:
 
 
 def _bounded(body: msgspec.Raw) -> msgspec.Raw:
-    """The same body; raises ValueError if it is longer than anything that is said in a handshake."""
+    """Return the body unchanged. Raise ValueError if it exceeds the size limit of a handshake."""
     if memoryview(body).nbytes > HANDSHAKE_BYTES_MAX:
         raise ValueError(f"it exceeds {HANDSHAKE_BYTES_MAX} bytes")
     return body

@@ -294,7 +294,8 @@ class Sessions:
         if len(self._by_source) >= self._max:
             oldest = self._most_dispensable()
             self._evicted += 1
-            if self._evicted & (self._evicted - 1) == 0:  # the first and each doubling: nobody may fill the disk
+            # The first and each doubling, so that no peer can fill the disk.
+            if self._evicted & (self._evicted - 1) == 0:
                 _log.warning(
                     "session of %s given up: links.sessions_max=%d reached (%d so far)",
                     oldest.peer,

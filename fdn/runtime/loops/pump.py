@@ -193,7 +193,7 @@ class CorePump:
         self.set_timer()
 
     def close(self) -> None:
-        """Feed nobody any more. Idempotent."""
+        """Stop feeding the cores. Idempotent."""
         self._is_closed = True
         self._waiting.clear()
         self.set_timer()

@@ -24,7 +24,7 @@ _Write = TypeVar("_Write")
 _Opened = TypeVar("_Opened")
 _Write_contra = TypeVar("_Write_contra", contravariant=True)
 _Opened_co = TypeVar("_Opened_co", covariant=True)
-_KEEP_UP_S: Final = 0.05  # after a write, for what nobody waits for
+_KEEP_UP_S: Final = 0.05  # delay after a write, for the deferred work of `keep_up`
 _TIDY_AFTER_S: Final = 1.0  # without a write: a quiet moment
 _LINGER_S: Final = 0.1  # the thread waits for the next write, which saves an executor job
 

@@ -1,4 +1,4 @@
-"""What the control plane concludes from the membership claims of SWIM."""
+"""The control plane's rules on SWIM claims: which claims it broadcasts, and which names conflict."""
 
 import logging
 from collections.abc import Callable, Iterable

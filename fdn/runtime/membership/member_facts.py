@@ -40,7 +40,7 @@ def fact_of(change: MemberChanged) -> facts.Fact | None:
 
 
 def clashes(claim: MemberClaim, others: Iterable[MemberClaim], at: float) -> list[facts.Fact]:
-    """Other living nodes that have the name of one that has just come to life; each is also logged."""
+    """Return, and log, the other live nodes that have the name of a node that has just become alive."""
     found: list[facts.Fact] = []
     for other in others:
         if other.name == claim.name and other.subject != claim.subject and other.status is Status.ALIVE:

@@ -182,7 +182,7 @@ class Overlays:
                 self._waiting.remove(ended)
 
     def begin(self, shape: Shape) -> None:
-        """The same, without waiting for the end.
+        """Like `switch`, without waiting for the end.
 
         Raises:
             Conflict: As `switch`.

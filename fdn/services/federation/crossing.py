@@ -58,7 +58,7 @@ class Crossing(Client):
 
     @property
     def drains(self) -> bool:
-        """Whether the gateway over there will stop: what is new should go to another."""
+        """Return whether the remote gateway will stop, so that new work should go to another."""
         return self._core.node_drains
 
     async def leave(self, patience_s: float) -> None:
@@ -69,7 +69,7 @@ class Crossing(Client):
         await self.close()
 
     async def abandon(self, why: Error) -> None:
-        """Fail what is under way, and close. The node over there may be silent, so nothing is waited for."""
+        """Fail what is under way, and close. The remote node may be silent, so nothing is waited for."""
         self._given_up = Unreachable(why.message, hint=why.hint)
         self._core.on_lost(why, time.monotonic())
         self._core.connection.changed.fire()  # for those that have not even begun

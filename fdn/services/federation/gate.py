@@ -1,7 +1,7 @@
 """Calls in the reverse direction over a link that only one side can dial. Wire format: spec 0001, section 4.20.
 
 The side that dials serves a *gate* in the other cluster, as clients serve: two names that take any call and pass it on
-here. A gateway over there asks them where it would else ask a connection of its own: `WayBack` has the verbs of a
+here. A remote gateway asks them where it would else ask a connection of its own: `WayBack` has the verbs of a
 `Crossing`, so that a link does not see the difference. The gate lets through what is exported, and nothing else: it
 calls as a member.
 """
@@ -25,7 +25,7 @@ from fdn.settings.federation import FederationSettings
 __all__ = ("Here", "ReverseGateway", "WayBack", "gate_of")
 
 _ONCE: Final = Retry(0)
-_CAST_S: Final = 30.0  # for what nobody waits for
+_CAST_S: Final = 30.0  # the timeout of a cast, which has no waiting caller
 
 
 class Here(Protocol):
@@ -56,7 +56,7 @@ def gate_of(cluster: str) -> str:
 
 
 class ReverseGateway:
-    """What the side that dials serves over there. Its methods are handlers of a thin client.
+    """The services that the dialling side offers in the remote cluster. Its methods are handlers of a thin client.
 
     Args:
         link: What may pass.

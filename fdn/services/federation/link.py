@@ -1,9 +1,9 @@
 """A gateway's link to another cluster: it polls the remote side, and forwards calls and events.
 
 What the other side offers is asked for every `check_interval_s`; that is the link's heartbeat, too. When no answer
-comes, the connection is given up, what is under way over it fails, and the next gateway over there is dialled, after
-pauses that grow, with full jitter. Meanwhile the services stay on offer as cut off: callers go to another gateway that
-still has its link, and hear from this one why not if there is none.
+comes, the connection is given up, what is under way over it fails, and the next remote gateway is dialled, after pauses
+that grow, with full jitter. Meanwhile the services stay on offer as cut off: callers go to another gateway that still
+has its link, and hear from this one why not if there is none.
 """
 
 import asyncio
@@ -93,7 +93,7 @@ class FederationLink:
         name: What the other cluster is called here.
         settings: Of the link.
         state: What there is to tell.
-        offers: What the gateway offers, each with its name over there.
+        offers: What the gateway offers, each with its remote name.
         refused: How many of them this node could not offer, when it tried last.
         calls: Calls and casts passed on, those that failed included.
         events: Events passed on.
@@ -233,7 +233,7 @@ class FederationLink:
             self._host.offers_changed(self)
 
     def _leave_who_drains(self) -> Crossing | WayBack | None:
-        """The connection for what is new: another one, once the gateway over there will stop."""
+        """Return the connection for new work. It is replaced once the remote gateway will stop."""
         crossing = self._crossing
         if crossing is not None and crossing.drains and len(self._gateways) > 1:
             self._put_last(crossing.endpoint)
@@ -264,7 +264,7 @@ class FederationLink:
         Raises:
             Unreachable: The link is cut; names it.
             NotFound, Denied: It may not go there: see `may_pass`.
-            Error: As it was raised over there.
+            Error: As the remote cluster raised it.
         """
         envelope = job.envelope
         came_through = clusters_of(envelope.meta)
@@ -316,7 +316,7 @@ class FederationLink:
         return STREAMED
 
     def _named(self, error: Error, to: str) -> Error:
-        """The same error, if it comes from over there; of a lost connection one that names the link."""
+        """Return a remote error unchanged. For a lost connection, return an error that names the link."""
         if error.node or not isinstance(error, Unreachable):
             return error
         sent = bool(error.facts.get("maybe_carried_out"))
@@ -328,7 +328,7 @@ class FederationLink:
         )
 
     def _target(self, to: str) -> str:
-        """What is called `to` here, by its name over there."""
+        """Return the remote name of the local target `to`."""
         name = to if to in self.offers else to.rpartition(".")[0]
         held = self.offers.get(name)
         if held is None:

@@ -1,4 +1,4 @@
-"""A service of another cluster, as the gateway's dispatcher has it."""
+"""The local proxy of another cluster's service, as the gateway's dispatcher serves it."""
 
 from fdn.handlers.services import Method, Relay, Service
 from fdn.messages.offers import Offer

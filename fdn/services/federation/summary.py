@@ -52,7 +52,7 @@ class Exported(msgspec.Struct, frozen=True, omit_defaults=True):
     """One service.
 
     Attributes:
-        name: Over there.
+        name: Its name in the exporting cluster.
         methods: Those that may be called; empty for a plain function.
         version: The highest, if several are offered.
         capabilities: Of all that offer it.
@@ -171,7 +171,7 @@ def summary(services: Sequence[Exported], known: str, takes: bool = False) -> Su
 def imported(
     services: Iterable[Exported], link: FederationSettings, name: str, cluster: str
 ) -> Iterator[tuple[Offer, str]]:
-    """What a gateway offers here of it, each with its name over there.
+    """Return the services of a summary that a gateway offers here, each with its remote name.
 
     Args:
         name: The link's.

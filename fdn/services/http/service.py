@@ -116,7 +116,7 @@ class HttpService(HttpListener):
         except Error as error:
             self.refused += 1
             return web.Response(status=status_of(error), text=f"{error}\n")
-        except Exception:  # a fault of ours, which aiohttp would tell to nobody
+        except Exception:  # a bug of ours, which aiohttp would not report
             _log.exception("%s cannot be answered", request.path[:100])
             return web.Response(status=500, text="see the log of this node\n")
 

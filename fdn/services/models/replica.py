@@ -1,4 +1,4 @@
-"""One version of a model on this node: its life in memory, its queue, and the loop that runs its batches."""
+"""One version of a model on this node: its loading and unloading, its queue, and the loop that runs its batches."""
 
 import asyncio
 import collections
@@ -227,7 +227,7 @@ class ModelReplica:
             return estimated_size(value)
         return None if self._instance is None else max(1, round(self._instance.size(value)))
 
-    # -- the life in memory
+    # -- loading and unloading
 
     async def _live(self) -> None:
         self._place = Place(self._runner, f"model-{self.model.name}", threads=1)

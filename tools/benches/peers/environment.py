@@ -1,4 +1,4 @@
-"""What the peers need: Python packages in an environment beside fdn's, `.venv/peers`, and Debian's packages.
+"""Installs the peers' dependencies: Python packages in `.venv/peers`, beside fdn's environment, and Debian's packages.
 
 What it holds is never installed into fdn's. A peer that cannot be had is left out by its name, with the reason.
 """
@@ -66,7 +66,7 @@ def ensure(root: Path, *names: str) -> Path:
 
 
 def ensure_all(root: Path, names: Collection[str]) -> tuple[Path | None, dict[str, str]]:
-    """The same for each of several peers, and their programs.
+    """Like `ensure`, for several peers and their programs.
 
     Returns:
         The peers' interpreter, None if it could not be made; and for each that cannot be had the reason.

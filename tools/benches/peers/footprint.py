@@ -1,4 +1,4 @@
-"""What fdn costs before it does any work: the start of a program, and the members of an idle cluster."""
+"""Measures fdn's idle costs: the start of a program, and the members of an idle cluster."""
 
 import json
 import os

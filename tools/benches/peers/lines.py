@@ -36,7 +36,7 @@ class Count:
         return self._report(expected, last_at)
 
     async def wait_on_loop(self, expected: int) -> Answer:
-        """The same for those that have an event loop."""
+        """Like `wait`, for receivers that have an event loop."""
         last, last_at = self.messages, time.monotonic()
         while self.messages < expected and time.monotonic() - last_at < _STILL_S:
             await asyncio.sleep(_LOOK_S)
@@ -62,7 +62,7 @@ def serve(first: Mapping[str, Any], work: Mapping[str, Callable[..., Answer]]) -
 
 
 async def serve_on_loop(first: Mapping[str, Any], work: Mapping[str, Callable[..., Awaitable[Answer]]]) -> None:
-    """The same, while the event loop keeps turning between orders."""
+    """Like `serve`, while the event loop keeps running between orders."""
     answer: Mapping[str, Any] = first
     while (order := await asyncio.to_thread(_exchange, answer)) is not None:
         answer = await work[order.pop("order")](**order)
