@@ -195,7 +195,7 @@ class Advisor:
         return self._look_at
 
     def news_per_s(self, now: float) -> float:
-        """How much there is of it."""
+        """Return the recent rate of changes that all members hear."""
         return self._decayed(now) / self._settings.news_s
 
     def _decayed(self, now: float) -> float:

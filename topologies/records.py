@@ -515,7 +515,7 @@ class Records:
         return False
 
     def _owner(self, entry: VersionedEntry) -> NodeId | None:
-        """Whose record it is; None if it is absurd."""
+        """Return the owner of a record; None if the record is invalid."""
         if (
             not 0 < len(entry.key) <= _ID_BYTES_MAX
             or len(entry.value) > self._settings.record_bytes_max

@@ -38,7 +38,7 @@ class ClaimQueue(msgspec.Struct, array_like=True):
 
     @property
     def is_over(self) -> bool:
-        """There is nothing to remember of it."""
+        """Return whether the line is unused, so that it can be forgotten."""
         return not (self.holders or self.waiting or self.items or self.is_fixed)
 
     def claims(self) -> list[Claim]:
@@ -54,7 +54,7 @@ class ClaimQueue(msgspec.Struct, array_like=True):
         bisect.insort(self.waiting, claim, key=_order)
 
     def replace(self, claim: Claim) -> None:
-        """Another claim in the place of the one with its number."""
+        """Replace the claim that has this claim's number."""
         for claims in (self.holders, self.waiting):
             claims[:] = [claim if each.number == claim.number else each for each in claims]
 

@@ -120,7 +120,7 @@ class ClaimTable:
     # -- as a whole
 
     def load(self, lines: Iterable[ClaimQueue]) -> None:
-        """Hold these and nothing else."""
+        """Replace the whole content with these lines."""
         self._lines = {(line.kind, line.name): line for line in lines}
         self._owned = {}
         self._bytes = 0

@@ -71,7 +71,7 @@ class MachineSessions:
         return iter(self._open.values())
 
     def open(self, index: LogIndex, command: OpenSession) -> Result:
-        """What it goes by, or why not."""
+        """Open a session. Return its handle, or the failure."""
         if command.handle in self._by_handle:  # the first answer was lost
             return command.handle
         if command.handle and command.handle.bit_length() != HANDLE_BITS:
@@ -135,7 +135,7 @@ class MachineSessions:
         return session, None
 
     def keep(self, session: MachineSession, sequence: int, answer: Result) -> None:
-        """This was answered to a request that `before` let pass."""
+        """Store the answer to a request that `before` has let pass."""
         weight = _weight(answer)
         if weight > _SHORT_BYTES and self._kept_bytes + weight > self._limits.answers_bytes_max:
             answer, weight = Failure(FailureCode.ANSWERED, f"it was carried out; {weight} bytes were not kept"), 0
@@ -143,7 +143,7 @@ class MachineSessions:
         self._kept_bytes += weight
 
     def load(self, sessions: Iterable[MachineSession]) -> None:
-        """Hold these and nothing else."""
+        """Replace the whole content with these sessions."""
         self._open, self._by_handle = {}, {}
         for session in sessions:
             self._add(session)

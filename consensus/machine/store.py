@@ -84,7 +84,7 @@ class Store:
                 raise TooMuch(f"{self._bytes} bytes are held, and {added} more exceed {limits.bytes_max}")
 
     def carry_out(self, txn: Txn, revision: int, session: int) -> tuple[TxnResult, list[KeyChange]]:
-        """Do it; `check` has passed."""
+        """Apply an operation that has passed `check`."""
         holds = not txn.when or all(map(self.holds, txn.when))
         changes: list[KeyChange] = []
         rows: list[tuple[KeyValue, ...]] = []
@@ -126,7 +126,7 @@ class Store:
                 return found > wanted  # type: ignore[operator]
 
     def get(self, wanted: Get) -> tuple[KeyValue, ...]:
-        """What is there now."""
+        """Return the current rows that a `Get` selects."""
         if not wanted.prefix:
             row = self._rows.get(wanted.key)
             return () if row is None else (row,)
@@ -137,7 +137,7 @@ class Store:
         return CutRows.of(found, end - first)
 
     def end_session(self, session: int, revision: int) -> list[KeyChange]:
-        """Remove what is ephemeral of it."""
+        """Remove the ephemeral keys of a session."""
         changes: list[KeyChange] = []
         for key in sorted(self._owned.get(session, ())):
             self._remove(key, revision, changes)

@@ -192,7 +192,7 @@ class Leadership:
         return self._rounds.lease_until(self._agreed_round(), self._state.settings)
 
     def void_lease(self) -> None:
-        """Until a round that begins from now on is answered."""
+        """Void the lease until a later heartbeat round is answered."""
         self._rounds.void()
 
     def _agreed_round(self) -> int:

@@ -49,7 +49,7 @@ class Log:
         return self._entries[-1].term if self._entries else self.base_term
 
     def configuration_at(self, index: LogIndex) -> Configuration:
-        """The one in force at an index that is not compacted away."""
+        """Return the configuration in force at an index that is not compacted away."""
         return next(it for at, it in reversed(self._configurations) if at <= index)
 
     def term_at(self, index: LogIndex) -> Term | None:

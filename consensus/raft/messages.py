@@ -84,7 +84,7 @@ def _name(name: str) -> str:
 
 
 class RequestVote(msgspec.Struct, frozen=True, array_like=True, tag=_name):
-    """Vote for me. Dissertation section 3.4."""
+    """A candidate's request for a vote. Dissertation section 3.4."""
 
     term: Term
     last_index: LogIndex
@@ -147,7 +147,7 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag=_name):
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, tag=_name):
-    """I am here, and know no later leader."""
+    """A follower's answer to a heartbeat: it is alive, and knows no later leader."""
 
     term: Term
     round: int
@@ -186,7 +186,7 @@ class TimeoutNow(msgspec.Struct, frozen=True, array_like=True, tag=_name):
 
 
 class ReadIndex(msgspec.Struct, frozen=True, array_like=True, tag=_name):
-    """From which index on may I read? Dissertation section 6.4.1."""
+    """A follower's request for the index from which it may read. Dissertation section 6.4.1."""
 
     term: Term
     context: int  # echoed
@@ -243,7 +243,7 @@ def decode(data: bytes | bytearray | memoryview | msgspec.Raw) -> Message:
 
 
 def flaw(message: Message) -> str | None:
-    """What makes a message absurd, or None if it may be handled."""
+    """Return why a message is invalid, or None if it may be handled."""
     if not 0 <= message.term <= NUMBER_MAX:
         return f"term {message.term} is out of range"
     match message:

@@ -264,7 +264,7 @@ class Raft:
         return self._acknowledged if self._leadership is None else self._leadership.acknowledged()
 
     def status(self) -> RaftStatus:
-        """Where we stand."""
+        """Return this member's Raft status."""
         state = self._state
         return RaftStatus(
             role=state.role,

@@ -103,7 +103,7 @@ class LeaderReads:
         return ready
 
     def take_all(self) -> list[PendingRead]:
-        """We lead no more."""
+        """Remove and return all reads, because this node no longer leads."""
         everybody = [read for _, _, reads in self._asked for read in reads] + self._waiting
         self._asked.clear()
         self._waiting, self._count = [], 0
@@ -152,7 +152,7 @@ class ForwardedReads:
         return requests
 
     def take_all(self) -> list[int]:
-        """The leader is lost, or does not answer."""
+        """Remove and return all reads, because the leader is lost or does not answer."""
         requests = self._asked + self._waiting
         self._asked, self._waiting, self._lease = [], [], True
         self._context += 1  # a late answer then matches no question

@@ -45,7 +45,7 @@ class Load:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class StoreCopy:
-    """Have `node` hold this; the same of the other two."""
+    """Ask `node` to store a register. `node` and `replica` are as in `Load`."""
 
     node: str
     replica: str

@@ -19,13 +19,13 @@ class Recent:
         self._total = 0
 
     def add(self, now: float) -> None:
-        """It has happened once more."""
+        """Count one occurrence."""
         self._move_on(now)
         self._counts[self._part % _PARTS] += 1
         self._total += 1
 
     def total(self, now: float) -> int:
-        """How often it has."""
+        """Return the count within the window."""
         self._move_on(now)
         return self._total
 

@@ -74,7 +74,7 @@ class ClaimSteps:
 
     @property
     def state(self) -> LeaseState:
-        """What may be taken for granted."""
+        """Return the state of the claim's lease."""
         return self._lease.state(self._clock())
 
     @property

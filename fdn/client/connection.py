@@ -360,7 +360,7 @@ class ClientConnection:
         self._attempt_failed(link, _unresolved(link.endpoint, reason), now)
 
     def on_undialled(self, channel: str, reason: str, now: float) -> None:
-        """The address is none."""
+        """Handle an invalid address."""
         link = self.links[channel]
         error = ConfigError(f"{link.endpoint!r} cannot be dialled: {reason}", hint="expected tcp://HOST:PORT")
         self._attempt_failed(link, error, now)

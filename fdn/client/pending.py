@@ -85,7 +85,7 @@ class Pending:
             self.signal.fire()
 
     def fail(self, error: Error) -> None:
-        """There is none, because."""
+        """End the call with an error."""
         if not self.over:
             self.error = error
             self.over = True

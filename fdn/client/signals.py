@@ -23,7 +23,7 @@ class Signal:
         self._wakes[wake] = None
 
     def discard(self, wake: Callable[[], object]) -> None:
-        """Do not, after all."""
+        """Remove a callback."""
         self._wakes.pop(wake, None)
 
     def fire(self) -> None:

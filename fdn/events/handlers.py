@@ -59,7 +59,7 @@ class _Turn(msgspec.Struct, eq=False):  # made for every event: a plain class co
     activity: ClassVar[Activity] = "event.in"
 
     def handed_on(self) -> "_Turn":
-        """Another one with this one's event."""
+        """Return a new turn with this turn's event."""
         return _Turn(0.0, self.delivery, self.missed, self.arguments, self.key)
 
 

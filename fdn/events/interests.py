@@ -179,7 +179,7 @@ class Interests:
 
 
 def _readable(interests: tuple[Interest, ...]) -> tuple[Interest, ...]:
-    """Without what a peer should not have written."""
+    """Return the interests without a peer's invalid entries."""
     return tuple(interest for interest in interests if is_pattern(interest.pattern))
 
 

@@ -398,7 +398,7 @@ def policy_of(policy: str) -> OverflowPolicy:
 
 
 def _ignore(delivery: Delivery, ticket: Ticket) -> None:
-    """It came after the end."""
+    """Drop an event that arrived after the subscription's end."""
     delivery.give_back()
 
 

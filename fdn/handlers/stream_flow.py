@@ -44,7 +44,7 @@ def read_window(value: object) -> Window | None:
 
 
 def two_readers() -> BadRequest:
-    """What the second one gets."""
+    """Return the error for a second concurrent reader."""
     return BadRequest("two tasks read from one stream", hint="read it in one task")
 
 

@@ -104,7 +104,7 @@ class Checking:
         return _standing(running)
 
     def forget(self, service: str) -> None:
-        """Look at it no more."""
+        """Stop checking a service."""
         for one in self._running.pop(service, ()):
             if one.task is not None:
                 one.task.cancel()
@@ -144,7 +144,7 @@ class Checking:
         ]
 
     async def close(self) -> None:
-        """End every look."""
+        """Stop all checks."""
         tasks = [one.task for running in self._running.values() for one in running if one.task is not None]
         for service in list(self._running):
             self.forget(service)

@@ -58,7 +58,7 @@ class Match:
         return bool(self._wishes)
 
     def score(self, instance: Instance) -> int:
-        """How many wishes it fulfils."""
+        """Return the number of preferences that an instance fulfils."""
         return sum([wish(instance) for wish in self._wishes])
 
     def rank(self, instance: Instance) -> tuple[int, int, int, float, str, str]:

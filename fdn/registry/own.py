@@ -47,7 +47,7 @@ class OwnInstances:
         self._changes = 0
 
     def condition(self, service: str) -> Condition:
-        """How a service is, to be changed."""
+        """Return a service's mutable condition."""
         return self.conditions.setdefault(service, Condition())
 
     @property
@@ -56,7 +56,7 @@ class OwnInstances:
         return len(self._external)
 
     def describe(self, description: Description) -> None:
-        """A service begins, and this is to be said of it."""
+        """Record the description of a service that starts."""
         self._described[description.service] = description
         self.conditions.pop(description.service, None)
 
@@ -66,7 +66,7 @@ class OwnInstances:
         return former != description
 
     def register(self, offer: Offer, description: Description) -> None:
-        """Tell of a service that is not ours, or of the same one anew."""
+        """Register an external service, or replace its registration."""
         self._external[offer.name] = offer
         self.describe(description)
 

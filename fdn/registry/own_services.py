@@ -158,7 +158,7 @@ class OwnServices:
         self._announce_soon()
 
     async def close(self) -> None:
-        """End every look."""
+        """Stop all checks."""
         for timer in (self._announcing, self._measuring):
             if timer is not None:
                 timer.cancel()

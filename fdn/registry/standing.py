@@ -26,5 +26,5 @@ class ServiceStanding:
 
     @property
     def note(self) -> str:
-        """Why it is so, for people."""
+        """Return the human-readable reason for the health."""
         return f"{self.check}: {self.said}" if self.check else ""

@@ -67,14 +67,14 @@ class Watch:
 
 
 class Watches:
-    """All that follow."""
+    """All open watches of the registry."""
 
     def __init__(self) -> None:
         self._watches: weakref.WeakSet[Watch] = weakref.WeakSet()
         self._closed = False
 
     def add(self, watch: Watch) -> Watch:
-        """Have it told from now on."""
+        """Add a watch."""
         if self._closed:
             watch.end()
         self._watches.add(watch)

@@ -40,7 +40,7 @@ Which = int | str | Node  # a node by its place in `nodes`, or by its name
 
 
 class _Plug(MemoryTransport):
-    """A transport that can be torn out of the wall."""
+    """A transport that can be cut off abruptly, as by SIGKILL."""
 
     def sever(self) -> None:
         """What SIGKILL leaves of it on the network: nothing, at once, and no goodbye."""

@@ -133,7 +133,7 @@ class Relay:
             self.abort()  # the nearest to "connection refused" that is left
 
     def faults_changed(self) -> None:
-        """Look up what befalls this connection from now on."""
+        """Look up the faults that apply to this connection from now on."""
         self._there.fault = self._switchboard.fault(self.dialler, self.listener, self.channel)
         self._back.fault = self._switchboard.fault(self.listener, self.dialler, self.channel)
         if self._there.fault.reset or self._back.fault.reset:
@@ -399,7 +399,7 @@ class _Pipe:
         return whole
 
     def _let_overtaken_go(self) -> None:
-        """Nothing has overtaken it."""
+        """Send a held-back message that no other has overtaken."""
         overtaken, self._overtaken = self._overtaken, b""
         if self._overtaken_timer is not None:
             self._overtaken_timer.cancel()

@@ -40,7 +40,7 @@ class SectionHandles(dict[type, Any]):
 
 
 class ConfigVerbs(MemberVerbs):
-    """A node as far as it runs the live configuration."""
+    """The methods of a node for the live configuration."""
 
     __slots__ = ("_configs", "_holders", "_is_joined", "_loaded")
 

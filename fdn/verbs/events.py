@@ -31,7 +31,7 @@ __all__ = ("EventVerbs",)
 
 
 class EventVerbs(WorkVerbs):
-    """A node as far as it publishes and subscribes."""
+    """The methods of a node that publish and subscribe."""
 
     __slots__ = ()
     _publish: Callable[[str, Any], Awaitable[int]]

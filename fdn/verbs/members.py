@@ -59,7 +59,7 @@ class NodeStats:
 
 
 class MemberVerbs(Assembly):
-    """A node as far as it knows the cluster."""
+    """The methods of a node that describe the cluster."""
 
     _sorted: tuple[View, tuple[Member, ...]] = EMPTY_VIEW, TableTuple()  # programs poll `members`
 

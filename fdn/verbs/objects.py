@@ -15,7 +15,7 @@ __all__ = ("ObjectVerbs",)
 
 
 class ObjectVerbs(Assembly):
-    """A node as far as it holds large objects."""
+    """The methods of a node for large objects."""
 
     __slots__ = ()
 

@@ -38,7 +38,7 @@ _Call = Callable[
 
 
 class RequestVerbs(Assembly):
-    """A node as far as it asks others for something."""
+    """The methods of a node that call services."""
 
     __slots__ = ()
     _call: _Call

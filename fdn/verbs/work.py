@@ -31,7 +31,7 @@ MapProgress: TypeAlias = bool | Callable[[int, int | None], object]
 
 
 class WorkVerbs(Assembly):
-    """A node as far as it runs functions in worker processes."""
+    """The methods of a node that run functions in worker processes."""
 
     __slots__ = ()
 

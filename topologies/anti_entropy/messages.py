@@ -47,13 +47,13 @@ class EntrySummary(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Compare(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """My digests of these parts; where yours differ, go into them."""
+    """The sender's digests of some parts. The receiver descends into the parts that differ."""
 
     parts: tuple[tuple[str, bytes], ...]
 
 
 class Listing(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """All that I hold in these parts."""
+    """A summary of every entry that the sender holds in some parts."""
 
     parts: tuple[tuple[str, tuple[EntrySummary, ...]], ...]
 
@@ -65,7 +65,7 @@ class Want(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Entries(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Here they are. Answers `Listing` and `Want`."""
+    """Entries, in answer to `Listing` and `Want`."""
 
     entries: tuple[VersionedEntry, ...]
 

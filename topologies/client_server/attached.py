@@ -46,7 +46,7 @@ class AttachedClients:
         return True
 
     def left(self, client: NodeId, place: int) -> bool:
-        """It says goodbye. False if that is about no stay of its."""
+        """Remove a client that detaches. Return False if the message is for another stay."""
         attachment = self._attached.get(client)
         if attachment is None or attachment.place != place:
             return False

@@ -17,7 +17,7 @@ _ENDPOINT_CHARS_MAX: Final = 2048
 
 
 class Attach(OverlayMessage, frozen=True):
-    """Let me in; repeated to stay."""
+    """A client's request to attach. The client repeats it to renew its place."""
 
     place: int
     endpoints: Mapping[str, str]  # of the sender, channel name to endpoint
@@ -30,13 +30,13 @@ class Attached(OverlayMessage, frozen=True):
 
 
 class Refused(OverlayMessage, frozen=True):
-    """I am full, or no server."""
+    """The answer of a node that is full, or is no server."""
 
     place: int
 
 
 class Detach(OverlayMessage, frozen=True):
-    """I go elsewhere; this is the last that I send as your client."""
+    """A client's last message to a server that it leaves."""
 
     place: int
 

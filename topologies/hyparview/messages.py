@@ -56,7 +56,7 @@ class Priority(enum.IntEnum):
 
 
 class Join(OverlayMessage, frozen=True):
-    """I am new; take me in and tell others. Section 4.2."""
+    """A new node's request to join, which the receiver announces to others. Section 4.2."""
 
     link: int
     peer: Peer  # the sender
@@ -71,7 +71,7 @@ class ForwardJoin(OverlayMessage, frozen=True):
 
 
 class Neighbor(OverlayMessage, frozen=True):
-    """Let us be neighbours. Section 4.3."""
+    """A request to become neighbours. Section 4.3."""
 
     link: int
     peer: Peer  # the sender
@@ -79,7 +79,7 @@ class Neighbor(OverlayMessage, frozen=True):
 
 
 class Accept(OverlayMessage, frozen=True):
-    """We are neighbours. Answers `Join` and `Neighbor`."""
+    """Confirms a neighbourship. Answers `Join` and `Neighbor`."""
 
     link: int
     your_link: int
@@ -117,7 +117,7 @@ class Shuffle(OverlayMessage, frozen=True):
 
 
 class ShuffleReply(OverlayMessage, frozen=True):
-    """As many of my passive view as you sent."""
+    """A sample of the sender's passive view, as large as the sample in the `Shuffle`."""
 
     number: int
     peers: tuple[Peer, ...]

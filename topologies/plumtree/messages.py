@@ -63,7 +63,7 @@ class Gossip(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class IHave(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Lazy push: I hold these, ask if you do not. Section 3.3."""
+    """Lazy push: announces messages, which the receiver requests if it lacks them. Section 3.3."""
 
     announcements: tuple[HeldBroadcast, ...]
 

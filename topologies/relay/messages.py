@@ -20,7 +20,7 @@ _Relays = Annotated[tuple[_Node, ...], msgspec.Meta(max_length=RELAYS_MAX)]
 
 
 class Probe(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """How long does it take to you?"""
+    """A probe that measures the round trip."""
 
     seq: _Seq  # chosen by the sender, echoed
 
@@ -32,7 +32,7 @@ class Echo(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Ask(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """How do you reach `target`?"""
+    """Asks a neighbour for its path to `target`."""
 
     seq: _Seq
     target: _Node

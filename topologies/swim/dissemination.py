@@ -74,11 +74,11 @@ class Dissemination:
         """Ignore the neighbours, as the methods below do: gossip targets are chosen at random."""
 
     def waiting_for(self, peer: NodeId) -> MutableMapping[NodeId, object]:
-        """Nothing in particular."""
+        """Return nothing: random gossip keeps no claims for a particular peer."""
         return {}
 
     def behind(self, linked: list[NodeId]) -> list[NodeId]:
-        """All of them may be."""
+        """Return all given peers: any of them may lack a claim."""
         return linked
 
     def pick(self, peer: NodeId, count_max: int, sent_max: int) -> list[MemberClaim]:

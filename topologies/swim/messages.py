@@ -85,14 +85,14 @@ class MemberClaim(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Ping(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Are you there? SWIM section 3.1."""
+    """A direct probe. SWIM section 3.1."""
 
     seq: int  # chosen by the sender, echoed in the Ack
     claims: tuple[MemberClaim, ...] = ()  # piggybacked, section 4.1
 
 
 class PingReq(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Ask `target` for me. SWIM section 3.1."""
+    """Asks a helper to probe `target` for the sender. SWIM section 3.1."""
 
     seq: int  # the requester's, echoed in the Ack that the helper forwards
     target: NodeId
@@ -100,7 +100,7 @@ class PingReq(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Ack(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """I am here, or (from a helper) it is."""
+    """The answer to a probe, from its target or through a helper."""
 
     seq: int
     claims: tuple[MemberClaim, ...] = ()
@@ -115,7 +115,7 @@ class Nack(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Gossip(msgspec.Struct, frozen=True, array_like=True, tag=True, omit_defaults=True):
-    """News that did not want to wait for a Ping."""
+    """Claims that are sent on their own, without waiting for a Ping."""
 
     claims: tuple[MemberClaim, ...]
     is_told: bool = False  # the sender tells every member, so the receiver does not pass it on

@@ -157,7 +157,7 @@ class Suspicions:
         return [peer for peer, suspicion in self.by_peer.items() if suspicion.started + seconds <= now]
 
     def overdue(self, now: float) -> list[NodeId]:
-        """Whose time to refute is over."""
+        """Return the suspects whose time to refute is over."""
         return [peer for peer, suspicion in self.by_peer.items() if suspicion.deadline <= now]
 
     def next_deadline(self) -> float:

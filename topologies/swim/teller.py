@@ -42,7 +42,7 @@ class Teller:
                 self.news.put(claim)
 
     def spread(self, claim: MemberClaim, now: float, *, confirms: bool = False) -> None:
-        """Pass on a claim that has won, or a further accuser's word."""
+        """Pass on a claim that has won, or a further accuser's suspicion."""
         if not self.news:  # the round starts now, not at the time of some round long ago
             self.due_at = max(self.due_at, now)
         (self.news.put_confirmation if confirms else self.news.put)(claim)

@@ -137,7 +137,7 @@ class Layers:
         return out
 
     def deliver(self, layer: Layer, sender: NodeId, message: OverlayMessage, now: float) -> _Effects:
-        """An overlay's message to its like."""
+        """Pass a peer's overlay message to the matching overlay here."""
         return self._feed(layer, OverlayReceived(sender, message), now)
 
     def _feed(self, layer: Layer, input: OverlayInput, now: float) -> _Effects:

@@ -78,7 +78,7 @@ class Prepare(OverlayMessage, frozen=True):
 
 
 class Ready(OverlayMessage, frozen=True):
-    """It stands; or it cannot be, and why."""
+    """Tells the leader that the new overlay is built, or why it cannot be."""
 
     layer: Layer
     neighbours: tuple[NodeId, ...] = ()
@@ -94,7 +94,7 @@ class Settle(OverlayMessage, frozen=True):
 
 
 class Agreed(OverlayMessage, frozen=True):
-    """I have done so."""
+    """Confirms that the sender has followed a decision."""
 
     settled: TopologyDecision
 

@@ -17,10 +17,10 @@ _KEPT_MAX: Final = 8192
 
 
 class Untaken:
-    """Of one listener.
+    """The unreceived answers of one listener.
 
     Args:
-        bytes_max: For each dialler.
+        bytes_max: The limit for each dialler.
     """
 
     def __init__(self, bytes_max: int) -> None:

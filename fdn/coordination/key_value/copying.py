@@ -102,7 +102,7 @@ def _parts(changes: Sequence[KeyChange], bytes_max: int) -> Iterator[tuple[int, 
 
 
 def _revisions(changes: Iterable[KeyChange]) -> Iterator[list[KeyChange]]:
-    """The changes of one after the other, without what was before."""
+    """Group the changes by revision, without the previous rows."""
     one: list[KeyChange] = []
     for change in changes:
         if one and one[-1].revision != change.revision:

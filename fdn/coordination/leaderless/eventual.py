@@ -91,7 +91,7 @@ class EventualDriver:
         self._forgetting = loop.call_later(_FORGET_EVERY_S, self._forget)
 
     def restore(self, copy: Copy) -> None:
-        """Something that was on the disk."""
+        """Take an entry that was stored on the disk."""
         self._driven.feed(RestoreEntry(VersionedEntry(copy.key, copy.version, copy.value or b"")))
 
     def write_as(self, suffix: str) -> None:

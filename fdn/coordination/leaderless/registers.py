@@ -107,7 +107,7 @@ class Registers:
         self._handing: asyncio.Task[None] | None = None
 
     def restore(self, copy: Copy) -> None:
-        """Something that was on the disk."""
+        """Take a value that was stored on the disk."""
         owner = copy.space.removeprefix(_FOR) if copy.space.startswith(_FOR) else ""
         self._copies.store(copy.key.decode(), Register(copy.version, copy.value), owner)
         if owner:

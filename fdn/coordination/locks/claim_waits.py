@@ -93,7 +93,7 @@ class ClaimWaits:
 
 
 def _without_item(claim: Claim) -> Claim:
-    """Items may be large."""
+    """Return the claim without its item's value, which may be large."""
     if claim.item is None:
         return claim
     return msgspec.structs.replace(claim, item=msgspec.structs.replace(claim.item, value=b""))

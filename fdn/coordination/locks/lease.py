@@ -56,7 +56,7 @@ class Lease:
         return dataclasses.replace(self, sent_at=max(self.sent_at, sent_at))
 
     def ended(self) -> "Lease":
-        """It has ended, however long it had."""
+        """Return this lease as ended, whatever time it had left."""
         return dataclasses.replace(self, is_over=True)
 
     def state(self, now: float) -> LeaseState:

@@ -205,7 +205,7 @@ class Answer(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Questions(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """All that one pass of the loop brought."""
+    """A batch of the questions from one pass of the loop."""
 
     questions: tuple[Question, ...]
     is_direct: bool = False  # whether they came over the requester's direct link, which then takes the answers

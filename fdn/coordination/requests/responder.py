@@ -73,7 +73,7 @@ class Responder:
         group.on_line = self._line_waits.on_line
 
     def answer(self, requester: str, questions: Iterable[Question]) -> None:
-        """Answer them, each when it can be."""
+        """Answer a batch of questions, each as soon as possible."""
         for question in questions:
             if question.about is QuestionKind.COMMAND:
                 self._propose(requester, question)

@@ -422,7 +422,7 @@ class Sender:
         return outbound
 
     def _enter(self, consignment: Consignment) -> None:
-        """Give it a number in the stream to its node."""
+        """Number a copy in the stream to its node."""
         outbound = self._outbound(consignment.way)
         consignment.number = outbound.next_number
         outbound.next_number += 1
@@ -438,7 +438,7 @@ class Sender:
                 self._holders[selector] = consignment.way, count + 1
 
     def _leave(self, consignment: Consignment) -> None:
-        """It has no number any more."""
+        """Remove a copy from its stream."""
         outbound = self._streams[consignment.way]
         del outbound.open[consignment.number]
         while outbound.floor < outbound.next_number and outbound.floor not in outbound.open:

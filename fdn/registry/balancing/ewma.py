@@ -29,7 +29,7 @@ class PeakEwma:
         self._heard_at = 0.0
 
     def hear(self, seconds: float, now: float) -> None:
-        """An answer has taken so long."""
+        """Record the latency of an answer."""
         if seconds >= self._value_s:
             self._value_s = seconds
         else:

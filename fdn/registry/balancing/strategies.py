@@ -37,7 +37,7 @@ def by_turns(backends: Backends, now: float, rng: random.Random) -> Backend:
 
 
 def random_one(backends: Backends, now: float, rng: random.Random) -> Backend:
-    """Anyone, by weight."""
+    """Pick a random instance, by weight."""
     if backends.even:
         return backends[int(rng.random() * len(backends))]
     return rng.choices(backends, [backend.weight(now) for backend in backends])[0]

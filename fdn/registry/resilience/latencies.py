@@ -27,7 +27,7 @@ class Latencies:
         self._known: dict[float, tuple[int, float | None]] = {}  # percentile -> at which count, and what
 
     def hear(self, seconds: float, now: float) -> None:
-        """A call was answered after so long."""
+        """Record the latency of an answered call."""
         if now - self._turned_at >= _TURN_S:
             self._now, self._before = [0] * _BINS, self._now
             self._turned_at = now

@@ -217,7 +217,7 @@ class Resilience:
         return self._members
 
     async def _insist(self, call: _Call, retry: Retry | None) -> Any:
-        """Try until there is an answer, or no further try is right."""
+        """Retry until there is an answer, or no further attempt is allowed."""
         safeguard, policy = call.aim.safeguard, call.aim.safeguard.policy
         tries = retry or Retry(policy.retries, policy.retry_pause_s, max(1.0, policy.retry_pause_s))
         may_run_twice = call.aim.idempotent or retry is not None

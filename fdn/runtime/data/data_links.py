@@ -268,7 +268,7 @@ class DataLinks:
         )
 
     def to(self, node: str) -> Iterator[Link]:
-        """All on which this node may have been sent something."""
+        """Return all links on which this node may have been sent something."""
         for channel in DATA_CHANNELS:
             first = self.first.get((node, channel))
             if first is not None:

@@ -517,7 +517,7 @@ class DataPlane:
             self.links.on_peer_lost(node, reason)
 
     def _end_leaving(self, node: str) -> None:
-        """A member that left has said all that it will."""
+        """End the wait for the last messages of a member that has left, and report it as lost."""
         end, reason = self._leaving.pop(node, (None, ""))
         if end is not None:
             end.cancel()

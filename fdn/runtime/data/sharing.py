@@ -124,7 +124,7 @@ class Sharing:
         return good
 
     def on_word(self, origin: Any, envelope: Envelope, ticket: Any) -> None:
-        """A peer has what these tokens name."""
+        """Handle a peer's confirmation that it has mapped the handles with these tokens."""
         if origin.is_client:
             return
         try:

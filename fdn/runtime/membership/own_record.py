@@ -115,7 +115,7 @@ class OwnRecord:
             self.publish()
 
     def publish(self) -> None:
-        """Say it all again."""
+        """Publish the record again."""
         state = NodeState.DRAINING if self._draining else self.watch.state
         if state is NodeState.STALLED and self._is_starved():
             state = NodeState.SERVING
@@ -145,7 +145,7 @@ class OwnRecord:
         self._set_timer()
 
     def carry_out(self, effect: StallAction) -> None:
-        """What the watch wants."""
+        """Carry out an action of the stall watch."""
         if effect is StallAction.BEAT:
             if self._data_side.beat():
                 self.watch.answered(self._loop.time())
