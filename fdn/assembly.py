@@ -12,7 +12,7 @@ import logging
 import random
 import sys
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final, cast
 
@@ -65,11 +65,12 @@ from fdn.transports.channel import Channel
 from fdn.transports.keys import Keys
 from fdn.transports.limits import Limits
 from fdn.transports.transport import Transport
-from fdn.transports.wire.envelope import Kind
+from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.handshake import Identity
 
 if TYPE_CHECKING:
     from fdn.access import Access
+    from fdn.calls.client_workers import ClientWorkers
     from fdn.kernel import KernelNode
     from fdn.problems import Problem
 
@@ -376,11 +377,29 @@ class Assembly:
         self._streams = StreamCaller(self._caller, kept.node, settings, self._loop)
         self._closers.append(self._close_streams)
         self._client_probe = probe = ClientProbe(self._data.give_up, self._loop)
-        self._gateway = Gateway(self._caller, self._streams, probe, kept.node, settings, self._loop)
+        self._gateway = Gateway(self._caller, self._streams, probe, kept.node, settings, self._loop, self._parts.load)
         self._closers.append(self._gateway.close)
         self._dispatcher.for_clients = self._gateway
+        give_up = self._data.give_up
+
+        def connected(clients: Collection[str], probe: Envelope) -> Awaitable[set[str]]:
+            return self._host.call(lambda: self._control.links.probe_clients(clients, probe))
+
+        def make_workers() -> "ClientWorkers":
+            from fdn.calls.client_workers import ClientWorkers
+
+            return ClientWorkers(self._streams, kept.node, settings, self._parts.load, connected, give_up)
+
         self._client_services = ClientServices(
-            self._dispatcher, self._streams, probe, kept.node, settings, self._loop, self._announce, self._data.give_up
+            self._dispatcher,
+            self._streams,
+            probe,
+            kept.node,
+            settings,
+            self._loop,
+            self._announce,
+            give_up,
+            make_workers,
         )
         self._closers.append(self._client_services.close)
         FrameRouter(self._caller, self._streams, self._dispatcher).attach(self._data)

@@ -13,10 +13,14 @@ if TYPE_CHECKING:
 
 __all__ = (
     "ADMIN",
+    "DATA_REQUESTS",
+    "DURABLE_PREFIX",
     "FREE",
     "MEMBERS",
     "MEMBERS_ONLY",
     "PARTS",
+    "TASK_PREFIX",
+    "TASK_WORKER",
     "PartOf",
     "Permission",
     "Requests",
@@ -153,6 +157,11 @@ MEMBERS: Final = Permission("", "<member>")  # every member, whatever the rules 
 ADMIN: Final = Permission("admin")
 # Prefixes of system services that no node forwards for a client, because they lie behind a permission check.
 MEMBERS_ONLY: Final = ("fdn.replica.",)
+# What the part `client_workers` takes from a client on `data`: two kinds of SUBSCRIBE, and requests with large values.
+TASK_PREFIX: Final = "fdn.task."
+DURABLE_PREFIX: Final = "fdn.durable."
+DATA_REQUESTS: Final = frozenset(("fdn.task.submit", "fdn.task.get"))
+TASK_WORKER: Final = "fdn.services.client_workers.python_worker:TaskWorker"  # for `Client.work`
 
 # Parts close in reverse order. List a part after the parts that it uses.
 PARTS: Final = [
@@ -269,7 +278,7 @@ PARTS: Final = [
         page="fdn.services.streams.page",
         readings="fdn.services.streams.readings:consumer_readings",
         owns=("fdn.services.streams",),
-        exports=("fdn.services.streams.consumers.requests",),
+        exports=("fdn.services.streams.consumers",),
         drains_before="calls",
     ),
     PartOf(
@@ -327,6 +336,7 @@ PARTS: Final = [
         declared=lambda app: [it for it in app.tasks.values() if it.is_workflow],
         exports=("fdn.services.workflows.flow",),  # for the types of `submit`
     ),
+    PartOf("client_workers", "fdn.services.client_workers.part:ClientWorkersPart"),
     PartOf(
         "config",
         "fdn.services.config.part:ConfigPart",

@@ -40,10 +40,11 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder().decode
 
 
-class Request(msgspec.Struct, Generic[A], omit_defaults=True):
+class Request(msgspec.Struct, Generic[A], omit_defaults=True, forbid_unknown_fields=True):
     """A system request whose answer has the type `A`. Declare each subclass with `request`.
 
     A field that has its default is not sent. Give every new field a default, so that older nodes still answer.
+    An unknown field is refused, so that no option is dropped in silence.
     """
 
     NAME: ClassVar[str]
@@ -69,6 +70,8 @@ class Request(msgspec.Struct, Generic[A], omit_defaults=True):
         Raises:
             BadRequest: The payload does not fit.
         """
+        if isinstance(payload, dict) and "timeout_s" in payload and "timeout_s" not in cls.__struct_encode_fields__:
+            payload = {key: it for key, it in payload.items() if key != "timeout_s"}  # commands add it to any request
         try:
             read: Self = msgspec.convert(payload or {}, cls)
         except msgspec.ValidationError as error:

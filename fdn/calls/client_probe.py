@@ -13,11 +13,11 @@ from fdn.messages.payloads import encode
 from fdn.runtime.links.sessions import Session
 from fdn.transports.wire.envelope import Envelope, Kind
 
-__all__ = ("ClientProbe",)
+__all__ = ("PROBE", "ClientProbe")
 
 _PROBE_S: Final = 1.0  # between two words to one client
 # A CREDIT of an epoch that never was: section 6 of spec 0001 has it ignored.
-_MEANINGLESS: Final = Envelope(Kind.CREDIT, "", 0, 0, None, encode((0, 0, 0)))
+PROBE: Final = Envelope(Kind.CREDIT, "", 0, 0, None, encode((0, 0, 0)))
 
 
 class ClientProbe:
@@ -55,7 +55,7 @@ class ClientProbe:
         self._timer = None
         for session in list(self._watched):
             # A full queue means that the client is connected, and only slow.
-            if not session.listener.send(session.source, _MEANINGLESS) and session.listener.gone:
+            if not session.listener.send(session.source, PROBE) and session.listener.gone:
                 self._give_up(session, "it is gone")
         if self._watched:
             self._timer = self._loop.call_later(_PROBE_S, self._probe_all)

@@ -9,7 +9,7 @@ import collections
 import dataclasses
 import logging
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -23,11 +23,15 @@ from fdn.handlers.jobs import CallJob
 from fdn.handlers.request_items import RequestItems
 from fdn.handlers.services import Service
 from fdn.messages.payloads import encode
+from fdn.parts import DURABLE_PREFIX, TASK_PREFIX
 from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.runtime.links.sessions import Session
 from fdn.scopes.context import current_meta, current_scope
 from fdn.settings import Settings
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
+
+if TYPE_CHECKING:
+    from fdn.calls.client_workers import ClientWorkers
 
 __all__ = ("ClientServices", "Serving")
 
@@ -96,6 +100,7 @@ class ClientServices:
     Args:
         announce: Tells the cluster what is offered here, and returns within the given timeout.
         give_up: Ends a client's session, for this reason.
+        make_workers: Called for the first client that runs tasks or handles durable events.
     """
 
     def __init__(
@@ -108,7 +113,10 @@ class ClientServices:
         loop: asyncio.AbstractEventLoop,
         announce: Callable[[float], Awaitable[object]],
         give_up: Callable[[Session, str], None],
+        make_workers: "Callable[[], ClientWorkers]",
     ) -> None:
+        self._make_workers = make_workers
+        self._workers: ClientWorkers | None = None
         self._dispatcher = dispatcher
         self._streams = streams
         self._probe = probe
@@ -132,6 +140,10 @@ class ClientServices:
         if not isinstance(origin, Session) or not origin.is_client:
             return
         try:
+            if envelope.to.startswith((TASK_PREFIX, DURABLE_PREFIX)):
+                self._workers = self._workers or self._make_workers()
+                self._workers.add(origin, envelope)
+                return
             serving = _serving_decoder.decode(envelope.body) or Serving()
             self._add(origin, envelope.id, envelope.to, serving)
         except Error as error:
@@ -146,11 +158,16 @@ class ClientServices:
         """A client serves this no longer."""
         if isinstance(origin, Session):
             self._remove(origin, envelope.id)
+            for worker in self._workers.of(origin) if self._workers else ():
+                if worker.number == envelope.id:
+                    worker.leave()
 
     def session_closed(self, session: Session) -> None:
         """A client is gone, or has said goodbye."""
         for key in [key for key in self._by_number if key[0] is session]:
             self._remove(*key)
+        for worker in self._workers.of(session) if self._workers else ():
+            worker.lose()
 
     def judge_again(self, object_to: Callable[[str, str, str], Error | None]) -> None:
         """Other rules are in force now: end what clients may not serve any more."""
@@ -158,6 +175,8 @@ class ClientServices:
             if denied := object_to(session.peer, "serve", name):
                 self._remove(session, number)
                 self._fail(session, number, denied)
+        if self._workers is not None:
+            self._workers.judge_again(object_to)
 
     async def close(self) -> None:
         """Give up what is under way."""
@@ -165,6 +184,8 @@ class ClientServices:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+        if self._workers is not None:
+            await self._workers.close()
 
     # -- providers
 

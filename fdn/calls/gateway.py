@@ -10,7 +10,8 @@ have the same.
 import asyncio
 import collections
 import contextlib
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from typing import Any
 
 import msgspec
 
@@ -19,13 +20,13 @@ from fdn.calls.client_probe import ClientProbe
 from fdn.calls.relay import relay
 from fdn.calls.retry import Retries, Retry
 from fdn.calls.stream_calls import OpenCall, StreamCaller
-from fdn.errors import BadRequest, Denied, Error, Overloaded, Unreachable, to_wire
+from fdn.errors import BadRequest, DeadlineExceeded, Denied, Error, Overloaded, Unreachable, to_wire
 from fdn.handlers.jobs import STREAMED
 from fdn.handlers.request_items import RequestItems, announces_items, receive_items, take_item
 from fdn.handlers.stream_flow import REPLY_STREAM, StreamReceiver, StreamSender, Window, read_window
 from fdn.messages.observers import observed
 from fdn.messages.payloads import encode
-from fdn.parts import MEMBERS_ONLY
+from fdn.parts import DATA_REQUESTS, MEMBERS_ONLY
 from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.runtime.data.send_options import NO_OPTIONS, SendOptions, options_from_wire
 from fdn.runtime.links.sessions import Session
@@ -87,8 +88,10 @@ class Gateway:
         node: str,
         settings: Settings,
         loop: asyncio.AbstractEventLoop,
+        load: Callable[[str], Awaitable[Any]],
     ) -> None:
         self._caller = caller
+        self._load = load
         self._cast = observed(caller.observer, "cast.out", caller.cast)
         self._cast_with = observed(caller.observer, "cast.out", caller.cast_with)
         self._streams = streams
@@ -178,7 +181,12 @@ class Gateway:
     def judge_again(self, object_to: Callable[[str, str, str], Error | None]) -> None:
         """Other rules are in force now: end the calls, and so the streams, that clients may not make any more."""
         for (origin, number), forwarded in list(self._forwarded.items()):
-            if number >= 0 and (denied := object_to(origin.peer, "call", forwarded.envelope.to.partition("@")[0])):
+            target = forwarded.envelope.to.partition("@")[0]
+            if (
+                number >= 0
+                and forwarded.envelope.to not in DATA_REQUESTS
+                and (denied := object_to(origin.peer, "call", target))
+            ):
                 forwarded.task.cancel()
                 self._fail(origin, number, denied)
 
@@ -247,7 +255,10 @@ class Gateway:
                     await self._cast_with(envelope.to, envelope.body, options)
             return
         try:
-            answer = await self._call(forwarded, sender, timeout_s, options)
+            if envelope.to in DATA_REQUESTS:
+                answer = await self._ask_part(forwarded, sender, timeout_s)
+            else:
+                answer = await self._call(forwarded, sender, timeout_s, options)
         except Error as error:
             kind, answer = Kind.ERROR, encode(to_wire(error, node=self._node))
         else:
@@ -264,6 +275,16 @@ class Gateway:
                     await outlet.wait_room()
             except BadRequest as too_large:
                 self._fail(origin, answer.id, too_large)
+
+    async def _ask_part(self, forwarded: _Forwarded, sender: StreamSender, timeout_s: float) -> object:
+        """Answer a system request with large values. The part checks the permission."""
+        envelope = forwarded.envelope
+        try:
+            async with asyncio.timeout(timeout_s):
+                part = await self._load("client_workers")
+                return await part.answer_on_data(forwarded.origin.peer, envelope, forwarded.incoming, sender)
+        except TimeoutError:
+            raise DeadlineExceeded(f"{envelope.to} has not ended within {timeout_s:g} s") from None
 
     async def _call(
         self, forwarded: _Forwarded, sender: StreamSender, timeout_s: float, options: SendOptions | None

@@ -41,6 +41,7 @@ __all__ = ("Items", "OpenCall", "StreamCaller")
 
 _log = logging.getLogger("fdn.messaging.stream_calls")
 Items = Iterable[Any] | AsyncIterable[Any]
+_PROGRESS: Final = "progress"  # the `to` of an ITEM that is no part of the reply
 _END_PATIENCE_S: Final = 30.0  # for a request stream's END to leave, once it is complete
 
 
@@ -58,6 +59,7 @@ class OpenCall:
         ends_at: Loop time of its deadline.
         first: Done with the first answer, an item or an error, for a watcher; None without one.
         on_end: Tells the observer that the call has ended, with its error; None without an observer.
+        on_progress: Takes the progress that a worker reports, or None.
     """
 
     __slots__ = (
@@ -67,6 +69,7 @@ class OpenCall:
         "first",
         "node",
         "on_end",
+        "on_progress",
         "pump",
         "received",
         "send_exempt",
@@ -96,6 +99,7 @@ class OpenCall:
         self.pump: asyncio.Task[None] | None = None
         self.first: asyncio.Future[None] | None = None
         self.on_end: Callable[[BaseException | None], None] | None = None
+        self.on_progress: Callable[[Body], None] | None = None
         self._cancel = cancel
 
     def close(self) -> None:
@@ -315,6 +319,9 @@ class StreamCaller:
         call = self._call_of(origin, envelope)
         if call is None:
             self._caller.count_stray(origin, envelope)
+            return
+        if call.on_progress is not None and envelope.to == _PROGRESS:
+            call.on_progress(envelope.body)
             return
         if call.first is not None:
             call.tell_first(None)

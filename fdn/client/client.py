@@ -36,6 +36,7 @@ from fdn.client.streams import ClientService, ClientStream, ClientSubscription, 
 from fdn.client.verbs import END, Steps, resolved
 from fdn.client.wires import Wires
 from fdn.errors import ConfigError, Error, may_have_run, raised_by_handler
+from fdn.parts import TASK_WORKER, resolve
 from fdn.values.durations import Duration
 
 if TYPE_CHECKING:
@@ -341,6 +342,15 @@ class Client(ClientVerbs):
             )
         )
         return ClientService(self, service)
+
+    async def work(self, task: Callable[..., Any]) -> ClientService:
+        """Run a function with `@app.task` for the cluster, until `withdraw`. The connected node fetches the tasks.
+
+        Raises:
+            ConfigError: The task is a workflow, takes a node, or has `processes=`.
+            Conflict: The connected node runs the task itself.
+        """
+        return ClientService(self, await self._do(self._verbs.offer(resolve(TASK_WORKER)(self, task))))
 
     # -- the driver
 

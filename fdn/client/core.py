@@ -378,6 +378,11 @@ class Core(Owner):
         job.reply.sent(len(body))
         self._put("data", QueuedEnvelope(Kind.ITEM, "", job.number, body))
 
+    def report_progress(self, job: ClientJob, progress: Any) -> None:
+        """Send the progress of a worker's run, unless the connection is busy."""
+        if not job.over and not self.connection.links["data"].outbox.full:
+            self._put("data", QueuedEnvelope(Kind.ITEM, "progress", job.number, encode(progress)))
+
     def end_reply(self, job: ClientJob, now: float) -> None:
         """The handler, a generator, has ended."""
         self._answer(job, Kind.END, encode(None), now)
@@ -455,7 +460,7 @@ class Core(Owner):
             case Kind.ITEM | Kind.END if received.id in self._jobs:
                 self._on_item(self._jobs[received.id], received, now)
             case Kind.CANCEL if received.id in self._jobs:
-                self._stop(self._jobs.pop(received.id))
+                self._on_cancel(self._jobs[received.id])
             case Kind.CORE if received.to == _DRAINING and channel == "coordination":
                 self.node_drains = True
                 if self._reconnect:
@@ -550,6 +555,14 @@ class Core(Owner):
             )
         else:
             service.dropped += 1
+
+    def _on_cancel(self, job: ClientJob) -> None:
+        if job.service.answers_cancelled:
+            job.is_cancelled = True
+            job.signal.fire()
+            self._effects.append(Stop(job))
+        else:
+            self._stop(self._jobs.pop(job.number))
 
     def _on_item(self, job: ClientJob, received: ReceivedEnvelope, now: float) -> None:
         if job.request is None:

@@ -36,6 +36,7 @@ class ClientJob:
         reply: The window of a streamed reply.
         streamed: Whether an item has been sent.
         over: Whether it has been answered, or needs no answer any more.
+        is_cancelled: Whether the node has cancelled a worker's run, whose answer it still awaits.
         done: Whether the handler has come to its end.
         signal: Fires when any of these changes.
     """
@@ -56,6 +57,7 @@ class ClientJob:
         self.reply = Outflow(pair_of(meta.get(Meta.WINDOW)))
         self.streamed = False
         self.over = False
+        self.is_cancelled = False
         self.done = False
         self.signal = Signal()
 
@@ -86,7 +88,10 @@ class ServedName:
         running: Jobs under way.
         dropped: Casts that came while `WAITING_MAX` waited.
         signal: Fires when `confirmed` or `error` changes.
+        answers_cancelled: Whether a cancelled job is answered too, as section 4.24 demands of a worker.
     """
+
+    answers_cancelled = False
 
     def __init__(
         self,

@@ -506,6 +506,11 @@ class Verbs:
             takes_items=takes_items,
             handler=handler,
         )
+        return (yield from self.offer(service))
+
+    def offer(self, service: ServedName) -> Steps[ServedName]:
+        """Return when the node has accepted a service or a worker."""
+        name = service.name
         valid_target(name)
         encode(service.wish)  # it is encoded again on every reconnect, where no caller could get the error
         deadline_at = self._deadline_at(None)

@@ -10,6 +10,7 @@ from typing import Final
 from fdn.errors import Denied, to_wire
 from fdn.handlers.dispatch import PING
 from fdn.messages.payloads import encode
+from fdn.parts import DATA_REQUESTS, DURABLE_PREFIX
 from fdn.runtime.data.data_plane import Handler, Origin, Ticket
 from fdn.transports.wire.envelope import Envelope, Kind
 
@@ -68,6 +69,9 @@ class AccessGuard:
         peers = self._allowed.setdefault(act, {})
         if envelope.to in peers.get(origin.peer, ()):
             return None
+        is_request = envelope.kind == Kind.CALL and envelope.to in DATA_REQUESTS
+        if origin.is_client and (is_request or (act == "serve" and envelope.to.startswith(DURABLE_PREFIX))):
+            return None  # the rule depends on the body, so the part checks it
         what = envelope.to.partition("@")[0] if act == "call" else envelope.to  # on whichever node
         if origin.is_client and (act, what) == ("call", "fdn.map"):  # its function would be checked for this node's key
             return Denied("only members may call fdn.map", hint="call the service, or submit the task")

@@ -2,7 +2,7 @@
 
 import functools
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any, Final
 
 from fdn.errors import Denied
@@ -34,6 +34,10 @@ class Permissions:
         """Return whether a peer may do something. Unlike `objection`, it logs nothing."""
         rule = self._keyring.authorized.judge(name_of(peer), act, what)
         return rule is not None and rule.effect == "allow"
+
+    def may_some(self, peer: str, acts: Collection[str]) -> bool:
+        """Return whether a peer may do one of these acts to anything at all."""
+        return self._keyring.authorized.may_some(name_of(peer), acts)
 
     def objection(self, peer: str, act: str, what: str) -> Denied | None:
         """Why a peer may not do something; None if it may. What is denied is logged, and noted.
@@ -68,7 +72,7 @@ class Permissions:
     def objection_to(self, peer: str, request: str, payload: Any) -> Denied | None:
         """The same of a system request."""
         is_session = permission_of(request).subject == "<session>"
-        if is_session and self._keyring.authorized.may_some(name_of(peer), ("hold", "write")):
+        if is_session and self.may_some(peer, ("hold", "write")):
             return None
         for act, what in acts_of(request, payload):
             if denied := self.objection(peer, act, what):

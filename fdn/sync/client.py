@@ -28,6 +28,7 @@ from fdn.client.signals import Wait
 from fdn.client.verbs import END, FOREVER, Steps
 from fdn.client.wires import Wires
 from fdn.errors import ConfigError, Error, may_have_run, raised_by_handler
+from fdn.parts import TASK_WORKER, resolve
 from fdn.runner.threads import WorkerThreads
 from fdn.sync.blocking import add_blocking_forms, at_once, blocking_proxy, run_at_once
 from fdn.sync.client_streams import ClientService, ClientStream, ClientSubscription
@@ -246,6 +247,10 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
             )
         )
         return ClientService(self, service)
+
+    def work(self, task: Callable[..., Any]) -> ClientService:
+        """Blocking form of `fdn.Client.work`. The function runs on a thread, and stops only by `is_cancelled`."""
+        return ClientService(self, self._do(self._verbs.offer(resolve(TASK_WORKER)(self, task))))
 
     @blocking_proxy
     def proxy(

@@ -6,7 +6,7 @@ seed, or to a member held dead, is a single attempt; when it is answered, the li
 
 import asyncio
 import random
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Protocol
 
 import msgspec
@@ -347,6 +347,11 @@ class ControlLinks:
         for session in self._sessions.open_sessions():
             if session.is_client:
                 session.answer(envelope)
+
+    def probe_clients(self, clients: Collection[str], probe: Envelope) -> set[str]:
+        """Send `probe` to these clients, and return those whose connection has not ended."""
+        sessions = [it for it in self._sessions.open_sessions() if it.is_client and it.peer in clients]
+        return {it.peer for it in sessions if it.listener.send(it.source, probe) or not it.listener.gone}
 
     def judge_keys(self) -> None:
         """Other keys are authorised now."""

@@ -33,7 +33,7 @@ _KEY_BYTES_MAX: Final = 256
 _encode = msgspec.msgpack.Encoder(enc_hook=to_encodable).encode
 
 
-class ActorCall(msgspec.Struct, omit_defaults=True):
+class ActorCall(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
     """The payload of a call to `CLASS.METHOD`.
 
     Attributes:

@@ -1,7 +1,7 @@
 """`@app.task`, a method of `fdn.App`. Its options and their defaults are the parameters of `define_task`."""
 
 from collections.abc import Callable
-from typing import Annotated, Any, TypeVar, overload
+from typing import Annotated, Any, Final, TypeVar, overload
 
 from fdn.declarations import AppContents, is_rerun
 from fdn.errors import ConfigError
@@ -9,10 +9,12 @@ from fdn.services.tasks.definition import TaskDefinition, define_task
 
 __all__ = (
     "declare_with",
+    "options_of",
     "task",
 )
 
 H = TypeVar("H", bound=Callable[..., Any])
+_OPTIONS: Final = "__fdn_task_options__"
 
 
 @overload
@@ -58,6 +60,12 @@ def declare_with(
                 f"the app {app.name!r} declares the task {task.name!r} twice", hint="give one of them a name="
             )
         app.tasks[task.name] = task
+        vars(function)[_OPTIONS] = options
         return function
 
     return declare if function is None else declare(function)
+
+
+def options_of(function: Callable[..., Any]) -> dict[str, Any]:
+    """Return the options that a task's decorator was given."""
+    return dict(getattr(function, _OPTIONS, {}))

@@ -31,6 +31,14 @@ def test_a_misfit_names_its_request():
         ListStreams().read_answer([{"name": "orders"}])
 
 
+def test_every_request_refuses_an_unknown_field_but_the_timeout_that_commands_add():
+    for kind in (kind for requests in TYPED for kind in requests.kinds.values()):
+        assert msgspec.inspect.type_info(kind).forbid_unknown_fields, kind
+    with pytest.raises(fdn.BadRequest, match="unknown field `limits`"):
+        ListStreams.from_payload({"limits": 5})
+    assert ListStreams.from_payload({"timeout_s": 2.0}) == ListStreams()
+
+
 def test_the_class_of_a_request_gives_its_permission():
     assert [*acts_of("fdn.config.reveal", {"path": "shop.key"})] == [("admin", "secrets.shop.key")]
     assert [*acts_of("fdn.stream.pull", {"pattern": "a.>"})] == [("subscribe", "a.>")]

@@ -16,7 +16,7 @@ from fdn.transports.wire.envelope import Envelope, Kind
 if TYPE_CHECKING:
     from fdn.kernel import Kernel
 
-__all__ = ("event_handler", "payload_handler")
+__all__ = ("event_handler", "payload_handler", "stored_handler")
 
 
 def payload_handler(handler: Callable[..., Any], pattern: str, kernel: "Kernel") -> StoredHandler:
@@ -59,6 +59,11 @@ def event_handler(handler: Callable[..., Any], payload: Any, kernel: "Kernel | N
     """Adapt a handler that takes a `DurableEvent`, as on clients and blocking nodes."""
     decoder = PLAIN if payload is None else decoder_for(payload)
     return _scoped(lambda stream, event, attempt, _: handler(opened(stream, event, decoder, attempt)), kernel)
+
+
+def stored_handler(handler: StoredHandler, kernel: "Kernel") -> StoredHandler:
+    """Adapt a handler that passes the stored event on, undecoded."""
+    return _scoped(lambda stream, event, attempt, _: handler(stream, event, attempt), kernel)
 
 
 def _scoped(call: Callable[[str, StoredEvent, int, Scope], Any], kernel: "Kernel | None") -> StoredHandler:

@@ -142,6 +142,9 @@ class GroupHost:
                 continue
             elif kind == "unbegun":
                 group.give_back(event)
+            elif kind == "crashed":
+                event.crashes += 1
+                group.release(event)
             elif kind == "interrupted" or (sequence <= self._led.copy.row.purged and not event.is_revived):
                 group.release(event)
             elif event.failures < report.retries:

@@ -18,7 +18,7 @@ from fdn.port import A, Port, Request
 from fdn.problems import Problem
 from fdn.runtime.control.responding import dispatch
 from fdn.runtime.parts.part import Part
-from fdn.services.streams.consumers.handling import event_handler, payload_handler
+from fdn.services.streams.consumers.handling import event_handler, payload_handler, stored_handler
 from fdn.services.streams.consumers.leader import LedGroups
 from fdn.services.streams.consumers.options import durable_options
 from fdn.services.streams.consumers.requests import (
@@ -184,13 +184,16 @@ class ConsumersPart(Part):
         *,
         payload: Any = None,
         takes_event: bool = False,
+        takes_stored: bool = False,
         is_declared: bool = False,
         **options: Any,
     ) -> DurableSubscription[Any]:
         kernel, checked = self.kernel, durable_options(pattern, handler, **options)
         kernel.events.check_room(pattern, len(self._subscriptions))
         kernel.recorder.tables["event.in"].declare(pattern)
-        if handler is not None:
+        if takes_stored:
+            handler = stored_handler(handler, kernel)
+        elif handler is not None:
             handler = (
                 event_handler(handler, payload, kernel) if takes_event else payload_handler(handler, pattern, kernel)
             )

@@ -138,7 +138,7 @@ class EventOutcome(NamedTuple):
 
     sequence: int
     pull: int
-    kind: Literal["handled", "failed", "interrupted", "unbegun"]
+    kind: Literal["handled", "failed", "interrupted", "unbegun", "crashed"]
     error: Annotated[str, msgspec.Meta(max_length=1024)] = ""
     traceback: Annotated[str, msgspec.Meta(max_length=16_384)] = ""
 

@@ -35,7 +35,7 @@ from fdn.services.streams.consumers.requests import (
 )
 from fdn.values.durations import Duration, to_seconds
 
-__all__ = ("DurableSubscription", "StoredHandler")
+__all__ = ("DeliveryInterrupted", "DurableSubscription", "StoredHandler")
 
 T = TypeVar("T")
 StoredHandler = Callable[[str, StoredEvent, int], Awaitable[object]]  # takes the stream, the event and the attempt
@@ -49,6 +49,13 @@ _TURN_S: Final = 0.005  # of handlers that never wait, before the loop gets its 
 _LEAVE_S: Final = 3.0
 _REJOIN_S: Final = 0.5  # between the attempts of a subscription that has no stream, or is refused
 _handling: contextvars.ContextVar[object] = contextvars.ContextVar("fdn_durable", default=None)
+
+
+class DeliveryInterrupted(Exception):
+    """Ends a delivery without an outcome, because the client that handles it is gone. It costs no retry."""
+
+    def __init__(self, *, is_crash: bool) -> None:
+        self.kind = "crashed" if is_crash else "interrupted"
 
 
 class DurableSubscription(Generic[T]):
@@ -474,6 +481,8 @@ class DurableSubscription(Generic[T]):
         while begun := await self._begin():
             try:
                 await handler(begun[0].feed.stream, begun[1], begun[2])
+            except DeliveryInterrupted as end:
+                self._end(begun, end.kind)
             except BaseException as error:
                 if ends_task(error):
                     self._end(begun, "interrupted")

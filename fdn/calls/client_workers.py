@@ -1,0 +1,313 @@
+"""Clients that run tasks or handle durable events: each connection is a place in which a node runs work.
+
+A worker answers every CALL, also a cancelled one, so a run keeps its slot until its code has stopped. The part
+`client_workers` decides what runs. Wire format: spec 0001, section 4.24.
+"""
+
+import asyncio
+import contextlib
+import contextvars
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
+from typing import Any, Final
+
+import msgspec
+
+from fdn.calls.client_probe import PROBE
+from fdn.calls.stream_calls import OpenCall, StreamCaller
+from fdn.errors import BadRequest, Cancelled, Conflict, Error, NotFound, Overloaded, Unreachable, to_wire
+from fdn.handlers.stream_flow import StreamReceiver
+from fdn.messages.payloads import decode, decoder_for, encode
+from fdn.runner.slots import Holding
+from fdn.runtime.links.sessions import Session
+from fdn.scopes.context import current_scope
+from fdn.settings import Settings
+from fdn.transports.errors import LocalProtocolError
+from fdn.transports.parcel import Body, Parcel
+from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
+
+__all__ = ("ClientWorker", "ClientWorkers", "WorkerGone", "in_one_piece", "join_pieces", "pieces_of")
+
+_PROBE_S: Final = 1.0
+_FULL_PAUSE_S: Final = 0.5
+_PIECE_BYTES: Final = 512 * 1024
+
+
+class WorkerGone(Exception):
+    """A run has no outcome, because its worker is lost or leaves.
+
+    Attributes:
+        is_crash: Whether the worker has vanished during the run, without notice.
+    """
+
+    def __init__(self, message: str, *, is_crash: bool) -> None:
+        super().__init__(message)
+        self.is_crash = is_crash
+
+
+def pieces_of(packed: bytes, settings: Settings) -> Iterator[bytes] | None:
+    """Return the pieces of a body that is too large for one message to a client, or None."""
+    whole_max = settings.data.frame_bytes_max * 15 // 16
+    size = min(_PIECE_BYTES, whole_max)
+    return None if len(packed) <= whole_max else (packed[at : at + size] for at in range(0, len(packed), size))
+
+
+def in_one_piece(body: Body) -> bytes:
+    """Return the MessagePack of a body, with its attachments inside.
+
+    Raises:
+        BadRequest: The body names an attachment that has not come.
+    """
+    try:
+        return bytes(body.inline() if type(body) is Parcel else body)
+    except LocalProtocolError as error:
+        raise BadRequest(f"the body cannot be read: {error}") from None
+
+
+async def join_pieces(received: StreamReceiver, bytes_max: int) -> bytes:
+    """Return the MessagePack of one REPLY, or of the pieces of a stream.
+
+    Raises:
+        BadRequest: The pieces exceed `bytes_max`, or are not one value.
+        Exception: The reason why the stream has ended.
+    """
+    joined = bytearray()
+    while (body := received.take()) is not None or not received.ended:
+        if body is None:
+            await received.wait()
+        elif received.one:
+            return in_one_piece(body)
+        else:
+            joined += decode(body, decoder_for(bytes))
+            if len(joined) > bytes_max:
+                raise BadRequest(f"a value in pieces exceeds {bytes_max} bytes", hint="raise tasks.value_bytes_max")
+    if received.failure is not None:
+        raise received.failure
+    return bytes(decode(msgspec.Raw(joined), decoder_for(msgspec.Raw)))
+
+
+class ClientWorker:
+    """One SUBSCRIBE of a worker.
+
+    Attributes:
+        name: The `to` of its SUBSCRIBE and of its CALLs.
+        rule: The act and the subject that its key must keep, or None.
+        is_leaving: Whether it takes no further run.
+        running: The runs that it has not answered.
+        abandoned: The loop time of the CANCEL of each such run that was cancelled.
+        on_change: Called when the worker begins to leave, and after each of its last runs.
+        start: Runs a coroutine until the node stops.
+    """
+
+    def __init__(self, workers: "ClientWorkers", session: Session, number: int, name: str) -> None:
+        self.session = session
+        self.number = number
+        self.name = name
+        self.rule: tuple[str, str] | None = None
+        self.is_leaving = False
+        self.running = 0
+        self.abandoned: dict[OpenCall, float] = {}
+        self.on_change: Callable[[], None] = lambda: None
+        self.start = workers.start
+        self._workers = workers
+        self._calls: set[OpenCall] = set()
+
+    async def run(
+        self,
+        packed: bytes,
+        result_bytes_max: int,
+        *,
+        timeout_s: float | None = None,
+        holding: Holding | None = None,
+        on_progress: Callable[[Body], None] | None = None,
+    ) -> bytes:
+        """Send one CALL with this body, and return the MessagePack of its result.
+
+        Args:
+            timeout_s: The time limit that the worker is told. The caller enforces it by cancellation.
+            holding: The run's slots. After a cancellation they stay taken until the worker answers.
+
+        Raises:
+            Error: The worker's function has raised.
+            WorkerGone: The run has no outcome.
+        """
+        self.running += 1
+        call: OpenCall | None = None
+        try:
+            call = await self._open(packed, timeout_s)
+            call.on_progress = on_progress
+            return await join_pieces(call.received, result_bytes_max)
+        except asyncio.CancelledError:
+            if call is not None and not call.received.ended:
+                self.abandoned[call] = asyncio.get_running_loop().time()
+                call.send_exempt(Envelope(Kind.CANCEL, "", call.call_id))
+                ended = self.start(self._outlast(call))
+                if holding is not None:
+                    holding.blocked = ended
+            raise
+        except (Cancelled, NotFound) as error:
+            if self.is_leaving:
+                raise WorkerGone(error.message, is_crash=False) from None
+            raise
+        finally:
+            if call not in self.abandoned:
+                self._finish(call)
+
+    def leave(self) -> None:
+        """Take no further run. The open runs go on."""
+        self.is_leaving = True
+        self.on_change()
+        self._forget_if_idle()
+
+    def refuse(self, error: BaseException) -> None:
+        """End the subscription with an ERROR, and take the open runs back."""
+        if not self.is_leaving:
+            body = encode(to_wire(error, node=self._workers.node))
+            self.session.answer(Envelope(Kind.ERROR, "", self.number, 0, None, body))
+            self.is_leaving = True
+            self.lose()
+
+    def lose(self) -> None:
+        """End the open runs, because no answer will come."""
+        for call in list(self._calls):
+            gone = WorkerGone(f"the connection to worker {self.session.peer} was lost", is_crash=not self.is_leaving)
+            self._workers.streams.fail(call, gone)
+        self.leave()
+
+    async def _open(self, packed: bytes, timeout_s: float | None) -> OpenCall:
+        workers = self._workers
+        if self.is_leaving:
+            raise WorkerGone(f"worker {self.session.peer} leaves", is_crash=False)
+        meta: dict[int, Any] = {int(MetaKey.ORIGIN): workers.node}
+        if (scope := current_scope()) is not None and scope.trace_id:
+            meta[int(MetaKey.PARENT_SPAN)] = scope.parent_id
+        pieces = pieces_of(packed, workers.settings)
+        body = msgspec.Raw(packed) if pieces is None else None
+        deadline_at = 0.0 if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
+        try:
+            call = await workers.streams.open_to_client(self.session, self.name, body, pieces, meta, deadline_at)
+        except Unreachable as error:
+            workers.give_up(self.session, "it takes nothing")
+            raise WorkerGone(error.message, is_crash=False) from None
+        except Overloaded as error:
+            await asyncio.sleep(_FULL_PAUSE_S)
+            raise WorkerGone(error.message, is_crash=False) from None
+        self._calls.add(call)
+        return call
+
+    async def _outlast(self, call: OpenCall) -> None:
+        """Discard the answer of a cancelled run."""
+        try:
+            while call.received.take() is not None or not call.received.ended:
+                await call.received.wait()
+        finally:
+            del self.abandoned[call]
+            self._finish(call)
+
+    def _finish(self, call: OpenCall | None) -> None:
+        if call is not None:
+            call.close()
+            self._calls.discard(call)
+        self.running -= 1
+        if self.is_leaving:
+            self.on_change()
+            self._forget_if_idle()
+
+    def _forget_if_idle(self) -> None:
+        if not self.running:
+            self._workers.all.discard(self)
+
+
+class ClientWorkers:
+    """The workers that are connected to one node.
+
+    Args:
+        load: Returns a started part by name.
+        connected: Sends an envelope to clients on `coordination`, and returns those whose connection lives.
+        give_up: Ends a client's session, for this reason.
+
+    Attributes:
+        all: The workers that take runs, or still have some.
+    """
+
+    def __init__(
+        self,
+        streams: StreamCaller,
+        node: str,
+        settings: Settings,
+        load: Callable[[str], Awaitable[Any]],
+        connected: Callable[[Collection[str], Envelope], Awaitable[set[str]]],
+        give_up: Callable[[Session, str], None],
+    ) -> None:
+        self.streams = streams
+        self.node = node
+        self.settings = settings
+        self.give_up = give_up
+        self.all: set[ClientWorker] = set()
+        self._load = load
+        self._connected = connected
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._probing: asyncio.Task[None] | None = None
+
+    def add(self, session: Session, envelope: Envelope) -> None:
+        """Take a worker's SUBSCRIBE, and answer it later.
+
+        Raises:
+            Error: The worker is refused at once.
+        """
+        limit = self.settings.calls.client_services_max
+        mine = [it for it in self.all if it.session.owner == session.owner]
+        if len(self.all) >= limit or len(mine) >= max(1, limit // 2):
+            message = f"this node has {len(self.all)} workers, {len(mine)} of this client (calls.client_services_max)"
+            raise Overloaded(message, hint="connect to another node")
+        if any(it.session is session and it.name == envelope.to and not it.is_leaving for it in mine):
+            raise Conflict(f"this client serves {envelope.to!r} already", hint="withdraw it first")
+        options = decode(envelope.body, decoder_for(dict[str, Any] | None)) or {}
+        worker = ClientWorker(self, session, envelope.id, envelope.to)
+        self.all.add(worker)
+        self.start(self._admit(worker, options))
+        if self._probing is None or self._probing.done():
+            self._probing = self.start(self._probe())
+
+    def of(self, session: Session) -> list[ClientWorker]:
+        """Return the workers of one connection."""
+        return [it for it in self.all if it.session is session]
+
+    def judge_again(self, object_to: Callable[[str, str, str], Error | None]) -> None:
+        """End the workers that the rules no longer allow."""
+        for worker in list(self.all):
+            if worker.rule is not None and (denied := object_to(worker.session.peer, *worker.rule)):
+                worker.refuse(denied)
+
+    def start(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
+        """Run `work` until the node stops."""
+        task = asyncio.create_task(work, name="fdn-client-workers", context=contextvars.Context())
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def close(self) -> None:
+        """Give up what is under way."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    async def _admit(self, worker: ClientWorker, options: dict[str, Any]) -> None:
+        try:
+            await (await self._load("client_workers")).admit(worker, options)
+        except Exception as error:
+            worker.refuse(error)
+        else:
+            worker.session.answer(Envelope(Kind.REPLY, "", worker.number))
+
+    async def _probe(self) -> None:
+        """Notice dead and frozen workers. Only `coordination` has heartbeats, and they pass a busy event loop."""
+        while self.all:
+            await asyncio.sleep(_PROBE_S)
+            sessions = {it.session for it in self.all}
+            with contextlib.suppress(Error):
+                connected = await self._connected({it.peer for it in sessions}, PROBE)
+                for session in sessions:
+                    if session.peer not in connected:
+                        self.give_up(session, "its coordination connection has ended")
+                    elif not session.listener.send(session.source, PROBE) and session.listener.gone:
+                        self.give_up(session, "it is gone")

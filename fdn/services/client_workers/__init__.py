@@ -1,0 +1,3 @@
+"""Clients as task workers and durable consumers. The node holds the grants, and a client only answers CALLs."""
+
+__all__ = ()

@@ -1,0 +1,86 @@
+"""A durable subscription that this node holds for a client, which gets each event as a CALL."""
+
+import asyncio
+import inspect
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from fdn.calls.client_workers import ClientWorker, WorkerGone
+from fdn.errors import BadRequest, Error
+from fdn.messages.subjects import valid_pattern
+from fdn.services.client_workers.task_runner import refuse_unknown
+from fdn.services.log.records import StoredEvent
+from fdn.services.streams.consumers.options import durable_options
+from fdn.services.streams.consumers.part import ConsumersPart
+from fdn.services.streams.consumers.requests import is_passing
+from fdn.services.streams.consumers.subscription import DeliveryInterrupted, DurableSubscription
+from fdn.transports.wire.envelope import MetaKey
+
+if TYPE_CHECKING:
+    from fdn.kernel import Kernel
+
+__all__ = ("consume",)
+
+_CONCURRENCY_MAX: Final = 1024
+_RESULT_BYTES_MAX: Final = 1024  # of a streamed answer, which nobody reads
+_REJOIN_S: Final = 0.5
+_encode = msgspec.msgpack.Encoder().encode
+
+
+async def consume(kernel: "Kernel", worker: ClientWorker, group: str, options: Mapping[str, Any]) -> None:
+    """Join the group for a worker, and return when the group is stored. An outage only delays that.
+
+    Raises:
+        Error: An option is invalid, the worker's key may not subscribe, or no stream has the pattern.
+    """
+    declared = {key for key, it in inspect.signature(durable_options).parameters.items() if it.kind is it.KEYWORD_ONLY}
+    refuse_unknown(f"a consumer of group {group}", options, {"pattern", *declared} - {"durable"})
+    chosen = dict(options)
+    if not isinstance(pattern := chosen.pop("pattern", None), str):
+        raise BadRequest(f"a consumer of group {group} has no pattern", hint='pass one, such as "orders.>"')
+    if type(concurrency := chosen.get("concurrency")) is int and concurrency > _CONCURRENCY_MAX:
+        raise BadRequest(f"concurrency={concurrency}", hint=f"expected at most {_CONCURRENCY_MAX}")
+    worker.rule = "subscribe", valid_pattern(pattern)
+    if kernel.access is not None and (denied := kernel.access.permissions.objection(worker.session.peer, *worker.rule)):
+        raise denied
+
+    async def deliver(stream: str, event: StoredEvent, attempt: int) -> None:
+        body = {
+            "subject": event.subject,
+            "payload": event.body,
+            "stream": stream,
+            "sequence": event.sequence,
+            "attempt": attempt,
+            "at": event.time,
+            "id": event.id,
+            "key": (event.meta or {}).get(MetaKey.PARTITION_KEY),
+        }
+        try:
+            await worker.run(_encode(body), _RESULT_BYTES_MAX)
+        except WorkerGone as gone:
+            raise DeliveryInterrupted(is_crash=gone.is_crash and kernel.identity.may_write("0.3.0")) from None
+
+    part = await kernel.load(ConsumersPart)
+    while not worker.is_leaving:
+        try:
+            subscription = await part.subscribe(pattern, deliver, None, takes_stored=True, durable=group, **chosen)
+        except Error as error:
+            if not is_passing(error):
+                raise
+            await asyncio.sleep(_REJOIN_S)
+        else:
+            worker.start(_follow(worker, subscription))
+            return
+
+
+async def _follow(worker: ClientWorker, subscription: DurableSubscription[Any]) -> None:
+    """Let the end of either side end the other."""
+    worker.on_change = subscription._stop
+    if worker.is_leaving:
+        await subscription.close()
+    try:
+        await subscription.wait_closed()
+    except Exception as error:
+        worker.refuse(error)

@@ -1,0 +1,140 @@
+"""The part that gives work to connected clients, and takes the large values of tasks on `data`."""
+
+import asyncio
+import functools
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from fdn.calls.client_workers import ClientWorker, in_one_piece, join_pieces, pieces_of
+from fdn.errors import BadRequest, Conflict, Overloaded
+from fdn.handlers.jobs import STREAMED
+from fdn.handlers.stream_flow import StreamReceiver, StreamSender
+from fdn.messages.payloads import MISFITS, encode
+from fdn.parts import DURABLE_PREFIX, TASK_PREFIX, PartOf
+from fdn.problems import Problem
+from fdn.runtime.parts.part import Part
+from fdn.runtime.parts.trends import counted
+from fdn.services.client_workers.task_runner import ClientTaskRunner, read_offer
+from fdn.services.tasks.definition import valid_task_name
+from fdn.services.tasks.part import TasksPart
+from fdn.services.tasks.requests import GetTask, SubmitTasks
+from fdn.services.tasks.whole import whole_task
+from fdn.transports.wire.envelope import Envelope
+
+if TYPE_CHECKING:
+    from fdn.kernel import Kernel
+
+__all__ = ("ClientWorkersPart",)
+
+_BLOCKED_S: Final = 10.0  # after a CANCEL, from which an unanswered run is a problem
+_SLACK_BYTES: Final = 64 * 1024  # of a request, beside its arguments
+_JOINING_MAX: Final = 4  # requests in pieces at once
+
+
+class ClientWorkersPart(Part):
+    """Loaded by the first worker. The parts `tasks` and `consumers` drain and close what this part adds to them."""
+
+    def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
+        super().__init__(kernel, declared)
+        self._runners: dict[str, ClientTaskRunner] = {}
+        self._joining = asyncio.Semaphore(_JOINING_MAX)
+        self._pulls = 0  # of the runners that were dropped
+
+    async def admit(self, worker: ClientWorker, options: dict[str, Any]) -> None:
+        """Give work to a client from now on.
+
+        Raises:
+            Error: The name or an option is refused.
+        """
+        if worker.name.startswith(DURABLE_PREFIX):
+            from fdn.services.client_workers.consumer import consume
+
+            await consume(self.kernel, worker, worker.name.removeprefix(DURABLE_PREFIX), options)
+            return
+        kernel, name = self.kernel, valid_task_name(worker.name.removeprefix(TASK_PREFIX))
+        worker.rule = "serve", worker.name
+        offer = read_offer(name, options, kernel.wall())
+        if kernel.settings.section("tasks").runs and any(name in app.tasks for app in kernel.node._apps):
+            hint = "connect the worker to a node without that app, or to one with tasks.runs = false"
+            raise Conflict(f"node {kernel.identity.name} runs task {name} itself", hint=hint)
+        tasks = await kernel.load(TasksPart)
+        if name not in self._runners:
+            self._make_room(tasks)
+            self._runners[name] = tasks._runners[name] = ClientTaskRunner(offer, self._pulls, tasks._host)
+        runner = self._runners[name]
+        runner.offers[worker] = offer
+        worker.on_change = functools.partial(self._follow, runner)
+        self._follow(runner)
+
+    async def answer_on_data(
+        self, peer: str, call: Envelope, pieces: StreamReceiver | None, reply: StreamSender
+    ) -> object:
+        """Answer `fdn.task.submit` or `fdn.task.get`. Returns the body of the REPLY, or `STREAMED`."""
+        kernel = self.kernel
+        if kernel.access is not None and not kernel.access.permissions.may_some(peer, ("call", "read")):
+            pieces = None  # the request is denied below, before it can fill the memory
+        if pieces is None:
+            packed = in_one_piece(call.body)
+        else:
+            async with self._joining:
+                pieces.open()
+                packed = await join_pieces(pieces, kernel.settings.section("tasks").value_bytes_max + _SLACK_BYTES)
+        try:
+            payload = msgspec.msgpack.decode(packed)
+        except (*MISFITS, TypeError) as error:
+            raise BadRequest(f"the payload cannot be read: {error}") from None
+        self._check(peer, call.to, payload)
+        tasks = await kernel.load(TasksPart)
+        if call.to == SubmitTasks.NAME:
+            answer: Any = await tasks.respond(SubmitTasks.from_payload(payload), None)
+        else:
+            answer = await whole_task(tasks, GetTask.from_payload(payload))
+            self._check(peer, call.to, payload)  # the rules may have changed during a long wait
+        packed = msgspec.msgpack.encode(answer)
+        if (large := pieces_of(packed, kernel.settings)) is None:
+            return msgspec.Raw(packed)
+        for piece in large:
+            await reply.send(encode(piece))
+        await reply.end()
+        return STREAMED
+
+    def on_ready(self) -> None:
+        for runner in self._runners.values():
+            self._follow(runner)
+
+    def problems(self) -> Iterator[Problem]:
+        node, now = self.kernel.identity.name, asyncio.get_running_loop().time()
+        for name, runner in self._runners.items():
+            ages = [(now - at, it.session.peer) for it in runner.offers for at in it.abandoned.values()]
+            if blocked := [it for it in ages if it[0] >= _BLOCKED_S]:
+                age_s, worker = max(blocked)
+                yield Problem(
+                    kind="thread_blocked",
+                    subject=f"{name}@{node}",
+                    sentence=f"{counted(len(blocked), 'cancelled run')} of task {name} still hold a worker's slot",
+                    reason=f"worker {worker} has ignored a cancellation for {age_s:.0f} s; restart that worker",
+                    numbers={"blocked_runs": len(blocked), "oldest_s": age_s},
+                    node=node,
+                )
+
+    def _check(self, peer: str, request: str, payload: Any) -> None:
+        if (access := self.kernel.access) is not None and (
+            denied := access.permissions.objection_to(peer, request, payload)
+        ):
+            raise denied
+
+    def _follow(self, runner: ClientTaskRunner) -> None:
+        runner.follow(is_ready=self.kernel.is_ready())
+
+    def _make_room(self, tasks: TasksPart) -> None:
+        """At the limit, drop the runners without workers. Otherwise they stay, with their counters."""
+        limit = self.kernel.settings.calls.client_services_max
+        if len(self._runners) >= limit:
+            for name in [name for name, it in self._runners.items() if not it.offers and not it.held]:
+                self._pulls = max(self._pulls, self._runners.pop(name).pulls + 1)
+                del tasks._runners[name]
+        if len(self._runners) >= limit:
+            message = f"the workers of this node run {limit} task names (calls.client_services_max)"
+            raise Overloaded(message, hint="connect to another node")

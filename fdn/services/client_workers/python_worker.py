@@ -1,0 +1,172 @@
+"""The client's side for `fdn.Client.work`: runs a task's function for each CALL of the connected node."""
+
+import asyncio
+import contextlib
+import datetime
+import functools
+import math
+from collections.abc import Callable
+from typing import Any, Final
+
+import msgspec
+
+from fdn.client.serving import ClientJob, ServedName
+from fdn.client.verbs import END, Steps, resolved
+from fdn.errors import ConfigError, Error, from_wire, to_wire
+from fdn.messages.interceptors import FunctionRun
+from fdn.messages.payloads import is_async_handler
+from fdn.parts import TASK_PREFIX
+from fdn.runner.limits import RunLimits
+from fdn.runner.place import Place
+from fdn.runner.runner import Runner
+from fdn.runner.slots import Holding
+from fdn.runner.surroundings import call_off_loop
+from fdn.scopes.context import Context, Scope, current_scope
+from fdn.services.client_workers.task_runner import LOCAL_OPTIONS
+from fdn.services.tasks.context import TaskContext
+from fdn.services.tasks.decorator import options_of
+from fdn.services.tasks.definition import definition_of
+from fdn.services.tasks.execution import reporter, slots_of
+from fdn.services.tasks.settings import TaskSettings
+from fdn.services.tasks.values import chunks_of, pack_value
+from fdn.sync.blocking import at_once
+
+__all__ = ("TaskWorker",)
+
+_WHOLE_BYTES_MAX: Final = 1024 * 1024  # a larger result leaves in pieces
+
+
+class TaskWorker(ServedName):
+    """One task that a client runs. It is its own handler, for both drivers.
+
+    Raises:
+        BadRequest: The function is no task.
+        ConfigError: Only a node can run the task.
+    """
+
+    answers_cancelled = True
+    is_async = True
+    is_generator = False
+
+    def __init__(self, client: Any, function: Callable[..., Any]) -> None:
+        name, definition = definition_of(function)
+        if definition is None:
+            raise ConfigError(f"work({function!r}) has no function", hint="pass a function with @app.task")
+        obstacles = {
+            "is a workflow": definition.is_workflow,
+            "has processes=": definition.pool.processes,
+            "takes a node": not {*definition.signature.supplied.values()} <= {TaskContext, Context},
+            "is an `async def`, and this client blocks": client._BLOCKS and is_async_handler(function),
+        }
+        if obstacle := next(filter(obstacles.get, obstacles), None):
+            raise ConfigError(f"task {name} {obstacle}", hint="run it on a node, with `fdn run`")
+        # The node keeps to the slots, and a job that waited here could expire without an answer.
+        super().__init__("task", client._core.new_number(), concurrency=2**31, handler=self)
+        self.name = TASK_PREFIX + name
+        self.wish = {key: _plain(it) for key, it in options_of(function).items() if key not in LOCAL_OPTIONS}
+        self.wish["slots"] = slots_of(definition, TaskSettings())[0]
+        self.wish["parameters"] = definition.policy().parameters
+        self.wish["packed"] = True
+        self._client = client
+        self._definition = definition
+        self._place = Place(Runner(), name, function=function)
+
+    def misfit(self, job: ClientJob) -> None:
+        return None
+
+    def on_confirmed(self) -> None:
+        super().on_confirmed()
+        self._client._verbs.farewells[self] = self._withdraw
+
+    def end(self, error: Error) -> None:
+        super().end(error)
+        self._client._verbs.farewells.pop(self, None)
+        self._place.end_threads()
+
+    def call(self, job: ClientJob, items: object) -> Any:
+        """Return the coroutine of one run, or on the blocking client its result."""
+        return at_once(self._run(job)) if self._client._BLOCKS else self._run(job)
+
+    def _withdraw(self) -> Steps[None]:
+        """Tell the node before BYE, so that it counts no crash for the open runs."""
+        self._client._core.withdraw(self)
+        yield from ()
+
+    async def _run(self, job: ClientJob) -> msgspec.Raw | None:
+        client, definition = self._client, self._definition
+        body = job.payload if job.request is None else await self._joined(job)
+        try:
+            values = definition.signature.read(body["packed"])
+        except Error as error:
+            raise _final(error) from None
+        about = FunctionRun("task", definition.name, body["id"], body["attempt"])
+        values |= {key: self._supply(job, about, kind) for key, kind in definition.signature.supplied.items()}
+        args, kwargs = definition.signature.call_with(values)
+        try:
+            if client._BLOCKS:
+                result = call_off_loop((), about, definition.function, args, kwargs)
+            else:
+                limits = RunLimits(holding=Holding(asyncio.get_running_loop()))
+                result = await self._place.run(about, definition.function, args, kwargs, limits)
+        except definition.no_retry as error:
+            if isinstance(error, Exception):
+                raise _final(error) from None
+            raise
+        try:
+            packed = pack_value(f"the result of task {definition.name}", result)
+        except Error as error:
+            raise _final(error) from None
+        if len(packed) <= _WHOLE_BYTES_MAX:
+            return msgspec.Raw(packed)
+        for _, piece in chunks_of(packed):
+            await resolved(client._do(client._verbs.put_reply(job, piece)))
+        client._now(client._core.end_reply, job, client._clock())
+        return None
+
+    async def _joined(self, job: ClientJob) -> Any:
+        client, joined = self._client, bytearray()
+        while (piece := await resolved(client._do(client._verbs.next_request(job)))) is not END:
+            joined += piece
+        return msgspec.msgpack.decode(joined)
+
+    def _supply(self, job: ClientJob, about: FunctionRun, kind: type) -> TaskContext | Context:
+        client = self._client
+        if kind is Context:
+            scope = current_scope() or Scope()
+            return Context(
+                node=client.id,
+                node_id=client.id,
+                caller=job.caller,
+                target=about.name,
+                trace_id=scope.trace_id.hex(),
+                span_id=scope.span_id.hex(),
+                deadline_at=job.deadline_at or math.inf,
+                headers=job.headers,
+            )
+        report = functools.partial(_report, client, job)
+        context = TaskContext(
+            about.id, about.name, about.attempt, report if client._BLOCKS else reporter(self._definition, report)
+        )
+
+        def on_signal() -> None:
+            context.is_cancelled = job.is_cancelled or (job.over and not job.done)
+
+        job.signal.add(on_signal)
+        on_signal()
+        return context
+
+
+def _report(client: Any, job: ClientJob, done: float, total: float | None, message: str) -> None:
+    with contextlib.suppress(Error):
+        client._now(client._core.report_progress, job, {"done": done, "total": total, "message": message})
+
+
+def _final(error: Exception) -> Error:
+    """Return the error with the mark that forbids a retry."""
+    marked = from_wire(to_wire(error))
+    marked.facts["no_retry"] = True
+    return marked
+
+
+def _plain(option: Any) -> Any:
+    return option.total_seconds() if isinstance(option, datetime.timedelta) else option

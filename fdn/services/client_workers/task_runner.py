@@ -1,0 +1,170 @@
+"""Runs the tasks of one name on the workers that are connected to this node."""
+
+import contextlib
+import dataclasses
+import difflib
+import functools
+import inspect
+import logging
+from collections.abc import Awaitable, Mapping
+from typing import Annotated, Any, Final, NamedTuple
+
+import msgspec
+
+from fdn.calls.client_workers import ClientWorker, WorkerGone
+from fdn.errors import BadRequest, Error
+from fdn.messages.interceptors import FunctionRun
+from fdn.messages.payloads import decode, decoder_for
+from fdn.scopes.context import Scope
+from fdn.services.tasks.arguments import split_arguments
+from fdn.services.tasks.context import TaskContext
+from fdn.services.tasks.definition import TaskDefinition, define_task
+from fdn.services.tasks.execution import limits_of
+from fdn.services.tasks.messages import RunReport, TaskGrant
+from fdn.services.tasks.requests import TaskProgress
+from fdn.services.tasks.runner import HeldRun, RunInterrupted, RunnerHost, TaskRunner
+from fdn.transports.parcel import Body
+
+__all__ = ("LOCAL_OPTIONS", "ClientTaskRunner", "WorkerOffer", "read_offer", "refuse_unknown")
+
+_log = logging.getLogger(__name__)
+# The options of `@app.task` that concern the worker's own process, and so never travel.
+LOCAL_OPTIONS: Final = frozenset(("name", "no_retry", "threads", "processes", "memory", "recycle_after"))
+_SLOTS: Final = 16
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class _WireOptions(msgspec.Struct):
+    """The options that only a worker has, and the one whose default differs."""
+
+    parameters: Annotated[list[str], msgspec.Meta(max_length=256)] = []
+    packed: bool = False
+    slots: Annotated[int, msgspec.Meta(ge=1, le=10_000)] = _SLOTS
+
+
+class WorkerOffer(NamedTuple):
+    """The checked SUBSCRIBE of a worker. With `is_packed`, the worker decodes the arguments itself."""
+
+    definition: TaskDefinition
+    slots: int
+    is_packed: bool
+    began_at: float
+
+
+def refuse_unknown(what: str, options: Mapping[str, Any], known: set[str]) -> None:
+    """Raise `BadRequest` for the first option that is not known."""
+    for key in options.keys() - known:
+        near = difflib.get_close_matches(key, known, n=1)
+        hint = f"did you mean {near[0]}?" if near else f"expected {', '.join(sorted(known))}"
+        raise BadRequest(f"{what} has no option {key[:100]!r}", hint=hint)
+
+
+def read_offer(name: str, options: Mapping[str, Any], now: float) -> WorkerOffer:
+    """Check a worker's options as `@app.task` checks its own.
+
+    Raises:
+        BadRequest: An option is unknown, or has the wrong type.
+        ConfigError: An option has an invalid value.
+    """
+    own = set(_WireOptions.__struct_fields__)
+    declared = {key for key, it in inspect.signature(define_task).parameters.items() if it.kind is it.KEYWORD_ONLY}
+    refuse_unknown(f"a worker of task {name}", options, own | (declared - LOCAL_OPTIONS))
+
+    async def elsewhere() -> None:
+        """Stands for the worker's function."""
+
+    try:
+        wire = msgspec.convert(options, _WireOptions)
+        kinds: dict[str, Any] = dict.fromkeys(wire.parameters, inspect.Parameter.POSITIONAL_OR_KEYWORD)
+        if per := options.get("per"):
+            kinds.setdefault(per, inspect.Parameter.KEYWORD_ONLY)
+        parameters = [inspect.Parameter(key, kind, default=None) for key, kind in kinds.items()]
+        vars(elsewhere)["__signature__"] = inspect.Signature(parameters)
+        chosen = {key: it for key, it in options.items() if key not in own}
+        definition = define_task(elsewhere, name=name, slots=wire.slots, **chosen)
+        msgspec.msgpack.decode(_encode(policy := definition.policy()), type=type(policy))  # as the leader will
+    except (TypeError, ValueError, AttributeError, OverflowError) as error:
+        raise BadRequest(f"the options of task {name} cannot be read: {error}") from None
+    return WorkerOffer(definition, wire.slots, wire.packed, now)
+
+
+class ClientTaskRunner(TaskRunner):
+    """A runner whose place is a set of clients. The newest worker sets the options, and each brings its own slots.
+
+    Args:
+        pulls: A number above that of every earlier pull of this name from this node.
+
+    Attributes:
+        offers: The workers that take runs or still have some, the oldest first.
+    """
+
+    def __init__(self, offer: WorkerOffer, pulls: int, host: RunnerHost) -> None:
+        super().__init__(offer.definition, host)
+        self.offers: dict[ClientWorker, WorkerOffer] = {}
+        self._number = pulls
+        self._node_slots = None  # `tasks.concurrency` protects the node's own processor
+        self._takes_more = False
+
+    @property
+    def pulls(self) -> int:
+        """The number of the last pull."""
+        return self._number
+
+    def follow(self, *, is_ready: bool) -> None:
+        """Adapt the options, the slots and the pull to the present workers."""
+        self.offers = {it: offer for it, offer in self.offers.items() if it.running or not it.is_leaving}
+        staying = [offer for it, offer in self.offers.items() if not it.is_leaving]
+        self._slots.size = sum(it.running if it.is_leaving else offer.slots for it, offer in self.offers.items())
+        if self._is_closed or not (staying and is_ready):
+            self.stop_pulling()
+            return
+        self._definition = staying[-1].definition
+        self._policy = self._definition.policy()
+        self._host = dataclasses.replace(self._host, started_at=staying[-1].began_at)
+        self._takes_more = True
+        self._renew_pull()
+
+    def _read(self, packed: bytes) -> dict[str, Any]:
+        return {}
+
+    def _invoke(self, run: HeldRun, scope: Scope, values: dict[str, Any], packed: bytes) -> Awaitable[Any]:
+        about = FunctionRun("task", self._name, run.grant.id, run.grant.runs + 1)
+        limits = limits_of("task", self._definition, run.holding, run.flag)
+        return self._place.run(about, self._send, (run, packed), {}, limits)
+
+    async def _send(self, run: HeldRun, packed: bytes) -> msgspec.Raw:
+        grant = run.grant
+        free = [it for it, offer in self.offers.items() if not it.is_leaving and it.running < offer.slots]
+        if not free:  # a worker has left since the pull
+            raise RunInterrupted(RunReport(grant.token, "stopped"))
+        worker = min(free, key=lambda it: it.running / self.offers[it].slots)
+        body: dict[str, Any] = {"id": grant.id, "attempt": grant.runs + 1}
+        if self.offers[worker].is_packed:
+            body["packed"] = packed
+        else:
+            body["args"], body["kwargs"] = split_arguments(packed)
+        try:
+            result = await worker.run(
+                _encode(body),
+                self._host.settings.value_bytes_max,
+                timeout_s=self._definition.pool.timeout,
+                holding=run.holding,
+                on_progress=functools.partial(self._take_progress, run),
+            )
+        except WorkerGone as gone:
+            if not gone.is_crash:
+                raise RunInterrupted(RunReport(grant.token, "stopped")) from None
+            fields = {"task": self._name, "task_id": grant.id}
+            _log.warning("task %s %s crashed: %s", self._name, grant.id, gone, extra=fields)
+            raise RunInterrupted(RunReport(grant.token, "crashed", str(gone).encode())) from None
+        return msgspec.Raw(result)
+
+    def _take_progress(self, run: HeldRun, body: Body) -> None:
+        with contextlib.suppress(BadRequest):  # as for any unreadable message, nothing is answered
+            progress = decode(body, decoder_for(TaskProgress))
+            context = TaskContext(on_progress=functools.partial(self._on_progress, run))
+            context.progress(progress.done, progress.total, progress.message)
+
+    def _failure(self, grant: TaskGrant, error: BaseException, *, may_retry: bool) -> RunReport:
+        is_final = isinstance(error, Error) and error.facts.pop("no_retry", False) is True
+        return super()._failure(grant, error, may_retry=may_retry and not is_final)

@@ -1,0 +1,25 @@
+"""Reads a task together with a result of any size, for readers that know nothing of files."""
+
+import msgspec
+
+from fdn.runtime.parts.part import Part
+from fdn.services.tasks.requests import AwaitTasks, GetTask, ReadTaskChunk, TaskInfo
+from fdn.services.tasks.values import joined
+from fdn.transports.offload import offload
+
+__all__ = ("whole_task",)
+
+
+async def whole_task(tasks: Part, request: GetTask) -> TaskInfo:
+    """Answer `fdn.task.get`. The `result` of a task that has succeeded is its whole MessagePack, as `msgspec.Raw`."""
+    info = await tasks.respond(request, None)
+    if info.state != "succeeded":
+        return info
+    [end] = await tasks.respond(AwaitTasks(info.name, [info.id]), None)
+    if end.state != "succeeded":  # the task has expired meanwhile
+        return await whole_task(tasks, request)
+    packed = end.packed
+    if (file := end.file) is not None:
+        chunks = [await tasks.respond(ReadTaskChunk(info.name, file, index), None) for index in range(file.chunks)]
+        packed = await offload(joined, file, chunks)
+    return msgspec.structs.replace(info, result=msgspec.Raw(packed))

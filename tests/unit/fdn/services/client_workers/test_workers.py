@@ -1,0 +1,270 @@
+"""Clients as task workers and durable consumers, in virtual time."""
+
+import asyncio
+import contextlib
+import datetime
+
+import msgspec
+import pytest
+
+import fdn
+from fdn.client.handlers import Handler
+from fdn.client.serving import ServedName
+from fdn.client.streams import ClientService
+from fdn.keys.authorized import AuthorizedKey
+from fdn.keys.files import KeyFolder
+from fdn.keys.rules import Rule
+from fdn.settings import DataSettings
+from fdn.testing import Cluster, until, virtual
+from fdn.transports.zmq.keypair import new_keypair
+
+ORDERS = {"orders": {"subjects": "orders.>"}}
+
+
+class Parcel(msgspec.Struct, rename="camel"):
+    sent_at: datetime.datetime
+
+
+def task(**options):
+    return fdn.App("worker").task(**options)
+
+
+async def thin(client, to, handler, options=None):
+    """Subscribe as a client in another language does, with plain values."""
+    service = ServedName("thin", client._core.new_number(), handler=Handler("thin", handler))
+    service.name, service.wish, service.answers_cancelled = to, options, True
+    return ClientService(client, await client._do(client._verbs.offer(service)))
+
+
+async def vanish(client, channels=("coordination", "data")):
+    """End a client without a word, as SIGKILL does."""
+    client._core._reconnect = False
+    client._verbs.farewells.clear()
+    for channel in channels:
+        client._wires._hang(channel, None, 0)
+
+
+@virtual
+async def test_a_client_runs_typed_tasks_and_steps_with_progress_and_headers():
+    go, app = asyncio.Event(), fdn.App("shop")
+
+    @task()
+    async def ship(parcel: Parcel, me: fdn.TaskContext, context: fdn.Context) -> Parcel:
+        me.progress(1, 2, f"{me.id} {me.attempt} {context.headers.get('tenant')}")
+        await go.wait()
+        return Parcel(parcel.sent_at + datetime.timedelta(days=1))
+
+    @app.workflow
+    async def order(flow: fdn.Flow, parcel: Parcel) -> Parcel:
+        return await flow.child("ship", parcel)
+
+    parcel, later = (Parcel(datetime.datetime(2030, 1, day, tzinfo=datetime.UTC)) for day in (1, 2))
+    async with Cluster(3, app=app) as cluster:
+        await cluster.client(1).work(ship)
+        with fdn.headers({"tenant": "acme"}):
+            run = await cluster[0].submit(ship, parcel, id="a")
+        await cluster.advance(2)
+        info, [counts] = await run.info(), await cluster[0].tasks.counts("ship")
+        assert (info.state, info.progress.message, counts.nodes, counts.slots) == ("running", "a 1 acme", ["n2"], 128)
+        go.set()
+        assert await run.result(10) == later
+        assert await (await cluster[0].submit(order, parcel)).result(10) == later
+
+
+@virtual
+async def test_retries_no_retry_misfits_and_timeouts_hold_as_on_a_node():
+    @task(retries=2, backoff=datetime.timedelta(seconds=1), no_retry=KeyError, timeout="5s")
+    async def risky(how: str, me: fdn.TaskContext) -> object:
+        if how == "slow":
+            await asyncio.sleep(60)
+        if how == "final":
+            raise KeyError(how)
+        if how == "always" or me.attempt < 2:
+            raise fdn.Overloaded(how)
+        return object() if how == "unsendable" else me.attempt
+
+    async with Cluster(1) as cluster:
+        await cluster.client().work(risky)
+        assert await (await cluster[0].submit("risky", "once")).result(60) == 2
+        for how, kind, attempts in (
+            ("always", fdn.Overloaded, 3),
+            ("final", fdn.RemoteError, 1),
+            ("slow", fdn.DeadlineExceeded, 3),
+            ("unsendable", fdn.BadRequest, 2),
+            (7, fdn.BadRequest, 1),
+        ):
+            run = await cluster[0].submit("risky", how)
+            with pytest.raises(kind):
+                await run.result(60)
+            assert ((await run.info()).state, (await run.info()).attempts) == ("failed", attempts), how
+
+
+@virtual
+async def test_limits_hold_over_workers_and_until_a_cancelled_run_has_stopped():
+    running, most, release = [], [0], asyncio.Event()
+
+    async def stubborn(call):
+        running.append(call["id"])
+        most[0] = max(most[0], len(running))
+        while not release.is_set():
+            with contextlib.suppress(asyncio.CancelledError):
+                await release.wait()
+        running.remove(call["id"])
+        return call["kwargs"]["user"]
+
+    async with Cluster(3) as cluster:
+        for node in (0, 0, 1):
+            await thin(cluster.client(node), "fdn.task.mail", stubborn, {"concurrency": 2, "per": "user", "slots": 1})
+        runs = [await cluster[0].submit("mail", user="ann", id=it) for it in "abcd"]
+        await cluster.advance(2)
+        await runs[0].cancel()
+        await cluster.advance(15)
+        assert sorted(running) == ["a", "b"]
+        assert [it.kind for it in await cluster[0].problems.ls()] == ["thread_blocked"]
+        release.set()
+        assert [await run.result(10) for run in runs[1:]] == ["ann"] * 3
+        assert most == [2]
+
+
+@pytest.mark.parametrize(("end", "crashes"), [("vanish", 1), ("freeze", 1), ("close", 0), ("kill its node", 1)])
+@virtual
+async def test_a_run_goes_to_another_worker(end, crashes):
+    begun = []
+
+    @task()
+    async def stuck() -> int:
+        begun.append(None)
+        return len(begun) if len(begun) > 1 else await asyncio.Future()
+
+    async with Cluster(3) as cluster:
+        first = cluster.client(2)
+        await first.work(stuck)
+        run = await cluster[0].submit(stuck)
+        await until(lambda: begun, "the task runs")
+        if end == "close":
+            await first.close()
+        elif end == "kill its node":
+            cluster.kill(2)
+        else:  # the heartbeats end only the `coordination` connection of a frozen process
+            await vanish(first, ("coordination",) if end == "freeze" else ("coordination", "data"))
+        if end != "kill its node":
+            await cluster.advance(5)
+            assert (await cluster[0].tasks.counts("stuck"))[0].nodes == []
+            await cluster.client(2).work(stuck)
+        assert await run.result(60) == 2
+        assert ((await run.info()).crashes, (await run.info()).attempts) == (crashes, 1)
+
+
+@virtual
+async def test_a_withdrawn_worker_finishes_its_run_while_its_successor_works():
+    go = asyncio.Event()
+
+    @task(slots=1)
+    async def job(waits: bool) -> bool:
+        return await go.wait() if waits else False
+
+    async with Cluster(1) as cluster:
+        old = await cluster.client().work(job)
+        long = await cluster[0].submit(job, True)
+        await until(lambda: old.running, "the task runs")
+        await old.withdraw()
+        await cluster.client().work(job)
+        assert await (await cluster[0].submit(job, False)).result(5) is False
+        go.set()
+        assert await long.result(5) is True
+
+
+@pytest.mark.parametrize("size", [100_000, 3_000_000])
+@virtual
+async def test_the_node_cuts_and_joins_large_values(size):
+    @task()
+    async def double(data: bytes) -> bytes:
+        return data * 2
+
+    data = bytes(range(250)) * (size // 250)
+    request = {"name": "double", "tasks": [{"id": "a", "args": [data]}]}
+    async with Cluster(1, data=DataSettings(frame_bytes_max=2**20)) as cluster:
+        client, get = cluster.client(), {"name": "double", "id": "a", "wait_s": 4}
+        await client.work(double)
+        if size < 2**20:
+            assert await client.call("fdn.task.submit", request) == ["a"]
+            answer = await client.call("fdn.task.get", get)
+        else:
+            packed = msgspec.msgpack.encode(request)
+            pieces = [packed[at : at + 500_000] for at in range(0, len(packed), 500_000)]
+            assert await client.call("fdn.task.submit", items=pieces) == ["a"]
+            answer = msgspec.msgpack.decode(b"".join([it async for it in client.stream("fdn.task.get", get)]))
+        assert answer["result"] == data * 2
+
+
+@virtual
+async def test_a_wrong_offer_is_refused():
+    app = fdn.App("shop")
+    app.task(name="mine")(lambda: None)
+    async with Cluster(1, app=app, streams=ORDERS) as cluster:
+        client = cluster.client()
+        for to, options, kind, text in (
+            ("fdn.task.a", {"retires": 3}, fdn.BadRequest, "did you mean retries"),
+            ("fdn.task.a", {"processes": 2}, fdn.BadRequest, "no option 'processes'"),
+            ("fdn.task.a", {"slots": 0}, fdn.BadRequest, "slots"),
+            ("fdn.task.a", {"per": 0}, fdn.BadRequest, "per"),
+            ("fdn.task.a", {"rate": "often"}, fdn.ConfigError, "rate"),
+            ("fdn.task.a", [1], fdn.BadRequest, "does not fit"),
+            ("fdn.task.a b", None, fdn.BadRequest, "not a task's name"),
+            ("fdn.task.mine", None, fdn.Conflict, "runs task mine itself"),
+            ("fdn.durable.g", None, fdn.BadRequest, "no pattern"),
+            ("fdn.durable.g", {"pattern": "orders.>", "order_by": "id"}, fdn.BadRequest, "did you mean ordered_by"),
+            ("fdn.durable.g", {"pattern": "nothing.>"}, fdn.NotFound, "stream"),
+        ):
+            with pytest.raises(kind, match=text):
+                await thin(client, to, lambda call: None, options)
+
+
+@virtual
+async def test_a_consumer_gets_events_in_order_with_retries_and_through_a_crash():
+    seen = []
+
+    async def handle(event):
+        seen.append((event["payload"], event["attempt"]))
+        if seen[-1] == (1, 1):
+            raise ValueError("not yet")
+        if seen[-1][0] == 2:
+            await asyncio.Future()
+
+    options = {"pattern": "orders.>", "retries": 1, "concurrency": 4}
+    async with Cluster(1, streams=ORDERS) as cluster:
+        for number in range(4):
+            await cluster[0].publish("orders.paid", number, key="ann")
+        crashes_max = cluster[0].settings.section("consumers").crashes_max
+        for _ in range(crashes_max + 1):
+            await thin(client := cluster.client(), "fdn.durable.billing", handle, options)
+            await cluster.advance(5)
+            await vanish(client)
+        assert [it for it, _ in seen] == [0, 1, 1, *[2] * crashes_max, 3]
+        dead = await cluster.client().call("fdn.stream.dead.ls", {"stream": "orders"}, channel="coordination")
+        assert ["vanished" in it["error"] for it in dead["letters"]] == [True]
+
+
+@virtual
+async def test_a_worker_needs_its_permission_and_no_other(tmp_path):
+    folder, files = KeyFolder(tmp_path), {}
+    folder.init()
+    for role, name in (("node", "n1"), ("client", "guest")):
+        public, secret = new_keypair()
+        files[name] = str(folder.issue(AuthorizedKey(role, name, public), secret))
+    for rule in ("serve fdn.task.mine", "call fdn.task.mine", "subscribe orders.eu.>"):
+        folder.rule(Rule.parse(f"allow guest {rule}"))
+    async with Cluster(1, key_file=files["n1"], streams=ORDERS) as cluster:
+        client = cluster.client(key_file=files["guest"])
+        await thin(client, "fdn.task.mine", lambda call: call["args"][0] + 1)
+        await thin(client, "fdn.durable.eu", lambda event: None, {"pattern": "orders.eu.>"})
+        await client.call("fdn.task.submit", {"name": "mine", "tasks": [{"id": "a", "args": [1]}]})
+        assert await cluster[0].tasks.run("mine", "a").result(5) == 2
+        for denied in (
+            thin(client, "fdn.task.other", lambda call: None),
+            thin(client, "fdn.durable.all", lambda event: None, {"pattern": "orders.>"}),
+            client.call("fdn.task.submit", {"name": "other", "tasks": []}),
+            client.call("fdn.task.get", {"name": "mine", "id": "a"}),
+        ):
+            with pytest.raises(fdn.Denied):
+                await denied
