@@ -1,3 +1,4 @@
+# mypy: disable-error-code="overload-cannot-match"
 """`submit`, `tasks` and the handle of one task, on nodes and clients."""
 
 import builtins
@@ -8,15 +9,18 @@ import logging
 import math
 import uuid
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypedDict, TypeVar, TypeVarTuple, Unpack, overload
+from typing import Any, Final, Generic, ParamSpec, TypedDict, TypeVar, TypeVarTuple, Unpack, overload
 
-from fdn.errors import BadRequest, Cancelled, DeadlineExceeded, Denied, NotFound, from_wire
+import msgspec
+
+from fdn.errors import BadRequest, Cancelled, Conflict, DeadlineExceeded, Denied, NotFound, from_wire
 from fdn.handle import Handle
 from fdn.port import Port
 from fdn.runner.lending import with_lent_slot
-from fdn.scopes.context import Context
-from fdn.services.tasks.context import TaskContext
+from fdn.services.tasks.call_types import Keyword, KeywordCall, Option, Supplied
 from fdn.services.tasks.definition import definition_of
+from fdn.services.tasks.messages import StepPage
+from fdn.services.tasks.records import FlowExport
 from fdn.services.tasks.requests import (
     PAGE_MAX,
     STATES,
@@ -26,6 +30,9 @@ from fdn.services.tasks.requests import (
     GetTask,
     ListSteps,
     ListTasks,
+    NewTask,
+    QueryWorkflow,
+    ReadHistory,
     ResumeWorkflow,
     RetryTasks,
     SignalWorkflow,
@@ -33,6 +40,7 @@ from fdn.services.tasks.requests import (
     TaskCounts,
     TaskInfo,
     TaskState,
+    UpdateWorkflow,
 )
 from fdn.services.tasks.sending import TaskSender
 from fdn.services.tasks.submission import StartTime, new_task, new_task_id, valid_task_id
@@ -40,19 +48,13 @@ from fdn.services.tasks.values import pack_value
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.moments import Moment, read_moment
 
-if TYPE_CHECKING:
-    from fdn.node import Node
-    from fdn.services.workflows.flow import Flow
-    from fdn.sync.node import Node as BlockingNode
-
 __all__ = ("TaskRun", "Tasks", "submit")
 
 _log = logging.getLogger(__name__)
 _R = TypeVar("_R")
 _P = ParamSpec("_P")
 _Ts = TypeVarTuple("_Ts")
-_Given = TypeVar("_Given", TaskContext, "Node", "BlockingNode", Context, "Flow")
-_AlsoGiven = TypeVar("_AlsoGiven", TaskContext, "Node", "BlockingNode", Context, "Flow")
+_ANSWER_S_MAX: Final = 20.0  # of one request
 _OPTIONS: Final = ("id", "after", "at", "priority")
 
 
@@ -70,6 +72,7 @@ class _TaskFilters(TypedDict, total=False):
     until: Moment
     error: str
     node: str
+    labels: Mapping[str, object]
 
 
 class TaskRun(Handle, Generic[_R]):
@@ -84,6 +87,7 @@ class TaskRun(Handle, Generic[_R]):
         name, self._definition = definition_of(task)
         self.id = id
         self.name: str = name
+        self._port = port
         self._sender = TaskSender.of(port)
 
     def __repr__(self) -> str:
@@ -153,19 +157,101 @@ class TaskRun(Handle, Generic[_R]):
             raise BadRequest("force=, keep= and undo= exclude each other", hint="pass one of them")
         return await self._sender.ask(ResumeWorkflow(self.name, self.id, force=force, keep=keep, undo=undo))
 
-    async def signal(self, name: str, value: Any = None, *, id: str | int | uuid.UUID | None = None) -> None:
+    async def signal(self, name: str, value: Any = None, *, id: str | int | uuid.UUID | None = None, start: Sequence[Any] | None = None) -> None:
         """Store a signal for the workflow's `flow.signal`. A signal with a known `id` changes nothing.
+
+        `start` holds the arguments with which the workflow is submitted, in the same commit, if it does not exist.
 
         Raises:
             Conflict: The workflow has ended.
             NotFound: No such workflow is stored.
         """
         signal_id, packed = new_task_id() if id is None else valid_task_id(id), pack_value(f"the signal {name}", value)
-        await self._sender.ask(SignalWorkflow(self.name, self.id, name, signal_id, packed))
+        await self._sender.ask(SignalWorkflow(self.name, self.id, name, signal_id, packed, self._start(start)))
+
+    async def update(self, name: str, value: Any = None, *, id: str | int | uuid.UUID | None = None, start: Sequence[Any] | None = None, returns: Any = Any, timeout: Duration | None = None) -> Any:
+        """Send a value to the workflow's `flow.answer`, and return the handler's result or raise its refusal.
+
+        Args:
+            name: The update's name.
+            value: The handler's argument.
+            id: An update with a known id changes nothing, and gets the first answer.
+            start: The arguments with which the workflow is submitted if it does not exist.
+            returns: The type of the result.
+            timeout: The longest wait. The default is the timeout of calls.
+
+        Raises:
+            RemoteError: The handler has refused the update. An `fdn.Error` arrives as itself.
+            Conflict: The workflow has ended without an answer.
+            DeadlineExceeded: No answer has arrived within `timeout`. The update stays stored.
+            NotFound: No such workflow is stored.
+        """
+        update_id, packed = new_task_id() if id is None else valid_task_id(id), pack_value(f"the update {name}", value)
+        request = UpdateWorkflow(self.name, self.id, name, update_id, packed, self._start(start))
+        hint = f"the update stays stored; repeat it with id={update_id!r} to get its answer"
+        return await with_lent_slot(self._answer(request, f"the update {name}", returns, timeout, hint))
+
+    async def query(self, name: str, *, returns: Any = Any, timeout: Duration | None = None) -> Any:
+        """Return a value that the workflow shows with `flow.expose`, also after the workflow's end.
+
+        Args:
+            name: The value's name.
+            returns: The type of the value.
+            timeout: The longest wait for a workflow that has not exposed it yet. The default is the timeout of calls.
+
+        Raises:
+            NotFound: No such workflow is stored, or it waits or has ended without exposing this name.
+            DeadlineExceeded: The workflow has not exposed the name within `timeout`.
+        """
+        request, hint = QueryWorkflow(self.name, self.id, name), f"`fdn task show {self.id}` shows its state"
+        return await with_lent_slot(self._answer(request, f"the query {name}", returns, timeout, hint))
+
+    async def export(self) -> bytes:
+        """Return the workflow's arguments and history, which `fdn.testing.replay` plays through other code.
+
+        Raises:
+            NotFound: No such workflow is stored.
+            Conflict: The leader of the workflow's partition has version 0.2.0.
+        """
+        pages = list[StepPage]()
+        while not pages or not pages[-1].is_last:
+            request = ReadHistory(self.name, self.id, pages[-1].steps[-1].key if pages else "")
+            pages.append(msgspec.msgpack.decode(await self._sender.ask(request), type=StepPage))
+        if not (first := pages[0]).packed:
+            raise Conflict(f"the leader of {self.name} exports no history", hint="upgrade all nodes to version 0.3.0")
+        packed = first.packed if first.file is None else await self._sender.download(self.name, first.file)
+        steps = [step for page in pages for step in page.steps]
+        return msgspec.msgpack.encode(FlowExport(self.name, self.id, packed, first.head, steps))
 
     async def steps(self) -> list[StepInfo]:
         """Return the history of a workflow, ordered by start time."""
         return await self._sender.ask(ListSteps(self.name, self.id))
+
+    def _start(self, args: Sequence[Any] | None) -> NewTask | None:
+        if args is not None and not isinstance(args, tuple | list):
+            raise BadRequest(f"start={args!r:.80} is not a tuple of arguments", hint="pass start=(user,) or start=()")
+        return None if args is None else new_task(self.name, self._definition, args, {}, self._port.wall, id=self.id)
+
+    async def _answer(
+        self, request: QueryWorkflow | UpdateWorkflow, what: str, returns: Any, timeout: Duration | None, hint: str
+    ) -> Any:
+        from fdn.messages.payloads import MISFITS, decoder_of
+
+        timeout_s = self._port.timeout_s if timeout is None else to_seconds("timeout", timeout, required=True)
+        ends_at = self._port.wall() + timeout_s
+        while True:
+            request.wait_s = max(0.0, min(_ANSWER_S_MAX, ends_at - self._port.wall()))
+            if (answer := await self._sender.ask(request, request.wait_s + self._port.timeout_s)).packed:
+                break
+            if request.wait_s < _ANSWER_S_MAX:
+                text = f"workflow {self.name} {self.id} has not answered {what} within {timeout_s:g} s"
+                raise DeadlineExceeded(text, hint=hint)
+        if answer.state == "failed":
+            raise from_wire(_plain(answer.packed))
+        try:
+            return _plain(answer.packed) if returns is Any else decoder_of(returns).decode(answer.packed)
+        except MISFITS as error:
+            raise BadRequest(f"the answer to {what} does not fit returns=: {error}") from None
 
     async def _steer(self, kind: type[CancelTasks | RetryTasks]) -> bool:
         if await self._sender.ask(kind(self.name, [self.id])):
@@ -175,43 +261,29 @@ class TaskRun(Handle, Generic[_R]):
 
 
 @overload
-async def submit(
-    port: Port, task: Callable[[*_Ts], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
-) -> TaskRun[_R]: ...
+async def submit(port: Port, task: Callable[[*_Ts], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_SubmitOptions]) -> TaskRun[_R]: ...
 @overload
-async def submit(
-    port: Port,
-    task: Callable[[*_Ts, _Given], Coroutine[Any, Any, _R]],
-    /,
-    *args: *_Ts,
-    **options: Unpack[_SubmitOptions],
-) -> TaskRun[_R]: ...
+async def submit(port: Port, task: Callable[[*_Ts, Supplied], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_SubmitOptions]) -> TaskRun[_R]: ...
 @overload
-async def submit(
-    port: Port,
-    task: Callable[[*_Ts, _Given, _AlsoGiven], Coroutine[Any, Any, _R]],
-    /,
-    *args: *_Ts,
-    **options: Unpack[_SubmitOptions],
-) -> TaskRun[_R]: ...
+async def submit(port: Port, task: Callable[[*_Ts, Supplied, Supplied], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_SubmitOptions]) -> TaskRun[_R]: ...
 @overload
-async def submit(
-    port: Port, task: Callable[_P, Coroutine[Any, Any, _R]], /, *args: _P.args, **kwargs: _P.kwargs
-) -> TaskRun[_R]: ...
+async def submit(port: Port, task: Callable[[Supplied, *_Ts], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_SubmitOptions]) -> TaskRun[_R]: ...
 @overload
-async def submit(
-    port: Port, task: Callable[[*_Ts], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
-) -> TaskRun[_R]: ...
+async def submit(port: Port, task: Callable[_P, Coroutine[Any, Any, _R]], /, *args: _P.args, **kwargs: _P.kwargs) -> TaskRun[_R]: ...
 @overload
-async def submit(
-    port: Port, task: Callable[[*_Ts, _Given], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
-) -> TaskRun[_R]: ...
+async def submit(port: Port, task: KeywordCall[Keyword, Option, Coroutine[Any, Any, _R]], /, *args: Any, id: Option = ..., after: Option = ..., at: Option = ..., priority: Option = ..., **keywords: Keyword) -> TaskRun[_R]: ...
 @overload
-async def submit(
-    port: Port, task: Callable[[*_Ts, _Given, _AlsoGiven], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
-) -> TaskRun[_R]: ...
+async def submit(port: Port, task: Callable[[*_Ts], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]) -> TaskRun[_R]: ...
+@overload
+async def submit(port: Port, task: Callable[[*_Ts, Supplied], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]) -> TaskRun[_R]: ...
+@overload
+async def submit(port: Port, task: Callable[[*_Ts, Supplied, Supplied], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]) -> TaskRun[_R]: ...
+@overload
+async def submit(port: Port, task: Callable[[Supplied, *_Ts], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]) -> TaskRun[_R]: ...
 @overload
 async def submit(port: Port, task: Callable[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> TaskRun[_R]: ...
+@overload
+async def submit(port: Port, task: KeywordCall[Keyword, Option, _R], /, *args: Any, id: Option = ..., after: Option = ..., at: Option = ..., priority: Option = ..., **keywords: Keyword) -> TaskRun[_R]: ...
 @overload
 async def submit(port: Port, task: str, /, *args: Any, **options: Any) -> TaskRun[Any]: ...
 async def submit(  # type: ignore[misc]  # mypy matches no implementation with a variadic overload
@@ -316,6 +388,7 @@ class Tasks(Handle):
             limit: The greatest number of tasks. None returns all.
             **filters: `state` is one state or several. `since` and `until` bound the time, such as `"2h"` for two
                 hours ago. `error` is a part of the error's text. `node` is the name of the last node to run the task.
+                `labels` selects the workflows that have all these labels of `flow.label`.
         """
         found: builtins.list[TaskInfo] = []
         most = math.inf if limit is None else limit
@@ -394,11 +467,15 @@ class Tasks(Handle):
         self, name: Callable[..., Any] | str, filters: _TaskFilters, states: Sequence[str], limit: int
     ) -> ListTasks:
         if unknown := sorted(filters.keys() - _TaskFilters.__optional_keys__):
-            raise BadRequest(f"{unknown[0]}= is not a filter", hint="expected state, since, until, error or node")
+            raise BadRequest(f"{unknown[0]}= is not a filter", hint="expected state, since, until, error, node or labels")
         error, node = filters.get("error") or "", (filters.get("node") or "").strip()
         since, until = (self._time(key, filters.get(key)) for key in ("since", "until"))
         chosen = _states_of(filters.get("state") or states)
-        return ListTasks(_name_of(name), chosen, since, until, error, node, PAGE_MAX if error or node else limit)
+        if not isinstance(given := filters.get("labels") or {}, Mapping):
+            raise BadRequest(f"labels={given!r:.80} is not a mapping", hint='such as labels={"customer": "ann"}')
+        labels = {key: str(value) for key, value in given.items()}
+        limit = PAGE_MAX if error or node or labels else limit
+        return ListTasks(_name_of(name), chosen, since, until, error, node, limit, labels=labels)
 
     def _time(self, key: str, value: Any) -> float:
         if isinstance(at := read_moment(key, value, self._port.wall()) if value else 0.0, str):

@@ -5,6 +5,7 @@ import difflib
 import json
 import math
 import sys
+import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, TypeVar
 
@@ -48,6 +49,14 @@ def _progress(progress: dict[str, Any] | None) -> str:
     return f"{progress['done']:,.10g}{total} {progress['message']}".strip()
 
 
+def _pairs(labels: dict[str, str]) -> str:
+    return " ".join(f"{key}={value}" for key, value in labels.items())
+
+
+def _text(value: Any) -> str:
+    return json.dumps(jsonable(value), ensure_ascii=False, default=str)
+
+
 def _first_line(text: str) -> str:
     line = text.partition("\n")[0]
     return line if line == text and len(line) <= _ERROR_WIDTH else f"{line[:_ERROR_WIDTH]}..."
@@ -65,6 +74,8 @@ _TASKS: Final = (
     Column("started_at", "STARTED", wide=True, show=_time),
     Column("finished_at", "FINISHED", show=_time),
     Column("progress", show=_progress),
+    Column("waits_for", "WAITS FOR", wide=True, show=lambda waits: ", ".join(waits) or "-"),
+    Column("labels", wide=True, show=lambda labels: _pairs(labels) or "-"),
     Column("error", show=lambda text: _first_line(text) or "-"),
 )
 _COUNTS: Final = (
@@ -89,6 +100,13 @@ def _states(ctx: click.Context, param: click.Parameter, values: tuple[str, ...])
     return states
 
 
+def _labels(ctx: click.Context, param: click.Parameter, values: tuple[str, ...]) -> dict[str, str]:
+    pairs = [value.partition("=") for value in values]
+    if len({key for key, sign, _ in pairs if key and sign}) < len(pairs):
+        raise click.BadParameter("expected NAME=VALUE, and each NAME once")
+    return {key: value for key, _, value in pairs}
+
+
 def _not_blank(ctx: click.Context, param: click.Parameter, text: str | None) -> str:
     """Refuse an empty filter, which an unset shell variable gives, and which would select every task."""
     if text is not None and not text.strip():
@@ -107,6 +125,7 @@ def _filter_options(function: _Command) -> _Command:
     for option in (
         moment_option("--until"),
         moment_option("--since"),
+        click.option("--label", "labels", multiple=True, metavar="NAME=VALUE", callback=_labels, help="Only workflows with this label."),
         click.option("--node", callback=_not_blank, help="Only tasks that this node runs, or ran last."),
         click.option(
             "--error", callback=_not_blank, metavar="TEXT", help="Only tasks whose last error contains this text."
@@ -204,40 +223,50 @@ def show(invocation: Invocation, /, task_id: str, name: str) -> None:
     if invocation.is_json:
         invocation.emit(plain(task) | ({"steps": plain(steps)} if steps else {}))
         return
-    echo(*(f"{label + ':':<11}{text}" for label, text in _facts(task).items() if text not in ("", "-")))
+    facts = _facts(task)
+    if steps:  # a workflow has a run after each wait
+        facts |= {"attempts": "", "started": _time(min(steps[0].started_at, task.started_at or math.inf))}
+    echo(*(f"{label + ':':<11}{text}" for label, text in facts.items() if text not in ("", "-")))
     if steps:
-        echo("", *_time_line(steps))
+        echo("", *_time_line(steps, task.finished_at or time.time()))
     if task.traceback:
         echo("", *(f"    {line}" for line in task.traceback.splitlines()))
 
 
-def _time_line(steps: Sequence[StepInfo]) -> list[str]:
-    """Return a line for each step, with a bar from its start to its end. The bar of a waiting step is open."""
+def _time_line(steps: Sequence[StepInfo], end: float) -> list[str]:
+    """Return the lines of each step, with a bar from its start to its end. An open wait is dotted up to `end`."""
     start, width = steps[0].started_at, max(len(f"{it.kind} {it.name}") for it in steps)
-    scale = (_BAR_WIDTH - 1) / max(1e-6, *(max(it.started_at, it.finished_at) - start for it in steps))
+    scale = (_BAR_WIDTH - 1) / max(1e-6, *(max(it.started_at, it.finished_at or end) - start for it in steps))
     lines = []
     for it in steps:
         left = round((it.started_at - start) * scale)
         bar = "#" * max(1, round((it.finished_at - start) * scale) - left) if it.finished_at else "." * _BAR_WIDTH
-        took = format_duration(round(max(0.0, it.finished_at - it.started_at), 3)) if it.finished_at else ""
-        notes = [took or (it.due_at and f"until {_time(it.due_at)}"), it.attempts > 1 and f"{it.attempts} attempts"]
-        text = ", ".join(map(str, filter(None, [it.state, *notes, it.child_id, it.error and _first_line(it.error)])))
+        took = format_duration(round(max(0.0, (it.finished_at or end) - it.started_at), 3))
+        until = not it.finished_at and it.due_at and f"until {_time(it.due_at)}"
+        notes = [it.state, took, until, it.attempts > 1 and f"{it.attempts} attempts", it.child_id]
+        text = ", ".join(map(str, filter(None, [*notes, it.error and _first_line(it.error)])))
         label = it.kind if it.name == it.kind else f"{it.kind} {it.name}"
         lines.append(f"{label:<{width}}  |{' ' * left + bar:<{_BAR_WIDTH}.{_BAR_WIDTH}}|  {text}")
+        is_large = it.result is None and it.result_bytes > 1
+        details = {
+            "arguments": ", ".join(f"{name}={_text(value)}" for name, value in it.arguments.items()),
+            "result": format_size(it.result_bytes) if is_large else "" if it.result is None else _text(it.result),
+            "key": it.key,
+        }
+        lines += [f"    {name + ':':<11}{text}" for name, text in details.items() if text]
     return lines
 
 
 def _facts(task: TaskInfo) -> dict[str, str]:
-    def text(value: Any) -> str:
-        return json.dumps(jsonable(value), ensure_ascii=False, default=str)
-
-    arguments = [*map(text, task.args), *(f"{name}={text(value)}" for name, value in task.kwargs.items())]
+    arguments = [*map(_text, task.args), *(f"{name}={_text(value)}" for name, value in task.kwargs.items())]
     is_large = task.result is None and task.result_bytes > 1
-    result = f"{format_size(task.result_bytes)}; `fdn task result` prints it" if is_large else text(task.result)
+    result = f"{format_size(task.result_bytes)}; `fdn task result` prints it" if is_large else _text(task.result)
     return {
         "id": task.id,
         "call": f"{task.name}({', '.join(arguments)})",
         "state": task.state,
+        "waits for": ", ".join(task.waits_for),
+        "labels": _pairs(task.labels),
         "priority": str(task.priority or ""),
         "attempts": str(task.attempts),
         "crashes": str(task.crashes or ""),

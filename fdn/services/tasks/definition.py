@@ -37,6 +37,7 @@ class TaskDefinition:
     Attributes:
         limits: The leader's options, without those that depend on the signature.
         pool: The workers, and the timeout of a run.
+        limit_s: The time limit of a whole workflow; 0 for none.
     """
 
     name: str
@@ -49,6 +50,7 @@ class TaskDefinition:
     slots: int | None
     pool: PoolLimits
     is_workflow: bool = False
+    limit_s: float = 0.0
 
     @functools.cached_property
     def signature(self) -> "TaskSignature":

@@ -14,7 +14,7 @@ from fdn.services.partitions.tenant import OutboxEntry, partition_of
 from fdn.services.tasks import messages
 from fdn.services.tasks.messages import PULL_WAIT_S, PullAnswer
 from fdn.services.tasks.queue import TaskQueue
-from fdn.services.tasks.records import end_of, record_key
+from fdn.services.tasks.records import SEPARATOR, end_of, record_key
 from fdn.services.tasks.requests import ENDED, TaskEnd
 from fdn.services.tasks.rows import PendingRows
 from fdn.services.tasks.settings import TaskSettings
@@ -71,7 +71,7 @@ class TaskLeader:
         self._replies: list[tuple[_Reply, bytes | Error]] = []
         self._outbox: list[OutboxEntry] = []
         self._pulls: dict[str, dict[str, _Reply]] = {}  # by name and node
-        self._watchers: dict[tuple[str, str], list[_Reply]] = {}  # by name and id
+        self._watchers: dict[tuple[str, str], list[_Reply]] = {}  # by name and id; `SEPARATOR` follows for any change
         self._waits: dict[_Reply, tuple[asyncio.TimerHandle, str, list[str]]] = {}
         self._turn: asyncio.Handle | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -171,7 +171,7 @@ class TaskLeader:
                 self._save()
                 names = [name] if name else [key[len(prefix) :] for key in self._rows.scan(prefix, end_of(prefix), 8)]
                 found = [(it, self.queues[it].ledger.get(message.id)) for it in names if it in self.queues]
-                return [info_of(it, record, is_full=True) for it, record in found if record is not None]
+                return [info_of(self.queues[it].ledger, record, is_full=True) for it, record in found if record is not None]
             case messages.ScanTasks():
                 return scan_tasks((each.ledger for each in selected), message.query)
             case messages.CountQueues():
@@ -186,6 +186,11 @@ class TaskLeader:
             case messages.AdoptChild():
                 self._check(sender, "call", f"fdn.task.{name}")
                 self._queue(name, True).adopt(message, now)
+            case messages.DeliverSignal() if message.start is not None:
+                self._check(sender, "call", f"fdn.task.{name}")
+                return self._apply_to_flow(sender, self._queue(name), message, now)
+            case messages.AwaitAnswer():
+                return self._await_answer(queue, message, reply)
             case _ if queue is not None:
                 return self._apply_to_flow(sender, queue, message, now)
             case messages.DeliverSignal() | messages.RewindFlow() | messages.LoadSteps():
@@ -201,6 +206,9 @@ class TaskLeader:
                 page = flows.page(message.id, message.after)
                 page.head.submitted_at = record.submitted_at
                 page.head.has_bare_keys = record.has_bare_keys
+                page.now = now
+                if message.has_arguments:
+                    page.packed, page.file = record.packed, record.file
                 return page
             case messages.RecordSteps():
                 record = queue.ledger.held.get(message.token)
@@ -282,6 +290,16 @@ class TaskLeader:
         self._wait(reply, message.wait_s, message.name, ids, functools.partial(self._end_wait, reply, []))
         return _LATER
 
+    def _await_answer(self, queue: TaskQueue | None, message: messages.AwaitAnswer, reply: _Reply) -> Any:
+        if queue is None or (record := queue.ledger.get(message.id)) is None:
+            raise NotFound(f"no workflow {message.name} has the id {message.id!r}")
+        answer = queue.ledger.flows.answer(message, record.state)
+        if answer.state != "pending" or not message.wait_s:
+            return answer
+        self._watchers.setdefault((message.name, watched := message.id + SEPARATOR), []).append(reply)
+        self._wait(reply, message.wait_s, message.name, [watched], functools.partial(self._end_wait, reply, None))
+        return _LATER
+
     def _wait(self, reply: _Reply, seconds: float, name: str, ids: list[str], expire: Callable[[], None]) -> None:
         self._waits[reply] = self._loop.call_later(seconds, expire, context=self._context), name, ids
 
@@ -351,6 +369,9 @@ class TaskLeader:
         queue.ended.clear()
         for reply, found in ends.items():
             self._end_wait(reply, _bounded(found))
+        while queue.ledger.flows.changed:
+            for reply in [*self._watchers.get((name, queue.ledger.flows.changed.pop() + SEPARATOR), ())]:
+                self._end_wait(reply, None)
 
     def _save(self) -> None:
         for name in self._touched:

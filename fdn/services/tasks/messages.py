@@ -5,7 +5,7 @@ from typing import Final, Literal, TypeAlias
 import msgspec
 
 from fdn.services.tasks.records import FlowRow, ParentLink, QueuePolicy, StepRow
-from fdn.services.tasks.requests import ListTasks, NewTask, StoredFile, TaskProgress
+from fdn.services.tasks.requests import FlowAnswer, ListTasks, NewTask, StoredFile, TaskProgress
 
 __all__ = (
     "ISOLATED_FROM_CRASHES",
@@ -13,6 +13,7 @@ __all__ = (
     "TENANT",
     "AddTasks",
     "AdoptChild",
+    "AwaitAnswer",
     "AwaitEnds",
     "CancelChild",
     "CountQueues",
@@ -192,14 +193,23 @@ class LoadSteps(_Message, tag="steps"):
 
     id: str
     after: str = ""
+    has_arguments: bool = False
 
 
-class StepPage(msgspec.Struct):
-    """A part of a history, ordered by key."""
+class StepPage(msgspec.Struct, omit_defaults=True):
+    """A part of a history, ordered by key.
+
+    Attributes:
+        now: The leader's time; 0 from version 0.2.0, which keeps no time limit.
+        packed: The workflow's arguments, if they were asked for, and if `file` does not hold them.
+    """
 
     head: FlowRow
     steps: list[StepRow]
     is_last: bool
+    now: float = 0.0
+    packed: bytes = b""
+    file: StoredFile | None = None
 
 
 class RecordSteps(_Message, tag="record"):
@@ -215,15 +225,28 @@ class RecordSteps(_Message, tag="record"):
     has_undo: bool = False  # changed code may have given an undo to a stored step
     stops_children: bool = False
     returned: list[str] = []  # the keys of received signals that become unread again
+    limit_s: float = 0.0  # the workflow's time limit
+    labels: dict[str, str] | None = None  # None changes nothing
+    exposed: dict[str, FlowAnswer] | None = None
 
 
 class DeliverSignal(_Message, tag="signal"):
-    """Stores a signal, and wakes its workflow."""
+    """Stores a signal, and wakes its workflow. Stores `start` first if no workflow has the id."""
 
     id: str
     signal: str
     signal_id: str
     packed: bytes
+    start: NewTask | None = None
+
+
+class AwaitAnswer(_Message, tag="answer"):
+    """Answers with the `FlowAnswer` to an update or a query. Nil ends a wait: the answer may have changed."""
+
+    id: str
+    update_id: str = ""
+    query: str = ""
+    wait_s: float = 0.0
 
 
 class RewindFlow(_Message, tag="rewind"):
@@ -273,6 +296,7 @@ ToTaskLeader: TypeAlias = (
     | LoadSteps
     | RecordSteps
     | DeliverSignal
+    | AwaitAnswer
     | RewindFlow
     | AdoptChild
     | CancelChild

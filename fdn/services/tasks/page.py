@@ -2,6 +2,7 @@
 
 import functools
 import json
+import time
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -20,8 +21,12 @@ from fdn.services.tasks.requests import (
     ListTasks,
     ResumeWorkflow,
     RetryTasks,
+    SignalWorkflow,
+    StepInfo,
     TaskInfo,
 )
+from fdn.services.tasks.submission import new_task_id
+from fdn.services.tasks.values import pack_value
 
 __all__ = ("ACTIONS", "FEEDS")
 
@@ -37,7 +42,7 @@ async def task_names(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
 
 
 async def tasks(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
-    """One page of the tasks that `name`, `state`, `error`, `node` and the selected range select, after `before`."""
+    """One page of the tasks that `name`, `state`, `error`, `node`, `label` and the range select, after `before`."""
     query = _query(parameters, _ROWS_MAX)
     found: list[TaskInfo] = []
     for _ in range(_SEARCHED_PAGES_MAX):
@@ -54,8 +59,9 @@ async def task(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     info = await ask_typed(ask, GetTask(parameters["id"], parameters.get("name", "")))
     arguments = [*map(_text, info.args), *(f"{name}={_text(value)}" for name, value in info.kwargs.items())]
     is_shown = info.state == "succeeded" and (info.result is not None or info.result_bytes <= 1)
-    steps = plain(await ask_typed(ask, ListSteps(info.name, info.id)))
-    return _row(info) | {"arguments": arguments, "steps": steps, "result": _text(info.result) if is_shown else None}
+    steps = [*map(_step, await ask_typed(ask, ListSteps(info.name, info.id)))]
+    details = {"arguments": arguments, "steps": steps, "result": _text(info.result) if is_shown else None}
+    return _row(info) | details | {"end": info.finished_at or time.time()}
 
 
 async def task_runs(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
@@ -81,6 +87,19 @@ async def retry_from(ask: SystemAsk, fields: Mapping[str, Any]) -> None:
     if not await ask_typed(ask, ResumeWorkflow(fields["task"], fields["id"], fields["step"])):
         state = (await ask_typed(ask, GetTask(fields["id"], fields["task"]))).state
         raise BadRequest(f"nothing was changed, because the workflow is {state} by now")
+
+
+async def signal(ask: SystemAsk, fields: Mapping[str, Any]) -> None:
+    """Send a signal to a workflow. The value is JSON if it parses as JSON, and else text."""
+    text = fields["value"].strip()
+    try:
+        value = json.loads(text or "null", parse_constant=str)
+    except (ValueError, RecursionError) as error:
+        if text.startswith(("{", "[")):
+            raise BadRequest(f"the value is not JSON: {error}", hint="put text in double quotes") from None
+        value = text
+    packed = pack_value("the signal's value", value)
+    await ask_typed(ask, SignalWorkflow(fields["task"], fields["id"], fields["signal"].strip(), new_task_id(), packed))
 
 
 async def change_all(kind: type[CancelTasks | RetryTasks], ask: SystemAsk, fields: Mapping[str, Any]) -> None:
@@ -112,7 +131,17 @@ def _query(parameters: Parameters, limit: int) -> ListTasks:
     texts = {key: parameters.get(key, "").strip() for key in ("name", "error", "node")}
     states = [parameters["state"]] if parameters.get("state") else list(STATES)
     bounds = {"since": since, "until": until if since else 0.0, "before": parameters.get("before", "")}
-    return ListTasks.from_payload(texts | bounds | {"states": states, "limit": limit})
+    key, sign, value = parameters.get("label", "").strip().partition("=")
+    if key and not sign:
+        raise BadRequest(f"the label {key!r} has no value", hint="write NAME=VALUE")
+    labels = {key: value} if sign else {}
+    return ListTasks.from_payload(texts | bounds | {"states": states, "limit": limit, "labels": labels})
+
+
+def _step(info: StepInfo) -> dict[str, Any]:
+    row: dict[str, Any] = plain(msgspec.structs.replace(info, arguments={}, result=None))
+    arguments = ", ".join(f"{name}={_text(value)}" for name, value in info.arguments.items())
+    return row | {"arguments": arguments, "result": "" if info.result is None else _text(info.result)}
 
 
 def _row(info: TaskInfo) -> dict[str, Any]:
@@ -140,6 +169,7 @@ FEEDS: Final = {
 ACTIONS: Final = {
     "task.retry": functools.partial(change_one, RetryTasks),
     "task.retry_from": retry_from,
+    "task.signal": signal,
     "task.cancel": functools.partial(change_one, CancelTasks),
     "task.retry_all": functools.partial(change_all, RetryTasks),
     "task.cancel_all": functools.partial(change_all, CancelTasks),

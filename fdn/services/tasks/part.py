@@ -25,12 +25,13 @@ from fdn.services.tasks.definition import TaskDefinition, valid_task_name
 from fdn.services.tasks.leader import TaskLeader
 from fdn.services.tasks.messages import TENANT
 from fdn.services.tasks.problems import queue_problems, refusal_problem
+from fdn.services.tasks.records import UPDATE
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, STATES, NewTask, TaskCounts, TaskEnd, TaskInfo, TaskPage
 from fdn.services.tasks.runner import RunnerHost, TaskRunner
 from fdn.services.tasks.settings import TaskSettings
 from fdn.services.tasks.submission import new_task_id, valid_task_id
 from fdn.services.tasks.values import chunks_of, file_of, outline_of, pack_arguments, too_large
-from fdn.services.tasks.views import counts_of, step_info
+from fdn.services.tasks.views import counts_of, step_infos
 
 if TYPE_CHECKING:
     from fdn.kernel import Kernel
@@ -40,6 +41,7 @@ __all__ = ("TasksPart", "TasksStats")
 _log = logging.getLogger(__name__)
 _T = TypeVar("_T")
 _LEAVE_S: Final = 2.0
+_CATCH_UP_S: Final = 1.0  # for which a query waits for a workflow to read its signals
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -243,19 +245,39 @@ class TasksPart(Part):
     @answers(requests.ListSteps)
     async def _steps(self, request: requests.ListSteps) -> list[requests.StepInfo]:
         message = messages.LoadSteps(valid_task_name(request.name), valid_task_id(request.id))
-        found: list[tuple[float, int, requests.StepInfo]] = []
+        steps = []
         while True:
             page = msgspec.msgpack.decode(await self._send(message), type=messages.StepPage)
-            found += [(it.started_at, it.sequence, step_info(it)) for it in page.steps]
+            steps += page.steps
             if page.is_last:
-                return [info for _, _, info in sorted(found, key=lambda each: each[:2])]
+                return step_infos(message.name, message.id, page.head, steps)
             message.after = page.steps[-1].key
 
     @answers(requests.SignalWorkflow)
     async def _signal(self, request: requests.SignalWorkflow) -> None:
         name, signal = valid_task_name(request.name), valid_task_name(request.signal)
         task_id, signal_id = valid_task_id(request.id), valid_task_id(request.signal_id)
-        await self._send(messages.DeliverSignal(name, task_id, signal, signal_id, request.packed))
+        await self._deliver(messages.DeliverSignal(name, task_id, signal, signal_id, request.packed), request.start)
+
+    @answers(requests.UpdateWorkflow)
+    async def _update(self, request: requests.UpdateWorkflow) -> requests.FlowAnswer:
+        if not self.kernel.identity.may_write("0.3.0"):
+            raise Conflict("an update needs version 0.3.0 on all nodes", hint="run `fdn upgrade confirm`")
+        name, signal = valid_task_name(request.name), UPDATE + valid_task_name(request.update)
+        task_id, update_id = valid_task_id(request.id), UPDATE + valid_task_id(request.update_id)
+        packed = _encode((update_id, msgspec.Raw(request.packed)))
+        await self._deliver(messages.DeliverSignal(name, task_id, signal, update_id, packed), request.start)
+        return await self._answer(messages.AwaitAnswer(name, task_id, update_id), request.wait_s)
+
+    @answers(requests.QueryWorkflow)
+    async def _query(self, request: requests.QueryWorkflow) -> requests.FlowAnswer:
+        name, task_id = valid_task_name(request.name), valid_task_id(request.id)
+        return await self._answer(messages.AwaitAnswer(name, task_id, query=request.query), request.wait_s)
+
+    @answers(requests.ReadHistory)
+    async def _history(self, request: requests.ReadHistory) -> bytes:
+        name, task_id = valid_task_name(request.name), valid_task_id(request.id)
+        return await self._send(messages.LoadSteps(name, task_id, request.after, has_arguments=not request.after))
 
     @answers(requests.ResumeWorkflow)
     async def _resume(self, request: requests.ResumeWorkflow) -> bool:
@@ -271,6 +293,22 @@ class TasksPart(Part):
             pass
 
     # -- how
+
+    async def _deliver(self, message: messages.DeliverSignal, start: NewTask | None) -> None:
+        if start is not None:
+            start.id = message.id
+            message.start = await self._normalised(message.name, start)
+        await self._send(message)
+
+    async def _answer(self, message: messages.AwaitAnswer, wait_s: float) -> requests.FlowAnswer:
+        """Ask again after each change of a workflow, until it has answered or the time is over."""
+        began, answer = self.kernel.wall(), requests.FlowAnswer()
+        while True:
+            packed = await self._send(message, message.wait_s + self.kernel.settings.calls.timeout_s)
+            answer = msgspec.msgpack.decode(packed, type=requests.FlowAnswer | None) or answer
+            message.wait_s = began + min(wait_s, _CATCH_UP_S if answer.packed else wait_s) - self.kernel.wall()
+            if answer.state != "pending" or message.wait_s < 0.001:
+                return answer
 
     def _leaders(self) -> list[TaskLeader]:
         return [it for it in self._partitions.led(TENANT).values() if isinstance(it, TaskLeader)]

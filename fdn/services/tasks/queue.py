@@ -224,7 +224,7 @@ class TaskQueue:
     # -- workflows
 
     def signal(self, message: messages.DeliverSignal, now: float) -> None:
-        """Store a signal, and wake its workflow.
+        """Store a signal, and wake or start its workflow.
 
         Raises:
             NotFound: No such workflow is stored.
@@ -236,6 +236,8 @@ class TaskQueue:
             msgspec.msgpack.decode(message.packed, type=msgspec.Raw)
         except (ValueError, RecursionError) as error:
             raise BadRequest(f"the value of the signal {message.signal} is not MessagePack: {error}") from None
+        if message.start is not None and self.ledger.get(message.id) is None:
+            self.add([message.start], now, None)
         if (record := self.ledger.get(message.id)) is None:
             raise NotFound(f"no workflow {message.name} has the id {message.id!r}")
         if record.state in ENDED and not self.ledger.flows.has_signal(message):

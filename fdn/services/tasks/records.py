@@ -12,12 +12,13 @@
 A space stands for `SEPARATOR`. A stamp is a time in microseconds since 1970, as 14 hex digits.
 """
 
+import hashlib
 from collections.abc import Collection
 from typing import Annotated, Final, Literal
 
 import msgspec
 
-from fdn.services.tasks.requests import StoredFile, TaskProgress, TaskState
+from fdn.services.tasks.requests import FlowAnswer, StoredFile, TaskProgress, TaskState
 
 __all__ = (
     "BEFORE",
@@ -26,6 +27,8 @@ __all__ = (
     "NEVER",
     "SEPARATOR",
     "STAMP_DIGITS",
+    "UPDATE",
+    "FlowExport",
     "FlowRow",
     "ParentLink",
     "QueuePolicy",
@@ -46,6 +49,7 @@ NEVER: Final = 2e10  # the due time of a workflow that is parked, or waits witho
 BEFORE: Final = "before/"  # holds the undo that was registered before a step
 FORMER: Final = "former/"  # a step that an operator has repeated, and whose undo is still owed
 MARKER: Final = "marker:"  # the answer of `flow.patched`
+UPDATE: Final = "update="  # begins the name and the id of a signal whose value is an update's id and value
 
 
 class QueuePolicy(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -172,6 +176,10 @@ class FlowRow(msgspec.Struct, omit_defaults=True):
         kept: A changed call may take the result of an entry up to this sequence number.
         undoing_from: The last sequence number before the children were cancelled for the undos; 0 until then.
         origins: What the stable keys of the steps that a retry repeats are made of, by `StepRow.identity`.
+        began_at: When the time limit began; 0 without a limit.
+        awaited: What the workflow waited for when it last looked, in words.
+        exposed: The answers to queries, by name.
+        is_behind: Whether `exposed` may lack the effect of a signal or of the end of a wait.
     """
 
     submitted_at: float = 0.0
@@ -199,6 +207,11 @@ class FlowRow(msgspec.Struct, omit_defaults=True):
     kept: int = 0
     undoing_from: int = 0
     origins: dict[str, str] = {}
+    began_at: float = 0.0
+    awaited: list[str] = []
+    labels: dict[str, str] = {}
+    exposed: dict[str, FlowAnswer] = {}
+    is_behind: bool = False
 
     def round_of(self, key: str) -> int:
         """Return the round in an entry's stable key. An undo has the round of its step."""
@@ -207,6 +220,11 @@ class FlowRow(msgspec.Struct, omit_defaults=True):
     def origin_of(self, step: "StepRow") -> str:
         """Return the lines that tell an entry's stable key from the others: a round and a key, then any text."""
         return step.origin or f"{self.round_of(step.key)}\n{step.key}"
+
+    def stable_key(self, name: str, task_id: str, step: "StepRow") -> str:
+        """Return the key that an entry of this workflow keeps over all attempts."""
+        text = "\n".join((name, task_id, repr(self.submitted_at), self.origin_of(step)))
+        return hashlib.blake2b(text.encode(), digest_size=16).hexdigest()
 
 
 class StepRow(msgspec.Struct, array_like=True, gc=False):
@@ -224,6 +242,8 @@ class StepRow(msgspec.Struct, array_like=True, gc=False):
         is_named: Whether the code has chosen `name`.
         is_undone: Whether the step was undone at once, because its result could not be stored.
         origin: Replaces the round and `key` in the stable key.
+        arguments: The MessagePack of the small arguments by parameter, for display.
+        update_id: The update that this entry answers, or empty.
     """
 
     key: str
@@ -246,6 +266,14 @@ class StepRow(msgspec.Struct, array_like=True, gc=False):
     is_named: bool = False
     is_undone: bool = False
     origin: str = ""
+    arguments: bytes = b""
+    update_id: str = ""
+
+    @property
+    def title(self) -> tuple[str, str]:
+        """The kind and the name that users see."""
+        is_update = self.kind == "signal" and self.name.startswith(UPDATE)
+        return ("update", self.name.removeprefix(UPDATE)) if is_update else (self.kind, self.name)
 
     @property
     def identity(self) -> str:
@@ -265,6 +293,16 @@ class StepRow(msgspec.Struct, array_like=True, gc=False):
     def is_lost_with(self, race: str) -> bool:
         """Return whether the entry still waits inside a race."""
         return self.state == "waiting" and self.key.startswith(f"{race}/")
+
+
+class FlowExport(msgspec.Struct):
+    """A workflow with its history, as `TaskRun.export` returns it. `packed` holds the workflow's arguments."""
+
+    name: str
+    id: str
+    packed: bytes
+    head: FlowRow
+    steps: list[StepRow]
 
 
 def owed_undos(steps: Collection[StepRow]) -> list[StepRow]:

@@ -17,12 +17,15 @@ __all__ = (
     "AwaitTasks",
     "CancelTasks",
     "CountTasks",
+    "FlowAnswer",
     "ForgetTaskName",
     "GetTask",
     "ListSteps",
     "ListTasks",
     "NewTask",
     "PutTaskChunk",
+    "QueryWorkflow",
+    "ReadHistory",
     "ReadTaskChunk",
     "ResumeWorkflow",
     "RetryTasks",
@@ -36,6 +39,7 @@ __all__ = (
     "TaskPage",
     "TaskProgress",
     "TaskState",
+    "UpdateWorkflow",
 )
 
 TaskState: TypeAlias = Literal["scheduled", "waiting", "running", "succeeded", "failed", "cancelled"]
@@ -130,6 +134,8 @@ class TaskInfo(msgspec.Struct, frozen=True, kw_only=True):
         arguments_bytes: The stored size of the arguments.
         result_bytes: The stored size of the result.
         trace_id: The trace that the task's runs belong to, or empty.
+        labels: The labels that a workflow has set with `flow.label`.
+        waits_for: What a `scheduled` workflow waits for, such as `signal picked_up`; at most five entries.
     """
 
     id: str
@@ -152,6 +158,8 @@ class TaskInfo(msgspec.Struct, frozen=True, kw_only=True):
     arguments_bytes: int = 0
     result_bytes: int = 0
     trace_id: str = ""
+    labels: dict[str, str] = {}
+    waits_for: list[str] = []
 
     _columns = ("id", "name", "state", "attempts", "node", "error")
 
@@ -166,7 +174,7 @@ class StepInfo(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         name: The name of the step, the signal or the child's task.
-        kind: `step`, `undo`, `sleep`, `signal`, `child` or `race`.
+        kind: `step`, `undo`, `sleep`, `signal`, `update`, `child` or `race`.
         state: `waiting`, `succeeded` or `failed`. A step appears when its first attempt has ended.
         attempts: The number of calls of a step's function that have ended.
         started_at: When the step or the wait began.
@@ -174,6 +182,10 @@ class StepInfo(msgspec.Struct, frozen=True, kw_only=True):
         due_at: When a sleep, a signal's timeout or the pause before a retry ends.
         error: The type and message of the last error, or empty.
         child_id: The id of a child's task, or empty.
+        key: The stable key that a step or an undo gets as `TaskContext.id`, or empty.
+        arguments: The arguments as plain values, by parameter. A text with its size stands for a large argument.
+        result: The result or the signal's value as a plain value. None above 16 KiB, and past 2 MiB in one history.
+        result_bytes: The stored size of the result.
     """
 
     name: str
@@ -185,6 +197,22 @@ class StepInfo(msgspec.Struct, frozen=True, kw_only=True):
     due_at: float = 0.0
     error: str = ""
     child_id: str = ""
+    key: str = ""
+    arguments: dict[str, Any] = {}
+    result: Any = None
+    result_bytes: int = 0
+
+
+class FlowAnswer(msgspec.Struct, frozen=True):
+    """A workflow's answer to a query or an update.
+
+    Attributes:
+        state: `pending` until the workflow has answered. A pending query may already have an older value.
+        packed: The MessagePack of the value, or of the body of an ERROR.
+    """
+
+    state: Literal["pending", "succeeded", "failed"] = "pending"
+    packed: bytes = b""
 
 
 class TaskCounts(msgspec.Struct, frozen=True, kw_only=True):
@@ -305,6 +333,7 @@ class ListTasks(Request[TaskPage]):
 
     `since` and `until` bound that time, with 0 for no bound. `error` selects by a part of the error's text, and `node`
     by the node's name. A page may be short or empty although `next` is set. `is_full` adds what `GetTask` adds.
+    `labels` selects the workflows that have all these labels.
     """
 
     name: str = ""
@@ -316,6 +345,13 @@ class ListTasks(Request[TaskPage]):
     limit: Annotated[int, msgspec.Meta(ge=1, le=PAGE_MAX)] = 100
     before: Annotated[str, msgspec.Meta(max_length=1000)] = ""
     is_full: bool = False
+    labels: dict[str, str] = {}
+
+    def read_answer(self, answer: Any) -> TaskPage:
+        """Apply `labels` again, because a node of version 0.2.0 ignores them."""
+        page = super().read_answer(answer)
+        page.tasks = [it for it in page.tasks if self.labels.items() <= it.labels.items()]
+        return page
 
 
 @request("fdn.task.counts", _READ)
@@ -358,13 +394,49 @@ class ListSteps(Request[list[StepInfo]]):
 
 @request("fdn.task.signal", _SUBMIT)
 class SignalWorkflow(Request[None]):
-    """Stores a signal for an unfinished workflow. `packed` is MessagePack. A known `signal_id` changes nothing."""
+    """Stores a signal for an unfinished workflow. `packed` is MessagePack. A known `signal_id` changes nothing.
+
+    `start` is submitted in the same commit if no workflow has the id.
+    """
 
     name: str
     id: str
     signal: str
     signal_id: str
     packed: Annotated[bytes, msgspec.Meta(max_length=STEP_BYTES_MAX)] = b"\xc0"
+    start: NewTask | None = None
+
+
+@request("fdn.task.update", _SUBMIT)
+class UpdateWorkflow(Request[FlowAnswer]):
+    """Stores an update as `SignalWorkflow` stores a signal, and waits up to `wait_s` for the workflow's answer."""
+
+    name: str
+    id: str
+    update: str
+    update_id: str
+    packed: Annotated[bytes, msgspec.Meta(max_length=STEP_BYTES_MAX)] = b"\xc0"
+    start: NewTask | None = None
+    wait_s: Annotated[float, msgspec.Meta(ge=0, le=60)] = 0.0
+
+
+@request("fdn.task.query", _READ)
+class QueryWorkflow(Request[FlowAnswer]):
+    """Reads a value that a workflow exposes. Waits up to `wait_s` while the workflow may still expose it."""
+
+    name: str
+    id: str
+    query: str
+    wait_s: Annotated[float, msgspec.Meta(ge=0, le=60)] = 0.0
+
+
+@request("fdn.task.history", _READ)
+class ReadHistory(Request[bytes]):
+    """Reads the stored entries of a workflow that follow the key `after`, as the MessagePack of a `StepPage`."""
+
+    name: str
+    id: str
+    after: str = ""
 
 
 @request("fdn.task.resume", _STEER, audited=True)

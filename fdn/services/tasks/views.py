@@ -1,30 +1,35 @@
 """The leader's views of its tasks: infos, ends, pages and counts. Pure."""
 
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
 from fdn.errors import RemoteError, from_wire
 from fdn.services.tasks.ledger import TaskLedger
 from fdn.services.tasks.queue import TaskQueue
-from fdn.services.tasks.records import NEVER, SEPARATOR, STAMP_DIGITS, StepRow, TaskRecord, position_of, stamp_of
-from fdn.services.tasks.requests import STATES, ListTasks, StepInfo, TaskCounts, TaskEnd, TaskInfo
+from fdn.services.tasks.records import NEVER, SEPARATOR, STAMP_DIGITS, FlowRow, StepRow, TaskRecord, position_of, stamp_of
+from fdn.services.tasks.requests import INLINE_BYTES_MAX, STATES, ListTasks, StepInfo, TaskCounts, TaskEnd, TaskInfo
 from fdn.values.units import format_duration
 
-__all__ = ("counts_of", "end_of_task", "error_text", "info_of", "scan_tasks", "step_info")
+__all__ = ("counts_of", "end_of_task", "error_text", "info_of", "scan_tasks", "step_infos")
+
+_DETAILS_BYTES_MAX: Final = 2 * 1024 * 1024  # of the arguments and results of one history
 
 
-def info_of(name: str, record: TaskRecord, *, is_full: bool) -> TaskInfo:
+def info_of(ledger: TaskLedger, record: TaskRecord, *, is_full: bool) -> TaskInfo:
     """Describe a task. `is_full` adds the arguments, the result and the traceback."""
     details: dict[str, Any] = {}
     if is_full:
         details["args"], details["kwargs"] = _plain(record.packed) or ([], {})
         details["result"] = _plain(record.result)
         details["traceback"] = str((_plain(record.error) or {}).get("traceback", ""))
+    if (head := ledger.flows.find(record.id)) is not None:
+        details["labels"] = head.labels
+        details["waits_for"] = head.awaited if head.is_suspended and record.state == "scheduled" else []
     return TaskInfo(
         id=record.id,
-        name=name,
+        name=ledger.name,
         state=record.state,
         priority=record.priority,
         attempts=record.runs + (record.state == "running"),
@@ -43,19 +48,32 @@ def info_of(name: str, record: TaskRecord, *, is_full: bool) -> TaskInfo:
     )
 
 
-def step_info(step: StepRow) -> StepInfo:
-    """Describe an entry of a workflow's history."""
-    return StepInfo(
-        name=step.name,
-        kind=step.kind,
-        state=step.state,
-        attempts=0 if step.kind == "signal" else step.attempts,
-        started_at=step.started_at,
-        finished_at=step.finished_at,
-        due_at=step.due_at,
-        error="" if step.state == "succeeded" else error_text(step.packed),
-        child_id=step.child_id,
-    )
+def step_infos(name: str, task_id: str, head: FlowRow, steps: Iterable[StepRow]) -> list[StepInfo]:
+    """Describe a workflow's history, ordered by start time."""
+    infos, room = [], _DETAILS_BYTES_MAX
+    for step in sorted(steps, key=lambda it: (it.started_at, it.sequence)):
+        kind, title = step.title
+        result = step.packed if step.state == "succeeded" else b""
+        shown = result if len(result) <= INLINE_BYTES_MAX else b""
+        room -= len(shown) + len(step.arguments)
+        value = _plain(shown) if room > 0 else None
+        info = StepInfo(
+            name=title,
+            kind=kind,
+            state=step.state,
+            attempts=0 if step.kind == "signal" else step.attempts,
+            started_at=step.started_at,
+            finished_at=step.finished_at,
+            due_at=step.due_at,
+            error="" if step.state == "succeeded" else error_text(step.packed),
+            child_id=step.child_id,
+            key=head.stable_key(name, task_id, step) if kind in ("step", "undo") and step.attempts else "",
+            arguments=(room > 0 and _plain(step.arguments)) or {},
+            result=value[1] if kind == "update" and value else value,
+            result_bytes=len(result),
+        )
+        infos.append(info)
+    return infos
 
 
 def end_of_task(record: TaskRecord) -> TaskEnd:
@@ -92,12 +110,13 @@ def scan_tasks(ledgers: Iterable[TaskLedger], query: ListTasks) -> list[tuple[st
     page: list[tuple[str, TaskInfo | None]] = []
     for cursor, ledger in found[: query.limit]:
         record = ledger.get(cursor[STAMP_DIGITS:].partition(SEPARATOR)[0])
-        info = None if record is None else info_of(ledger.name, record, is_full=query.is_full)
+        info = None if record is None else info_of(ledger, record, is_full=query.is_full)
         is_wanted = (
             info is not None
             and info.state in states
             and query.node in ("", info.node)
             and query.error.casefold() in info.error.casefold()
+            and query.labels.items() <= info.labels.items()
         )
         page.append((cursor, info if is_wanted else None))
     return page

@@ -6,6 +6,7 @@
 | `s/NAME ID KEY` | a `StepRow` |
 | `g/NAME ID SIGNAL SEQUENCE` | the arrival time and the value of an unread signal |
 | `d/NAME ID SIGNAL_ID` | the arrival time of a signal, so that a repeated signal is dropped |
+| `a/NAME ID SIGNAL_ID` | the `FlowAnswer` to an update |
 | `k/NAME KEY ID` | none; a workflow that keeps its `per` key while it waits |
 | `p/NAME ID`, `l/NAME ID` | none; a parked workflow, and a workflow near the limit of its history |
 | `x/NAME ID`, `t/NAME ID` | none; a workflow that has skipped undos, and one that waits under a timer of `asyncio` |
@@ -21,9 +22,10 @@ from typing import Final
 
 import msgspec
 
-from fdn.errors import DeadlineExceeded, Overloaded, to_wire
+from fdn.errors import Conflict, DeadlineExceeded, NotFound, Overloaded, to_wire
 from fdn.services.tasks import messages
 from fdn.services.tasks.records import BEFORE, FORMER, SEPARATOR, FlowRow, ParentLink, StepRow, end_of, owed_undos
+from fdn.services.tasks.requests import ENDED, FlowAnswer, TaskState
 from fdn.services.tasks.rows import PendingRows
 from fdn.services.tasks.settings import TaskSettings
 
@@ -33,11 +35,13 @@ _ALL: Final = 2**31
 _PAGE_ROWS_MAX: Final = 500
 _PAGE_BYTES_MAX: Final = 256 * 1024
 _ORIGINS_MAX: Final = 100  # each write of a step also writes them
+_AWAITED_MAX: Final = 5
 _WARNING_SHARE: Final = 0.8
 _SIGNAL_IDS_KEEP_S: Final = 3600.0
 _encode = msgspec.msgpack.Encoder().encode
 _decode_head = msgspec.msgpack.Decoder(FlowRow).decode
 _decode_step = msgspec.msgpack.Decoder(StepRow).decode
+_decode_answer = msgspec.msgpack.Decoder(FlowAnswer).decode
 _decode_signal = msgspec.msgpack.Decoder(tuple[float, bytes]).decode
 
 
@@ -46,12 +50,14 @@ class FlowHistories:
 
     Attributes:
         outbox: The messages for other names. The driver commits them with the rows.
+        changed: The workflows that have changed since the driver last emptied this set.
     """
 
     def __init__(self, name: str, rows: PendingRows, settings: TaskSettings) -> None:
         self._name, self._rows, self._settings = name, rows, settings
         self._is_used = bool(self._under("w", limit=1))  # spares plain tasks every read
         self.outbox: list[messages.ToTaskLeader] = []
+        self.changed: set[str] = set()
 
     def find(self, task_id: str) -> FlowRow | None:
         """Return a task's row, or None for a plain task."""
@@ -65,6 +71,7 @@ class FlowHistories:
     def save(self, task_id: str, head: FlowRow) -> None:
         """Store a task's row."""
         self._is_used = True
+        self.changed.add(task_id)
         self._rows.put(self._key("w", task_id), _encode(head))
 
     def marked(self, mark: str, limit: int) -> list[str]:
@@ -114,6 +121,12 @@ class FlowHistories:
         head.has_undo |= message.has_undo
         if head.build != message.build:
             head.build, head.built_from = message.build, head.sequence
+        if message.limit_s:
+            head.began_at = head.began_at or now
+        if message.labels is not None:
+            head.labels = message.labels
+        if message.exposed is not None:
+            head.exposed, head.is_behind = message.exposed, False
         if message.stops_children:
             self.stop_children(task_id, head)
         for returned in filter(None, (self._step(task_id, key) for key in message.returned)):
@@ -130,6 +143,8 @@ class FlowHistories:
                     self.outbox.append(messages.AdoptChild(step.name, child, link))
                 if step.kind == "race":
                     self._drop_losers(task_id, head, step.key)
+                if step.update_id and self._rows.get(key := self._key("a", task_id, step.update_id)) is None:
+                    self._rows.put(key, _encode({"state": step.state, "packed": step.packed}))
                 known = step
             stored.append(msgspec.structs.replace(known, packed=b""))
         awaited = list(filter(None, (self._step(task_id, key) for key in message.awaited)))
@@ -139,6 +154,10 @@ class FlowHistories:
         elif message.awaited:
             ready = self._poll(task_id, head, awaited, now)
             head.poll, head.is_woken = (message.token, message.poll), bool(ready)
+            head.is_behind = bool(ready and head.exposed)
+            head.awaited = [*dict.fromkeys(map(_in_words, () if ready else awaited))][:_AWAITED_MAX]
+            if message.limit_s:
+                head.wake_at = min(head.wake_at or math.inf, head.began_at + message.limit_s)
             stored += ready
         head.causes = message.causes or head.causes
         self.save(task_id, head)
@@ -160,8 +179,31 @@ class FlowHistories:
             )
         self._rows.put(self._key("d", task_id, message.signal_id), _encode(now))
         head.sequence += 1
+        head.is_behind = bool(head.exposed)
         self._post(task_id, head, message.signal, head.sequence, now, message.packed)
         self.save(task_id, head)
+
+    def answer(self, message: messages.AwaitAnswer, state: TaskState) -> FlowAnswer:
+        """Return the answer of a workflow in a state to an update or a query.
+
+        Raises:
+            Conflict: The workflow has ended without an answer to the update.
+            NotFound: The workflow waits or has ended, and does not expose the name.
+        """
+        what = f"workflow {self._name} {message.id}"
+        if message.update_id:
+            data = self._rows.get(self._key("a", message.id, message.update_id))
+            if data is None and state in ENDED:
+                raise Conflict(f"{what} has ended without an answer to the update: its state is {state}")
+            return FlowAnswer() if data is None else _decode_answer(data)
+        head = self.head(message.id)
+        is_busy = state in ("waiting", "running") or (state == "scheduled" and not head.sequence)
+        if (found := head.exposed.get(message.query)) is None and not is_busy:
+            hint = f"it exposes {', '.join(head.exposed)}" if head.exposed else "call flow.expose in the workflow"
+            raise NotFound(f"{what} does not expose {message.query!r}", hint=hint)
+        if found is None or (is_busy and head.is_behind):
+            return FlowAnswer(packed=found.packed if found and found.state == "succeeded" else b"")
+        return found
 
     def end_child(self, message: messages.EndChild, now: float) -> bool:
         """Store the end of a child, and return whether its parent waited for it."""
@@ -191,6 +233,7 @@ class FlowHistories:
         self.own(task_id, head, "")
         head.is_suspended = head.is_cancelling = False
         head.undoing_from = 0
+        head.began_at = 0.0  # a retry gets the whole time limit
         for mark in "plt":
             self.mark(mark, task_id, False)
 
@@ -225,6 +268,7 @@ class FlowHistories:
                 self._post(task_id, head, step.name, step.attempts, now, step.packed)
             elif step.key in owed:
                 former = msgspec.structs.replace(step, key=f"{FORMER}{step.sequence}/{step.key}")
+                former.origin = head.origin_of(step)
                 self._put(task_id, head, former, step.finished_at, None)
         if kept and any(it.kind != "undo" and it.sequence < kept[-1].sequence for it in removed):
             head.rewound = head.sequence
@@ -246,6 +290,8 @@ class FlowHistories:
             key = self._key("d", task_id, signal_id)
             if msgspec.msgpack.decode(self._rows.get(key) or b"") < now - _SIGNAL_IDS_KEEP_S:
                 self._rows.put(key, None)
+                if self._rows.get(key := self._key("a", task_id, signal_id)) is not None:
+                    self._rows.put(key, None)
         head.round += 1
         head.rounds, head.origins = {}, {}
         self.mark("l", task_id, False)
@@ -253,7 +299,7 @@ class FlowHistories:
     def delete(self, task_id: str) -> None:
         """Delete all rows of an ended task."""
         if self.find(task_id) is not None:
-            for kind in "sgd":
+            for kind in "sgda":
                 for rest in self._under(kind, task_id):
                     self._rows.put(self._key(kind, task_id, rest), None)
             self._rows.put(self._key("w", task_id), None)
@@ -337,6 +383,11 @@ class FlowHistories:
             step.state, step.packed = "failed", _encode(to_wire(late))
         self._put(task_id, head, step, now, known)
         return [step]
+
+
+def _in_words(step: StepRow) -> str:
+    kind, name = step.title
+    return kind if kind == "sleep" else f"retry of {name}" if kind in ("step", "undo") else f"{kind} {name}"
 
 
 def _keep_origins(head: FlowRow, steps: list[StepRow], removed: list[StepRow], renewed: set[str]) -> set[str]:

@@ -1,21 +1,27 @@
-"""`fdn task signal` and `fdn task resume`: the commands that only workflows obey."""
+"""`fdn task signal`, `update`, `query`, `export` and `resume`: the commands that only workflows obey."""
 
-from collections.abc import Sequence
-from typing import Final
+import contextlib
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, TypeVar
 
 import click
 
 from fdn.cli.arguments import fields_of, is_field
+from fdn.cli.calling import write_value
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.gathered import echo
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import note, printable
-from fdn.errors import Conflict
+from fdn.errors import Conflict, Denied, NotFound
 from fdn.services.tasks.commands import check_name, command, name_option, value_of
 
-__all__ = ("resume", "send_signal")
+if TYPE_CHECKING:
+    from fdn.sync import Client
 
+__all__ = ("export", "resume", "send_query", "send_signal", "send_update")
+
+_Command = TypeVar("_Command", bound=Callable[..., Any])
 _PARKED: Final = "Error: parked: "
 
 
@@ -53,34 +59,118 @@ def resume(invocation: Invocation, /, ids: Sequence[str], name: str, every: bool
         echo(f"{count} workflow{'s' * (count != 1)} resumed")
 
 
-@examples("fdn task signal order-7 picked_up Bob", "fdn task signal order-7 paid amount=12 --id payment-7")
+def _message_options(function: _Command) -> _Command:
+    start = "Submit the workflow if it does not exist, with these arguments as a JSON list. Needs --name."
+    for option in (
+        click.argument("words", nargs=-1, metavar="[VALUE | NAME=VALUE...]"),
+        click.option("--start", metavar="ARGUMENTS", help=start),
+        name_option,
+        target_options,
+        output_options,
+    ):
+        function = option(function)
+    return function
+
+
+def _run(client: "Client", task_id: str, name: str) -> Any:
+    """Return a workflow's handle. With a name, this needs no permission to read."""
+    return client.tasks.run(name or client.tasks.get(task_id).name, task_id)
+
+
+def _value(words: Sequence[str]) -> Any:
+    if len(words) > 1 and not all(map(is_field, words)):
+        raise click.UsageError("a message has one value; quote text that has spaces, or give only NAME=VALUE")
+    return None if not words else fields_of(words) if is_field(words[0]) else value_of(words[0])
+
+
+def _arguments(start: str | None, name: str) -> list[Any] | None:
+    if start is None:
+        return None
+    if not name or not isinstance(args := value_of(start), list):
+        raise click.UsageError("--start needs --name, and a JSON list such as '[\"ann\"]' or '[]'")
+    return args
+
+
+@examples(
+    "fdn task signal order-7 picked_up Bob",
+    "fdn task signal order-7 paid amount=12 --id payment-7",
+    "fdn task signal ann add tea --name cart --start '[]'",
+)
 @command.command("signal")
-@output_options
-@target_options
-@name_option
-@click.option("--id", "signal_id", help="The signal's id. A repeated signal stores nothing new.")
 @click.argument("task_id", metavar="ID")
 @click.argument("signal")
-@click.argument("words", nargs=-1, metavar="[VALUE | NAME=VALUE...]")
+@_message_options
+@click.option("--id", "signal_id", help="The signal's id. A repeated signal stores nothing new.")
 @click.pass_obj
 def send_signal(
-    invocation: Invocation, /, *, task_id: str, signal: str, words: Sequence[str], name: str, signal_id: str | None
+    invocation: Invocation, /, *, task_id: str, signal: str, words: Sequence[str], name: str, **options: str | None
 ) -> None:
     """Store a signal for a workflow's flow.signal.
 
     The signal's value is one VALUE, or a map of NAME=VALUE. A value is JSON if it parses as JSON, and else text.
     """
-    if len(words) > 1 and not all(map(is_field, words)):
-        raise click.UsageError("a signal has one value; quote text that has spaces, or give only NAME=VALUE")
-    value = None if not words else fields_of(words) if is_field(words[0]) else value_of(words[0])
+    value, start, awaited = _value(words), _arguments(options["start"], name), []
     with connected(invocation) as client:
-        task = client.tasks.get(task_id, name)
-        run = client.tasks.run(task.name, task.id)
-        awaited = sorted({it.name for it in run.steps() if (it.kind, it.state) == ("signal", "waiting")})
-        run.signal(signal, value, id=signal_id)
+        run = _run(client, task_id, name)
+        with contextlib.suppress(Denied, NotFound):
+            awaited = sorted({it.name for it in run.steps() if (it.kind, it.state) == ("signal", "waiting")})
+        run.signal(signal, value, id=options["signal_id"], start=start)
     if awaited and signal not in awaited:
         note(printable(f"note: the workflow waits for {', '.join(awaited)}; it keeps {signal} for later"))
     if invocation.is_json:
-        invocation.emit({"id": task.id, "name": task.name, "signal": signal})
+        invocation.emit({"id": run.id, "name": run.name, "signal": signal})
     else:
-        echo(f"{signal} is stored for {task.name} {task.id}")
+        echo(f"{signal} is stored for {run.name} {run.id}")
+
+
+@examples("fdn task update cart-7 add tea", "fdn task update cart-7 add item=tea count=2 --id click-12")
+@command.command("update")
+@click.argument("task_id", metavar="ID")
+@click.argument("update")
+@_message_options
+@click.option("--id", "update_id", help="The update's id. A repeated update gets the first answer.")
+@click.pass_obj
+def send_update(
+    invocation: Invocation, /, *, task_id: str, update: str, words: Sequence[str], name: str, **options: str | None
+) -> None:
+    """Send a value to a workflow's flow.answer, and print the answer or fail with the refusal.
+
+    The value is one VALUE, or a map of NAME=VALUE. A value is JSON if it parses as JSON, and else text.
+    """
+    value, start = _value(words), _arguments(options["start"], name)
+    with connected(invocation) as client:
+        write_value(invocation, _run(client, task_id, name).update(update, value, id=options["update_id"], start=start))
+
+
+@examples("fdn task query cart-7 items")
+@command.command("query")
+@output_options
+@target_options
+@name_option
+@click.argument("task_id", metavar="ID")
+@click.argument("query")
+@click.pass_obj
+def send_query(invocation: Invocation, /, task_id: str, query: str, name: str) -> None:
+    """Print a value that a workflow shows with flow.expose."""
+    with connected(invocation) as client:
+        write_value(invocation, _run(client, task_id, name).query(query))
+
+
+@examples("fdn task export order-7 tests/histories/order-7.history")
+@command.command("export")
+@output_options
+@target_options
+@name_option
+@click.argument("task_id", metavar="ID")
+@click.argument("file", type=click.File("wb", lazy=True))
+@click.pass_obj
+def export(invocation: Invocation, /, task_id: str, file: BinaryIO, name: str) -> None:
+    """Write a workflow's arguments and history to a file, for fdn.testing.replay."""
+    with connected(invocation) as client:
+        run = _run(client, task_id, name)
+        history = run.export()
+    file.write(history)
+    if invocation.is_json:
+        invocation.emit({"id": run.id, "name": run.name, "bytes": len(history)})
+    else:
+        note(f"{run.name} {run.id} is exported")

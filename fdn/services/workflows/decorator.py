@@ -6,9 +6,10 @@ from collections.abc import Callable
 from typing import Annotated, Any, Final, TypeVar, overload
 
 from fdn.declarations import AppContents
-from fdn.errors import ConfigError
+from fdn.errors import BadRequest, ConfigError
 from fdn.services.tasks.decorator import declare_with
 from fdn.services.tasks.definition import TaskDefinition, define_task
+from fdn.values.durations import Duration, refuse_months, to_seconds
 
 __all__ = (
     "define_workflow",
@@ -16,7 +17,7 @@ __all__ = (
 )
 
 H = TypeVar("H", bound=Callable[..., Any])
-_OPTIONS: Final = ("name", "priority", "concurrency", "per", "keep", "slots", "cron", "timezone", "every")
+_OPTIONS: Final = ("name", "timeout", "priority", "concurrency", "per", "keep", "slots", "cron", "timezone", "every")
 
 
 @overload
@@ -29,7 +30,8 @@ def workflow(self: AppContents, function: Any = None, /, **options: Any) -> Any:
     Args:
         function: The function, when the decorator has no parentheses.
         **options: The options of `task` with these names. A waiting workflow frees its slot, and keeps its share of
-            `concurrency` only with `per`.
+            `concurrency` only with `per`. `timeout` limits the whole workflow, from its first run: past it, the
+            workflow runs its undos, and fails with `DeadlineExceeded`.
 
     Raises:
         ConfigError: An option is invalid, or the app declares the name twice.
@@ -44,9 +46,22 @@ def define_workflow(function: Callable[..., Any], **options: Any) -> TaskDefinit
         ConfigError: The function cannot be a workflow, or an option is invalid.
     """
     if unknown := sorted(options.keys() - set(_OPTIONS)):
-        hint = f"it takes {', '.join(_OPTIONS)}; pass retries=, timeout= and processes= to flow.step"
+        hint = f"it takes {', '.join(_OPTIONS)}; pass retries= and processes= to flow.step"
         raise ConfigError(f"@app.workflow has no option {unknown[0]}=", hint=hint)
-    definition = dataclasses.replace(define_task(function, **options), is_workflow=True)
+    timeout = options.pop("timeout", None)
+    definition = dataclasses.replace(define_task(function, **options), is_workflow=True, limit_s=_limit_s(timeout))
     if not inspect.iscoroutinefunction(function):
         raise ConfigError(f"workflow {definition.name} is a plain def", hint="write async def; its steps may be plain")
     return definition.marked()
+
+
+def _limit_s(timeout: Duration | None) -> float:
+    if timeout is None:
+        return 0.0
+    try:
+        refuse_months("timeout", timeout)
+    except BadRequest as error:
+        raise ConfigError(error.message) from None
+    if (seconds := to_seconds("timeout", timeout, error=ConfigError, longest=None, required=True)) <= 0:
+        raise ConfigError(f"timeout={timeout!r}", hint="expected more than 0, or None for no limit")
+    return min(seconds, 3e9)

@@ -3,25 +3,27 @@
 import asyncio
 import contextvars
 import functools
-import hashlib
 import inspect
 import time
 from collections.abc import Callable, Coroutine, Mapping
-from typing import Any, Final, NoReturn, TypeVar, overload
+from typing import Any, Final, Literal, NoReturn, TypeVar, overload
 
 import msgspec
 
-from fdn.errors import BadRequest, from_wire, to_wire
+from fdn.errors import BadRequest, from_wire
 from fdn.messages.payloads import MISFITS, PLAIN, decoder_of
 from fdn.runner.values import own_copies
 from fdn.services.tasks.context import TaskContext
 from fdn.services.tasks.definition import TaskDefinition, definition_of, valid_task_name
-from fdn.services.tasks.records import BEFORE, MARKER, StepRow
+from fdn.services.tasks.records import BEFORE, MARKER, UPDATE, StepRow
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, STEP_BYTES_MAX, NewTask
 from fdn.services.tasks.submission import new_task
 from fdn.services.tasks.values import pack_arguments, pack_value
+from fdn.services.workflows.call_types import typed_as_child, typed_as_step
 from fdn.services.workflows.calls import Call, digests_of, tag_of
-from fdn.services.workflows.playing import Pass, Undo
+from fdn.services.workflows.playing import Pass, Undo, is_broken_code
+from fdn.services.workflows.shown import shown_arguments
+from fdn.services.workflows.step_errors import ErrorClasses, pack_error, pop_classes, unpack_error
 from fdn.services.workflows.steps import StepWorkers, define_step, step_signature
 from fdn.services.workflows.timers import owner_var
 from fdn.values.durations import Duration, refuse_months, to_seconds
@@ -33,6 +35,7 @@ _R = TypeVar("_R")
 _WAIT_S_MAX: Final = 3e9
 # The prefix of the keys in a branch of a race, and whether the history says that the branch has lost.
 _branch: contextvars.ContextVar[tuple[str, bool]] = contextvars.ContextVar("fdn_flow_branch", default=("", False))
+_decode_update = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw]).decode
 
 
 class Flow:
@@ -65,10 +68,7 @@ class Flow:
         """
         return self._history.counted
 
-    @overload
-    async def step(self, function: Callable[..., Coroutine[Any, Any, _R]], /, *args: Any, **options: Any) -> _R: ...
-    @overload
-    async def step(self, function: Callable[..., _R], /, *args: Any, **options: Any) -> _R: ...
+    @typed_as_step
     async def step(self, function: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
         """Call a function, and store its result or its error. A stored step never runs again.
 
@@ -81,12 +81,14 @@ class Flow:
             **options: The function's keyword arguments, and these options. `retries`, `backoff`, `backoff_max`,
                 `no_retry`, `timeout` and `processes` are those of `App.task`. `undo` is a function that gets the result
                 if the workflow fails or is cancelled. `undo_before` is a function that gets the step's stable key
-                instead, and also runs if the step has failed or was interrupted. `name` replaces the function's name in
-                the history. `kwargs` holds keyword arguments whose names are those of options.
+                instead, and also runs if the step has failed or was interrupted. `raises` lists the exception classes
+                that arrive as themselves. `name` replaces the function's name in the history. `kwargs` holds keyword
+                arguments whose names are those of options.
         """
         self._replay.check()
         chosen = {key: options.pop(key) for key in _STEP_OPTIONS if key in options}
         undo_before = _pop_function(options, "undo_before")
+        raises = pop_classes(options, "raises")
         kwargs = {**options.pop("kwargs", {}), **options}
         policy: dict[str, Any] = {key: value for key, value in chosen.items() if key not in ("name", "undo")}
         step = define_step(function, chosen.get("name", ""), **policy)
@@ -104,7 +106,8 @@ class Flow:
         known = self._replay.find(call)
         if undo_before is not None:
             await self._register_before(call, undo_before, policy)
-        return await self._outcome(call, await self._attempts(call, known, step, values), signature.read_result)
+        row = await self._attempts(call, known, step, values, raises)
+        return await self._outcome(call, row, signature.read_result, raises)
 
     async def sleep(self, duration: Duration) -> None:
         """Wait for a time, such as `"1d"`, without a worker. An outage does not extend the wait."""
@@ -123,9 +126,7 @@ class Flow:
             DeadlineExceeded: No signal has arrived within `timeout`.
             BadRequest: The value does not fit `type`. If that fails the workflow, a retry drops the signal.
         """
-        call = self._next("signal", valid_task_name(name), None)
-        call.row.due_at = 0.0 if timeout is None else _wait_s("timeout", timeout)
-        packed = await self._outcome(call, await self._waited(call), bytes)
+        call, packed = await self._received(valid_task_name(name), timeout)
         try:
             return packed and (PLAIN if type is Any else decoder_of(type)).decode(packed)
         except MISFITS as error:
@@ -134,11 +135,65 @@ class Flow:
         raise misfit
 
     @overload
-    async def child(self, task: Callable[..., Coroutine[Any, Any, _R]], /, *args: Any, **kwargs: Any) -> _R: ...
+    async def answer(self, name: str, handler: Callable[[Any], Coroutine[Any, Any, _R]], *, timeout: Duration | None = None) -> _R: ...
     @overload
-    async def child(self, task: Callable[..., _R], /, *args: Any, **kwargs: Any) -> _R: ...
-    @overload
-    async def child(self, task: str, /, *args: Any, **kwargs: Any) -> Any: ...
+    async def answer(self, name: str, handler: Callable[[Any], _R], *, timeout: Duration | None = None) -> _R: ...
+    async def answer(self, name: str, handler: Callable[[Any], Any], *, timeout: Duration | None = None) -> Any:
+        """Wait for an update of this name that the handler accepts, and return the handler's result.
+
+        `TaskRun.update` sends an update, and gets that result. An exception of the handler refuses the update: it goes
+        to the sender, and the wait goes on. So does a value that does not fit the handler's annotation.
+
+        Args:
+            name: The update's name.
+            handler: Takes the update's value. It is part of the workflow's code: each replay calls it, and an
+                `async def` may await this object's operations.
+            timeout: The longest wait for each update.
+
+        Raises:
+            DeadlineExceeded: No update has arrived within `timeout`.
+        """
+        signature = step_signature(valid_task_name(name), handler)
+        signature.bind([None], {})
+        while True:
+            if not (packed := (await self._received(UPDATE + name, timeout))[1]):  # a rehearsal lacks the value
+                await self._replay.stall()
+            update_id, value = _decode_update(packed)
+            state: Literal["succeeded", "failed"] = "failed"
+            try:
+                args, kwargs = signature.call_with(signature.read(msgspec.msgpack.encode(([value], {}))))
+                result = await made if inspect.isawaitable(made := handler(*args, **kwargs)) else made
+            except Exception as error:
+                if is_broken_code(error):
+                    raise
+                packed = pack_error(error)
+            else:
+                state, packed = "succeeded", pack_value(f"the answer to the update {name}", result)
+                _check_size(f"the answer to the update {name}", packed, STEP_BYTES_MAX)
+            call = self._next("step", f"answer-{name}", update_id, is_named=True)
+            call.row.state, call.row.packed, call.row.update_id = state, packed, update_id
+            call.returns_nothing = True
+            known = await self._noted(call, self._replay.find(call))
+            self._history.deliver(call, known)
+            if known.update_id == update_id and known.sequence and known.state != state:
+                reason = f"the code {'refuses' if state == 'failed' else 'accepts'} an update {name} unlike its history"
+                await self._replay.park(reason, "select the handler's rule with flow.patched", is_misfit=True)
+            if state == "succeeded":
+                return result
+
+    def expose(self, name: str, value: Any) -> None:
+        """Answer `TaskRun.query` with a value, or with the result of a plain function without parameters.
+
+        The value is read and stored before each step, at each wait and at the end, so a query needs no replay.
+        """
+        self._replay.shown.expose(name, value)
+
+    def label(self, **labels: object) -> None:
+        """Set labels, by which `tasks.list(labels=)` finds this workflow. A value becomes text, and None removes it."""
+        for name, value in labels.items():
+            self._replay.shown.label(name, value)
+
+    @typed_as_child
     async def child(self, task: Callable[..., Any] | str, /, *args: Any, **kwargs: Any) -> Any:
         """Submit a task or a workflow once, wait for it without a worker, and return its result or raise its error.
 
@@ -151,6 +206,9 @@ class Flow:
         child = new_task(name, definition, args, kwargs, time.time, id=self._stable_key(call.row))
         _check_size(f"the arguments of the child {name}", child.packed, STEP_BYTES_MAX)
         call.row.child_id = child.id
+        if call.row.key not in self._history.steps:
+            by_place = {str(place): it for place, it in enumerate(args)}
+            call.row.arguments = shown_arguments(call.arguments if definition else by_place | kwargs)
         read = definition.signature.read_result if definition else PLAIN.decode
         if undo is not None:
             self._register(call, undo, read, {})
@@ -182,7 +240,8 @@ class Flow:
                 pass
             for task in tasks:  # each replay stops the losers where the first run did
                 task.cancel()
-            self._history.deliver(call, await self._decided(call, known, first))
+            row.state, row.packed = "succeeded", pack_value("the winner", first)
+            self._history.deliver(call, await self._noted(call, known))
             return first, await tasks[first]
         finally:
             for task in tasks:
@@ -229,9 +288,7 @@ class Flow:
         return call
 
     def _stable_key(self, row: StepRow) -> str:
-        head = self._history.head
-        text = "\n".join((self.name, self.id, repr(head.submitted_at), head.origin_of(row)))
-        return hashlib.blake2b(text.encode(), digest_size=16).hexdigest()
+        return self._history.head.stable_key(self.name, self.id, row)
 
     def _register(self, call: Call, function: Any, read: Callable[[bytes], Any], policy: Mapping[str, Any]) -> None:
         undo = define_step(function, "", **policy)
@@ -252,10 +309,7 @@ class Flow:
         call = Call(row, BEFORE + step.stem, step.digest, step.arguments, position=step.position, returns_nothing=True)
         row.alias, row.origin = step.row.alias, step.row.origin
         self._register(call, function, PLAIN.decode, policy)
-        if (known := self._replay.find(call)) is not None:
-            await self._replay.turn(known)
-        elif await self._admit(call) is None:
-            await self._replay.write(row)
+        await self._noted(call, self._replay.find(call))
 
     async def _admit(self, call: Call) -> StepRow | None:
         return await (self._replay.stall() if _branch.get()[1] else self._replay.admit(call))
@@ -263,12 +317,17 @@ class Flow:
     async def _wait(self, call: Call) -> StepRow:
         return await (self._replay.stall() if _branch.get()[1] else self._replay.wait(call))
 
-    async def _decided(self, call: Call, known: StepRow | None, winner: int) -> StepRow:
+    async def _noted(self, call: Call, known: StepRow | None) -> StepRow:
+        """Return the entry of a call that has no function, after storing it if it is new."""
         if known is not None:
             await self._replay.turn(known)
             return known
-        call.row.state, call.row.packed = "succeeded", pack_value("the winner", winner)
         return await self._admit(call) or await self._replay.write(call.row)
+
+    async def _received(self, name: str, timeout: Duration | None) -> tuple[Call, bytes]:
+        call = self._next("signal", name, None)
+        call.row.due_at = 0.0 if timeout is None else _wait_s("timeout", timeout)
+        return call, await self._outcome(call, await self._waited(call), bytes)
 
     async def _waited(self, call: Call, child: NewTask | None = None) -> StepRow:
         if (known := self._replay.find(call)) is None:
@@ -278,7 +337,7 @@ class Flow:
         return await self._wait(call) if known.is_open else known
 
     async def _attempts(
-        self, call: Call, known: StepRow | None, step: TaskDefinition, values: Mapping[str, Any]
+        self, call: Call, known: StepRow | None, step: TaskDefinition, values: Mapping[str, Any], raises: ErrorClasses = ()
     ) -> StepRow:
         if known is not None and known.state != "waiting":
             await self._replay.turn(known)
@@ -289,21 +348,25 @@ class Flow:
                 known = stored
                 continue
             attempt = msgspec.structs.replace(call.row, attempts=1 + (known.attempts if known else 0))
-            await self._attempt(attempt, step, values, self._replay.undos.get(call))
+            attempt.arguments = shown_arguments(values)
+            await self._attempt(attempt, step, values, self._replay.undos.get(call), raises)
             known = await self._replay.write(attempt)
         return known
 
-    async def _attempt(self, row: StepRow, step: TaskDefinition, values: Mapping[str, Any], undo: Undo | None) -> None:
+    async def _attempt(self, row: StepRow, step: TaskDefinition, values: Mapping[str, Any], undo: Undo | None, raises: ErrorClasses) -> None:
         """Call a step's function once, and put the outcome into `row`."""
         loop, task = asyncio.get_running_loop(), asyncio.current_task()
         assert task is not None
         began, trouble = loop.time(), ""
-        self._replay.working.add(task)
+        self._replay.working[task] = undo is not None
         try:
             result = await self._call(row, step, own_copies(values))
         except Exception as error:
-            row.state, row.packed = "failed", msgspec.msgpack.encode(to_wire(error))
-            if row.attempts <= step.retries and not isinstance(error, step.no_retry):
+            row.state, row.packed = "failed", pack_error(error, raises)
+            if isinstance(error, BadRequest) and error.facts.get("bad_result"):  # the function has succeeded
+                if undo is not None:
+                    trouble = f"the result of the step {row.name} cannot leave its worker, so its undo cannot run"
+            elif row.attempts <= step.retries and not isinstance(error, step.no_retry):
                 row.state, row.due_at = "waiting", max(step.pause_s(row.attempts - 1), 1e-6)
         else:
             _store(row, step, result)
@@ -311,7 +374,7 @@ class Flow:
                 trouble = await self._undo_at_once(row, undo.step, result)
         finally:
             row.started_at = loop.time() - began
-            self._replay.working.discard(task)
+            del self._replay.working[task]
             self._replay.stir()
         if trouble:
             await self._replay.park(trouble, "remove the cause and resume, which repeats the step with its key")
@@ -337,11 +400,11 @@ class Flow:
         row.is_undone = True
         return ""
 
-    async def _outcome(self, call: Call, row: StepRow, read: Callable[[bytes], Any]) -> Any:
+    async def _outcome(self, call: Call, row: StepRow, read: Callable[[bytes], Any], raises: ErrorClasses = ()) -> Any:
         """Decode a stored outcome. The first run does so too, so that a replay takes the same branch."""
         self._history.deliver(call, row)
         if row.state == "failed":
-            self._replay.raised[row.key] = error = from_wire(PLAIN.decode(row.packed))
+            self._replay.raised[row.key] = error = unpack_error(row.packed, raises)
             raise error
         return await self._result(row, read)
 
@@ -398,7 +461,7 @@ def _store(row: StepRow, step: TaskDefinition, result: Any) -> None:
         _check_size(what, row.packed, STEP_BYTES_MAX)
         step_signature(step.name, step.function).read_result(row.packed)
     except Exception as error:
-        row.state, row.packed = "failed", msgspec.msgpack.encode(to_wire(error))
+        row.state, row.packed = "failed", pack_error(error)
 
 
 def _wait_s(key: str, value: Duration) -> float:

@@ -13,11 +13,12 @@ from fdn.services.tasks.records import StepRow
 from fdn.services.tasks.requests import NewTask
 from fdn.services.workflows.calls import Call
 from fdn.services.workflows.cursor import FlowCursor
+from fdn.services.workflows.shown import ShownState
 
 if TYPE_CHECKING:
     from fdn.services.workflows.flow import Flow
 
-__all__ = ("Body", "Pass", "Undo", "is_cause")
+__all__ = ("Body", "Pass", "Undo", "is_broken_code", "is_cause")
 
 _IDLE_TURNS: Final = 12  # of the loop; a result needs a few to pass through nested `gather` calls
 Body = Callable[["Pass"], Coroutine[Any, Any, Any]]  # calls the workflow's function, with arguments of its own
@@ -38,7 +39,7 @@ class Pass:
         flow: The object that the code uses, once the function has been called.
         undos: The calls that have a compensation.
         raised: The errors that stored outcomes have raised into the workflow, by key.
-        working: The tasks that run a step's function now.
+        working: The tasks that run a step's function now, each with whether the step has an undo.
     """
 
     def __init__(self, name: str, id: str, build: str, history: FlowCursor) -> None:
@@ -49,7 +50,8 @@ class Pass:
         self.flow: Flow | None = None
         self.undos: dict[Call, Undo] = {}
         self.raised: dict[str, BaseException] = {}
-        self.working: set[asyncio.Task[Any]] = set()
+        self.working: dict[asyncio.Task[Any], bool] = {}
+        self.shown = ShownState()
         self._turns: list[tuple[float, int, int, asyncio.Future[None]]] = []  # a heap
         self._turns_taken = 0
         self._body: asyncio.Task[Any] | None = None
@@ -126,7 +128,7 @@ class Pass:
         what = f"{type(error).__name__}: {message_of(error):.200}"
         if ahead := self.history.ahead():
             return f"the code raises before it reaches the {ahead[0].kind} {ahead[0].name} of its history: {what}"
-        return f"the workflow's code raises {what}" if _is_broken_code(error) else ""
+        return f"the workflow's code raises {what}" if is_broken_code(error) else ""
 
     def _begin(self, body: Body) -> "asyncio.Task[Any]":
         async def play() -> Any:
@@ -178,7 +180,8 @@ def is_cause(cause: BaseException, error: BaseException | None) -> bool:
     return error is not None and (error is cause or is_cause(cause, error.__context__))
 
 
-def _is_broken_code(error: BaseException) -> bool:
+def is_broken_code(error: BaseException) -> bool:
+    """Return whether an error says that the code cannot run."""
     if isinstance(error, BaseExceptionGroup):
-        return any(map(_is_broken_code, error.exceptions))
+        return any(map(is_broken_code, error.exceptions))
     return isinstance(error, NameError | ImportError)

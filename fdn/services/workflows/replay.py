@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.errors import Error, to_wire
+from fdn.errors import DeadlineExceeded, Error, to_wire
 from fdn.services.tasks import messages
 from fdn.services.tasks.messages import RunReport, StepPage, TaskGrant
 from fdn.services.tasks.misfits import parking
@@ -22,6 +22,7 @@ from fdn.services.workflows.playing import Body, Pass, Undo, is_cause
 from fdn.services.workflows.rehearsal import Rehearsal
 from fdn.services.workflows.steps import define_step
 from fdn.services.workflows.timers import has_timer, owner_var
+from fdn.values.units import format_duration
 
 __all__ = ("Replay",)
 
@@ -38,6 +39,7 @@ class Replay(Pass):
 
     Args:
         ask: Repeats a message until the leader answers, and returns the plain answer.
+        limit_s: The time limit of the whole workflow; 0 for none.
     """
 
     def __init__(
@@ -47,6 +49,7 @@ class Replay(Pass):
         build: str,
         settings: TaskSettings,
         ask: Callable[[messages.ToTaskLeader], Awaitable[Any]],
+        limit_s: float = 0.0,
     ) -> None:
         super().__init__(name, grant.id, build, FlowCursor(FlowRow(), (), build))
         self._token = grant.token
@@ -61,6 +64,9 @@ class Replay(Pass):
         self._polls = 0
         self._must_undo = False
         self._is_undoing = False
+        self._limit_s = limit_s
+        self._limit: asyncio.TimerHandle | None = None
+        self._is_late = False  # whether the time limit has passed during this run
 
     # -- for the workflow's tasks
 
@@ -96,10 +102,12 @@ class Replay(Pass):
         Raises:
             RunInterrupted: The workflow waits, is parked, restarts, or was cancelled.
         """
-        await self._load()
+        now = await self._load()
         head = self.history.head
         has_undone = bool(head.undoing_from) or any(it.kind == "undo" for it in self.history.steps.values())
         self._must_undo = has_undone or head.is_cancelling
+        is_expired = bool(self._limit_s and now) and await self._watch_limit(now)
+        self._must_undo |= is_expired
         owning = owner_var.set(self)
         tasks = [code := self._begin(body)]
         owner_var.reset(owning)
@@ -110,6 +118,9 @@ class Replay(Pass):
                 await self._check_end(code, error)
                 if error is None:
                     return code.result()
+            elif error is None and is_expired:
+                text = f"workflow {self.name} has passed its timeout of {format_duration(self._limit_s)}"
+                error = DeadlineExceeded(text, hint="a retry gets the whole time again")
             elif error is None and has_undone:
                 hint = "retry it, which repeats the undone steps"
                 error = Error("the workflow had begun its undos before its code changed", hint=hint)
@@ -124,9 +135,24 @@ class Replay(Pass):
                 raise RunInterrupted(RunReport(self._token, "cancelled"))
             raise error
         finally:
+            if self._limit is not None:
+                self._limit.cancel()
             await self._unload(*tasks)
 
     # -- ends
+
+    async def _watch_limit(self, now: float) -> bool:
+        """Return whether the time limit has passed, and else have this run end when it passes."""
+
+        def on_limit() -> None:
+            self._is_late = True
+            self.stir()
+
+        if not (began_at := self.history.head.began_at):
+            await self._record()
+        if (left_s := (began_at or now) + self._limit_s - now) > 0:
+            self._limit = asyncio.get_running_loop().call_later(left_s, on_limit)
+        return left_s <= 0
 
     def _causes(self, error: BaseException | None) -> list[str]:
         return [key for key, it in self.raised.items() if is_cause(it, error)]
@@ -149,6 +175,7 @@ class Replay(Pass):
         self._check_determinism()
         if self._parking:
             raise self._parked()
+        await self._show()
         if restarts:
             unread = (it for it in self.history.unmatched.values() if (it.kind, it.state) == ("signal", "succeeded"))
             if returned := [it.key for it in unread if it.sequence <= self.history.head.accepted]:
@@ -207,12 +234,15 @@ class Replay(Pass):
     async def _page(self, after: str) -> StepPage:
         return msgspec.convert(await self._ask(messages.LoadSteps(self.name, self.id, after)), StepPage)
 
-    async def _load(self) -> None:
+    async def _load(self) -> float:
+        """Read the history, and return the leader's time."""
         steps = (page := await self._page("")).steps
         while not page.is_last:
             steps += (page := await self._page(steps[-1].key)).steps
         self.history = FlowCursor(page.head, steps, self.build)
         self._size = page.head.size
+        self.shown.labels.update(page.head.labels)
+        return page.now
 
     async def _drive(self, task: "asyncio.Task[Any]", body: Body) -> None:
         """Serve a task until it has ended or restarts, or until the replay of a workflow to be undone is over."""
@@ -233,6 +263,10 @@ class Replay(Pass):
                     raise self._parked()
                 else:
                     return
+            elif self._is_late and not self._is_undoing:  # the next run undoes
+                if not any(self.working.values()):  # a step with an undo may finish, so that its undo can run
+                    raise RunInterrupted(RunReport(self._token, "stopped"))
+                await self._stirred.wait()
             elif self._starts:
                 await self._start_all(body)
             elif not awaited:
@@ -276,6 +310,8 @@ class Replay(Pass):
             reason = f"the step {new[0].row.name} would exceed tasks.steps_max or tasks.history_bytes_max"
             hint = "raise the setting and resume; flow.restart continues with an empty history"
             self._set_aside(reason, hint, is_misfit=False)
+        if starts and not self._parking:
+            await self._show()
         for _, future in () if self._parking else starts:
             if not future.done():
                 future.set_result(None)
@@ -325,14 +361,33 @@ class Replay(Pass):
 
     async def _poll(self, keys: list[str]) -> bool:
         self._polls += 1
-        stored = await self._record(awaited=keys, poll=self._polls)
+        stored = await self._record(awaited=keys, poll=self._polls, **self._news())
+        self.history.head.is_behind = bool(stored and self.history.head.exposed)
         for step in stored:
             self.history.steps[step.key] = step
             self._size += len(step.packed)
         self._resume([(step, self._waits.pop(step.key)) for step in stored])
         return bool(stored)
 
+    def _news(self) -> dict[str, Any]:
+        """Return the changes of the labels and exposed values. A replay that has not caught up has none."""
+        head, shown = self.history.head, self.shown
+        if not (shown.exposed or shown.labels or head.labels) or self._is_undoing or self.history.ahead():
+            return {}
+        news: dict[str, Any] = {}
+        if shown.labels != head.labels:
+            news["labels"] = head.labels = dict(shown.labels)
+        if (answers := shown.answers()) and (answers != head.exposed or head.is_behind):
+            news["exposed"] = head.exposed = answers
+            head.is_behind = False
+        return news
+
+    async def _show(self) -> None:
+        if news := self._news():
+            await self._record(**news)
+
     async def _record(self, **fields: Any) -> list[StepRow]:
+        fields["limit_s"] = 0.0 if self._is_undoing else self._limit_s
         message = messages.RecordSteps(self.name, self._token, build=self.build, has_undo=bool(self.undos), **fields)
         if (answer := await self._ask(message)) is None:  # the grant is revoked
             raise RunInterrupted(RunReport(self._token, "stopped"))

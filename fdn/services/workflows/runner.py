@@ -6,6 +6,7 @@ from typing import Any
 from fdn.errors import Denied
 from fdn.scopes.context import Scope
 from fdn.services.tasks.definition import TaskDefinition
+from fdn.services.tasks.messages import ToTaskLeader
 from fdn.services.tasks.runner import HeldRun, RunnerHost, TaskRunner
 from fdn.services.tasks.values import pack_value, too_large
 from fdn.services.workflows.calls import build_of
@@ -47,5 +48,7 @@ class WorkflowRunner(TaskRunner):
                     raise too_large(self._name, size, settings.value_bytes_max)
             return result
 
-        first = Replay(self._name, run.grant, self._build, settings, lambda message: self._insist(message, Denied))
-        return first.run(play)
+        def ask(message: ToTaskLeader) -> Awaitable[Any]:
+            return self._insist(message, Denied)
+
+        return Replay(self._name, run.grant, self._build, settings, ask, self._definition.limit_s).run(play)

@@ -16,6 +16,7 @@ const FIRST_PAGE = { before: null };
 const RUNS = { runs: { title: "Runs a second", show: number } };
 const BACKLOG = { waiting: { title: "Waiting tasks", show: number, top: 10 } };
 const FROM_STEP = "This step and all later steps run again. A finished or undone step of this name gets a new stable key.";
+const SIGNAL = "The workflow gets the signal when it waits for this name. The value is JSON, or else text.";
 const RESUME = { label: "Resume", verb: "retry", effect: "The workflow replays with the present code." };
 const CHANGES = [
   {
@@ -39,8 +40,12 @@ const known = (at) => (at ? time(at) : null);
 const isParked = ({ state, error }) => state === "scheduled" && error.startsWith("Error: parked: ");
 const stateOf = (row) => [
   ui.mark(row.state === "scheduled" && row.error ? "warn" : LEVELS[row.state]),
-  isParked(row) ? "parked" : row.state,
+  isParked(row) ? "parked" : row.waits_for?.length ? `waits for ${row.waits_for.join(", ")}` : row.state,
 ];
+const labelsOf = ({ labels }) =>
+  Object.entries(labels)
+    .map((pair) => pair.join("="))
+    .map((label) => [ui.link("tasks", { label }, ui.tag(label)), " "]);
 const tookOf = ({ started_at, finished_at }) => (started_at && finished_at ? finished_at - started_at : null);
 const changesOf = (state) => CHANGES.filter(({ states }) => states.includes(state));
 
@@ -61,8 +66,16 @@ function progressOf({ progress, state }) {
 
 const buttons = ({ task, id, ...row }) =>
   changesOf(row.state)
+    .filter(({ verb }) => verb !== "retry" || !row.waits_for.length)
     .map((change) => (change.verb === "retry" && isParked(row) ? RESUME : change))
     .map(({ label, verb, effect }) => action(label, `task.${verb}`, { task, id }, { about: `${task} ${id}`, effect }));
+
+function signalButton({ task, id, finished_at, steps }) {
+  const awaited = steps.find(({ kind, state }) => kind === "signal" && state === "waiting")?.name ?? "";
+  const fields = { signal: ["Signal", awaited], value: ["Value", "", "textarea"] };
+  const dialog = { about: `${task} ${id}`, effect: SIGNAL, fields };
+  return steps.length > 0 && !finished_at && action("Signal", "task.signal", { task, id }, dialog);
+}
 
 const limitsOf = ({ concurrency, per, rate, schedule, next_run_at }) =>
   [
@@ -72,7 +85,7 @@ const limitsOf = ({ concurrency, per, rate, schedule, next_run_at }) =>
   ].filter(Boolean);
 
 function nameFields({ needs = {} }) {
-  const troubled = Object.values(needs).filter(({ kind = "" }) => kind.startsWith("task_"));
+  const troubled = Object.values(needs).filter(({ kind = "" }) => /^(task|workflow)_/.test(kind));
   const level = (name, { nodes }) =>
     troubled.find((it) => it.subject === name)?.level ?? (nodes.length ? "ok" : "gone");
   const counted =
@@ -92,7 +105,10 @@ function nameFields({ needs = {} }) {
 
 const TASKS = [
   ui.moment("Submitted", "submitted_at"),
-  ui.column("Task", "task", (name, { id }) => [ui.link("task", { name, id }, name), h("p.quiet", ui.code(short(id)))]),
+  ui.column("Task", "task", (name, { id, labels }) => [
+    ui.link("task", { name, id }, name),
+    h("p.quiet", ui.code(short(id)), " ", labelsOf({ labels })),
+  ]),
   ui.column("State", "state", (_, row) => [stateOf(row), row.attempts > 1 && h("p.quiet", `attempt ${row.attempts}`)]),
   ui.prose("Progress or error", "error", (error, row) => [
     row.state === "running" ? progressOf(row) : row.state !== "succeeded" && error.split("\n")[0].slice(0, 200),
@@ -104,10 +120,9 @@ const TASKS = [
 ];
 
 /** The steps on a time line. The bar of a wait is pale, and reaches the right edge while the wait lasts. */
-function stepsCard({ task, id, state, steps }) {
+function stepsCard({ task, id, state, steps, end }) {
   const start = steps[0].started_at;
-  const last = Math.max(...steps.map((it) => Math.max(it.started_at, it.finished_at)));
-  const span = (last - start || 1) * (steps.some((it) => !it.finished_at) ? 1.25 : 1);
+  const span = Math.max(...steps.map((it) => Math.max(it.started_at, it.finished_at || end))) - start || 1;
   const bar = (_, { kind, state, started_at, finished_at }) => {
     const place = between((started_at - start) / span, finished_at ? (finished_at - start) / span : 1);
     const style = `${place};opacity:${["step", "undo"].includes(kind) ? 1 : 0.45}`;
@@ -119,6 +134,10 @@ function stepsCard({ task, id, state, steps }) {
     row.state === "waiting" && row.due_at > 0 && ui.quiet(" until ", time(row.due_at)),
     row.error && h("div", row.error),
   ];
+  const details = (_, { arguments: given, result, result_bytes, key }) =>
+    Object.entries({ Arguments: given, Result: result || (result_bytes > 1 && bytes(result_bytes)), Key: key })
+      .filter(([, text]) => text)
+      .map(([title, text]) => h("div", { style: "overflow-wrap:anywhere" }, ui.quiet(title, " "), ui.code(text)));
   const retry = (_, { step, kind, name }) =>
     kind !== "undo" &&
     steps.findIndex((it) => it.name === step) === Number(name) &&
@@ -128,11 +147,13 @@ function stepsCard({ task, id, state, steps }) {
     ui.column("Step", "step", (name, { child_id: id }) => (id ? ui.link("task", { name, id }, name) : name)),
     ui.column("Kind", "kind"),
     ui.column("State", "state", remarks),
-    ui.prose("Time line", null, bar),
+    ui.prose("Details", null, details),
+    ui.column("Time line", null, bar),
     ui.figure("Took", "took", seconds),
     ["failed", "cancelled"].includes(state) && ui.figure("Action", null, retry),
   ];
-  const rows = steps.map((step, place) => ({ ...step, step: step.name, name: `${place}`, took: tookOf(step) }));
+  const took = ({ started_at, finished_at }) => Math.max(0, (finished_at || end) - started_at);
+  const rows = steps.map((step, place) => ({ ...step, step: step.name, name: `${place}`, took: took(step) }));
   return ui.card("Steps", ui.table("steps", rows, columns.filter(Boolean), { first: 100 }));
 }
 
@@ -148,15 +169,16 @@ const filterRow = () =>
     ui.choice("State", "state", Object.fromEntries([["All", ""], ...STATES.map((it) => [titled(it), it])]), FIRST_PAGE),
     ui.filter("Error contains", "error", FIRST_PAGE),
     ui.filter("Node", "node", FIRST_PAGE),
+    ui.filter("Label, as NAME=VALUE", "label", FIRST_PAGE),
   );
 
-export function tasksPage({ name, state, error, node, before }, overview) {
+export function tasksPage({ name, state, error, node, label, before }, overview) {
   const { from, to } = period();
-  const filters = { state, error, node, from, to };
+  const filters = { state, error, node, label, from, to };
   const concerns = ({ kind = "", subject }) => /^(task|workflow)_/.test(kind) && (!name || subject.split("@")[0] === name);
   const noName = name ? "No task has this name." : ["No task exists. ", ui.code("@app.task"), " declares one."];
   const selected = [name && `named ${name}`, error && `with “${error}”`, node && `of ${node}`, from && "in the range"];
-  const about = [state, "tasks", ...selected].filter(Boolean).join(" ");
+  const about = [state, "tasks", ...selected, label && `with ${label}`].filter(Boolean).join(" ");
   const changeAll = ({ label, verb, effect }) =>
     action(label.replace(/\w+/, "$& all"), `task.${verb}_all`, { task: name, ...filters }, { about, effect });
   const list = ({ tasks, next }) => [
@@ -196,23 +218,27 @@ export function tasksPage({ name, state, error, node, before }, overview) {
 }
 
 export function taskPage({ name, id }) {
+  const startOf = ({ started_at, steps }) => Math.min(started_at, steps[0]?.started_at ?? Infinity);
   const draw = (row) => [
     ui.card(
       row.task,
       ui.facts({
         State: stateOf(row),
         Progress: progressOf(row),
-        Attempts: number(row.attempts),
+        Labels: Object.keys(row.labels).length ? labelsOf(row) : null,
+        Attempts: row.steps.length ? null : number(row.attempts),
         Crashes: row.crashes || null,
         Priority: row.priority || null,
         Node: ui.nodeLink(row.node),
         Submitted: known(row.submitted_at),
         Due: row.state === "scheduled" ? known(row.due_at) : null,
-        Started: known(row.started_at),
-        Took: tookOf(row) == null ? null : seconds(tookOf(row)),
+        Started: known(startOf(row)),
+        Took: row.finished_at && row.started_at ? seconds(row.end - startOf(row)) : null,
+        Age: !row.finished_at && (row.state === "running" || row.steps.length) ? seconds(row.end - startOf(row)) : null,
         Trace: ui.traceLink(row.trace_id),
       }),
       ui.link("tasks", { name: row.task }, "Tasks of this name"),
+      signalButton(row),
       buttons(row),
     ),
     row.steps.length > 0 && stepsCard(row),

@@ -1,0 +1,65 @@
+"""The types with which mypy checks a stored call against its function, which may also take supplied parameters.
+
+`ParamSpec` can neither add options nor drop a last parameter. So `KeywordCall` accepts calls with keywords unchecked,
+and must not match any other call. An argument solves `Keyword` and `Option` as `object`. Without an argument they stay
+unsolved, because the unions in the protocols are ambiguous, and then no function fits.
+"""
+
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any, Concatenate, Protocol, TypeAlias, TypeVar
+
+if TYPE_CHECKING:
+    from fdn.node import Node
+    from fdn.scopes.context import Context
+    from fdn.services.tasks.context import TaskContext
+    from fdn.services.workflows.flow import Flow
+    from fdn.sync.node import Node as BlockingNode
+
+    class Supplied(TaskContext, Context, Flow, Node, BlockingNode):  # type: ignore[misc]
+        """Fits each parameter that fdn supplies."""
+
+else:
+
+    class Supplied:
+        """Fits each parameter that fdn supplies."""
+
+
+__all__ = ("Keyword", "KeywordCall", "Option", "Supplied")
+
+
+class _Absent:
+    """No value has this type."""
+
+
+Keyword = TypeVar("Keyword", _Absent, object)
+Option = TypeVar("Option", _Absent, object)
+_K_co = TypeVar("_K_co", covariant=True)
+_O_co = TypeVar("_O_co", covariant=True)
+_F_co = TypeVar("_F_co", covariant=True)
+_R = TypeVar("_R")
+
+
+class _WithKeyword(Protocol[_K_co, _F_co]):
+    @property
+    def __closure__(self) -> _K_co | Iterable[_K_co] | None: ...
+    @property
+    def __call__(self) -> _F_co: ...
+
+
+class _WithOption(_WithKeyword[_K_co, _F_co], Protocol[_K_co, _O_co, _F_co]):
+    @property
+    def __globals__(self) -> _O_co | Iterable[_O_co]: ...
+
+
+_TakesSupplied: TypeAlias = (
+    Callable[Concatenate[Supplied, ...], _R]
+    | Callable[Concatenate[Any, Supplied, ...], _R]
+    | Callable[Concatenate[Any, Any, Supplied, ...], _R]
+    | Callable[Concatenate[Any, Any, Any, Supplied, ...], _R]
+    | Callable[Concatenate[Any, Any, Any, Any, Supplied, ...], _R]
+    | Callable[Concatenate[Any, Any, Any, Any, Any, Supplied, ...], _R]
+    | Callable[Concatenate[Any, Any, Any, Any, Any, Any, Supplied, ...], _R]
+    | Callable[Concatenate[Any, Any, Any, Any, Any, Any, Any, Supplied, ...], _R]
+)
+# A function in a call with a keyword argument, if the call has an option or the function has a supplied parameter.
+KeywordCall: TypeAlias = _WithOption[_K_co, _O_co, Callable[..., _R]] | _WithKeyword[_K_co, _TakesSupplied[_R]]

@@ -1,0 +1,99 @@
+# mypy: disable-error-code="overload-cannot-match, overload-overlap"
+"""The signatures of `flow.step` and `flow.child` for type checkers."""
+
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from typing import Any, ParamSpec, Protocol, TypeAlias, TypedDict, TypeVar, TypeVarTuple, Unpack, cast, overload
+
+from fdn.services.tasks.call_types import Keyword, KeywordCall, Option, Supplied
+from fdn.values.durations import Duration
+
+__all__ = ("typed_as_child", "typed_as_step")
+
+_R = TypeVar("_R")
+_P = ParamSpec("_P")
+_Ts = TypeVarTuple("_Ts")
+_Errors: TypeAlias = type[BaseException] | Sequence[type[BaseException]]
+
+
+class _ChildOptions(TypedDict, total=False):
+    undo: Callable[..., Any]
+
+
+class _StepOptions(TypedDict, total=False):
+    retries: int
+    backoff: Duration
+    backoff_max: Duration
+    no_retry: _Errors
+    timeout: Duration | None
+    processes: int | str
+    raises: _Errors
+    undo: Callable[..., Any] | None
+    undo_before: Callable[..., Any]
+    name: str
+    kwargs: Mapping[str, Any]
+
+
+class _Step(Protocol):
+    @overload
+    async def __call__(self, function: Callable[[*_Ts], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_StepOptions]) -> _R: ...
+    @overload
+    async def __call__(self, function: Callable[[*_Ts, Supplied], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_StepOptions]) -> _R: ...
+    @overload
+    async def __call__(self, function: Callable[[*_Ts, Supplied, Supplied], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_StepOptions]) -> _R: ...
+    @overload
+    async def __call__(self, function: Callable[[Supplied, *_Ts], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_StepOptions]) -> _R: ...
+    @overload
+    async def __call__(self, function: Callable[_P, Coroutine[Any, Any, _R]], /, *args: _P.args, **kwargs: _P.kwargs) -> _R: ...
+    @overload
+    async def __call__(self, function: KeywordCall[Keyword, Option, Coroutine[Any, Any, _R]], /, *args: Any, retries: Option = ..., backoff: Option = ..., backoff_max: Option = ..., no_retry: Option = ..., timeout: Option = ..., processes: Option = ..., raises: Option = ..., undo: Option = ..., undo_before: Option = ..., name: Option = ..., **keywords: Keyword) -> _R: ...
+    @overload
+    async def __call__(self, function: Callable[[*_Ts], _R], /, *args: *_Ts, **options: Unpack[_StepOptions]) -> _R: ...
+    @overload
+    async def __call__(self, function: Callable[[*_Ts, Supplied], _R], /, *args: *_Ts, **options: Unpack[_StepOptions]) -> _R: ...
+    @overload
+    async def __call__(self, function: Callable[[*_Ts, Supplied, Supplied], _R], /, *args: *_Ts, **options: Unpack[_StepOptions]) -> _R: ...
+    @overload
+    async def __call__(self, function: Callable[[Supplied, *_Ts], _R], /, *args: *_Ts, **options: Unpack[_StepOptions]) -> _R: ...
+    @overload
+    async def __call__(self, function: Callable[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> _R: ...
+    @overload
+    async def __call__(self, function: KeywordCall[Keyword, Option, _R], /, *args: Any, retries: Option = ..., backoff: Option = ..., backoff_max: Option = ..., no_retry: Option = ..., timeout: Option = ..., processes: Option = ..., raises: Option = ..., undo: Option = ..., undo_before: Option = ..., name: Option = ..., **keywords: Keyword) -> _R: ...
+
+
+class _Child(Protocol):
+    @overload
+    async def __call__(self, task: Callable[[*_Ts], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_ChildOptions]) -> _R: ...
+    @overload
+    async def __call__(self, task: Callable[[*_Ts, Supplied], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_ChildOptions]) -> _R: ...
+    @overload
+    async def __call__(self, task: Callable[[*_Ts, Supplied, Supplied], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_ChildOptions]) -> _R: ...
+    @overload
+    async def __call__(self, task: Callable[[Supplied, *_Ts], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_ChildOptions]) -> _R: ...
+    @overload
+    async def __call__(self, task: Callable[_P, Coroutine[Any, Any, _R]], /, *args: _P.args, **kwargs: _P.kwargs) -> _R: ...
+    @overload
+    async def __call__(self, task: KeywordCall[Keyword, Option, Coroutine[Any, Any, _R]], /, *args: Any, undo: Option = ..., **keywords: Keyword) -> _R: ...
+    @overload
+    async def __call__(self, task: Callable[[*_Ts], _R], /, *args: *_Ts, **options: Unpack[_ChildOptions]) -> _R: ...
+    @overload
+    async def __call__(self, task: Callable[[*_Ts, Supplied], _R], /, *args: *_Ts, **options: Unpack[_ChildOptions]) -> _R: ...
+    @overload
+    async def __call__(self, task: Callable[[*_Ts, Supplied, Supplied], _R], /, *args: *_Ts, **options: Unpack[_ChildOptions]) -> _R: ...
+    @overload
+    async def __call__(self, task: Callable[[Supplied, *_Ts], _R], /, *args: *_Ts, **options: Unpack[_ChildOptions]) -> _R: ...
+    @overload
+    async def __call__(self, task: Callable[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> _R: ...
+    @overload
+    async def __call__(self, task: KeywordCall[Keyword, Option, _R], /, *args: Any, undo: Option = ..., **keywords: Keyword) -> _R: ...
+    @overload
+    async def __call__(self, task: str, /, *args: Any, **kwargs: Any) -> Any: ...
+
+
+def typed_as_step(method: Callable[..., Any]) -> _Step:
+    """Return the method unchanged."""
+    return cast(_Step, method)
+
+
+def typed_as_child(method: Callable[..., Any]) -> _Child:
+    """Return the method unchanged."""
+    return cast(_Child, method)

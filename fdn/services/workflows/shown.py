@@ -1,0 +1,80 @@
+"""What a workflow shows to the outside: its labels, the answers to queries, and the arguments of its steps."""
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+import msgspec
+
+from fdn.errors import BadRequest
+from fdn.services.tasks.definition import valid_task_name
+from fdn.services.tasks.requests import INLINE_BYTES_MAX, FlowAnswer
+from fdn.services.tasks.values import pack_value
+from fdn.services.workflows.step_errors import pack_error
+from fdn.values.units import format_size
+
+__all__ = ("ShownState", "shown_arguments")
+
+_NAMES_MAX: Final = 32  # of labels, and of exposed values
+_LABEL_CHARACTERS_MAX: Final = 250
+_ARGUMENTS_BYTES_MAX: Final = 512  # each replay loads them
+
+
+class ShownState:
+    """The labels and exposed values of one pass. The leader stores them in the row that each step writes."""
+
+    def __init__(self) -> None:
+        self.labels: dict[str, str] = {}
+        self.exposed: dict[str, Any] = {}
+
+    def label(self, name: str, value: object) -> None:
+        """Set a label, or remove it with None."""
+        if value is None:
+            self.labels.pop(name, None)
+        elif len(text := str(value)) > _LABEL_CHARACTERS_MAX or not text.isprintable():
+            hint = f"expected up to {_LABEL_CHARACTERS_MAX} printable characters"
+            raise BadRequest(f"the label {name} has the value {text!r:.80}", hint=hint)
+        else:
+            _put(self.labels, "labels", name, text)
+
+    def expose(self, name: str, value: Any) -> None:
+        """Note a value, or a function that returns it."""
+        _put(self.exposed, "exposed values", name, value)
+
+    def answers(self) -> dict[str, FlowAnswer]:
+        """Encode the exposed values as they are now. An error goes to the query, and does not fail the workflow."""
+        answers, room = {}, INLINE_BYTES_MAX
+        for name, value in self.exposed.items():
+            try:
+                packed = pack_value(f"the exposed value {name}", value() if callable(value) else value)
+            except Exception as error:
+                answers[name] = FlowAnswer("failed", pack_error(error.with_traceback(None)))
+                continue
+            if len(packed) > room:
+                text = f"with {name}, the exposed values exceed {format_size(INLINE_BYTES_MAX)}"
+                answers[name] = FlowAnswer("failed", pack_error(BadRequest(text, hint="expose a summary")))
+            else:
+                answers[name] = FlowAnswer("succeeded", packed)
+                room -= len(packed)
+        return answers
+
+
+def shown_arguments(values: Mapping[str, Any]) -> bytes:
+    """Encode a step's arguments for display. A text with its size stands for each argument that has no room."""
+    shown, room = dict[str, Any](), _ARGUMENTS_BYTES_MAX
+    for key, value in values.items():
+        try:
+            packed = pack_value(key, value)
+        except BadRequest:  # only an undo may get such a value
+            continue
+        if len(packed) > room:
+            shown[key] = f"<{len(packed)} bytes>"
+        else:
+            shown[key] = msgspec.Raw(packed)
+            room -= len(packed)
+    return msgspec.msgpack.encode(shown) if shown else b""
+
+
+def _put(into: dict[str, Any], what: str, name: str, value: Any) -> None:
+    if valid_task_name(name) not in into and len(into) >= _NAMES_MAX:
+        raise BadRequest(f"the workflow has {_NAMES_MAX} {what}, and no room for {name}", hint="put ids into values")
+    into[name] = value

@@ -1,0 +1,69 @@
+"""Stores a step's error, and raises it again: as its own class if `raises=` names that, or else as from a call."""
+
+import contextlib
+from collections.abc import Iterator
+from typing import Any, Final, TypeAlias
+
+import msgspec
+
+from fdn.errors import BadRequest, RemoteError, from_wire, to_wire
+from fdn.messages.payloads import PLAIN
+from fdn.services.tasks.values import pack_value
+
+__all__ = ("ErrorClasses", "pack_error", "pop_classes", "unpack_error")
+
+ErrorClasses: TypeAlias = tuple[type[BaseException], ...]
+_VALUE_BYTES_MAX: Final = 16 * 1024
+_ATTRIBUTES_MAX: Final = 16
+
+
+def pop_classes(options: dict[str, Any], key: str) -> ErrorClasses:
+    """Take an option of exception classes. Any other value is an argument, because a class cannot be one."""
+    given = options.get(key)
+    kinds = tuple(given) if isinstance(given, list | tuple) else (given,)
+    if not kinds or not all(isinstance(it, type) and issubclass(it, BaseException) for it in kinds):
+        return ()
+    del options[key]
+    return kinds  # type: ignore[return-value]
+
+
+def pack_error(error: BaseException, raises: ErrorClasses = ()) -> bytes:
+    """Return an error's wire form. An error of `raises` also keeps its storable arguments and public attributes."""
+    body = to_wire(error)
+    if isinstance(error, raises):
+        public = [(key, it) for key, it in vars(error).items() if not key.startswith("_")][:_ATTRIBUTES_MAX]
+        body["args"] = _storable(error.args)
+        body["attributes"] = {key: raw for key, it in public if (raw := _storable(it)) is not None}
+    return msgspec.msgpack.encode(body)
+
+
+def unpack_error(packed: bytes, raises: ErrorClasses = ()) -> BaseException:
+    """Return a stored error. The constructor of its own class does not run, since its parameters are unknown."""
+    error = from_wire(body := PLAIN.decode(packed))
+    for kind in _family(raises) if isinstance(error, RemoteError) else ():
+        if isinstance(error, RemoteError) and _name_of(kind) == error.remote_type:
+            args = [error.message] if body.get("args") is None else body["args"]
+            with contextlib.suppress(Exception):  # the class has a `__new__` of its own
+                own = kind.__new__(kind, *args)
+                own.args = tuple(args)
+                vars(own).update(body.get("attributes", {}))
+                own.__cause__ = error  # shows the step's traceback
+                return own
+    return error
+
+
+def _storable(value: Any) -> msgspec.Raw | None:
+    with contextlib.suppress(BadRequest):
+        if len(packed := pack_value("an error", value)) <= _VALUE_BYTES_MAX:
+            return msgspec.Raw(packed)
+    return None
+
+
+def _family(kinds: ErrorClasses) -> Iterator[type[BaseException]]:
+    for kind in kinds:
+        yield kind
+        yield from _family(tuple(kind.__subclasses__()))
+
+
+def _name_of(kind: type) -> str:
+    return kind.__qualname__ if kind.__module__ == "builtins" else f"{kind.__module__}.{kind.__qualname__}"
