@@ -88,7 +88,8 @@ from fdn.services.streams.requests import StreamInfo
 from fdn.services.supervision.api import Child, Children, ChildTree, Supervisor
 from fdn.services.supervision.decorator import H
 from fdn.services.supervision.requests import ChildDeath, ChildInfo, RestartPolicy
-from fdn.services.tasks.api import _P, _R, TaskRun, Tasks, _AlsoGiven, _Given, _SubmitOptions, _TaskFilters, _Ts
+from fdn.services.tasks.api import _P, _R, TaskRun, Tasks, _SubmitOptions, _TaskFilters, _Ts
+from fdn.services.tasks.call_types import Keyword, KeywordCall, Option, Supplied
 from fdn.services.tasks.decorator import H as H_
 from fdn.services.tasks.requests import StepInfo, TaskCounts, TaskInfo, TaskState
 from fdn.services.tasks.submission import StartTime
@@ -233,6 +234,7 @@ class AppDecorators:
         /,
         *,
         name: str = ...,
+        timeout: Duration | None = ...,
         priority: int = ...,
         concurrency: int | None = ...,
         per: str = ...,
@@ -317,13 +319,26 @@ class NodeHandles:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
-        self, task: Callable[[*_Ts, _Given], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+        self,
+        task: Callable[[*_Ts, Supplied], Coroutine[Any, Any, _R]],
+        /,
+        *args: *_Ts,
+        **options: Unpack[_SubmitOptions],
     ) -> TaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
         self,
-        task: Callable[[*_Ts, _Given, _AlsoGiven], Coroutine[Any, Any, _R]],
+        task: Callable[[*_Ts, Supplied, Supplied], Coroutine[Any, Any, _R]],
+        /,
+        *args: *_Ts,
+        **options: Unpack[_SubmitOptions],
+    ) -> TaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    async def submit(
+        self,
+        task: Callable[[Supplied, *_Ts], Coroutine[Any, Any, _R]],
         /,
         *args: *_Ts,
         **options: Unpack[_SubmitOptions],
@@ -336,21 +351,52 @@ class NodeHandles:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
+        self,
+        task: KeywordCall[Keyword, Option, Coroutine[Any, Any, _R]],
+        /,
+        *args: Any,
+        id: Option = ...,
+        after: Option = ...,
+        at: Option = ...,
+        priority: Option = ...,
+        **keywords: Keyword,
+    ) -> TaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    async def submit(
         self, task: Callable[[*_Ts], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
     ) -> TaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
-        self, task: Callable[[*_Ts, _Given], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+        self, task: Callable[[*_Ts, Supplied], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
     ) -> TaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
-        self, task: Callable[[*_Ts, _Given, _AlsoGiven], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+        self, task: Callable[[*_Ts, Supplied, Supplied], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+    ) -> TaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    async def submit(
+        self, task: Callable[[Supplied, *_Ts], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
     ) -> TaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     async def submit(self, task: Callable[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> TaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    async def submit(
+        self,
+        task: KeywordCall[Keyword, Option, _R],
+        /,
+        *args: Any,
+        id: Option = ...,
+        after: Option = ...,
+        at: Option = ...,
+        priority: Option = ...,
+        **keywords: Keyword,
+    ) -> TaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     async def submit(self, task: str, /, *args: Any, **options: Any) -> TaskRun[Any]:
@@ -438,13 +484,26 @@ class ClientHandles:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
-        self, task: Callable[[*_Ts, _Given], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+        self,
+        task: Callable[[*_Ts, Supplied], Coroutine[Any, Any, _R]],
+        /,
+        *args: *_Ts,
+        **options: Unpack[_SubmitOptions],
     ) -> TaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
         self,
-        task: Callable[[*_Ts, _Given, _AlsoGiven], Coroutine[Any, Any, _R]],
+        task: Callable[[*_Ts, Supplied, Supplied], Coroutine[Any, Any, _R]],
+        /,
+        *args: *_Ts,
+        **options: Unpack[_SubmitOptions],
+    ) -> TaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    async def submit(
+        self,
+        task: Callable[[Supplied, *_Ts], Coroutine[Any, Any, _R]],
         /,
         *args: *_Ts,
         **options: Unpack[_SubmitOptions],
@@ -457,21 +516,52 @@ class ClientHandles:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
+        self,
+        task: KeywordCall[Keyword, Option, Coroutine[Any, Any, _R]],
+        /,
+        *args: Any,
+        id: Option = ...,
+        after: Option = ...,
+        at: Option = ...,
+        priority: Option = ...,
+        **keywords: Keyword,
+    ) -> TaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    async def submit(
         self, task: Callable[[*_Ts], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
     ) -> TaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
-        self, task: Callable[[*_Ts, _Given], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+        self, task: Callable[[*_Ts, Supplied], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
     ) -> TaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
-        self, task: Callable[[*_Ts, _Given, _AlsoGiven], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+        self, task: Callable[[*_Ts, Supplied, Supplied], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+    ) -> TaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    async def submit(
+        self, task: Callable[[Supplied, *_Ts], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
     ) -> TaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     async def submit(self, task: Callable[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> TaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    async def submit(
+        self,
+        task: KeywordCall[Keyword, Option, _R],
+        /,
+        *args: Any,
+        id: Option = ...,
+        after: Option = ...,
+        at: Option = ...,
+        priority: Option = ...,
+        **keywords: Keyword,
+    ) -> TaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     async def submit(self, task: str, /, *args: Any, **options: Any) -> TaskRun[Any]:
@@ -777,13 +867,26 @@ class BlockingNodeVerbs:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     def submit(
-        self, task: Callable[[*_Ts, _Given], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+        self,
+        task: Callable[[*_Ts, Supplied], Coroutine[Any, Any, _R]],
+        /,
+        *args: *_Ts,
+        **options: Unpack[_SubmitOptions],
     ) -> BlockingTaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     def submit(
         self,
-        task: Callable[[*_Ts, _Given, _AlsoGiven], Coroutine[Any, Any, _R]],
+        task: Callable[[*_Ts, Supplied, Supplied], Coroutine[Any, Any, _R]],
+        /,
+        *args: *_Ts,
+        **options: Unpack[_SubmitOptions],
+    ) -> BlockingTaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    def submit(
+        self,
+        task: Callable[[Supplied, *_Ts], Coroutine[Any, Any, _R]],
         /,
         *args: *_Ts,
         **options: Unpack[_SubmitOptions],
@@ -796,21 +899,52 @@ class BlockingNodeVerbs:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     def submit(
+        self,
+        task: KeywordCall[Keyword, Option, Coroutine[Any, Any, _R]],
+        /,
+        *args: Any,
+        id: Option = ...,
+        after: Option = ...,
+        at: Option = ...,
+        priority: Option = ...,
+        **keywords: Keyword,
+    ) -> BlockingTaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    def submit(
         self, task: Callable[[*_Ts], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
     ) -> BlockingTaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     def submit(
-        self, task: Callable[[*_Ts, _Given], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+        self, task: Callable[[*_Ts, Supplied], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
     ) -> BlockingTaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     def submit(
-        self, task: Callable[[*_Ts, _Given, _AlsoGiven], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+        self, task: Callable[[*_Ts, Supplied, Supplied], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+    ) -> BlockingTaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    def submit(
+        self, task: Callable[[Supplied, *_Ts], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
     ) -> BlockingTaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     def submit(self, task: Callable[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> BlockingTaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    def submit(
+        self,
+        task: KeywordCall[Keyword, Option, _R],
+        /,
+        *args: Any,
+        id: Option = ...,
+        after: Option = ...,
+        at: Option = ...,
+        priority: Option = ...,
+        **keywords: Keyword,
+    ) -> BlockingTaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     def submit(self, task: str, /, *args: Any, **options: Any) -> BlockingTaskRun[Any]:
@@ -981,13 +1115,26 @@ class BlockingClientVerbs:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     def submit(
-        self, task: Callable[[*_Ts, _Given], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+        self,
+        task: Callable[[*_Ts, Supplied], Coroutine[Any, Any, _R]],
+        /,
+        *args: *_Ts,
+        **options: Unpack[_SubmitOptions],
     ) -> BlockingTaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     def submit(
         self,
-        task: Callable[[*_Ts, _Given, _AlsoGiven], Coroutine[Any, Any, _R]],
+        task: Callable[[*_Ts, Supplied, Supplied], Coroutine[Any, Any, _R]],
+        /,
+        *args: *_Ts,
+        **options: Unpack[_SubmitOptions],
+    ) -> BlockingTaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    def submit(
+        self,
+        task: Callable[[Supplied, *_Ts], Coroutine[Any, Any, _R]],
         /,
         *args: *_Ts,
         **options: Unpack[_SubmitOptions],
@@ -1000,21 +1147,52 @@ class BlockingClientVerbs:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     def submit(
+        self,
+        task: KeywordCall[Keyword, Option, Coroutine[Any, Any, _R]],
+        /,
+        *args: Any,
+        id: Option = ...,
+        after: Option = ...,
+        at: Option = ...,
+        priority: Option = ...,
+        **keywords: Keyword,
+    ) -> BlockingTaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    def submit(
         self, task: Callable[[*_Ts], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
     ) -> BlockingTaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     def submit(
-        self, task: Callable[[*_Ts, _Given], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+        self, task: Callable[[*_Ts, Supplied], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
     ) -> BlockingTaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     def submit(
-        self, task: Callable[[*_Ts, _Given, _AlsoGiven], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+        self, task: Callable[[*_Ts, Supplied, Supplied], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+    ) -> BlockingTaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    def submit(
+        self, task: Callable[[Supplied, *_Ts], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
     ) -> BlockingTaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     def submit(self, task: Callable[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> BlockingTaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    def submit(
+        self,
+        task: KeywordCall[Keyword, Option, _R],
+        /,
+        *args: Any,
+        id: Option = ...,
+        after: Option = ...,
+        at: Option = ...,
+        priority: Option = ...,
+        **keywords: Keyword,
+    ) -> BlockingTaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     def submit(self, task: str, /, *args: Any, **options: Any) -> BlockingTaskRun[Any]:
@@ -1489,8 +1667,25 @@ class BlockingTaskRun(Generic[_R]):
         """Run a failed, cancelled or scheduled task now, with all its retries. Return False in any other state."""
     def resume(self, *, force: bool = ..., keep: bool = ..., undo: bool = ...) -> bool:
         """Replay a parked workflow, as `retry` does."""
-    def signal(self, name: str, value: Any = ..., *, id: str | int | uuid.UUID | None = ...) -> None:
+    def signal(
+        self, name: str, value: Any = ..., *, id: str | int | uuid.UUID | None = ..., start: Sequence[Any] | None = ...
+    ) -> None:
         """Store a signal for the workflow's `flow.signal`. A signal with a known `id` changes nothing."""
+    def update(
+        self,
+        name: str,
+        value: Any = ...,
+        *,
+        id: str | int | uuid.UUID | None = ...,
+        start: Sequence[Any] | None = ...,
+        returns: Any = ...,
+        timeout: Duration | None = ...,
+    ) -> Any:
+        """Send a value to the workflow's `flow.answer`, and return the handler's result or raise its refusal."""
+    def query(self, name: str, *, returns: Any = ..., timeout: Duration | None = ...) -> Any:
+        """Return a value that the workflow shows with `flow.expose`, also after the workflow's end."""
+    def export(self) -> bytes:
+        """Return the workflow's arguments and history, which `fdn.testing.replay` plays through other code."""
     def steps(self) -> list[StepInfo]:
         """Return the history of a workflow, ordered by start time."""
 

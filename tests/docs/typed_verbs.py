@@ -1,3 +1,5 @@
+# mypy: disable-error-code="ignore-without-code"
+# ruff: noqa: PGH003
 """The types that verbs return. test_types.py has mypy read this file; it never runs."""
 
 from typing import Any, assert_type
@@ -58,6 +60,40 @@ async def types_of_tasks(app: fdn.App, client: fdn.Client, blocking: fdn.sync.No
     assert_type(blocking.submit(count, "a").result(), int)
     assert_type(blocking.tasks.run(shrink, "photo-7").result(), bytes)
     await client.submit(shrink, "text")  # type: ignore[arg-type]
+
+
+async def types_of_workflows(client: fdn.Client, blocking: fdn.sync.Client, flow: fdn.Flow, anything: Any) -> None:
+    def add(a: int, b: int) -> int:
+        return a + b
+
+    async def charge(user: str, task: fdn.TaskContext, cents: int = 1) -> str:
+        return user
+
+    async def order(flow: fdn.Flow, user: str) -> bytes:
+        return b""
+
+    assert_type(await client.submit(add, a=1, b=2, id="x"), fdn.TaskRun[int])
+    assert_type(blocking.submit(add, 1, b=2, after="1h").result(), int)
+    assert_type(await client.submit(order, user="ann"), fdn.TaskRun[bytes])
+    assert_type(await client.submit(order, "ann", id="x"), fdn.TaskRun[bytes])
+    assert_type(await flow.step(add, 1, anything, retries=3), int)
+    assert_type(await flow.step(add, 1, b=2, timeout="1s"), int)
+    assert_type(await flow.step(charge, "ann", undo=print, raises=KeyError), str)
+    assert_type(await flow.step(charge, "ann", cents=2), str)
+    assert_type(await flow.step(anything, 1), Any)
+    assert_type(await flow.step(lambda: 1.5), float)
+    assert_type(await flow.child(order, "ann", undo=print), bytes)
+    assert_type(await flow.child("order", 1, b=2), Any)
+    # Each of these is an error, or mypy would report the comment as unused.
+    await client.submit(add, 1, 2, afterr="1h")  # type: ignore
+    await client.submit(add, a="1", b=2)  # type: ignore
+    await client.submit(add, 1, id="x")  # type: ignore
+    await flow.step(add, 1, "2")  # type: ignore
+    await flow.step(add, 1, 2, retries="3")  # type: ignore
+    await flow.step(add, 1, 2, retrys=3)  # type: ignore
+    await flow.step(charge, 7, retries=3)  # type: ignore
+    await flow.step(charge)  # type: ignore
+    await flow.child(order, 7)  # type: ignore
 
 
 def what_parts_see(node: fdn.Node) -> KernelNode:

@@ -138,7 +138,7 @@ class WorkflowStory:
         self._away.discard(name)
 
     def _tasks_of(self, node: TaskNode) -> list[TaskDefinition]:
-        async def work(label: str, given: object = None, *, task: TaskContext) -> int:
+        async def work(task: TaskContext, label: str, given: object = None) -> int:
             self._note("step", label, node.name)
             # A node that was taken for dead may run code with an outdated history. It cannot commit.
             is_stale = node.deaths > 0 or not node.is_up
@@ -150,7 +150,7 @@ class WorkflowStory:
             return number
 
         async def undo(number: int, task: TaskContext) -> int:
-            return await work(f"undo {self._calls[number][1]}", task=task)
+            return await work(task, f"undo {self._calls[number][1]}")
 
         async def part() -> None:
             await asyncio.sleep(self._rng.uniform(0.0, 0.2))

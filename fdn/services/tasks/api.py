@@ -157,7 +157,14 @@ class TaskRun(Handle, Generic[_R]):
             raise BadRequest("force=, keep= and undo= exclude each other", hint="pass one of them")
         return await self._sender.ask(ResumeWorkflow(self.name, self.id, force=force, keep=keep, undo=undo))
 
-    async def signal(self, name: str, value: Any = None, *, id: str | int | uuid.UUID | None = None, start: Sequence[Any] | None = None) -> None:
+    async def signal(
+        self,
+        name: str,
+        value: Any = None,
+        *,
+        id: str | int | uuid.UUID | None = None,
+        start: Sequence[Any] | None = None,
+    ) -> None:
         """Store a signal for the workflow's `flow.signal`. A signal with a known `id` changes nothing.
 
         `start` holds the arguments with which the workflow is submitted, in the same commit, if it does not exist.
@@ -169,7 +176,16 @@ class TaskRun(Handle, Generic[_R]):
         signal_id, packed = new_task_id() if id is None else valid_task_id(id), pack_value(f"the signal {name}", value)
         await self._sender.ask(SignalWorkflow(self.name, self.id, name, signal_id, packed, self._start(start)))
 
-    async def update(self, name: str, value: Any = None, *, id: str | int | uuid.UUID | None = None, start: Sequence[Any] | None = None, returns: Any = Any, timeout: Duration | None = None) -> Any:
+    async def update(
+        self,
+        name: str,
+        value: Any = None,
+        *,
+        id: str | int | uuid.UUID | None = None,
+        start: Sequence[Any] | None = None,
+        returns: Any = Any,
+        timeout: Duration | None = None,
+    ) -> Any:
         """Send a value to the workflow's `flow.answer`, and return the handler's result or raise its refusal.
 
         Args:
@@ -261,29 +277,79 @@ class TaskRun(Handle, Generic[_R]):
 
 
 @overload
-async def submit(port: Port, task: Callable[[*_Ts], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_SubmitOptions]) -> TaskRun[_R]: ...
+async def submit(
+    port: Port, task: Callable[[*_Ts], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+) -> TaskRun[_R]: ...
 @overload
-async def submit(port: Port, task: Callable[[*_Ts, Supplied], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_SubmitOptions]) -> TaskRun[_R]: ...
+async def submit(
+    port: Port,
+    task: Callable[[*_Ts, Supplied], Coroutine[Any, Any, _R]],
+    /,
+    *args: *_Ts,
+    **options: Unpack[_SubmitOptions],
+) -> TaskRun[_R]: ...
 @overload
-async def submit(port: Port, task: Callable[[*_Ts, Supplied, Supplied], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_SubmitOptions]) -> TaskRun[_R]: ...
+async def submit(
+    port: Port,
+    task: Callable[[*_Ts, Supplied, Supplied], Coroutine[Any, Any, _R]],
+    /,
+    *args: *_Ts,
+    **options: Unpack[_SubmitOptions],
+) -> TaskRun[_R]: ...
 @overload
-async def submit(port: Port, task: Callable[[Supplied, *_Ts], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_SubmitOptions]) -> TaskRun[_R]: ...
+async def submit(
+    port: Port,
+    task: Callable[[Supplied, *_Ts], Coroutine[Any, Any, _R]],
+    /,
+    *args: *_Ts,
+    **options: Unpack[_SubmitOptions],
+) -> TaskRun[_R]: ...
 @overload
-async def submit(port: Port, task: Callable[_P, Coroutine[Any, Any, _R]], /, *args: _P.args, **kwargs: _P.kwargs) -> TaskRun[_R]: ...
+async def submit(
+    port: Port, task: Callable[_P, Coroutine[Any, Any, _R]], /, *args: _P.args, **kwargs: _P.kwargs
+) -> TaskRun[_R]: ...
 @overload
-async def submit(port: Port, task: KeywordCall[Keyword, Option, Coroutine[Any, Any, _R]], /, *args: Any, id: Option = ..., after: Option = ..., at: Option = ..., priority: Option = ..., **keywords: Keyword) -> TaskRun[_R]: ...
+async def submit(
+    port: Port,
+    task: KeywordCall[Keyword, Option, Coroutine[Any, Any, _R]],
+    /,
+    *args: Any,
+    id: Option = ...,
+    after: Option = ...,
+    at: Option = ...,
+    priority: Option = ...,
+    **keywords: Keyword,
+) -> TaskRun[_R]: ...
 @overload
-async def submit(port: Port, task: Callable[[*_Ts], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]) -> TaskRun[_R]: ...
+async def submit(
+    port: Port, task: Callable[[*_Ts], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+) -> TaskRun[_R]: ...
 @overload
-async def submit(port: Port, task: Callable[[*_Ts, Supplied], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]) -> TaskRun[_R]: ...
+async def submit(
+    port: Port, task: Callable[[*_Ts, Supplied], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+) -> TaskRun[_R]: ...
 @overload
-async def submit(port: Port, task: Callable[[*_Ts, Supplied, Supplied], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]) -> TaskRun[_R]: ...
+async def submit(
+    port: Port, task: Callable[[*_Ts, Supplied, Supplied], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+) -> TaskRun[_R]: ...
 @overload
-async def submit(port: Port, task: Callable[[Supplied, *_Ts], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]) -> TaskRun[_R]: ...
+async def submit(
+    port: Port, task: Callable[[Supplied, *_Ts], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+) -> TaskRun[_R]: ...
 @overload
 async def submit(port: Port, task: Callable[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> TaskRun[_R]: ...
 @overload
-async def submit(port: Port, task: KeywordCall[Keyword, Option, _R], /, *args: Any, id: Option = ..., after: Option = ..., at: Option = ..., priority: Option = ..., **keywords: Keyword) -> TaskRun[_R]: ...
+async def submit(
+    port: Port,
+    task: KeywordCall[Keyword, Option, _R],
+    /,
+    *args: Any,
+    id: Option = ...,
+    after: Option = ...,
+    at: Option = ...,
+    priority: Option = ...,
+    **keywords: Keyword,
+) -> TaskRun[_R]: ...
 @overload
 async def submit(port: Port, task: str, /, *args: Any, **options: Any) -> TaskRun[Any]: ...
 async def submit(  # type: ignore[misc]  # mypy matches no implementation with a variadic overload
@@ -467,7 +533,9 @@ class Tasks(Handle):
         self, name: Callable[..., Any] | str, filters: _TaskFilters, states: Sequence[str], limit: int
     ) -> ListTasks:
         if unknown := sorted(filters.keys() - _TaskFilters.__optional_keys__):
-            raise BadRequest(f"{unknown[0]}= is not a filter", hint="expected state, since, until, error, node or labels")
+            raise BadRequest(
+                f"{unknown[0]}= is not a filter", hint="expected state, since, until, error, node or labels"
+            )
         error, node = filters.get("error") or "", (filters.get("node") or "").strip()
         since, until = (self._time(key, filters.get(key)) for key in ("since", "until"))
         chosen = _states_of(filters.get("state") or states)

@@ -125,7 +125,14 @@ def _filter_options(function: _Command) -> _Command:
     for option in (
         moment_option("--until"),
         moment_option("--since"),
-        click.option("--label", "labels", multiple=True, metavar="NAME=VALUE", callback=_labels, help="Only workflows with this label."),
+        click.option(
+            "--label",
+            "labels",
+            multiple=True,
+            metavar="NAME=VALUE",
+            callback=_labels,
+            help="Only workflows with this label.",
+        ),
         click.option("--node", callback=_not_blank, help="Only tasks that this node runs, or ran last."),
         click.option(
             "--error", callback=_not_blank, metavar="TEXT", help="Only tasks whose last error contains this text."

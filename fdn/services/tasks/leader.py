@@ -171,7 +171,9 @@ class TaskLeader:
                 self._save()
                 names = [name] if name else [key[len(prefix) :] for key in self._rows.scan(prefix, end_of(prefix), 8)]
                 found = [(it, self.queues[it].ledger.get(message.id)) for it in names if it in self.queues]
-                return [info_of(self.queues[it].ledger, record, is_full=True) for it, record in found if record is not None]
+                return [
+                    info_of(self.queues[it].ledger, record, is_full=True) for it, record in found if record is not None
+                ]
             case messages.ScanTasks():
                 return scan_tasks((each.ledger for each in selected), message.query)
             case messages.CountQueues():

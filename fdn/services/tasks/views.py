@@ -8,7 +8,16 @@ import msgspec
 from fdn.errors import RemoteError, from_wire
 from fdn.services.tasks.ledger import TaskLedger
 from fdn.services.tasks.queue import TaskQueue
-from fdn.services.tasks.records import NEVER, SEPARATOR, STAMP_DIGITS, FlowRow, StepRow, TaskRecord, position_of, stamp_of
+from fdn.services.tasks.records import (
+    NEVER,
+    SEPARATOR,
+    STAMP_DIGITS,
+    FlowRow,
+    StepRow,
+    TaskRecord,
+    position_of,
+    stamp_of,
+)
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, STATES, ListTasks, StepInfo, TaskCounts, TaskEnd, TaskInfo
 from fdn.values.units import format_duration
 

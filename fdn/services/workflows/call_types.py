@@ -35,56 +35,153 @@ class _StepOptions(TypedDict, total=False):
 
 class _Step(Protocol):
     @overload
-    async def __call__(self, function: Callable[[*_Ts], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_StepOptions]) -> _R: ...
+    async def __call__(
+        self, function: Callable[[*_Ts], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_StepOptions]
+    ) -> _R: ...
     @overload
-    async def __call__(self, function: Callable[[*_Ts, Supplied], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_StepOptions]) -> _R: ...
+    async def __call__(
+        self,
+        function: Callable[[*_Ts, Supplied], Coroutine[Any, Any, _R]],
+        /,
+        *args: *_Ts,
+        **options: Unpack[_StepOptions],
+    ) -> _R: ...
     @overload
-    async def __call__(self, function: Callable[[*_Ts, Supplied, Supplied], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_StepOptions]) -> _R: ...
+    async def __call__(
+        self,
+        function: Callable[[*_Ts, Supplied, Supplied], Coroutine[Any, Any, _R]],
+        /,
+        *args: *_Ts,
+        **options: Unpack[_StepOptions],
+    ) -> _R: ...
     @overload
-    async def __call__(self, function: Callable[[Supplied, *_Ts], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_StepOptions]) -> _R: ...
+    async def __call__(
+        self,
+        function: Callable[[Supplied, *_Ts], Coroutine[Any, Any, _R]],
+        /,
+        *args: *_Ts,
+        **options: Unpack[_StepOptions],
+    ) -> _R: ...
     @overload
-    async def __call__(self, function: Callable[_P, Coroutine[Any, Any, _R]], /, *args: _P.args, **kwargs: _P.kwargs) -> _R: ...
+    async def __call__(
+        self, function: Callable[_P, Coroutine[Any, Any, _R]], /, *args: _P.args, **kwargs: _P.kwargs
+    ) -> _R: ...
     @overload
-    async def __call__(self, function: KeywordCall[Keyword, Option, Coroutine[Any, Any, _R]], /, *args: Any, retries: Option = ..., backoff: Option = ..., backoff_max: Option = ..., no_retry: Option = ..., timeout: Option = ..., processes: Option = ..., raises: Option = ..., undo: Option = ..., undo_before: Option = ..., name: Option = ..., **keywords: Keyword) -> _R: ...
+    async def __call__(
+        self,
+        function: KeywordCall[Keyword, Option, Coroutine[Any, Any, _R]],
+        /,
+        *args: Any,
+        retries: Option = ...,
+        backoff: Option = ...,
+        backoff_max: Option = ...,
+        no_retry: Option = ...,
+        timeout: Option = ...,
+        processes: Option = ...,
+        raises: Option = ...,
+        undo: Option = ...,
+        undo_before: Option = ...,
+        name: Option = ...,
+        **keywords: Keyword,
+    ) -> _R: ...
     @overload
     async def __call__(self, function: Callable[[*_Ts], _R], /, *args: *_Ts, **options: Unpack[_StepOptions]) -> _R: ...
     @overload
-    async def __call__(self, function: Callable[[*_Ts, Supplied], _R], /, *args: *_Ts, **options: Unpack[_StepOptions]) -> _R: ...
+    async def __call__(
+        self, function: Callable[[*_Ts, Supplied], _R], /, *args: *_Ts, **options: Unpack[_StepOptions]
+    ) -> _R: ...
     @overload
-    async def __call__(self, function: Callable[[*_Ts, Supplied, Supplied], _R], /, *args: *_Ts, **options: Unpack[_StepOptions]) -> _R: ...
+    async def __call__(
+        self, function: Callable[[*_Ts, Supplied, Supplied], _R], /, *args: *_Ts, **options: Unpack[_StepOptions]
+    ) -> _R: ...
     @overload
-    async def __call__(self, function: Callable[[Supplied, *_Ts], _R], /, *args: *_Ts, **options: Unpack[_StepOptions]) -> _R: ...
+    async def __call__(
+        self, function: Callable[[Supplied, *_Ts], _R], /, *args: *_Ts, **options: Unpack[_StepOptions]
+    ) -> _R: ...
     @overload
     async def __call__(self, function: Callable[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> _R: ...
     @overload
-    async def __call__(self, function: KeywordCall[Keyword, Option, _R], /, *args: Any, retries: Option = ..., backoff: Option = ..., backoff_max: Option = ..., no_retry: Option = ..., timeout: Option = ..., processes: Option = ..., raises: Option = ..., undo: Option = ..., undo_before: Option = ..., name: Option = ..., **keywords: Keyword) -> _R: ...
+    async def __call__(
+        self,
+        function: KeywordCall[Keyword, Option, _R],
+        /,
+        *args: Any,
+        retries: Option = ...,
+        backoff: Option = ...,
+        backoff_max: Option = ...,
+        no_retry: Option = ...,
+        timeout: Option = ...,
+        processes: Option = ...,
+        raises: Option = ...,
+        undo: Option = ...,
+        undo_before: Option = ...,
+        name: Option = ...,
+        **keywords: Keyword,
+    ) -> _R: ...
 
 
 class _Child(Protocol):
     @overload
-    async def __call__(self, task: Callable[[*_Ts], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_ChildOptions]) -> _R: ...
+    async def __call__(
+        self, task: Callable[[*_Ts], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_ChildOptions]
+    ) -> _R: ...
     @overload
-    async def __call__(self, task: Callable[[*_Ts, Supplied], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_ChildOptions]) -> _R: ...
+    async def __call__(
+        self,
+        task: Callable[[*_Ts, Supplied], Coroutine[Any, Any, _R]],
+        /,
+        *args: *_Ts,
+        **options: Unpack[_ChildOptions],
+    ) -> _R: ...
     @overload
-    async def __call__(self, task: Callable[[*_Ts, Supplied, Supplied], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_ChildOptions]) -> _R: ...
+    async def __call__(
+        self,
+        task: Callable[[*_Ts, Supplied, Supplied], Coroutine[Any, Any, _R]],
+        /,
+        *args: *_Ts,
+        **options: Unpack[_ChildOptions],
+    ) -> _R: ...
     @overload
-    async def __call__(self, task: Callable[[Supplied, *_Ts], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_ChildOptions]) -> _R: ...
+    async def __call__(
+        self,
+        task: Callable[[Supplied, *_Ts], Coroutine[Any, Any, _R]],
+        /,
+        *args: *_Ts,
+        **options: Unpack[_ChildOptions],
+    ) -> _R: ...
     @overload
-    async def __call__(self, task: Callable[_P, Coroutine[Any, Any, _R]], /, *args: _P.args, **kwargs: _P.kwargs) -> _R: ...
+    async def __call__(
+        self, task: Callable[_P, Coroutine[Any, Any, _R]], /, *args: _P.args, **kwargs: _P.kwargs
+    ) -> _R: ...
     @overload
-    async def __call__(self, task: KeywordCall[Keyword, Option, Coroutine[Any, Any, _R]], /, *args: Any, undo: Option = ..., **keywords: Keyword) -> _R: ...
+    async def __call__(
+        self,
+        task: KeywordCall[Keyword, Option, Coroutine[Any, Any, _R]],
+        /,
+        *args: Any,
+        undo: Option = ...,
+        **keywords: Keyword,
+    ) -> _R: ...
     @overload
     async def __call__(self, task: Callable[[*_Ts], _R], /, *args: *_Ts, **options: Unpack[_ChildOptions]) -> _R: ...
     @overload
-    async def __call__(self, task: Callable[[*_Ts, Supplied], _R], /, *args: *_Ts, **options: Unpack[_ChildOptions]) -> _R: ...
+    async def __call__(
+        self, task: Callable[[*_Ts, Supplied], _R], /, *args: *_Ts, **options: Unpack[_ChildOptions]
+    ) -> _R: ...
     @overload
-    async def __call__(self, task: Callable[[*_Ts, Supplied, Supplied], _R], /, *args: *_Ts, **options: Unpack[_ChildOptions]) -> _R: ...
+    async def __call__(
+        self, task: Callable[[*_Ts, Supplied, Supplied], _R], /, *args: *_Ts, **options: Unpack[_ChildOptions]
+    ) -> _R: ...
     @overload
-    async def __call__(self, task: Callable[[Supplied, *_Ts], _R], /, *args: *_Ts, **options: Unpack[_ChildOptions]) -> _R: ...
+    async def __call__(
+        self, task: Callable[[Supplied, *_Ts], _R], /, *args: *_Ts, **options: Unpack[_ChildOptions]
+    ) -> _R: ...
     @overload
     async def __call__(self, task: Callable[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> _R: ...
     @overload
-    async def __call__(self, task: KeywordCall[Keyword, Option, _R], /, *args: Any, undo: Option = ..., **keywords: Keyword) -> _R: ...
+    async def __call__(
+        self, task: KeywordCall[Keyword, Option, _R], /, *args: Any, undo: Option = ..., **keywords: Keyword
+    ) -> _R: ...
     @overload
     async def __call__(self, task: str, /, *args: Any, **kwargs: Any) -> Any: ...
 

@@ -135,7 +135,9 @@ class Flow:
         raise misfit
 
     @overload
-    async def answer(self, name: str, handler: Callable[[Any], Coroutine[Any, Any, _R]], *, timeout: Duration | None = None) -> _R: ...
+    async def answer(
+        self, name: str, handler: Callable[[Any], Coroutine[Any, Any, _R]], *, timeout: Duration | None = None
+    ) -> _R: ...
     @overload
     async def answer(self, name: str, handler: Callable[[Any], _R], *, timeout: Duration | None = None) -> _R: ...
     async def answer(self, name: str, handler: Callable[[Any], Any], *, timeout: Duration | None = None) -> Any:
@@ -337,7 +339,12 @@ class Flow:
         return await self._wait(call) if known.is_open else known
 
     async def _attempts(
-        self, call: Call, known: StepRow | None, step: TaskDefinition, values: Mapping[str, Any], raises: ErrorClasses = ()
+        self,
+        call: Call,
+        known: StepRow | None,
+        step: TaskDefinition,
+        values: Mapping[str, Any],
+        raises: ErrorClasses = (),
     ) -> StepRow:
         if known is not None and known.state != "waiting":
             await self._replay.turn(known)
@@ -353,7 +360,9 @@ class Flow:
             known = await self._replay.write(attempt)
         return known
 
-    async def _attempt(self, row: StepRow, step: TaskDefinition, values: Mapping[str, Any], undo: Undo | None, raises: ErrorClasses) -> None:
+    async def _attempt(
+        self, row: StepRow, step: TaskDefinition, values: Mapping[str, Any], undo: Undo | None, raises: ErrorClasses
+    ) -> None:
         """Call a step's function once, and put the outcome into `row`."""
         loop, task = asyncio.get_running_loop(), asyncio.current_task()
         assert task is not None

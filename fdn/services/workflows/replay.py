@@ -310,7 +310,7 @@ class Replay(Pass):
             reason = f"the step {new[0].row.name} would exceed tasks.steps_max or tasks.history_bytes_max"
             hint = "raise the setting and resume; flow.restart continues with an empty history"
             self._set_aside(reason, hint, is_misfit=False)
-        if starts and not self._parking:
+        if not self._parking and any(call.function for call, _ in starts):
             await self._show()
         for _, future in () if self._parking else starts:
             if not future.done():

@@ -24,7 +24,7 @@ def pop_classes(options: dict[str, Any], key: str) -> ErrorClasses:
     if not kinds or not all(isinstance(it, type) and issubclass(it, BaseException) for it in kinds):
         return ()
     del options[key]
-    return kinds  # type: ignore[return-value]
+    return kinds
 
 
 def pack_error(error: BaseException, raises: ErrorClasses = ()) -> bytes:

@@ -59,6 +59,7 @@ LINKED = (("federation", "link", "west", "--export", "who"),)
 STORED = (("stream", "create", "audit", "--copies", "1"), ("pub", "audit.login", "alice"))
 CONSUMED = (*STORED, ("sub", "audit.>", "--durable", "mail", "--count", "1"))
 DELAYED = (("task", "submit", "later", "--id", "t1", "--after", "1h"),)
+DOUBLER = (("task", "submit", "doubler", "--id", "w1"),)
 BACKUP = str(Path(__file__).parents[2] / "unit/fdn/services/backup/testdata/format-1.fdn")
 KEYS = (("keys", "init"), ("keys", "issue", "n1"))
 TOPOLOGIES = Path(__file__).parents[2] / "unit/fdn/discovery/testdata/libcluster/epmd.exs"
@@ -177,6 +178,9 @@ PLANS = {
     "task cancel": Plan(("--all", "--dry-run"), missing=("nobody",)),
     "task resume": Plan(("--all",), missing=("nobody",)),
     "task signal": Plan(("t1", "go"), before=DELAYED, missing=("nobody", "go")),
+    "task update": Plan(("w1", "double", "4"), before=DOUBLER, missing=("nobody", "double")),
+    "task query": Plan(("w1", "factor"), before=DOUBLER, missing=("nobody", "factor")),
+    "task export": Plan(("w1", "w1.history"), before=DOUBLER, missing=("nobody", "w1.history")),
     "task forget": Plan(
         ("old", "--yes"),
         before=(("task", "submit", "old"), ("task", "cancel", "--name", "old", "--yes")),

@@ -32,6 +32,8 @@ async def weigh(item: str) -> int:
 
 @app.workflow
 async def deliver(flow: fdn.Flow) -> Any:
+    flow.label(kind="parcel")
+    flow.expose("items", ["tea", "cups"])
     await asyncio.gather(flow.step(weigh, "tea"), flow.step(weigh, "cups"))
     await flow.sleep("50ms")
     await flow.step(weigh, str(await flow.step(time.time)), name="label")
@@ -44,3 +46,8 @@ async def unsteady(flow: fdn.Flow) -> None:
     """Each replay calls its step with another argument, and parks."""
     await flow.step(weigh, str(time.time()))
     await flow.signal("go")
+
+
+@app.workflow
+async def invert(flow: fdn.Flow) -> float:
+    return await flow.answer("number", lambda number: 1 / number)

@@ -109,6 +109,11 @@ def test_commands_signal_resume_and_repeat_workflows(task, client):
     run = client.submit("deliver")
     task("signal", run.id, "address", "street=Elm", "number=7")
     assert run.result(30) == {"street": "Elm", "number": 7}
+    assert task("query", run.id, "items", "--json") == ["tea", "cups"]
+    assert run.id in task("ls", "--label", "kind=parcel")
+    assert 'arguments: item="cups"\n    result:    4\n    key: ' in task("show", run.id)
+    assert "ZeroDivisionError" in task("update", "i1", "number", "0", "--name", "invert", "--start", "[]", status=1)
+    assert task("update", "i1", "number", "4") == "0.25\n"
     run = client.submit("unsteady")
     eventually("the workflow waits", lambda: run.status() == "scheduled")
     task("signal", run.id, "go")
@@ -137,9 +142,11 @@ def test_the_page_shows_and_steers_tasks(cluster, client):
         page.visit("tasks?name=linger")
         page.confirm("Cancel", row="pages")
         assert running.status() == "cancelled"
-        (flow := client.submit("deliver")).signal("address", "nowhere")
-        eventually("the workflow has failed", lambda: flow.status() == "failed")
+        flow = client.submit("deliver")
         page.visit(f"task?id={flow.id}")
+        page.shows("waits for signal address", "kind=parcel", 'item="cups"')
+        page.confirm("Signal", value="nowhere")
+        eventually("the workflow has failed", lambda: flow.status() == "failed")
         page.shows("Time line", "no such street")
         slept_at = flow.steps()[2].started_at
         page.confirm("Retry from here", row="sleep")
