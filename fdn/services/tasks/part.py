@@ -261,7 +261,7 @@ class TasksPart(Part):
 
     @answers(requests.UpdateWorkflow)
     async def _update(self, request: requests.UpdateWorkflow) -> requests.FlowAnswer:
-        if not self.kernel.identity.may_write("0.3.0"):
+        if self.kernel.identity.confirmed and not self.kernel.identity.may_write("0.3.0"):
             raise Conflict("an update needs version 0.3.0 on all nodes", hint="run `fdn upgrade confirm`")
         name, signal = valid_task_name(request.name), UPDATE + valid_task_name(request.update)
         task_id, update_id = valid_task_id(request.id), UPDATE + valid_task_id(request.update_id)
