@@ -62,6 +62,13 @@ def docs(root: Path, arguments: Sequence[str]) -> int:
         case ["--words", *revision] if len(revision) <= 1:
             print(words.report(root, *revision))
             return 0
+        case ["--site", *folders] if len(folders) <= 1:
+            from tools.docs import site  # here, because it imports fdn, which is only in .venv
+
+            folder = Path(*folders).absolute() if folders else root / "build" / "site"
+            status = site.build(root, folder)
+            print(f"To read the site, run: python3 -m http.server --bind 127.0.0.1 --directory {folder}")
+            return status
         case ["--picture"]:
             from tools.docs import picture  # here, because it imports fdn, which is only in .venv
 
@@ -134,6 +141,7 @@ Without a flag, the command lists the missing Debian packages and asks. Without 
 """
 _DOCS_OPTIONS: Final = f"""
   --write             regenerate the reference pages and the tables of figures
+  --site [FOLDER]     build the site with its search, in FOLDER (default build/site)
   --picture           record the first service's picture from three real processes
   --screenshots       photograph the dashboard of a real cluster with Chromium (six minutes)
   --words [REVISION]  count hard-to-read sentences at REVISION (default {words.RELEASE}) and in the working tree

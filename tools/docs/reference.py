@@ -101,6 +101,7 @@ def _settings() -> Iterator[str]:
         'variables, seconds may be durations (`"250ms"`, `"1m30s"`) and bytes sizes (`"64KiB"`). In Python they\n'
         'are arguments: `fdn.Node(cluster="shop")`, `fdn.Node(settings=fdn.Settings(...))`.'
     )
+    yield from ("", "## Top level")
     yield from _settings_of(settings.Settings)
     for field in dataclasses.fields(settings.Settings):
         if isinstance(field.type, type) and dataclasses.is_dataclass(field.type):
