@@ -62,6 +62,7 @@ class App(AppContents, AppDecorators):
         models: The declared models and votes.
         children: The declared functions that supervisors can start.
         actors: The declared actor classes.
+        outboxes: The databases whose outboxes the nodes relay.
         lifespans: The declared lifespans.
         interceptors: The app's interceptors.
         observers: The app's observers.

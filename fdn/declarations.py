@@ -97,6 +97,7 @@ class AppContents:
         self.models: list[Any] = []  # the part `models` knows their classes
         self.children: list[Any] = []  # the part `supervision` knows their class
         self.actors: list[Any] = []  # the part `actors` knows their class
+        self.outboxes: list[Any] = []  # the part `outbox` knows their class
         self.lifespans: list[Callable[[Any], AbstractAsyncContextManager[Any]]] = []
         self.interceptors = list(interceptors)
         self.observers = list(observers)

@@ -338,6 +338,12 @@ PARTS: Final = [
     ),
     PartOf("client_workers", "fdn.services.client_workers.part:ClientWorkersPart"),
     PartOf(
+        "outbox",
+        "fdn.services.outbox.part:OutboxPart",
+        settings=("fdn.services.outbox.settings:OutboxSettings",),
+        declared=lambda app: app.outboxes,
+    ),
+    PartOf(
         "config",
         "fdn.services.config.part:ConfigPart",
         plane="control",

@@ -23,6 +23,7 @@ KINDS: Final = (
     *("store_rolled_back", "stream_diverged", "stream_rolled_back"),
     *("partition_copies", "partition_majority", "partition_stuck", "partition_diverged", "partition_rolled_back"),
     *("task_backlog", "task_failures", "task_without_node", "task_node_refused", "thread_blocked"),
+    *("outbox_backlog", "outbox_refused", "outbox_unreadable"),
     *("model_load_failed", "model_load_slow", "model_run_slow", "model_fallback"),
     *("node_frozen", "config_drift", "healing_stopped", "worker_start_failed"),
     *("backup_failed", "backup_old", "restore_unfinished"),

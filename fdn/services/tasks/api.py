@@ -43,7 +43,7 @@ from fdn.services.tasks.requests import (
     UpdateWorkflow,
 )
 from fdn.services.tasks.sending import TaskSender
-from fdn.services.tasks.submission import StartTime, new_task, new_task_id, valid_task_id
+from fdn.services.tasks.submission import StartTime, new_task, new_task_id, read_call, valid_task_id
 from fdn.services.tasks.values import pack_value
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.moments import Moment, read_moment
@@ -55,7 +55,6 @@ _R = TypeVar("_R")
 _P = ParamSpec("_P")
 _Ts = TypeVarTuple("_Ts")
 _ANSWER_S_MAX: Final = 20.0  # of one request
-_OPTIONS: Final = ("id", "after", "at", "priority")
 
 
 class _SubmitOptions(TypedDict, total=False):
@@ -370,19 +369,7 @@ async def submit(  # type: ignore[misc]  # mypy matches no implementation with a
         Conflict: A task has this `id` and other arguments.
         Overloaded: The name has `tasks.unfinished_max` unfinished tasks, or a disk is full.
     """
-    name, definition = definition_of(task)
-    chosen = {key: options.pop(key) for key in _OPTIONS if key in options}
-    kwargs = {**options.pop("kwargs", {}), **options}
-    if definition is not None and chosen:
-        parameters = definition.signature.stored.parameters.values()
-        for place, it in enumerate(parameters):
-            is_given = it.name in kwargs or (place < len(args) and it.kind <= it.POSITIONAL_OR_KEYWORD)
-            if it.name in chosen and not is_given:
-                raise BadRequest(
-                    f"{it.name}= is both an option of submit and a parameter of task {name}",
-                    hint=f"pass the parameter by position, or as kwargs={{{it.name!r}: ...}}",
-                )
-    new = new_task(name, definition, args, kwargs, port.wall, **chosen)
+    name, new = read_call(task, args, options, port.wall)
     await TaskSender.of(port).submit(name, new)
     return TaskRun(port, task, new.id)
 

@@ -15,6 +15,9 @@ class TaskContext:
         name: The task's name.
         attempt: The number of this run, from 1. A run that a crash or a drain interrupted does not count.
         is_cancelled: Whether the run must stop, because of a cancellation, a timeout or a stopping node.
+        priority: The task's priority.
+        submitted_at: When the task was stored, in seconds since 1970; 0 in a workflow's step.
+        start_at: The earliest start that the submitter gave as `at`, or 0.
     """
 
     def __init__(
@@ -28,7 +31,11 @@ class TaskContext:
         self.name = name
         self.attempt = attempt
         self.is_cancelled = False
+        self.priority = 0
+        self.submitted_at = 0.0
+        self.start_at = 0.0
         self._on_progress = on_progress
+        self._final: tuple[type[BaseException], ...] = (BaseException,)  # the errors after which no run follows
 
     def __repr__(self) -> str:
         return f"<TaskContext {self.name} {self.id} attempt={self.attempt}>"

@@ -156,7 +156,7 @@ def define_task(
         rate_period_s=period_s,
         keep_s=_seconds("keep", keep, 1.0),
         priority=valid_priority(priority, ConfigError),
-        cron=cron,
+        cron=cron and _plain_cron(cron),
         timezone=timezone,
         every_s=0.0 if every is None else _seconds("every", every, 0.01),
     )
@@ -214,6 +214,12 @@ def _seconds(key: str, value: Duration, least_s: float) -> float:
     if seconds < least_s:
         raise ConfigError(f"{key}={value!r}", hint=f"expected at least {least_s:g} s")
     return seconds
+
+
+def _plain_cron(expression: str) -> str:
+    from fdn.runtime.clocks.cron import plain_cron  # here, because few apps need what it imports
+
+    return plain_cron(expression)
 
 
 def _read_rate(rate: str | float) -> tuple[float, float]:

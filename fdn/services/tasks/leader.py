@@ -148,6 +148,14 @@ class TaskLeader:
                 self._check(sender, "call", f"fdn.task.{name}")
                 is_promised = message.is_promised
                 self._queue(name, is_promised).add(message.tasks, now, self._table.refusal, is_promised=is_promised)
+            case messages.AddTasksOnce():
+                self._check(sender, "call", f"fdn.task.{name}")
+                key = f"receipt/{name}{SEPARATOR}{message.outbox}"
+                if (receipt := msgspec.msgpack.decode(self._rows.get(key) or _encode([]))) != message.expected:
+                    return receipt
+                self._apply(sender, messages.AddTasks(name, message.tasks), reply)
+                self._rows.put(key, _encode(message.receipt))
+                return message.receipt
             case messages.ReportRuns():
                 return [it.token for it in message.reports if queue is None or not queue.report(sender, it, now)]
             case messages.PullTasks():
@@ -328,7 +336,9 @@ class TaskLeader:
         if any(ledger.count(state) for state in ENDED):
             return False
         ledger.files.sweep(math.inf)
-        self._rows.put(f"n/{ledger.name}", None)
+        receipts = f"receipt/{ledger.name}{SEPARATOR}"
+        for key in (f"n/{ledger.name}", *self._rows.scan(receipts, end_of(receipts), 2**31)):
+            self._rows.put(key, None)
         for by_name in (self.queues, self._touched, self._step_at):
             by_name.pop(ledger.name, None)
         return True

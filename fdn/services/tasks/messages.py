@@ -12,6 +12,7 @@ __all__ = (
     "PULL_WAIT_S",
     "TENANT",
     "AddTasks",
+    "AddTasksOnce",
     "AdoptChild",
     "AwaitAnswer",
     "AwaitEnds",
@@ -51,6 +52,15 @@ class AddTasks(_Message, tag="add"):
 
     tasks: list[NewTask]
     is_promised: bool = False
+
+
+class AddTasksOnce(_Message, tag="once"):
+    """Stores tasks and their `receipt` if the outbox's receipt is `expected`. Answers with the receipt that holds."""
+
+    tasks: list[NewTask]
+    outbox: str
+    expected: list[str]
+    receipt: list[str]
 
 
 class StoreTaskChunk(_Message, tag="store"):
@@ -141,6 +151,9 @@ class TaskGrant(msgspec.Struct, array_like=True, gc=False):
     errors: int
     crashes: int
     headers: dict[str, str] | None = None
+    priority: int = 0
+    submitted_at: float = 0.0
+    start_at: float = 0.0
 
 
 class PullAnswer(msgspec.Struct, array_like=True):
@@ -283,6 +296,7 @@ class EndChild(_Message, tag="child"):
 
 ToTaskLeader: TypeAlias = (
     AddTasks
+    | AddTasksOnce
     | StoreTaskChunk
     | LoadTaskChunk
     | FindTask

@@ -84,6 +84,7 @@ class TasksPart(Part):
         self._definitions: dict[str, TaskDefinition] = {}
         self._runners: dict[str, TaskRunner] = {}
         self._has_warned = False
+        self._is_ready = False
 
     async def start(self) -> None:
         self._partitions = await self.kernel.load(PartitionsPart)
@@ -103,7 +104,22 @@ class TasksPart(Part):
             raise ConfigError(f"two apps declare the task {definition.name!r}", hint="give one of them a name=")
         if self._settings.runs and definition.name not in self._runners:
             self._runners[definition.name] = runner(definition, self._host)
+            if self._is_ready:
+                self._runners[definition.name].start()
         self.kernel.node._serve_map()
+
+    def declares(self, name: str) -> bool:
+        """Return whether this node has a task with this name."""
+        return name in self._definitions
+
+    async def add_once(self, batch: messages.AddTasksOnce) -> list[str]:
+        """Store the rows of a database's outbox, and return the receipt that holds."""
+        name = valid_task_name(batch.name)
+        batch.tasks = [await self._normalised(name, task) for task in batch.tasks]
+        if self.kernel.identity.may_write("0.3.0"):
+            return msgspec.msgpack.decode(await self._send(batch), type=list[str])
+        await self._send(messages.AddTasks(name, batch.tasks))  # version 0.2.0 knows a repetition only by its id
+        return batch.receipt
 
     def lead(self, table: Table) -> TaskLeader:
         """Return the tenant of a partition that this node has begun to lead."""
@@ -138,6 +154,7 @@ class TasksPart(Part):
     # -- the node's life
 
     def on_ready(self) -> None:
+        self._is_ready = True
         for runner in self._runners.values():
             runner.start()
 

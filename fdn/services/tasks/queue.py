@@ -121,6 +121,7 @@ class TaskQueue:
             priority = self.policy.priority if task.priority is None else task.priority
             record = TaskRecord(task.id, "waiting", 0, priority, task.packed, task.file, task.trace, now)
             record.headers = task.headers
+            record.start_at = task.at
             record.has_bare_keys = is_upgraded
             if task.file is not None:
                 ledger.files.claim(task.file)
@@ -630,4 +631,7 @@ def _grant_of(record: TaskRecord) -> TaskGrant:
         errors=record.errors,
         crashes=record.crashes,
         headers=record.headers,
+        priority=record.priority,
+        submitted_at=record.submitted_at,
+        start_at=record.start_at,
     )

@@ -8,6 +8,7 @@
 | `q/NAME PRIORITY STAMP ID` | none; orders the waiting tasks for granting |
 | `b/NAME KEY PRIORITY STAMP ID` | none; replaces the `q/` row while the task's `per` key is at its limit |
 | `f/NAME FILE INDEX`, `u/NAME FILE` | a chunk of a file, and the mark of a file that no task names yet |
+| `receipt/NAME OUTBOX` | the tokens of the last rows that a database's outbox has handed over |
 
 A space stands for `SEPARATOR`. A stamp is a time in microseconds since 1970, as 14 hex digits.
 """
@@ -113,6 +114,7 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
         error: The MessagePack of the last error's wire form.
         headers: The submitter's headers, or None.
         has_bare_keys: Whether the task was stored after the upgrade to 0.3.0 was confirmed; see `FlowRow`.
+        start_at: The `at` of the submission, or 0.
     """
 
     id: str
@@ -142,6 +144,7 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
     error: bytes = b""
     headers: dict[str, str] | None = None
     has_bare_keys: bool = False
+    start_at: float = 0.0
 
 
 class ParentLink(msgspec.Struct, frozen=True, array_like=True):

@@ -122,6 +122,7 @@ class TaskInfo(msgspec.Struct, frozen=True, kw_only=True):
         crashes: The number of runs whose node or worker process died.
         node: The name of the node that runs the task, or ran it last.
         submitted_at: When the task was stored.
+        start_at: The earliest start that the submitter gave as `at`.
         due_at: When a scheduled task becomes ready.
         started_at: When the last run began.
         finished_at: When the task ended.
@@ -146,6 +147,7 @@ class TaskInfo(msgspec.Struct, frozen=True, kw_only=True):
     crashes: int = 0
     node: str = ""
     submitted_at: float = 0.0
+    start_at: float = 0.0
     due_at: float = 0.0
     started_at: float = 0.0
     finished_at: float = 0.0

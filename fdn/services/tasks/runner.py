@@ -475,11 +475,21 @@ class TaskRunner:
         limits = limits_of("task", self._definition, run.holding, run.flag)
         return self._place.run(about, self._definition.function, *self._signature.call_with(values), limits)
 
+    def _new_context(self, run: HeldRun) -> TaskContext:
+        grant, definition = run.grant, self._definition
+        report = reporter(definition, functools.partial(self._on_progress, run))
+        context = TaskContext(grant.id, self._name, grant.runs + 1, report)
+        context.priority = grant.priority
+        context.submitted_at = grant.submitted_at
+        context.start_at = grant.start_at
+        if grant.errors < definition.retries:
+            context._final = definition.no_retry
+        return context
+
     def _supply(self, run: HeldRun, scope: Scope, kind: type) -> object:
-        host, grant = self._host, run.grant
+        host = self._host
         if kind is TaskContext:
-            report = reporter(self._definition, functools.partial(self._on_progress, run))
-            run.context = run.context or TaskContext(grant.id, self._name, grant.runs + 1, report)
+            run.context = run.context or self._new_context(run)
             return run.context
         if kind is Context:
             timeout_s = self._definition.pool.timeout

@@ -10,20 +10,44 @@ from typing import Any, Final, TypeAlias
 
 from fdn.errors import BadRequest
 from fdn.scopes.context import scope_var
-from fdn.services.tasks.definition import TaskDefinition, valid_priority
+from fdn.services.tasks.definition import TaskDefinition, definition_of, valid_priority
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, NewTask
 from fdn.services.tasks.values import pack_arguments
 from fdn.values.durations import Duration, refuse_months, to_seconds
 
-__all__ = ("StartTime", "new_task", "new_task_id", "valid_task_id")
+__all__ = ("StartTime", "new_task", "new_task_id", "read_call", "valid_task_id")
 
 StartTime: TypeAlias = datetime.datetime | datetime.date | float | str
+_OPTIONS: Final = ("id", "after", "at", "priority")
 _ID_CHARACTERS_MAX: Final = 250
 _EPOCH_MIN: Final = 1e9
 _PAST_S: Final = 60.0  # a start that is less late is taken for "now"
 _NOTED_MAX: Final = 1000
 _noted: set[str] = set()  # the names whose start in the past this process has logged
 _log = logging.getLogger(__name__)
+
+
+def read_call(
+    task: Callable[..., Any] | str, args: Sequence[Any], options: dict[str, Any], wall: Callable[[], float]
+) -> tuple[str, NewTask]:
+    """Return the name and the submission for the arguments of `submit`. It takes its own options out of `options`.
+
+    Raises:
+        BadRequest: An option is invalid or ambiguous, or the arguments do not fit the function.
+    """
+    name, definition = definition_of(task)
+    chosen = {key: options.pop(key) for key in _OPTIONS if key in options}
+    kwargs = {**options.pop("kwargs", {}), **options}
+    if definition is not None and chosen:
+        parameters = definition.signature.stored.parameters.values()
+        for place, it in enumerate(parameters):
+            is_given = it.name in kwargs or (place < len(args) and it.kind <= it.POSITIONAL_OR_KEYWORD)
+            if it.name in chosen and not is_given:
+                raise BadRequest(
+                    f"{it.name}= is both an option of submit and a parameter of task {name}",
+                    hint=f"pass the parameter by position, or as kwargs={{{it.name!r}: ...}}",
+                )
+    return name, new_task(name, definition, args, kwargs, wall, **chosen)
 
 
 def new_task(

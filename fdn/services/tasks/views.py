@@ -45,6 +45,7 @@ def info_of(ledger: TaskLedger, record: TaskRecord, *, is_full: bool) -> TaskInf
         crashes=record.crashes,
         node=record.node,
         submitted_at=record.submitted_at,
+        start_at=record.start_at,
         due_at=record.stamp / 1e6 if record.state == "scheduled" and record.stamp < stamp_of(NEVER) else 0.0,
         started_at=record.started_at,
         finished_at=record.finished_at,

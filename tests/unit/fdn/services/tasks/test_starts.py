@@ -5,6 +5,7 @@ import datetime
 import pytest
 
 import fdn
+from fdn.services.tasks.definition import define_task
 from fdn.services.tasks.submission import new_task
 
 NOW = datetime.datetime(2026, 12, 26, 12)
@@ -46,3 +47,7 @@ def test_a_start_in_the_past_gets_one_note(at, caplog):
     name = f"late{abs(hash(at))}"
     assert start_of(at, name) == start_of(at, name) < NOW
     assert caplog.text.count("lies in the past") == 1
+
+
+def test_the_leader_gets_a_cron_expression_that_every_version_reads():
+    assert define_task(lambda: None, name="nightly", cron="@daily").policy().cron == "0 0 * * *"

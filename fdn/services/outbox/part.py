@@ -1,0 +1,58 @@
+"""The relays of a node's outboxes. The first outbox that an app declares loads this part."""
+
+import asyncio
+import contextvars
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING
+
+from fdn.parts import PartOf
+from fdn.problems import Problem
+from fdn.runner.place import Place
+from fdn.runtime.parts.part import Part
+from fdn.services.outbox.relay import OutboxRelay
+from fdn.services.outbox.table import OutboxTable
+from fdn.services.tasks.part import TasksPart
+
+if TYPE_CHECKING:
+    from fdn.kernel import Kernel
+
+__all__ = ("OutboxPart",)
+
+
+class OutboxPart(Part):
+    """Runs a relay for each declared outbox. A relay may stop at any moment, so it needs no drain."""
+
+    def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
+        super().__init__(kernel, declared)
+        self._relays: list[OutboxRelay] = []
+        self._places: list[Place] = []
+        self._running: list[asyncio.Task[None]] = []
+
+    async def declare(self, declarations: Sequence[OutboxTable]) -> tuple[()]:
+        kernel = self.kernel
+        tasks = await kernel.load(TasksPart)
+        for table in declarations:
+            self._places.append(place := Place(kernel.runner, "outbox", threads=1))
+            self._relays.append(
+                OutboxRelay(table, place, tasks.add_once, kernel.settings.section("outbox"), kernel.wall)
+            )
+        return ()
+
+    def on_ready(self) -> None:
+        self._running = [
+            asyncio.create_task(it.run(), name="fdn-outbox", context=contextvars.Context()) for it in self._relays
+        ]
+
+    async def leave(self) -> None:
+        for task in self._running:
+            task.cancel()
+        await asyncio.gather(*self._running, return_exceptions=True)
+
+    async def close(self) -> None:
+        await self.leave()
+        for place in self._places:
+            await place.close()
+
+    def problems(self) -> Iterator[Problem]:
+        for relay in self._relays:
+            yield from relay.problems(self.kernel.identity.name)

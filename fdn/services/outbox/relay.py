@@ -1,0 +1,164 @@
+"""Hands the rows of one outbox to the cluster, each exactly once.
+
+The leader of a task name stores a batch together with its receipt: the tokens of its rows. It takes a batch only from
+a relay that names the present receipt, and a relay deletes the rows of a receipt before it reads further rows. So no
+row is stored twice, however many relays run, and however long one of them was dead or frozen.
+"""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Any, Final, TypeVar
+
+import msgspec
+
+from fdn.errors import BadRequest, Conflict, Overloaded
+from fdn.problems import Problem
+from fdn.runner.place import Place
+from fdn.runtime.parts.trends import counted, rough_duration
+from fdn.services.outbox.settings import OutboxSettings
+from fdn.services.outbox.table import TABLE, OutboxTable, RowCount, read_task
+from fdn.services.tasks.messages import AddTasksOnce
+
+__all__ = ("OutboxRelay",)
+
+_log = logging.getLogger(__name__)
+_T = TypeVar("_T")
+_PAUSE_S: Final = 1.0  # after a failure
+_REST_FACTOR: Final = 10  # the count of a large table takes at most a tenth of the time
+
+
+class OutboxRelay:
+    """The relay of one table on one node. Each task name has its own asyncio task, so a stuck name holds up no other.
+
+    Args:
+        place: The thread that runs the statements.
+        send: Sends a batch to its leader, and returns the leader's receipt.
+    """
+
+    def __init__(
+        self,
+        table: OutboxTable,
+        place: Place,
+        send: Callable[[AddTasksOnce], Awaitable[list[str]]],
+        settings: OutboxSettings,
+        wall: Callable[[], float],
+    ) -> None:
+        self._table = table
+        self._place = place
+        self._send = send
+        self._settings = settings
+        self._wall = wall
+        self._loop = asyncio.get_running_loop()
+        self._backlogs: list[RowCount] = []
+        self._counting_since: float | None = None
+        self._unreadable = ""  # why the last count has failed
+        self._failures: dict[str, str] = {}  # by name: why the last batch has failed
+        self._receipts: dict[str, list[str]] = {}  # by name: the last receipt, whose rows are deleted
+        self._sending: dict[str, asyncio.Task[None]] = {}
+
+    async def run(self) -> None:
+        """Relay until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            while True:
+                pause_s = await self._count()
+                names = {it.name for it in self._backlogs if not it.error}
+                self._sending = {name: it for name, it in self._sending.items() if not it.done()}
+                self._failures = {name: it for name, it in self._failures.items() if name in names}
+                for name in sorted(names - self._sending.keys()):
+                    self._sending[name] = group.create_task(self._relay(name), name=f"fdn-outbox-{name}")
+                await asyncio.sleep(max(self._settings.interval_s, pause_s))
+
+    def problems(self, node: str) -> Iterator[Problem]:
+        """Yield what is wrong, as the last count has seen it."""
+        outbox = self._table.name
+        waited_s = 0.0 if self._counting_since is None else self._loop.time() - self._counting_since
+        if self._unreadable or waited_s >= self._settings.backlog_s:
+            yield Problem(
+                kind="outbox_unreadable",
+                subject=f"{outbox}@{node}",
+                sentence=f"node {node} cannot read the outbox of the database {outbox}",
+                reason=self._unreadable or f"a query has had no answer for {rough_duration(waited_s)}",
+                look=f"fdn logs {node}",
+                node=node,
+                hold_s=None,
+            )
+            return
+        for name, rows, oldest_at, error in self._backlogs:
+            subject = f"{outbox}/{name}"
+            what = f"the outbox of the database {outbox} has {counted(rows, 'row')} of task {name}"
+            if error:
+                yield Problem(
+                    kind="outbox_refused",
+                    subject=subject,
+                    sentence=f"{what} that the cluster has refused",
+                    reason=f"{error}; delete the rows from {TABLE}, or empty their column error to try again",
+                    look=f"fdn logs {node}",
+                    numbers={"refused_rows": rows},
+                )
+            elif (age_s := self._wall() - oldest_at) >= self._settings.backlog_s:
+                yield Problem(
+                    kind="outbox_backlog",
+                    subject=subject,
+                    sentence=f"{what} waiting, the oldest for {rough_duration(age_s)}",
+                    reason=self._failures.get(name, "the relay is catching up"),
+                    look=f"fdn logs {node}",
+                    numbers={"waiting_rows": rows, "oldest_waiting_s": age_s},
+                )
+
+    async def _count(self) -> float:
+        """Count the rows, and return the least pause before the next count."""
+        began = self._counting_since = self._loop.time()
+        try:
+            self._backlogs = await self._ask(self._table.backlogs)
+        except Exception as error:
+            if not self._unreadable:
+                _log.warning("the outbox of the database %s cannot be read: %s", self._table.name, _describe(error))
+            self._backlogs = []
+            self._unreadable = _describe(error)
+            return _PAUSE_S
+        finally:
+            self._counting_since = None
+        self._unreadable = ""
+        return min(_REST_FACTOR * (self._loop.time() - began), self._settings.backlog_s / _REST_FACTOR)
+
+    async def _relay(self, name: str) -> None:
+        try:
+            await self._empty(name)
+        except Exception as error:
+            if name not in self._failures:
+                _log.warning("the outbox of the database %s holds %s: %s", self._table.name, name, _describe(error))
+            self._failures[name] = _describe(error)
+            await asyncio.sleep(_PAUSE_S)
+
+    async def _empty(self, name: str) -> None:
+        """Hand over the rows of a name until none waits. Halving a refused batch finds the row that causes it."""
+        limit = self._settings.batch_max
+        while rows := await self._ask(self._table.oldest, name, limit):
+            tokens = [row.token for row in rows]
+            try:
+                tasks = [read_task(row.task) for row in rows]
+                batch = AddTasksOnce(name, tasks, self._table.name, self._receipts.get(name, []), tokens)
+                receipt = await self._send(batch)
+            except (BadRequest, Conflict, Overloaded, msgspec.DecodeError) as error:
+                if len(rows) > 1:
+                    limit = len(rows) // 2
+                elif isinstance(error, Overloaded):
+                    raise
+                else:
+                    _log.error("the outbox row %s of task %s is refused: %s", tokens[0], name, _describe(error))
+                    await self._ask(self._table.refuse, tokens[0], _describe(error))
+                continue
+            await self._ask(self._table.delete, receipt)
+            self._receipts[name] = receipt
+            self._failures.pop(name, None)
+            limit = min(2 * limit, self._settings.batch_max)
+
+    async def _ask(self, method: Callable[..., _T], *arguments: Any) -> _T:
+        answer: _T = await self._place.run(None, method, arguments)
+        return answer
+
+
+def _describe(error: Exception) -> str:
+    """Return an error's first line. A driver adds the statement and its values in further lines."""
+    return f"{type(error).__name__}: {error}".strip().splitlines()[0]
