@@ -90,7 +90,7 @@ class Assembly:
         observer: Sees every message begin and end.
         inline: Whether the control plane runs on the same loop.
         make_transport: Makes each plane's transport; None takes ZeroMQ.
-        rng: The source of all chance but identities.
+        rng: The source of all randomness, except for identities.
         wall: Seconds since 1970.
         injected: What handlers get by the type that they name.
     """
@@ -315,7 +315,7 @@ class Assembly:
         return self._access.keyring.name
 
     def _put_access_before(self, access: "Access", kept: NodeIdentity) -> Callable[[], None]:
-        """Have what peers ask for judged before anybody does it; returns what is to be called when rules change."""
+        """Install the access checks in front of the handlers. Return the function to call when the rules change."""
         guard, handlers = access.guard(kept.node), self._data.handlers
         for kind, act in ((Kind.CALL, "call"), (Kind.CAST, "call"), (Kind.RUN, "call"), (Kind.EVENT, "publish")):
             handlers[kind] = guard.before(act, handlers[kind])
@@ -558,7 +558,7 @@ class Assembly:
         return self._state == "running" and not self._draining
 
     async def _find_others(self) -> None:
-        """Look for other nodes from now on, and join whom that finds first."""
+        """Start discovery, and join the nodes that it finds first."""
         from fdn.discovery.finder import Finder  # here, so that only nodes which look pay for it
 
         finder = await self._host.call(
@@ -650,7 +650,7 @@ class Assembly:
         if not await self._host.close(self.settings.stop_timeout_s):
             _log.error("the control plane of node %s does not end; its thread is left behind", self.name)
 
-    # -- who may use it
+    # -- checks against misuse
 
     def _check_running(self) -> None:
         self._guard.check()

@@ -25,7 +25,7 @@ _WAITING_CASTS_MAX: Final = 4096  # past this many waiting casts, a client turns
 
 
 def spin(seconds: float) -> None:
-    """Use the processor for so long."""
+    """Use the processor for the given time."""
     ends_at = time.thread_time() + seconds
     while time.thread_time() < ends_at:
         pass

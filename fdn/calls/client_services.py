@@ -263,7 +263,7 @@ class ClientServices:
             self._streams.fail(call, gone)
         if served.providers:
             return
-        served.wake_all()  # they find that there is nobody
+        served.wake_all()  # the waiting calls find that no provider is left
         del self._served[name]
         self._has_withdrawn = True
         # Free the name at once for the next provider. The running calls end afterwards.

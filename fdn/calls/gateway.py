@@ -66,7 +66,7 @@ class _Forwarded:
         self._ticket = ticket
 
     def release(self) -> None:
-        """Give it back. Idempotent."""
+        """Release the batch's credit. Idempotent."""
         ticket, self._ticket = self._ticket, None
         if ticket is not None:
             ticket.release()
@@ -248,7 +248,7 @@ class Gateway:
                 self._fail(forwarded.origin, envelope.id, denied)
             return
         if sender is None:
-            with contextlib.suppress(Error):  # nobody waits to hear of it
+            with contextlib.suppress(Error):  # a cast has no caller to tell
                 if options is None:
                     await self._cast(envelope.to, envelope.body)
                 else:
@@ -269,7 +269,7 @@ class Gateway:
     async def _answer(self, origin: Origin, answer: Envelope) -> None:
         """Waits where another stream keeps the client's queue full."""
         outlet = origin.outlet()
-        with contextlib.suppress(Unreachable):  # then nobody is there to be told
+        with contextlib.suppress(Unreachable):  # the client is then gone
             try:
                 while not outlet.try_send(answer):
                     await outlet.wait_room()

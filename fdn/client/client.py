@@ -396,7 +396,7 @@ class Client(ClientVerbs):
             self._pump_soon()
 
     def _now(self, act: Callable[..., T], *arguments: Any) -> T:
-        """What needs no waiting."""
+        """Run an operation that needs no waiting."""
         try:
             return act(*arguments)
         finally:
@@ -438,7 +438,7 @@ class Client(ClientVerbs):
             self._loop.call_soon(self._pump_all)
         if self._wires.is_idle and not self._closing:
             context = self._wires.release()
-            if context is not None:  # nobody was reached, or the node is gone for good: keep nothing
+            if context is not None:  # no node was reached, or the node is gone for good: keep nothing
                 _terminate(self._loop, context)
         deadline = self._core.next_deadline()
         if deadline != self._timer_at:

@@ -9,7 +9,7 @@ The driver's duties, in this order, whenever something happened:
 4. For each open socket, send `link.next_frame(now)` until there is none; what it does not take, `link.hold`.
 5. Be back at `next_deadline()`, or when a socket has something.
 
-Signals fire while it does so; whoever they wake looks at the core afterwards. One thread at a time.
+Signals fire while it does so; a woken caller looks at the core afterwards. One thread at a time.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -54,7 +54,7 @@ Effect = OpenSocket | Hang | Sweep | LogNotice | StartJob | Stop
 
 
 class Core(Owner):
-    """See the module.
+    """The sans-I/O state of one client.
 
     Args:
         seeds: Coordination endpoints of nodes.
@@ -64,7 +64,7 @@ class Core(Owner):
         timeout_s: For handshakes.
         reconnect: Whether to go on at another node when ours is lost.
         chance: A random number from 0 to 1.
-        number: Where ids begin; at random, so that a late answer to an earlier life meets nobody.
+        number: Where ids begin; at random, so that a late answer to an earlier process matches no call.
 
     Attributes:
         node: Our id.
@@ -228,7 +228,7 @@ class Core(Owner):
         self._put(pending.channel, pending.outgoing)
 
     def forget(self, pending: Pending) -> None:
-        """Nobody waits for it any more: the other side is told, unless it has answered. Idempotent."""
+        """Abandon a call, and cancel it at the other side unless it was answered. Idempotent."""
         outgoing, pending.outgoing = pending.outgoing, None  # it refers back, which only the garbage collector frees
         if self._calls.pop(pending.number, None) is None or pending.over:
             return
@@ -236,7 +236,7 @@ class Core(Owner):
             outgoing.dropped = True
         elif self.connection.links[pending.channel].ready:
             self._put(pending.channel, QueuedEnvelope(Kind.CANCEL, "", pending.number))
-        pending.fail(Error("this call was given up"))  # for those who still produce its items
+        pending.fail(Error("this call was given up"))  # for the code that still produces its items
 
     def send_item(self, pending: Pending, body: bytes) -> None:
         """One item of the caller."""
@@ -286,7 +286,7 @@ class Core(Owner):
         wishes: Mapping[int, Any] | None = None,
         redelivers: bool = True,
     ) -> None:
-        """Send an EVENT, and let the node's word that it has taken it over come to `pending`."""
+        """Send an EVENT, and deliver the node's acknowledgement to `pending`."""
         meta = {**(wishes or {}), Meta.DELIVERY: [0]} if redelivers else wishes
         if headers:
             meta = meta_of(headers, meta)
@@ -493,7 +493,9 @@ class Core(Owner):
                 self._services[received.to].dropped += 1
 
     def _on_denied(self, error: Error) -> None:
-        """The node has not taken a cast or an event of ours, for which nobody waits: log the first, until a flush."""
+        """Handle the node's refusal of a cast or event, which has no waiting caller. Only the first until a flush is
+        logged.
+        """
         if self.denied is None:
             self._effects.append(LogNotice(f"the node did not take a message: {error}", True))
         self.denied = error
@@ -579,7 +581,7 @@ class Core(Owner):
             self._effects.append(StartJob(job))
 
     def _answer(self, job: ClientJob, kind: int, body: bytes, now: float) -> None:
-        """The job has come to its end, whoever still wants to know. Idempotent."""
+        """End a job, whether or not its caller still waits. Idempotent."""
         if job.done:
             return
         job.done = True

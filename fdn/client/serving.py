@@ -1,4 +1,4 @@
-"""What a client serves, and the calls that its node passes on to it. Wire format: section 4.7."""
+"""A client's services, and the calls that its node forwards to them. Wire format: section 4.7."""
 
 import collections
 from collections.abc import Collection, Mapping
@@ -31,7 +31,7 @@ class ClientJob:
         meta: The envelope's meta, which holds the trace.
         headers: The caller's.
         caller: Node or client id of the caller.
-        deadline_at: When nobody waits any more, or 0.0.
+        deadline_at: The deadline of the caller, or 0.0.
         request: The items that the caller streams, if it does.
         reply: The window of a streamed reply.
         streamed: Whether an item has been sent.
@@ -128,7 +128,7 @@ class ServedName:
         self.signal.fire()
 
     def on_lost(self) -> None:
-        """The connection is gone, and with it whoever waits for answers."""
+        """Handle a lost connection: no answer can reach its caller any more."""
         self.confirmed = False
         self._waiting.clear()
 
@@ -157,7 +157,7 @@ class ServedName:
         while self._waiting and self.running < self.concurrency:
             job = self._waiting.popleft()
             if job.over or (job.deadline_at and job.deadline_at <= now):
-                job.over = True  # nobody waits any more
+                job.over = True  # the caller no longer waits
                 continue
             self.running += 1
             return job

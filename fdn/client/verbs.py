@@ -1,4 +1,4 @@
-"""What users do with a client, without waiting: generators that yield what they wait for.
+"""A client's operations ("verbs") without I/O: generators that yield what they wait for.
 
 A driver runs one to its end: it takes the `Wait` that comes out, and goes on when its signal fires or its time has
 come; the generator looks for itself which it was. What it returns or raises is the verb's. A verb that is given up in
@@ -52,7 +52,7 @@ _SEQUENCE_MASK: Final = 2**63 - 1
 
 
 class Verbs:
-    """See the module.
+    """The operations of one client, as generators.
 
     Args:
         core: What they act on.
@@ -90,7 +90,7 @@ class Verbs:
         channel: str,
         wishes: Mapping[int, Any] | None = None,
     ) -> Steps[Any]:
-        """One question, one answer."""
+        """Make a call, and return its one answer."""
         valid_target(target)
         if channel not in CHANNELS:
             raise BadRequest(f"channel={channel!r}", hint=f"expected one of {', '.join(CHANNELS)}")
@@ -184,7 +184,7 @@ class Verbs:
             _check_match(link)
         made = ReplyStream if streams_reply else Pending
         pending = made(target, "data", self.core.new_number(), deadline_at)
-        if streams_reply:  # `timeout` is the longest silence; who wants an end closes the stream
+        if streams_reply:  # `timeout` is the longest silence; a caller ends the stream by closing it
             pending.deadline_at = self._clock() + (NO_LIMIT_S if whole is None else whole)
             # A handler with a single reply must know when this caller gives up, to report its own error in time.
             wishes = {**(wishes or {}), Meta.REPLY_MS: int(1000 * min(self._timeout(timeout), NO_LIMIT_S))}
@@ -208,7 +208,7 @@ class Verbs:
         return self.core.take_item(stream)
 
     def put_item(self, pending: Pending, value: Any) -> Steps[bool]:
-        """Send one item of the caller when there is room; False when nobody wants it any more."""
+        """Send one request item when there is room. Return False if the callee wants no more."""
         body = encode(value)
         outbox = self._connection.links[pending.channel].outbox
         while not pending.over and not (pending.request.may_send and not outbox.full):
@@ -221,7 +221,7 @@ class Verbs:
         return True
 
     def forget(self, pending: Pending) -> None:
-        """Nobody waits any more."""
+        """Abandon a call whose caller no longer waits."""
         self.core.forget(pending)
 
     # -- events
@@ -358,7 +358,7 @@ class Verbs:
     def _learn_streams(self) -> Steps[Error | None]:
         """Ask for the subjects of the streams. Returns the reason if the node cannot know them.
 
-        The client forgets a subject only on the word of a node that knows the cluster's streams.
+        The client forgets a subject only on the answer of a node that knows the cluster's streams.
         """
         changes, deadline_at, answer = self.core.stream_changes, self._deadline_at(None), None
         while answer is None:
@@ -547,7 +547,7 @@ class Verbs:
         return self.core.take_request(job)
 
     def put_reply(self, job: ClientJob, value: Any) -> Steps[bool]:
-        """Send one item of the handler when there is room; False when nobody wants it any more."""
+        """Send one reply item when there is room. Return False if the caller wants no more."""
         body = encode(value)
         outbox = self._connection.links["data"].outbox
         while not job.over and (not job.reply.may_send or outbox.full):
@@ -560,7 +560,7 @@ class Verbs:
     # -- the end
 
     def drain(self) -> Steps[None]:
-        """Return when all that was handed over has gone out, or there is nobody to take it, or time is up."""
+        """Return when all queued messages have left, no node is connected, or the time is up."""
         until = self._deadline_at(None)
         while self.farewells and self._connection.phase is Phase.READY and self._clock() < until:
             with contextlib.suppress(Error):

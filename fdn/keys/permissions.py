@@ -1,4 +1,4 @@
-"""What a running node answers to who asks for something: the rule that forbids it, or nothing."""
+"""Permission checks: a running node finds the rule, if any, that forbids a peer's request."""
 
 import functools
 import logging
@@ -45,7 +45,7 @@ class Permissions:
         Args:
             peer: Its id, which begins with the name of its key.
             act: See `fdn.keys.rules.ACTS`.
-            what: See there.
+            what: The object of the act.
         """
         name = name_of(peer)
         rule = self._keyring.authorized.judge(name, act, what)
@@ -64,13 +64,13 @@ class Permissions:
         return denied
 
     def of_member(self, peer: str) -> Callable[[str, str], Denied | None] | None:
-        """The same, of one member; None if no rule denies it anything, as of most."""
+        """Return the `objection` function for one member; None if no rule denies it anything, as for most members."""
         if not self._keyring.authorized.rules.denied & {name_of(peer), "@node"}:
             return None
         return functools.partial(self.objection, peer)
 
     def objection_to(self, peer: str, request: str, payload: Any) -> Denied | None:
-        """The same of a system request."""
+        """Return why a peer may not send a system request; None if it may."""
         is_session = permission_of(request).subject == "<session>"
         if is_session and self.may_some(peer, ("hold", "write")):
             return None

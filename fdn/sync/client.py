@@ -1,7 +1,7 @@
 """The blocking driver of the thin client: a lock around the core, and one thread that waits for the sockets.
 
 A verb runs in the thread that calls it, under the lock, and sends at once; then it waits without the lock. What comes
-in is taken by the client's own thread, which wakes whoever waits. No event loop anywhere.
+in is taken by the client's own thread, which wakes the waiting callers. No event loop anywhere.
 """
 
 from __future__ import annotations  # evaluating them would slow the start of a script
@@ -308,7 +308,7 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
                 self._push()
 
     def _now(self, act: Callable[..., T], *arguments: Any) -> T:
-        """What needs no waiting."""
+        """Run an operation that needs no waiting."""
         self._check_process()
         with self._lock:
             try:
@@ -335,7 +335,7 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
                 wait.signal.discard(gate.release)
 
     def _take_lock(self) -> None:
-        """Take it, and only then raise what has interrupted that: whoever called us will give it back."""
+        """Take the lock, and only then raise any interrupt that came meanwhile. The caller releases the lock."""
         taken: list[bool] = []
         interrupt: BaseException | None = None
         while not taken:
@@ -391,7 +391,7 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
             self._workers = None
 
     def _rest(self) -> None:
-        """Nobody was reached, or the node is gone for good: keep nothing until the next verb."""
+        """Release all resources until the next verb, because no node was reached or the node is gone for good."""
         self._waiter = None
         _open.discard(self)
         self._end_workers()

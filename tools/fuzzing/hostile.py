@@ -270,7 +270,7 @@ class Inputs:
         return kind, frames
 
     def hello(self, channel: str, node: str, role: str) -> Frames:
-        """A greeting that is believed."""
+        """Return a HELLO that the node accepts."""
         identity: dict[str, Any] = {"node": node, "name": node.partition("-")[0]}
         if role == "node":
             identity |= {"incarnation": [self._rng.choice((0, 1, 1, 2, 2**32)), 0], "endpoints": self._endpoints}
@@ -365,7 +365,7 @@ class Inputs:
         return self._rng.choice(self._sent) if self._sent else self._random()
 
     def _bomb(self) -> Frames:
-        """Little that would become much."""
+        """Return a small message that expands to much memory when decoded."""
         match self._rng.randrange(5):
             case 0:
                 size = self._rng.choice((1000, 1 << 20, 32 << 20, 2**32 - 1))  # less than it holds, as much, far more

@@ -167,7 +167,7 @@ def _hunt(arguments: Sequence[str]) -> int:
 
 
 def _play_patched(patch: Path, arguments: Sequence[str]) -> int:
-    """The same command, but for the patch, in a copy that has it."""
+    """Run this command, without its patch option, in a patched copy of the source."""
     rest, skip = [], False
     for argument in arguments:
         if skip or argument.startswith("--patch="):

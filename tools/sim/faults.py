@@ -41,7 +41,7 @@ class Fault(Protocol):
     def lasts_s(self) -> float: ...
 
     def begin(self, simulation: Simulation) -> Callable[[], object]:
-        """Let it go wrong; returns what ends it."""
+        """Begin the fault. Return the function that ends it."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
