@@ -123,7 +123,7 @@ class Access:
             DesiredRows(consensus.ask_store),
             # The identity may know of a cluster before `LazyConsensus` has started.
             lambda: consensus in control.layers and bool(consensus.identity.cluster_id),
-            lambda: [member.name for member in consensus.members.values() if member.status == "alive"],
+            lambda: consensus.members,
             loop,
             judge,
         )

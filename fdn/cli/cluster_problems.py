@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from fdn.cli.connection import ask
+from fdn.errors import NotFound
 from fdn.problems import Problem, ProblemList
 
 if TYPE_CHECKING:
@@ -22,7 +23,11 @@ def cluster_problems(client: "Client", wait_s: float = _WAIT_MAX_S) -> ProblemLi
     Raises:
         Error: The node has an earlier release, or the key lacks `admin alerts.problems`.
     """
-    answer = ask(client, "fdn.alerts.problems", {"wait_s": min(wait_s, 0.8 * client.timeout)})
+    try:
+        answer = ask(client, "fdn.alerts.problems", {"wait_s": min(wait_s, 0.8 * client.timeout)})
+    except NotFound as error:
+        error.hint = "the node runs fdn 0.1.0, which lists no problems; use `fdn members` and `fdn doctor`"
+        raise
     return msgspec.convert(answer, ProblemList)
 
 

@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 __all__ = ("ask", "connected", "find_member", "member_client", "members_of", "node_client", "versioned_members")
 
 _ASKED_MAX: Final = 16  # members that are dialled when the answering node lists no versions
+_OBSTACLE_S: Final = 2.0
+_OBSTACLES: Final = ("restore_unfinished", "store_full", "store_hanging", "partition_majority", "consensus")
 
 _NOBODY_HINT = "start a cluster (fdn up), or name a node that runs: --join HOST:PORT"
 
@@ -62,9 +64,23 @@ def connected(invocation: Invocation, *, reconnect: bool = False) -> Iterator["C
         client.timeout = invocation.timeout_s
         with client:
             warn_of_old_members(functools.partial(versioned_members, client))
-            yield client
+            try:
+                yield client
+            except DeadlineExceeded as error:
+                error.hint = "; ".join(filter(None, (_obstacle(client), error.hint)))
+                raise
         return
     raise _none_answers(targets, failures)
+
+
+def _obstacle(client: "Client") -> str:
+    """Return the problem of the cluster that best explains a missed deadline, or an empty string."""
+    client.timeout = min(client.timeout, _OBSTACLE_S)
+    with contextlib.suppress(Error):
+        for it in ask(client, "fdn.alerts.problems", {"wait_s": client.timeout / 2}).get("problems", ()):
+            if it["kind"] in _OBSTACLES:
+                return f"{it['sentence']}: see `{it.get('look') or 'fdn problems'}`"
+    return ""
 
 
 @overload

@@ -182,9 +182,10 @@ def remove(invocation: Invocation, /, node: str, yes: bool) -> None:
 def recover(invocation: Invocation, /, folders: tuple[Path, ...], dry_run: bool, yes: bool, into: str | None) -> int:
     """Rebuild consensus from the longest surviving log, after the permanent loss of a majority.
 
-    Stop all nodes first, and pass the data directories of all survivors. Start the chosen node without `join`: it
-    founds a new cluster. Join the other nodes to it with their directories, which keep their streams. For a directory
-    on another machine, run the command there with --into. Then run `fdn stream recover '*'`, and
+    Stop all nodes first, and pass the data directories of all survivors. Copy the directories, which is
+    the only way back. Start the chosen node first: it founds a new cluster. Join the other nodes to it with their
+    directories, which keep their streams. For a directory on another machine, run the command there with --into.
+    Then run `fdn stream recover '*'`, and
     `fdn partition recover` for tasks and actors. Writes that only the lost voters stored are lost.
     """
     from fdn.coordination.raft_group.recovery import Remains, follow_recovery, recover_from
@@ -200,11 +201,12 @@ def recover(invocation: Invocation, /, folders: tuple[Path, ...], dry_run: bool,
             others = remains.others()
             confirm(f"Rebuild the cluster from the log of {remains.best.identity.name}?", yes)
             cluster_id = recover_from(remains.best)
-            note(f"recovered as cluster {cluster_id}: start {remains.best.identity.name} without `join`")
+            note(f"recovered as cluster {cluster_id}: start {remains.best.identity.name} first")
             for identity in others:
                 follow_recovery(identity, cluster_id)
                 note(f"then start {identity.name} with its data_dir, and let it join")
-            note(f"empty no surviving data_dir, as it may hold streams: `fdn raft recover DIR --into {cluster_id}`")
+            note(f"keep every other data_dir, and run on it: `fdn raft recover DIR --into {cluster_id}`")
+            note("that includes the data_dir of each stateless worker that has one")
             note("when all survivors run, continue the streams: `fdn stream recover '*'`")
             note("and continue the tasks and actors: `fdn partition recover`")
     invocation.emit(rows, *_SURVEY)

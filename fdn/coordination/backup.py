@@ -166,6 +166,15 @@ class ConsensusBackup(_StoreWriter):
             raise NoQuorum("consensus has no leader", hint="see `fdn raft status`")
         self._holder, self.revision = holder, await self.ask(holder, "mark", None, _CUT_S)
 
+    def is_data(self, record: BackupRecord) -> bool:
+        if record.name == KEYS:
+            return not all(key.startswith(_TIMER_KEYS) for key, _ in record.rows)
+        return record.name != _PERMISSIONS and super().is_data(record)
+
+    async def keep_alive(self) -> None:
+        if self._holder:
+            await self.ask(self._holder, "keep")
+
     async def export(self) -> AsyncIterator[BackupRecord]:
         while page := await self.ask(self._holder, "page"):
             for record in page:
@@ -182,6 +191,8 @@ class ConsensusBackup(_StoreWriter):
             return cut.revision
         if verb == "queues":
             return await self.kernel.host.run(self._read(lambda it: [ln.name for ln in it.lines if ln.items]))
+        if verb == "keep":  # any request renews the run
+            return None
         if verb != "page":
             return await super().answer(verb, payload)
         if self._next is None:

@@ -8,7 +8,7 @@ Nothing is asked of consensus before the cluster has begun one for some reason.
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import BadRequest, Conflict
@@ -18,6 +18,7 @@ from fdn.transports.offload import offload
 
 if TYPE_CHECKING:
     from fdn.coordination.key_value.desired import DesiredRows, StoredRow
+    from fdn.runtime.membership.view import Member
 
 __all__ = ("KEY", "Spreading", "reserved")
 
@@ -49,7 +50,7 @@ class Spreading:
         keyring: Takes over what was agreed on.
         rows: The key-value store.
         has_begun: Whether the cluster has consensus.
-        living: The names of the members that are alive.
+        members: Returns the members, by node id.
         loop: The control plane's.
         on_changed: Called when another set is in force.
     """
@@ -59,14 +60,14 @@ class Spreading:
         keyring: Keyring,
         rows: "DesiredRows",
         has_begun: Callable[[], bool],
-        living: Callable[[], Collection[str]],
+        members: Callable[[], Mapping[str, "Member"]],
         loop: asyncio.AbstractEventLoop,
         on_changed: Callable[[], None],
     ) -> None:
         self._keyring = keyring
         self._rows = rows
         self._has_begun = has_begun
-        self._living = living
+        self._members = members
         self._loop = loop
         self._on_changed = on_changed
         self._following: asyncio.Task[None] | None = None
@@ -83,7 +84,7 @@ class Spreading:
             text: As in the file `authorized`, with the revision that it was made from.
 
         Raises:
-            BadRequest: It cannot be read, or would cut off this node, or most of the members.
+            BadRequest: It cannot be read, or would cut off this node, or the majority of the voters.
             Conflict: It was made from an older one than is in force.
             NoQuorum: The cluster cannot agree now.
         """
@@ -91,14 +92,7 @@ class Spreading:
             wanted = Authorized.parse(str(text), strict=True)
         except ValueError as error:
             raise BadRequest(f"this is not a valid authorised set: {error}") from None
-        living = self._living()
-        left = sum(any(map(self._keyring.is_member, wanted.of(name))) for name in living)
-        if wanted.owner(self._keyring.public) is None or 2 * left <= len(living):
-            raise BadRequest(
-                f"this set would exclude this node or too many members: {left} of {len(living)} living members would "
-                "remain",
-                hint="authorise the new keys first, and revoke the old keys once they are unused",
-            )
+        self._check_access(wanted)
         row = await self._rows.read(KEY)
         held = 0 if row.value is None else Authorized.parse(row.value.decode()).revision
         newest = max(held, self._keyring.authorized.revision)
@@ -110,6 +104,19 @@ class Spreading:
             )
         await self._take(made)
         return made.revision
+
+    def _check_access(self, wanted: Authorized) -> None:
+        hint = "authorise the new keys first, and revoke the old keys once they are unused"
+        if wanted.owner(self._keyring.public) is None:
+            raise BadRequest("this set would exclude this node", hint=f"push through another node, or {hint}")
+        members = self._members()
+        alive = {node: it for node, it in members.items() if it.status == "alive"}
+        leaders = [it.standing for it in alive.values() if it.standing and it.standing.role == "leader"]
+        future_voters = [node for node, it in alive.items() if not it.is_stateless]
+        voters = max(leaders, key=lambda it: it.term).voters if leaders else future_voters
+        left = sum(any(map(self._keyring.is_member, wanted.of(alive[node].name))) for node in voters if node in alive)
+        if voters and 2 * left <= len(voters):
+            raise BadRequest(f"this set would exclude too many voters: {left} of {len(voters)} would remain", hint=hint)
 
     def close(self) -> None:
         """Follow no more."""

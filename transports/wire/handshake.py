@@ -88,6 +88,7 @@ class Hello(msgspec.Struct, frozen=True, omit_defaults=True):
         lane: Which of the dialler's parallel connections on this channel it is.
         probe: A file in the dialler's shared memory; a listener that can open it is on the same host. Empty: it has
             none.
+        restored_at: When another cluster's backup was restored into the dialler's cluster; 0 if never.
     """
 
     versions: tuple[int, int]
@@ -102,6 +103,7 @@ class Hello(msgspec.Struct, frozen=True, omit_defaults=True):
     offers: tuple[int, str] = (0, "")
     lane: Annotated[int, msgspec.Meta(ge=0, lt=LANES_MAX)] = 0
     probe: str = ""
+    restored_at: int = 0
 
 
 class Welcome(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -138,7 +140,7 @@ class Welcome(msgspec.Struct, frozen=True, omit_defaults=True):
 class Refused(msgspec.Struct, frozen=True, omit_defaults=True):
     """The answer to a rejected HELLO. It gives the reason and names both sides.
 
-    `name` and `cluster_id` are the listener's, and are set only if the cluster ids differ.
+    `name`, `cluster_id` and `restored_at` are the listener's, and are set only if the cluster ids differ.
     `endpoint` comes with `ID_TAKEN`: the address at which the node id is in use.
     """
 
@@ -148,6 +150,7 @@ class Refused(msgspec.Struct, frozen=True, omit_defaults=True):
     name: str = ""
     cluster_id: str = ""
     endpoint: str = ""
+    restored_at: int = 0
 
 
 class Bye(msgspec.Struct, frozen=True, omit_defaults=True):

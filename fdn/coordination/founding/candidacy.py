@@ -70,7 +70,8 @@ class FoundingField:
         candidate = _candidate_of(backs)
         if candidate not in ("", self._me.node, *self._living):
             name = candidate.rpartition("-")[0] or candidate
-            return f"it may have begun on {name}, which cannot be reached; start {name}, or empty every data_dir"
+            remedy = f"start {name}; if it is gone for good, stop all nodes and move every data_dir aside"
+            return f"it may have begun on {name}, which cannot be reached; {remedy}"
         if shortfall := self._shortfall(self._met):
             return shortfall
         # The first version backs nobody, and leaves the founding to the lowest id.

@@ -1,9 +1,11 @@
 """Cluster ids, and the report when two consensus groups meet.
 
-Two groups never merge. Ids sort so that both groups give the same advice: the group with the greater id restarts.
+Two groups never merge. Both groups give the same advice: keep the group that an operator has restored or recovered
+last, or else the older group.
 """
 
 import os
+import re
 from collections.abc import Collection, Mapping
 from typing import Final
 
@@ -19,16 +21,32 @@ def new_cluster_id(wall_s: float, *, recovered: bool = False) -> str:
     return f"{rank}{seconds & _SECONDS_MASK:08x}{os.urandom(3).hex()}"
 
 
-def describe_groups(groups: Mapping[str, Collection[str]]) -> str:
-    """Name the groups and the nodes to restart, given the known node names of each cluster id."""
-    kept, *others = sorted(groups)
+def describe_groups(groups: Mapping[str, Collection[str]], restored_at: Mapping[str, int] | None = None) -> str:
+    """Name the groups and the nodes to restart.
+
+    Args:
+        groups: The known node names of each cluster id.
+        restored_at: When another cluster's backup was restored into a group, in seconds since 1970, by cluster id.
+    """
+    restores = restored_at or {}
+    kept, *others = sorted(groups, key=lambda it: (-max(restores.get(it, 0), _recovered_at(it)), it))
     listed = " and ".join(f"{it} ({_listed(groups[it])})" for it in sorted(groups))
     restart = _listed({name for it in others for name in groups[it]})
+    if restores.get(kept, 0) > _recovered_at(kept):
+        why = f"{kept} was filled by `fdn restore`, and lacks what was written elsewhere after that backup"
+    elif _recovered_at(kept):
+        why = f"{kept} was recovered; `fdn raft recover DIR --into {kept}` lets a directory bring its streams along"
+    else:
+        why = f"{kept} is older; if only the other group holds your data, swap the roles"
     return (
         f"consensus groups {listed} have met, and do not merge; to keep {kept}, restart {restart}: "
-        f"first stop every node of {' and '.join(others)} and move its data_dir aside, which drops that group's data"
-        "; if one group was filled by `fdn restore`, keep that one instead"
+        f"first stop every node of {' and '.join(others)}, stateless ones too, and move its data_dir aside; "
+        f"that group's data stays there, and returns if you start them apart; {why}"
     )
+
+
+def _recovered_at(cluster_id: str) -> int:
+    return ~int(cluster_id[2:10], 16) & _SECONDS_MASK if re.fullmatch("00[0-9a-f]{14}", cluster_id) else 0
 
 
 def _listed(names: Collection[str]) -> str:

@@ -112,7 +112,8 @@ class FoundingRule:
         if cluster_id:
             return FoundingDecision(
                 f"no member that holds the log of cluster {cluster_id} can be reached; start one, or wait until it "
-                "answers; only if every log is lost, stop all nodes and start them with empty data directories"
+                "answers; if a log survives on a disk, see `fdn raft recover`; only if every log is lost, stop all "
+                "nodes, stateless ones too, move their data directories aside, start them, and run `fdn restore`"
             )
         if self._expect:
             return self._decide_together(members, backs, seeds, now)

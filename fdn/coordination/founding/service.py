@@ -21,6 +21,7 @@ __all__ = ("Founding",)
 _RIVALS_MAX: Final = 8
 _RIVAL_S: Final = 30.0  # since the last refusal; a running rival redials every few seconds
 _TEXT_MAX: Final = 64  # characters of a rival's name or id
+_Rival = tuple[str, str, int]  # a node's name, its cluster id, and the time of that cluster's restore
 
 
 class Founding:
@@ -52,7 +53,7 @@ class Founding:
         self._join = [coordination_endpoint(seed) for seed in settings.join]
         self._rule = FoundingRule(identity.node, settings, loop.time())
         self._held = contextlib.ExitStack()
-        self._rivals: dict[tuple[str, str], asyncio.TimerHandle] = {}
+        self._rivals: dict[_Rival, asyncio.TimerHandle] = {}
 
     def start(self, members: Mapping[str, Member]) -> None:
         """Mark this node as a joiner, and find out whether it is a seed. Call it once the node listens."""
@@ -101,9 +102,9 @@ class Founding:
             if rival[0] in self._names_in_group() - namesakes:
                 self._forget(rival)
 
-    def on_rival(self, name: str, cluster_id: str) -> None:
+    def on_rival(self, name: str, cluster_id: str, restored_at: int = 0) -> None:
         """Record a node that belongs to another group, and report it once."""
-        rival, ours = (name[:_TEXT_MAX], cluster_id[:_TEXT_MAX]), self._identity.cluster_id
+        rival, ours = (name[:_TEXT_MAX], cluster_id[:_TEXT_MAX], restored_at), self._identity.cluster_id
         known = self._rivals.get(rival)
         if ours in ("", cluster_id) or (known is None and len(self._rivals) >= _RIVALS_MAX):
             return
@@ -113,15 +114,17 @@ class Founding:
         else:
             known.cancel()
 
-    def _forget(self, rival: tuple[str, str]) -> None:
+    def _forget(self, rival: _Rival) -> None:
         self._rivals.pop(rival).cancel()
         self._report_rivals()
 
     def _report_rivals(self) -> None:
         groups = {self._identity.cluster_id: self._names_in_group() | {self._identity.name}}
-        for name, cluster_id in self._rivals:
+        restores = {self._identity.cluster_id: self._identity.restored_at}
+        for name, cluster_id, restored_at in self._rivals:
             groups.setdefault(cluster_id, set()).add(name)
-        self._report(describe_groups(groups) if self._rivals else "")
+            restores[cluster_id] = max(restores.get(cluster_id, 0), restored_at)
+        self._report(describe_groups(groups, restores) if self._rivals else "")
 
     def _names_in_group(self) -> set[str]:
         return {

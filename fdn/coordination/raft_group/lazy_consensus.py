@@ -133,6 +133,14 @@ class LazyConsensus:
                 self.identity.confirm(version)
                 self.stand(*self._stood)
 
+    def note_restore(self, at: int) -> None:
+        """Store and gossip that this cluster holds another cluster's backup, for the advice when two groups meet."""
+        if at > self.identity.restored_at:
+            self.identity.restored_at = at
+            with contextlib.suppress(OSError):  # after a restart, the members tell it again
+                self.identity.keep()
+            self.stand(*self._stood)
+
     def retire(self, is_retiring: bool) -> None:
         """Tell the members that this node takes no votes and copies, or that it takes them again."""
         self.is_retiring = is_retiring
@@ -183,6 +191,7 @@ class LazyConsensus:
                 stateless=settings.stateless,
                 backs="" if self.identity.cluster_id else self.identity.backs,
                 first_voters=self.first_voters,
+                restored_at=self.identity.restored_at,
             )
         )
 
@@ -203,6 +212,8 @@ class LazyConsensus:
             said = "" if member.standing is None else member.standing.cluster_id
             if said and said != self.identity.cluster_id and member.status in ("alive", "suspect"):
                 self._on_cluster_id(member, said)
+            if member.standing is not None and member.standing.restored_at and said == self.identity.cluster_id:
+                self.note_restore(member.standing.restored_at)
         if self.first_voters and any(it.standing and it.standing.role == "leader" for it in view.members.values()):
             self.first_voters = ()
             self.stand(*self._stood)
@@ -246,4 +257,4 @@ class LazyConsensus:
             self.stand(*self._stood)
         else:
             self.foreign.add(member.node)
-            self.founding.on_rival(member.name, cluster_id)
+            self.founding.on_rival(member.name, cluster_id, member.standing.restored_at if member.standing else 0)

@@ -9,6 +9,7 @@ from fdn.consensus.machine import MachineLimits, MachineState
 from fdn.consensus.raft import Configuration, Snapshot
 from fdn.consensus.storage import LogCorrupted, MemoryStorage, Opened, SqliteStorage, Storage, StorageError, Write
 from fdn.coordination.raft_group.group import state_of
+from fdn.coordination.raft_group.log_problems import renewal_of
 from fdn.errors import ConfigError
 from fdn.runtime.loops.storage_thread import StorageThread
 from fdn.runtime.membership.identity import LOG_FOLDER, NodeIdentity
@@ -63,10 +64,7 @@ async def open_log(
             raise
         hint = "check that data_dir is this node's own, is writable and has room"
         if isinstance(error, LogCorrupted):
-            hint = (
-                f"delete {folder}/{LOG_FOLDER} as a whole: the node comes back as a new member and fetches the data "
-                "from the other voters; restore a backup only if no other voter is left"
-            )
+            hint = renewal_of(f"{folder}/{LOG_FOLDER}")
         raise ConfigError(f"consensus cannot begin: {error}", hint=hint) from error
     return thread, opened, state
 

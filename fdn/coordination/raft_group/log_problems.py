@@ -6,7 +6,7 @@ from fdn.consensus.raft import Cause
 from fdn.coordination.raft_group.group import Group
 from fdn.runtime.membership.view import Member
 
-__all__ = ("OLD_LOG", "STORAGE", "old_log", "problem_of", "storage_failed", "storage_problem")
+__all__ = ("OLD_LOG", "STORAGE", "old_log", "problem_of", "renewal_of", "storage_failed", "storage_problem")
 
 STORAGE: Final = "storage"  # the member takes no part in Raft; the autopilot replaces it
 OLD_LOG: Final = "old_log"  # the member follows the leader and does not vote
@@ -20,7 +20,17 @@ def storage_problem(group: Group) -> str:
     change = group.status().history[-1]
     if change.cause is Cause.STORAGE_FAILED:
         return storage_failed(change.detail)
-    return f"the log of consensus is unusable: {change.cause.value}; stop the node, delete its data_dir, and start it"
+    return (
+        f"the log of consensus is unusable: {change.cause.value}; stop the node and {renewal_of('data_dir/consensus')}"
+    )
+
+
+def renewal_of(folder: str) -> str:
+    """The remedy for a log that is beyond repair."""
+    return (
+        f"move {folder} aside as a whole, and keep it until the node votes again: the node comes back as a new member "
+        "and fetches the data from the other voters; restore a backup only if no other voter is left"
+    )
 
 
 def old_log(evidence: str) -> str:

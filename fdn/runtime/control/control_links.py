@@ -135,7 +135,7 @@ class ControlLinks:
             listener.close()
         self._listeners.clear()
 
-    def watch_rivals(self, on_rival: Callable[[str, str], None]) -> None:
+    def watch_rivals(self, on_rival: Callable[[str, str, int], None]) -> None:
         """Report name and cluster id of each node whose handshake fails because it has another cluster id."""
         self._greeter.on_rival = on_rival
 
@@ -487,7 +487,7 @@ class ControlLinks:
         if refused.code == RefusedCode.ID_TAKEN:
             self._owner.on_id_taken(refused)
         if refused.cluster_id:
-            self._greeter.on_rival(refused.name, refused.cluster_id)
+            self._greeter.on_rival(refused.name, refused.cluster_id, refused.restored_at)
         if not link.peer:
             self._dials.pop(link.endpoint, None)
             link.close()

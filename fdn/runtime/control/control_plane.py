@@ -204,6 +204,7 @@ class ControlPlane:
     def stand(self, standing: Standing) -> None:
         """Publish this node's role in consensus, in its record and in its handshakes."""
         self._greeter.cluster_id = standing.cluster_id
+        self._greeter.restored_at = standing.restored_at
         self._own.stand(standing)
 
     def publish_part(self, name: str, data: bytes) -> None:
@@ -389,7 +390,10 @@ class ControlPlane:
         if identity.endpoints and not lives_elsewhere(identity, self._claims.get(NodeId(identity.node))):
             if self._swim is not None and self._records is not None and self._joiner.is_newcomer:
                 self._swim.is_joining = True
-                if identity.node not in self._claims and (record := self._records.published()) is not None:
+                is_new = (
+                    identity.node not in self._claims and identity.node != self._identity.node
+                )  # `join` may list it
+                if is_new and (record := self._records.published()) is not None:
                     self.send_core(NodeId(identity.node), RECORDS, records.encode(record), identity.endpoints)
             self._feed(SWIM, swim.Met(claim_of(identity), is_newcomer))
 

@@ -52,7 +52,7 @@ class Greeter:
 
     Attributes:
         cluster_id: See `Hello`; a peer with another one is refused.
-        on_rival: Called with the name and cluster id of a node that belongs to another consensus group.
+        on_rival: Called with the name, cluster id and `restored_at` of a node that belongs to another consensus group.
     """
 
     def __init__(
@@ -70,7 +70,8 @@ class Greeter:
     ) -> None:
         self.cluster = cluster
         self.cluster_id = ""
-        self.on_rival: Callable[[str, str], None] = lambda name, cluster_id: None
+        self.restored_at = 0
+        self.on_rival: Callable[[str, str, int], None] = lambda name, cluster_id, restored_at: None
         self.identity = identity
         self.fingerprint = fingerprint_
         self._credit = credit
@@ -106,6 +107,7 @@ class Greeter:
             fingerprint=self.fingerprint,
             features=self._features,
             lane=lane,
+            restored_at=self.restored_at,
             probe=self._probe(),
         )
 
@@ -128,13 +130,14 @@ class Greeter:
         if hello.cluster_id and self.cluster_id and hello.cluster_id != self.cluster_id:
             them = hello.identity
             if hello.role is Role.NODE and not (self.vouch and self.vouch(key, them.node, hello.role, them.name)):
-                self.on_rival(them.name, hello.cluster_id)
+                self.on_rival(them.name, hello.cluster_id, hello.restored_at)
             return Refused(
                 RefusedCode.WRONG_CLUSTER,
                 f"node {self.identity.name!r} belongs to the cluster with id {self.cluster_id}, "
                 f"{hello.identity.name!r} to the one with id {hello.cluster_id}; two founded clusters do not merge",
                 name=self.identity.name,
                 cluster_id=self.cluster_id,
+                restored_at=self.restored_at,
             )
         if hello.channel != channel.value:
             return Refused(

@@ -53,6 +53,7 @@ class NodeIdentity:
         folder: The data directory, or None.
         endpoint: The coordination endpoint of the last start; empty if unknown.
         confirmed: The oldest version of fdn that must be able to read the stores; empty while that is unknown.
+        restored_at: When another cluster's backup was restored into this cluster, in seconds since 1970; 0 if never.
         backs: The candidacy that this node backs; see `fdn.coordination.founding.candidacy`.
     """
 
@@ -67,6 +68,7 @@ class NodeIdentity:
     endpoint: str = ""
     backs: str = ""
     confirmed: str = ""
+    restored_at: int = 0
 
     @property
     def is_confirmed(self) -> bool:
@@ -125,7 +127,7 @@ class NodeIdentity:
         """
         if self.folder is not None:
             kept = ("node", "name", "generation", "cluster_id", "has_log", "aside", "endpoint", "backs", "confirmed")
-            content = json.dumps({key: getattr(self, key) for key in kept}).encode()
+            content = json.dumps({key: getattr(self, key) for key in (*kept, "restored_at")}).encode()
             replace_file(self.folder / _FILE, with_checksum(content))
 
     def release(self) -> None:
@@ -225,7 +227,7 @@ def _renew(directory: Path, name: str, lock_fd: int) -> NodeIdentity:
         if name and name != kept["name"]:
             raise ConfigError(
                 f"data_dir {str(directory)!r} belongs to node {kept['name']!r}, not to {name!r}",
-                hint="name another data_dir, or delete this one to forget that node",
+                hint="start the node under that name, or name another data_dir",
             )
         identity = _identity(directory, kept, lock_fd)
         identity.generation += 1
@@ -249,6 +251,7 @@ def _identity(directory: Path, kept: dict[str, Any], lock_fd: int) -> NodeIdenti
         folder=directory,
         endpoint=str(kept.get("endpoint", "")),
         backs=str(kept.get("backs", "")),
+        restored_at=int(kept.get("restored_at", 0)),
         confirmed=str(kept.get("confirmed", FIRST_VERSION if kept["generation"] else "")),
     )
 
@@ -267,6 +270,7 @@ def _read(file: Path) -> dict[str, Any] | None:
     except (ValueError, KeyError, TypeError) as error:
         raise ConfigError(
             f"{file} is damaged: {error}",
-            hint="delete the directory to start as a new node; restore a backup only if no other voter is left",
+            hint="move the directory aside to start as a new node, and keep it until `fdn problems` shows none; "
+            "restore a backup only if no other voter is left",
         ) from error
     return dict(kept)

@@ -113,6 +113,9 @@ class Joining:
 def _refusal(endpoint: str, refused: Refused, has_key: bool) -> Error:
     message = f"the node at {endpoint} refused this node: {refused.reason}"
     match refused.code:
+        case RefusedCode.WRONG_CLUSTER if refused.cluster_id:
+            hint = "correct `join`; if that cluster replaces this node's, as after a restore, move the data_dir aside"
+            return ConfigError(message, hint=f"{hint} and keep it; `fdn problems` there tells which cluster to keep")
         case RefusedCode.WRONG_CLUSTER:
             return ConfigError(message, hint="correct `cluster`, or join nodes of this cluster")
         case RefusedCode.NO_COMMON_VERSION:

@@ -49,6 +49,7 @@ class Standing(msgspec.Struct, frozen=True, omit_defaults=True):
         confirmed: The oldest version that must be able to read the node's stores; empty while unknown.
         backs: The candidacy that the node backs, while nodes with `expect` choose their founder.
         first_voters: The node ids with which the group was founded, until it has a leader.
+        restored_at: When another cluster's backup was restored into the cluster, in seconds since 1970; 0 if never.
         retiring: Whether the node hands its votes and copies over, or has done so.
         stateless: Whether the node takes no vote and no copy, because of its setting `stateless`.
         problems: Faults that need an operator's attention, by kind. Each text states the cause and the remedy.
@@ -70,6 +71,7 @@ class Standing(msgspec.Struct, frozen=True, omit_defaults=True):
     confirmed: str = ""
     stateless: bool = False
     first_voters: tuple[str, ...] = ()
+    restored_at: int = 0
 
 
 class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -132,6 +132,13 @@ class PartBackup:
         for record in list[BackupRecord]():
             yield record
 
+    def is_data(self, record: BackupRecord) -> bool:
+        """Return whether a record holds users' data. A new cluster writes some records by itself."""
+        return record.count > 0
+
+    async def keep_alive(self) -> None:
+        """Renew what other members keep for this backup. It runs every few seconds, even if the reader stalls."""
+
     async def hold(self) -> None:
         """Stop commits, and note where they stand. The pause must end by itself if `release` never comes."""
 

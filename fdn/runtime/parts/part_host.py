@@ -18,6 +18,7 @@ from fdn.runtime.control.control_requests import Answer
 from fdn.runtime.membership.view import NodeState, View
 from fdn.runtime.parts.hand_over import PendingMove
 from fdn.runtime.parts.part import Part
+from fdn.settings.paths import PathCheck, path_checks
 from fdn.topologies.errors import RemoteProtocolError
 from fdn.transports.offload import offload
 
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
     from fdn.kernel import Kernel
     from fdn.port import Request
     from fdn.problems import Problem
+    from fdn.runtime.parts.path_watch import PathWatch
 
 __all__ = ("PartHost",)
 
@@ -52,6 +54,7 @@ class PartHost:
         self._early: dict[str, list[tuple[str, str, bytes]]] = {}
         self._closed: set[str] = set()
         self._importing = asyncio.Lock()
+        self._paths: PathWatch | None = None
         self._told_ready: set[str] | None = None  # None until the node is ready; belongs to the user's loop
         self._problems_since: dict[str, dict[str, float]] = {"data": {}, "control": {}}
 
@@ -77,7 +80,7 @@ class PartHost:
 
     def closers(self) -> list[Callable[[], Awaitable[object]]]:
         """Return one closer for each part, so that a part which hangs does not keep the others open."""
-        return [functools.partial(self._close, name) for name in self.declared]
+        return [*(functools.partial(self._close, name) for name in self.declared), self._close_paths]
 
     # -- on either loop
 
@@ -118,6 +121,8 @@ class PartHost:
                     found += part.problems()
                 except Exception as error:
                     _report(part, error)
+        if plane == "data" and self._paths is not None:
+            found += await self._paths.problems()
         known, now = self._problems_since[plane], self._kernel.wall()
         since = self._problems_since[plane] = {it.id: it.since or known.get(it.id, now) for it in found}
         return [msgspec.structs.replace(it, since=since[it.id]) for it in found]
@@ -136,9 +141,22 @@ class PartHost:
             if part.declared.plane == "data":
                 await part.on_declared()
 
+    def watch_paths(self, check: PathCheck) -> None:
+        """Report the faults that a check of folders and files finds, from now on."""
+        from fdn.runtime.parts.path_watch import PathWatch
+
+        self._paths = self._paths or PathWatch(self._kernel.identity.name)
+        self._paths.add(check)
+
+    async def _close_paths(self) -> None:
+        if self._paths is not None:
+            self._paths.close()
+
     def on_ready(self) -> None:
         """Tell the parts that the node is ready. A part that starts later is told after its start."""
         self._told_ready = set()
+        for check in path_checks(self._kernel.settings):
+            self.watch_paths(check)
         for part in self._started.values():
             self._tell_ready(part)
 

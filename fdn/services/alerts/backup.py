@@ -20,6 +20,9 @@ class AlertsBackup(RowsBackup):
         if rules := await self._rules():
             yield BackupRecord(self.part, self.part, "rules", [(key, it.encode()) for key, it in rules], len(rules))
 
+    def is_data(self, record: BackupRecord) -> bool:
+        return False  # an empty cluster has rules and alerts too
+
     async def restore(self, record: BackupRecord) -> None:
         if record.kind != "rules":
             await super().restore(record)

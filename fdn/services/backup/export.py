@@ -1,14 +1,16 @@
 """One backup, on the node that leads it: gathers the parts' records around one cut."""
 
 import asyncio
+import collections
+import contextlib
 import logging
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from typing import Final
 
 from fdn import __version__
 from fdn.coordination.backup import ConsensusBackup
 from fdn.errors import Conflict, Denied, Error
-from fdn.runtime.parts.backup_hooks import VOID, BackupRecord, BackupRun
+from fdn.runtime.parts.backup_hooks import VOID, BackupRecord, BackupRun, PartBackup
 from fdn.services.backup.file import BLOCK_BYTES, framed, manifest_record
 from fdn.services.backup.requests import BackupItem, BackupManifest
 
@@ -17,19 +19,26 @@ __all__ = ("BackupExport",)
 _log = logging.getLogger(__name__)
 _CUTS_MAX: Final = 10
 _CUT_PAUSE_S: Final = 1.0
+_KEEP_ALIVE_S: Final = 3.0
 
 
 class BackupExport:
     """The bytes of one backup. Nothing is read from the cluster before the reader asks for it.
 
+    Args:
+        check: Raises if a restore is unfinished.
+
     Attributes:
+        has_data: Whether a record so far has held users' data.
         manifest: Complete after the last bytes.
         item: The name of the item that is being read.
         offset: The number of bytes returned so far.
     """
 
-    def __init__(self, run: BackupRun) -> None:
+    def __init__(self, run: BackupRun, check: Callable[[], Awaitable[None]]) -> None:
         self.run = run
+        self._check = check
+        self.has_data = False
         self.manifest = BackupManifest(run.id, run.kernel.settings.cluster, version=__version__, notes=run.notes)
         self.item = ""
         self.offset = 0
@@ -48,6 +57,7 @@ class BackupExport:
             if record.kind == VOID:
                 self._items.pop(record.name, None)
             elif record.name:
+                self.has_data = self.has_data or self.run.hook(record.part).is_data(record)
                 item = self._items.setdefault(record.name, BackupItem(record.name, record.part))
                 item.count, item.size, self.item = item.count + record.count, item.size + len(data), record.name
         block = bytes(self._held[:BLOCK_BYTES])
@@ -55,20 +65,40 @@ class BackupExport:
         self.offset += len(block)
         return block
 
+    @property
+    def is_complete(self) -> bool:
+        """Whether all records have been gathered."""
+        return bool(self.manifest.items)
+
+    def holds(self) -> dict[str, int]:
+        """Return the number of entries for each kind of item."""
+        counts = collections.Counter[str]()
+        for item in self.manifest.items:
+            counts[item.name.partition("/")[0]] += item.count
+        return dict(+counts)
+
     async def close(self) -> None:
         """Give the backup up, unless it is complete."""
         await self._records.aclose()
 
     async def _all_records(self) -> AsyncGenerator[BackupRecord, None]:
         hooks = self.run.hooks()
-        for hook in hooks:
-            async for record in hook.copy():
-                yield record
-        await self._cut()
-        for hook in reversed(hooks):  # the partitions keep their logs only for seconds
-            records: AsyncIterator[BackupRecord] = hook.export()
-            async for record in records:
-                yield record
+        keepers = [asyncio.create_task(_keep_alive(hook), name="fdn-backup") for hook in hooks]
+        try:
+            for hook in hooks:
+                async for record in hook.copy():
+                    yield record
+            await self._cut()
+            await self._check()  # a restore that has begun meanwhile has left half of its data in the cut
+            for hook in reversed(hooks):  # the partitions first, whose logs grow until then
+                records: AsyncIterator[BackupRecord] = hook.export()
+                async for record in records:
+                    yield record
+        finally:
+            for keeper in keepers:
+                keeper.cancel()
+        if not self.has_data:
+            self.run.notes.append("the cluster held no data when this backup was made")
         self.manifest.cluster_id = self.run.kernel.identity.cluster_id
         self.manifest.items = sorted(self._items.values(), key=lambda it: it.name)
         yield manifest_record(self.manifest)
@@ -102,3 +132,10 @@ class BackupExport:
             if isinstance(result, BaseException):
                 raise result
         return "" if all(lasted) else "a stream or a partition has changed its leader"
+
+
+async def _keep_alive(hook: PartBackup) -> None:
+    while True:
+        await asyncio.sleep(_KEEP_ALIVE_S)
+        with contextlib.suppress(Error):  # the next read names a lasting fault
+            await hook.keep_alive()

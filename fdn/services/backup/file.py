@@ -4,12 +4,13 @@ The blocks carry records, each behind its length. The last record is the manifes
 layout. Only a file with a passphrase imports `cryptography`.
 """
 
+import codecs
 import contextlib
 import hashlib
 import os
 import struct
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
@@ -30,6 +31,7 @@ __all__ = (
     "framed",
     "manifest_of",
     "manifest_record",
+    "passphrase_fault",
     "read_passphrase",
 )
 
@@ -66,14 +68,39 @@ def read_passphrase(path: str) -> bytes:
     return passphrase
 
 
+def passphrase_fault(path: str) -> str:
+    """Return why a passphrase file cannot encrypt a backup; empty if it can."""
+    try:
+        _as_typed(read_passphrase(path), required=True)
+        _aes()
+    except ConfigError as error:
+        return error.message
+    return ""
+
+
+def _as_typed(passphrase: bytes, *, required: bool = False) -> bytes:
+    """Undo what an editor adds: a byte order mark, UTF-16, and final white space."""
+    if passphrase.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        with contextlib.suppress(UnicodeDecodeError):  # random bytes may begin like that
+            passphrase = (passphrase + b"\n" * (len(passphrase) % 2)).decode("utf-16").encode()
+    typed = passphrase.removeprefix(codecs.BOM_UTF8).rstrip()
+    if required and not typed:
+        raise ConfigError("the passphrase is empty", hint="write a long random text into its file")
+    return typed
+
+
 def _cipher(passphrase: bytes, salt: bytes) -> Any:
+    return _aes()(hashlib.scrypt(passphrase, salt=salt, dklen=32, maxmem=64 * 1024 * 1024, **_SCRYPT))
+
+
+def _aes() -> Any:
     try:
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
     except ImportError:
         raise ConfigError(
             "an encrypted backup needs the package cryptography", hint="pip install cryptography"
         ) from None
-    return AESGCM(hashlib.scrypt(passphrase, salt=salt, dklen=32, maxmem=64 * 1024 * 1024, **_SCRYPT))
+    return AESGCM
 
 
 def _chained(check: bytes, *pieces: bytes) -> bytes:
@@ -163,7 +190,7 @@ class BackupWriter:
     def __init__(self, stream: BinaryIO, passphrase: bytes = b"") -> None:
         salt = os.urandom(16)
         self._stream = stream
-        self._cipher = _cipher(passphrase, salt) if passphrase else None
+        self._cipher = _cipher(_as_typed(passphrase, required=True), salt) if passphrase else None
         self._blocks = self.size = 0
         self._check = b""
         self._put(_MAGIC + _HEADER.pack(_FORMAT, _AES_GCM if passphrase else _PLAIN, salt))
@@ -205,6 +232,7 @@ class BackupReader:
 
     def __init__(self, stream: BinaryIO, name: str) -> None:
         self._stream, self._name = stream, name
+        self._cipher: Any = None
         self._check = b""
         start = stream.read(len(_MAGIC))
         self.size = len(start)
@@ -226,7 +254,8 @@ class BackupReader:
         """
         if self.is_encrypted and not passphrase:
             raise Denied(f"{self._name} is encrypted", hint="pass --passphrase-file, or set FDN_BACKUP_PASSPHRASE")
-        cipher, number, is_last = _cipher(passphrase, self._salt) if self.is_encrypted else None, 0, False
+        spellings = dict.fromkeys((_as_typed(passphrase), passphrase))  # 0.2.0 has encrypted with the file's bytes
+        number, is_last = 0, False
         while not is_last:
             former, length = self._check, self._read(_LENGTH.size)
             flag, size = divmod(int.from_bytes(length), _LAST)
@@ -235,23 +264,25 @@ class BackupReader:
                 raise self._damaged()
             stored = self._read(size)
             self._verify(length, stored)
-            if cipher is not None:
-                stored = self._decrypted(cipher, number, stored, former + bytes([is_last]))
+            if self.is_encrypted:
+                stored = self._decrypted(spellings, number, stored, former + bytes([is_last]))
             number += 1
             if data := self._inflated(stored):
                 yield data
         if self._stream.read(1):
             raise Corrupt(f"{self._name} has further bytes after its end at byte {self.size}", hint=_HINT)
 
-    def _decrypted(self, cipher: Any, number: int, stored: bytes, context: bytes) -> bytes:
-        from cryptography.exceptions import InvalidTag
+    def _decrypted(self, spellings: Iterable[bytes], number: int, stored: bytes, context: bytes) -> bytes:
+        """Decrypt a block. The first block tells which spelling of the passphrase is the right one."""
+        for cipher in [self._cipher] if number else (_cipher(it, self._salt) for it in spellings):
+            from cryptography.exceptions import InvalidTag
 
-        try:
-            return bytes(cipher.decrypt(number.to_bytes(12), stored, context))
-        except InvalidTag:
-            if number:
-                raise self._damaged() from None
-            raise Denied(f"the passphrase does not open {self._name}", hint="pass the backup's passphrase") from None
+            self._cipher = cipher
+            with contextlib.suppress(InvalidTag):
+                return bytes(cipher.decrypt(number.to_bytes(12), stored, context))
+        if number:
+            raise self._damaged()
+        raise Denied(f"the passphrase does not open {self._name}", hint="pass the backup's passphrase")
 
     def _inflated(self, stored: bytes) -> bytes:
         inflater = zlib.decompressobj()

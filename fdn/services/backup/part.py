@@ -7,6 +7,7 @@ import secrets
 from collections.abc import AsyncIterator, Coroutine, Iterator
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+import msgspec
 from msgspec.structs import replace
 
 from fdn.consensus.storage.files import replace_file
@@ -22,7 +23,7 @@ from fdn.runtime.parts.backup_hooks import BackupRun
 from fdn.runtime.parts.part import Part
 from fdn.services.backup import requests
 from fdn.services.backup.export import BackupExport
-from fdn.services.backup.requests import BackupStatus, LastBackup, UnfinishedRestore
+from fdn.services.backup.requests import BackupStatus, LastBackup, ScheduleInfo, UnfinishedRestore
 from fdn.services.backup.restore import RESTORE_KEY, BackupRestore
 from fdn.services.backup.schedule import LAST_KEY, BackupSchedule, change_last
 from fdn.services.backup.settings import BackupSettings
@@ -35,7 +36,7 @@ __all__ = ("BackupPart",)
 
 _FLAG: Final = "backup.restoring"  # in the data directory, so that the part starts again after a restart
 _TIMEOUT_S: Final = 10.0
-_IDLE_S: Final = 600.0  # without a request, after which a run is forgotten
+_SCHEDULES_S: Final = 2.0
 _SILENT_S: Final = 30.0  # without progress, after which a restore counts as interrupted
 _SERVED_MAX: Final = 64  # runs of other members
 _Led = TypeVar("_Led", BackupExport, BackupRestore)
@@ -94,7 +95,12 @@ class BackupPart(Part):
     @answers(requests.ReadBackupStatus)
     async def _status(self, request: requests.ReadBackupStatus) -> BackupStatus:
         last, _ = await self._last_row.read(_TIMEOUT_S)
-        return BackupStatus(last or LastBackup(), (await self._restore_row.read(_TIMEOUT_S))[0])
+        restore, _ = await self._restore_row.read(_TIMEOUT_S)
+        asked = await self.ask_all(
+            requests.AskBackupMember(self._new_run().id, verb="schedule"), timeout_s=_SCHEDULES_S
+        )
+        schedules = [msgspec.convert(it, ScheduleInfo) for _, it in sorted(asked.answers.items()) if it]
+        return BackupStatus(last or LastBackup(), restore, schedules)
 
     @answers(requests.BeginBackup)
     async def _begin_backup(self, request: requests.BeginBackup) -> str:
@@ -113,15 +119,21 @@ class BackupPart(Part):
         if not isinstance(export, BackupExport):
             return
         self._forget(request.id)
-        if request.file and export.manifest.items:
-            file, at = request.file[:500], export.manifest.at
+        if request.file and export.is_complete:
+            file, at, holds = request.file[:500], export.manifest.at, export.holds()
             self.kernel.journal.write("backup", "backup", f"a backup was written to {file}", key=request.id)
-            await change_last(self._last_row, lambda it: replace(it, at=at, node=name, file=file, size=request.size))
+            await change_last(
+                self._last_row,
+                lambda it: replace(it, at=at, node=name, file=file, size=request.size, holds=holds),
+            )
 
     async def _new_export(self) -> BackupExport:
+        await self._check_no_restore()
+        return BackupExport(self._new_run(), self._check_no_restore)
+
+    async def _check_no_restore(self) -> None:
         if (unfinished := (await self._restore_row.read(_TIMEOUT_S))[0]) is not None:
             raise Conflict(f"the restore of {unfinished.file} is unfinished", hint="see `fdn backup status`")
-        return BackupExport(self._new_run())
 
     # -- restores
 
@@ -152,6 +164,12 @@ class BackupPart(Part):
             await restore.finish()
         self._forget(request.id)
         self.kernel.journal.write("backup", "restore", "the restore is complete", key=request.id)
+        # A backup from before the restore holds other data.
+        fresh = LastBackup(due=self.kernel.wall(), is_due=True)
+        try:
+            await change_last(self._last_row, lambda _: fresh)
+        except Error as error:
+            restore.run.notes.append(f"the schedule has not noted the restore, so make a backup: {error.message}")
         return restore.run.notes
 
     @answers(requests.AbortRestore)
@@ -206,7 +224,7 @@ class BackupPart(Part):
             if request.verb == "watch":
                 await self._store_flag(is_set=True)
                 self._watch_restore()
-            return None
+            return msgspec.to_builtins(self._schedule.info()) if request.verb == "schedule" else None
         id = f"served/{request.id[:100]}"
         if not isinstance(run := self._runs.get(id), BackupRun):
             run = BackupRun(self.kernel, request.id)
@@ -225,7 +243,8 @@ class BackupPart(Part):
         """Keep a run. At the limit, it displaces a run whose client has been silent."""
         others, now = [id for id, it in self._runs.items() if not isinstance(it, BackupRun)], self.kernel.loop.time()
         if len(others) >= self._settings.runs_max:
-            if others[0] in self._busy or self._timers[others[0]].when() - _IDLE_S > now - _SILENT_S:
+            used_at = self._timers[others[0]].when() - self._settings.stall_max_s
+            if others[0] in self._busy or used_at > now - _SILENT_S:
                 raise Overloaded(f"this node leads backup.runs_max={len(others)} backups", hint="try again later")
             self._forget(others[0])
         self._keep(led.run.id, led)
@@ -234,7 +253,10 @@ class BackupPart(Part):
     def _keep(self, id: str, run: BackupExport | BackupRestore | BackupRun) -> None:
         if self._runs.pop(id, None) is not None:
             self._timers[id].cancel()
-        self._runs[id], self._timers[id] = run, self.kernel.loop.call_later(_IDLE_S, self._forget, id)
+        self._runs[id], self._timers[id] = (
+            run,
+            self.kernel.loop.call_later(self._settings.stall_max_s, self._forget, id),
+        )
 
     def _forget(self, id: str) -> None:
         if (run := self._runs.pop(id, None)) is not None:

@@ -20,6 +20,7 @@ __all__ = (
     "LastBackup",
     "ReadBackup",
     "ReadBackupStatus",
+    "ScheduleInfo",
     "UnfinishedRestore",
     "WriteRestore",
 )
@@ -75,6 +76,9 @@ class LastBackup(msgspec.Struct, frozen=True):
         tried_by: The name of the node that made the last scheduled attempt.
         error: Why the last scheduled attempt has failed.
         is_running: Whether the last scheduled attempt has not ended.
+        holds: The entries of the last complete backup, by kind of item, such as `kv` or `tasks`; None if unknown.
+        was_empty: Whether the last scheduled attempt has found no data, and has written no file.
+        is_due: Whether a restore has ended since the last scheduled attempt began.
     """
 
     at: float = 0.0
@@ -86,6 +90,9 @@ class LastBackup(msgspec.Struct, frozen=True):
     tried_by: str = ""
     error: str = ""
     is_running: bool = False
+    holds: dict[str, int] | None = None
+    was_empty: bool = False
+    is_due: bool = False
 
 
 class UnfinishedRestore(msgspec.Struct, frozen=True):
@@ -105,11 +112,27 @@ class UnfinishedRestore(msgspec.Struct, frozen=True):
     error: str = ""
 
 
+class ScheduleInfo(msgspec.Struct, frozen=True):
+    """One node's settings for scheduled backups.
+
+    Attributes:
+        when: The interval or the cron expression, for people.
+        next_at: When the next backup is due, in seconds since 1970.
+    """
+
+    node: str
+    dir: str
+    when: str
+    next_at: float
+    is_encrypted: bool
+
+
 class BackupStatus(msgspec.Struct):
-    """The cluster's last backup and unfinished restore."""
+    """The cluster's last backup, unfinished restore, and schedule. `schedules` is None from a node of 0.2.0."""
 
     last: LastBackup
     restore: UnfinishedRestore | None = None
+    schedules: list[ScheduleInfo] | None = None
 
 
 @request("fdn.backup.begin", _CREATE, audited=True)
@@ -176,7 +199,7 @@ class AbortRestore(Request[None]):
 
 @request("fdn.backup.member", Permission("admin", "backup.member"))
 class AskBackupMember(Request[Any]):
-    """One member's request to a part's hooks on another member. Without `part`, it concerns a restore."""
+    """One member's request to a part's hooks on another member. Without `part`, the backup part answers."""
 
     id: str
     part: str = ""

@@ -97,6 +97,11 @@ class BackupRestore:
     async def mark(self) -> None:
         """Mark the cluster as being restored."""
         await self._note("")
+        if not self.run.is_same_cluster:
+            await self._kernel.host.run(self._note_origin())
+
+    async def _note_origin(self) -> None:
+        self._kernel.consensus.note_restore(int(self._kernel.wall()))
 
     async def begin(self) -> None:
         """Remove the data that the backup replaces."""

@@ -5,9 +5,10 @@ import contextlib
 import datetime
 import logging
 import re
+import sys
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
@@ -18,7 +19,7 @@ from fdn.runtime.clocks.cron import Cron
 from fdn.runtime.parts.trends import rough_duration
 from fdn.services.backup.export import BackupExport
 from fdn.services.backup.file import BackupWriter, NewFile, read_passphrase
-from fdn.services.backup.requests import LastBackup
+from fdn.services.backup.requests import LastBackup, ScheduleInfo
 from fdn.services.backup.settings import BackupSettings
 from fdn.transports.offload import offload
 
@@ -65,6 +66,7 @@ class BackupSchedule:
         self._cron = Cron(settings.cron, settings.timezone) if settings.cron else None
         self._name = kernel.identity.name
         self._changed = asyncio.Event()
+        self._progress_at = 0.0
         self.last: LastBackup | None = None
 
     def on_row(self, last: LastBackup | None) -> None:
@@ -85,10 +87,11 @@ class BackupSchedule:
                 reason=last.error or "the node has stopped during the backup",
                 look=_LOOK,
             )
-        since, limit_s = last.at or last.due, self._settings.age_max_s
+        since = last.tried_at if last.was_empty else last.at or last.due
+        limit_s = self._settings.age_max_s
         if not limit_s and self._settings.dir:
             limit_s = self._after(self._after(since)) + _SILENT_S - since
-        if limit_s and now - since > limit_s:
+        if limit_s and now - since > limit_s and not (last.was_empty and now < self._next_at(last) + _SILENT_S):
             age = rough_duration(now - since)
             yield Problem(
                 kind="backup_old",
@@ -98,6 +101,21 @@ class BackupSchedule:
                 numbers={"age_s": round(now - since), "limit_s": round(limit_s)},
                 causes=("backup_failed",),
             )
+
+    def info(self) -> ScheduleInfo | None:
+        """Describe this node's schedule, if it has one."""
+        settings = self._settings
+        if not settings.dir:
+            return None
+        every = f"every {rough_duration(settings.every_s or _DAY_S)}"
+        now = self._kernel.wall()
+        return ScheduleInfo(
+            node=self._name,
+            dir=str(_absolute(settings.dir)),
+            when=f'cron "{settings.cron}" in {settings.timezone}' if self._cron else every,
+            next_at=max(now, self._next_at(self.last if self.last and self.last.due else LastBackup(due=now))),
+            is_encrypted=bool(settings.passphrase_file),
+        )
 
     async def run(self) -> None:
         """Make each backup that falls to this node."""
@@ -120,7 +138,9 @@ class BackupSchedule:
     def _next_at(self, last: LastBackup) -> float:
         if last.is_running:
             at = last.tried_at + _SILENT_S
-        elif last.error:
+        elif last.is_due:
+            at = last.due
+        elif last.error or (last.was_empty and not self._cron):
             at = min(last.tried_at + _RETRY_S, self._after(last.tried_at))
         else:  # without `cron`, the first backup is due at once
             at = self._after(max(last.due, last.tried_at * bool(self._cron))) if self._cron or last.tried_by else 0.0
@@ -137,61 +157,80 @@ class BackupSchedule:
             if not last.due:
                 await self._row.replace(replace(last, due=now), revision, {}, _TIMEOUT_S)
             else:
-                due = now if last.at or not last.tried_by else last.due  # the age counts from `due` until a success
-                claim = replace(last, due=due, tried_at=now, tried_by=self._name, is_running=True)
+                has_failed_so_far = last.tried_by and not (last.at or last.was_empty)
+                due = last.due if has_failed_so_far else now  # the age counts from `due` until a success
+                claim = replace(last, due=due, tried_at=now, tried_by=self._name, is_running=True, is_due=False)
                 if await self._row.replace(claim, revision, {}, _TIMEOUT_S):
                     await self._attempt(now)
         self.last = (await self._row.read(_TIMEOUT_S))[0] or LastBackup()
         return 0.0
 
     async def _attempt(self, due: float) -> None:
-        journal = self._kernel.journal
+        self._progress_at = self._kernel.wall()
+        alive = asyncio.create_task(self._show_life(), name="fdn-backup")
+        outcome: dict[str, Any]
         try:
-            at, path, size = await self._write()
+            outcome = await self._write()
         except (Error, OSError) as error:
             why = error.message if isinstance(error, Error) else f"{self._settings.dir}: {error.strerror or error}"
             _log.error("the scheduled backup has failed: %s", why)
-            await change_last(self._row, lambda it: replace(it, error=why[:500], is_running=False))
+            outcome = {"error": why[:500], "was_empty": False}
         else:
-            journal.write("backup", "backup", f"a scheduled backup was written to {path}")
-            done = LastBackup(at, self._name, str(path), size, due, self._kernel.wall(), self._name)
-            await change_last(self._row, lambda _: done)
+            outcome |= {"error": "", "due": due, "tried_at": self._kernel.wall(), "tried_by": self._name}
+        finally:
+            alive.cancel()
+        await change_last(self._row, lambda it: replace(it, is_running=False, **outcome))
 
-    async def _write(self) -> tuple[float, Path, int]:
+    async def _show_life(self) -> None:
+        """Keep other nodes from taking over, unless the target has stalled for too long."""
+        while self._kernel.wall() < self._progress_at + self._settings.stall_max_s:
+            await asyncio.sleep(_ALIVE_S)
+            with contextlib.suppress(Error):
+                await change_last(self._row, lambda it: replace(it, tried_at=self._kernel.wall()))
+
+    async def _write(self) -> dict[str, Any]:
+        """Write a backup unless the cluster is empty. Returns the changed fields of `LastBackup`."""
         kernel, settings = self._kernel, self._settings
         folder, prefix = await offload(_absolute, settings.dir), f"{kernel.settings.cluster}-"
-        prefix += f"{kernel.identity.cluster_id}-"  # a new, empty cluster must not remove the former one's backups
+        prefix += f"{kernel.identity.cluster_id}-"  # a new cluster must not remove the former one's backups
         moment = datetime.datetime.fromtimestamp(kernel.wall(), datetime.UTC)
         path = folder / f"{prefix}{moment:%Y%m%dT%H%M%S}Z.fdn"
         passphrase = await offload(read_passphrase, settings.passphrase_file) if settings.passphrase_file else b""
-        await offload(_tidy, folder, prefix, settings.keep)
+        await offload(_tidy, folder, prefix, sys.maxsize)
         async with contextlib.AsyncExitStack() as stack:
             export = await self._begin()
             stack.push_async_callback(export.close)
+            block = await export.read()
+            if export.is_complete and not export.has_data:  # spares an empty cluster the key's derivation
+                return {"was_empty": True}
             file = await offload(NewFile, path)
             stack.callback(file.close)
-            writer, alive_at = await offload(BackupWriter, file.stream, passphrase), kernel.wall()
-            while block := await export.read():
+            writer = await offload(BackupWriter, file.stream, passphrase)
+            while block:
                 await offload(writer.write, block)
-                if (now := kernel.wall()) >= alive_at + _ALIVE_S:
-                    alive_at = now
-                    await change_last(self._row, lambda it: replace(it, tried_at=kernel.wall()))
+                self._progress_at = kernel.wall()
+                block = await export.read()
+            if not export.has_data:
+                return {"was_empty": True}
             await offload(writer.finish)
             await offload(file.keep)
-        await offload(_tidy, folder, prefix, settings.keep)
-        return export.manifest.at, path, writer.size
+        await offload(_tidy, folder, prefix, settings.keep, path)
+        kernel.journal.write("backup", "backup", f"a scheduled backup was written to {path}")
+        written = {"at": export.manifest.at, "node": self._name, "file": str(path), "size": writer.size}
+        return written | {"holds": export.holds(), "was_empty": False}
 
 
 def _absolute(folder: str) -> Path:
     return Path(folder).expanduser().absolute()
 
 
-def _tidy(folder: Path, prefix: str, keep: int) -> None:
+def _tidy(folder: Path, prefix: str, keep: int, newest: Path | None = None) -> None:
     """Create the folder. Remove the cluster's oldest scheduled backups, and the partial files of stopped nodes."""
     folder.mkdir(parents=True, exist_ok=True, mode=0o700)
     pattern = re.compile(re.escape(prefix) + r"\d{8}T\d{6}Z\.fdn(\.\w+\.partial)?")
     own = sorted(path for path in folder.iterdir() if pattern.fullmatch(path.name))
-    kept = [path for path in own if path.suffix == ".fdn"][-keep:]
+    complete = [path for path in own if path.suffix == ".fdn"]
+    kept = sorted(complete, key=lambda path: path == newest)[-keep:]  # a clock that went back gives an earlier name
     for path in own:
         if path not in kept:
             path.unlink(missing_ok=True)

@@ -3,6 +3,7 @@
 from fdn._dataclass import dataclass
 from fdn.errors import ConfigError
 from fdn.settings.fields import Seconds, duration, within
+from fdn.settings.paths import folder_fault
 
 __all__ = ("BackupSettings",)
 
@@ -31,6 +32,8 @@ class BackupSettings:
     age_max_s: Seconds = duration(0.0, 0.0, _YEAR_S)
     # Number of backups and restores that one node leads at a time.
     runs_max: int = within(4, 1, 64)
+    # Time for which a backup or restore waits for a target or a command that has stalled.
+    stall_max_s: Seconds = duration(1800.0, 1.0, _YEAR_S)
 
     def __post_init__(self) -> None:
         if self.every_s and self.cron:
@@ -41,3 +44,12 @@ class BackupSettings:
             from fdn.runtime.clocks.cron import Cron
 
             Cron(str(self.cron), str(self.timezone))  # the types are checked later
+
+    def path_faults(self) -> dict[str, str]:
+        """Return why the folder or the passphrase file is unusable, by setting. It blocks."""
+        from fdn.services.backup.file import passphrase_fault
+
+        return {
+            "backup.dir": self.dir and folder_fault(self.dir),
+            "backup.passphrase_file": self.dir and self.passphrase_file and passphrase_fault(self.passphrase_file),
+        }

@@ -1,20 +1,32 @@
 """The item `config` of a backup: the live configuration, with its releases and secrets."""
 
 from collections.abc import Collection
+from typing import Final
 
 import msgspec
 
 from fdn.coordination.backup import RowsBackup, rows_of
+from fdn.keys.sealed import ENCRYPTED
 from fdn.runtime.parts.backup_hooks import BackupRecord
 from fdn.services.config.model import ConfigHead
+from fdn.services.config.part import ConfigPart
 
 __all__ = ("ConfigBackup",)
+
+_LACKS_KEY: Final = (
+    "the configuration has secrets whose storage key no member has; "
+    "issue the nodes' keys from a folder with the original `storage-keys`, or set the secrets again"
+)
 
 
 class ConfigBackup(RowsBackup):
     """Writes the head last, and with a version that every node takes for the newest."""
 
     _head = b""
+
+    def is_data(self, record: BackupRecord) -> bool:
+        head = dict(record.rows).get(f"{self.prefix}head")
+        return bool(head and msgspec.json.decode(head, type=ConfigHead).last)
 
     async def conflicts(self, names: Collection[str]) -> list[str]:
         return [self.part] * bool((await self._present()).last)
@@ -23,6 +35,11 @@ class ConfigBackup(RowsBackup):
         key = f"{self.prefix}head"
         self._head = dict(record.rows).get(key) or self._head
         await self._put(row for row in record.rows if row[0].startswith(self.prefix) and row[0] != key)
+        encrypted = b"".join(value for _, value in record.rows if value and ENCRYPTED.encode() in value)
+        if encrypted and _LACKS_KEY not in self.run.notes:
+            part = await self.kernel.load(ConfigPart)
+            if await self.kernel.host.run(part.lacks_key(encrypted)):
+                self.run.notes.append(_LACKS_KEY)
 
     async def commit(self) -> None:
         if self._head:

@@ -180,6 +180,14 @@ class ConfigPart(Part):
             self.refresh()
         return await self._replica.answer(question)
 
+    async def lacks_key(self, data: bytes) -> bool:
+        """Return whether JSON holds a secret that no member which answers can decrypt."""
+        cipher = self._holder.cipher
+        if cipher.lacks_key(data):
+            with contextlib.suppress(Unreachable):
+                cipher.learn(await self._ask_keys())
+        return cipher.lacks_key(data)
+
     def _is_asked_by_member(self) -> bool:
         requester, access = asking.get(), self.kernel.access
         return access is not None and isinstance(requester, bytes) and access.keyring.may_change(requester)

@@ -6,7 +6,6 @@ import importlib
 import os
 import platform
 import shutil
-import stat
 from typing import Any, Final
 
 import msgspec
@@ -23,6 +22,7 @@ from fdn.services.doctor.requests import ClusterCheckup, ExamineCluster, Examine
 from fdn.services.metrics.process import process_readings
 from fdn.settings import Settings
 from fdn.settings.node import setting_fields, value_of
+from fdn.settings.paths import exposed_mode
 from fdn.transports.offload import offload
 
 __all__ = ("DoctorPart",)
@@ -96,7 +96,7 @@ def _machine(settings: Settings) -> NodeCheckup:
     with contextlib.suppress(OSError):
         readings["shared_memory_free_bytes"] = shutil.disk_usage("/dev/shm").free
     with contextlib.suppress(OSError):
-        mode = stat.S_IMODE(os.stat(settings.data_dir).st_mode)
+        mode = exposed_mode(os.stat(settings.data_dir))
     versions = {"fdn": __version__, "Python": platform.python_version()}
     # By name: only the transport may depend on zmq, and a Python may lack sqlite3.
     with contextlib.suppress(ImportError):

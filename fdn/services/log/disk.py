@@ -105,7 +105,9 @@ class StreamDisk:
     ) -> None:
         self.store = store
         self.repair_hint = (
-            f"stop the node, move the files {store.NOUN}s.* away and start the node; the other copies refill it"
+            f"if `fdn {store.NOUN} ls` shows other copies, stop the node, move the files {store.NOUN}s.* away and "
+            "start the node; keep the files until the other copies have refilled it; "
+            "without other copies, restore a backup"
         )
         self._settings = settings
         self._loop = loop

@@ -21,6 +21,7 @@ from fdn.services.partitions.outbox import OUTBOX
 from fdn.services.partitions.part import PartitionsPart
 from fdn.services.partitions.requests import NAMES, AwaitPartitions, CreatePartitions
 from fdn.services.partitions.store import PartitionStore
+from fdn.services.partitions.tenant import in_steps
 
 __all__ = ("PartitionBackupServer", "PartitionsBackup", "TenantBackup")
 
@@ -28,6 +29,7 @@ _OUTBOX: Final = f"{OUTBOX}/"
 
 _LAST_KEY: Final = "\U0010ffff"
 _SCAN_ROWS: Final = 256
+_SCAN_BYTES: Final = 4 * 1024 * 1024
 _WAITING_BYTES_MAX: Final = 1024 * 1024  # of restored rows, so that small records share a commit
 _FOLLOW_S: Final = 2.0  # between two reads of a copied partition's log; its leader keeps the log for 15 s
 _POLL_S: Final = 0.005
@@ -83,12 +85,21 @@ class PartitionBackupServer(LogBackupServer):
                 raise Conflict(text, hint="write the backup to a faster target, or raise partitions.log_bytes")
             return commit, [(it.index, it.changes) for it in batches if it.index <= commit]
         if asked.verb == "keys":
-            rows = led.scan(_decode(asked.body, type=str), _LAST_KEY, _SCAN_ROWS)
-            return [(key, value if key.startswith(_OUTBOX) else b"") for key, value in rows]
+            return _keys(led, _decode(asked.body, type=str))
         if asked.verb == "write" and led.copy.row.restoring:
             await led.write(dict(_decode(asked.body, type=list[BackupRow])))
             return await holder.sweep([led.copy.row.name])  # the leader holds each row in memory until it is folded
         raise NotFound(f"partition {led.number} takes no backup request {asked.verb[:100]!r} now")
+
+
+def _keys(led: LedPartition, start: str) -> list[tuple[str, bytes]]:
+    """Return a page of keys. Only an outbox entry comes with its value, which names its item."""
+    page, size = [], 0
+    for key, value in in_steps(led.scan, start, _LAST_KEY, _SCAN_ROWS):
+        page.append((key, value if key.startswith(_OUTBOX) else b""))
+        if (size := size + len(value)) >= _SCAN_BYTES:
+            break
+    return page
 
 
 class PartitionsBackup(LogsBackup):
@@ -100,6 +111,15 @@ class PartitionsBackup(LogsBackup):
         self._waiting: dict[str, list[BackupRow]] = collections.defaultdict(list)
         self._waiting_bytes = 0
         self._names: Collection[str] = ()
+        self._read_at: dict[str, float] = {}  # the last read of each log that the backup still needs
+
+    def is_data(self, record: BackupRecord) -> bool:
+        return any(value is not None and self._is_counted(key) for key, value in record.rows)
+
+    async def keep_alive(self) -> None:
+        stale_at = self.kernel.loop.time() - _FOLLOW_S
+        rows = [self.logs.catalog.row(name) for name, at in self._read_at.items() if at < stale_at]
+        await each_of(rows, lambda row: self.ask_log(row, "applied", timeout_s=_ASK_S))
 
     async def copy(self) -> AsyncIterator[BackupRecord]:
         loop = self.kernel.loop
@@ -107,6 +127,7 @@ class PartitionsBackup(LogsBackup):
         for row in await self.rows():
             if row.restoring:
                 raise Conflict("the restore of tasks and actors is unfinished", hint="repeat `fdn restore` first")
+            self._read_at[row.name] = loop.time()
             applied, start = await self.ask_log(row, "applied"), ""
             while page := await self.ask_log(row, "page", (applied, start), list[BackupRow]):
                 start = page[-1][0] + "\0"
@@ -123,13 +144,16 @@ class PartitionsBackup(LogsBackup):
         for row, index in self.held.values():
             if self._copied.setdefault(row.name, (row, 0))[0].uid != row.uid or row.restoring:
                 raise Conflict(f"partition {row.name} was replaced during the backup", hint="run the backup again")
+            self._read_at.setdefault(row.name, self.kernel.loop.time())
             async for record in self._changes(row, index):
                 yield record
+            del self._read_at[row.name]
 
     async def _changes(self, row: StreamRow, until: int | None) -> AsyncIterator[BackupRecord]:
         """Yield the next changes, up to the index `until`, or up to the present commit."""
         while until is None or self._copied[row.name][1] < until:
             after = self._copied[row.name][1]
+            self._read_at[row.name] = self.kernel.loop.time()
             commit, batches = await self.ask_log(row, "changes", after, tuple[int, list[tuple[int, bytes]]])
             until, merged = commit if until is None else until, dict[str, bytes | None]()
             for index, changes in batches:

@@ -10,7 +10,7 @@ import msgspec
 
 from fdn.errors import BadRequest, Conflict, Denied, Error, NotFound, from_wire
 from fdn.services.partitions.led import LedPartition
-from fdn.services.partitions.tenant import PARTITIONS, OutboxEntry
+from fdn.services.partitions.tenant import PARTITIONS, OutboxEntry, in_steps
 
 __all__ = ("OUTBOX", "AskTenant", "OutboxCourier")
 
@@ -88,10 +88,15 @@ class OutboxCourier:
     async def _deliver(self, partition: int, tenant: str) -> bool:
         """Deliver the oldest entries of a target. Returns False if it has none, and raises if some must be repeated."""
         led, prefix = self._led, f"{OUTBOX}/{partition}/{tenant}/"
-        if not (rows := led.scan(prefix, prefix + "~", _ENTRIES_MAX)):
+        rows: list[tuple[str, bytes]] = []
+        size = 0
+        for row in in_steps(led.scan, prefix, prefix + "~", _ENTRIES_MAX):
+            size += len(row[1])
+            if rows and size > _BYTES_MAX:
+                break
+            rows.append(row)
+        if not rows:
             return False
-        sizes = itertools.accumulate(len(request) for _, request in rows)
-        rows = rows[: max(1, sum(size <= _BYTES_MAX for size in sizes))]
         await led.committed()
         answer = await self._ask(partition, tenant, [request for _, request in rows], _ASK_S)
         ended, failure = [], None

@@ -5,16 +5,31 @@ A tenant is a part with the method `lead(table) -> Tenant`. The leader of a part
 
 import asyncio
 import zlib
-from collections.abc import Awaitable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from typing import Final, Protocol
 
 import msgspec
 
 from fdn.errors import Error
 
-__all__ = ("PARTITIONS", "OutboxEntry", "Table", "Tenant", "partition_of")
+__all__ = ("PARTITIONS", "OutboxEntry", "Table", "Tenant", "in_steps", "partition_of")
 
 PARTITIONS: Final = 8
+_STEP_ROWS: Final = 32
+
+
+def in_steps(
+    scan: Callable[[str, str, int], list[tuple[str, bytes]]], start: str, end: str, limit: int
+) -> Iterator[tuple[str, bytes]]:
+    """Yield the first `limit` rows of a range, and hold only a few at a time: a row may have half a megabyte."""
+    while limit > 0 and start < end:
+        count = min(limit, _STEP_ROWS)
+        rows = scan(start, end, count)
+        yield from rows
+        if len(rows) < count:
+            return
+        limit -= count
+        start = rows[-1][0] + "\0"
 
 
 def partition_of(key: str) -> int:

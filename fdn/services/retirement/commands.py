@@ -56,7 +56,7 @@ def command(invocation: Invocation, /, yes: bool, cancel: bool, node: str) -> No
         else:
             confirm(f"Node {name} will hand its data over, and take no more work.", yes or not sys.stdin.isatty())
             status = _retire(client, member, limit_s)
-            note(f"node {name} has retired: stop it, and discard its data_dir")
+            note(f"node {name} has retired: stop it; the cluster needs nothing from its data_dir")
     result = {"node": member["node"], "name": name, "status": status["state"], "moved": status["moved"]}
     invocation.emit(result | {"seconds": round(time.monotonic() - began_at, 1)})
 

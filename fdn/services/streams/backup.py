@@ -158,6 +158,11 @@ class StreamsBackup(LogsBackup):
             end.first = max(end.first, min(end.last, self._removed.get(row.uid, 0)) + 1)
             yield BackupRecord(self.part, name, "end", [("", _encode(end))])
 
+    async def keep_alive(self) -> None:
+        for row in {row.leader: row for row, _ in self.held.values()}.values():  # a request renews the whole cut
+            with contextlib.suppress(Error):
+                await self.ask_log(row, "state", 0, timeout_s=_ASK_S)
+
     def _begin(self, row: StreamRow) -> Iterator[BackupRecord]:
         if row.restoring:
             raise Conflict(f"the restore of stream {row.name} is unfinished", hint="repeat `fdn restore` first")

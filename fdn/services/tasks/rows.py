@@ -1,6 +1,9 @@
 """Collects the changes of many requests, so that one write commits them all. Pure."""
 
+from collections.abc import Iterable
 from typing import Protocol
+
+from fdn.services.partitions.tenant import in_steps
 
 __all__ = ("PendingRows", "ReadableRows")
 
@@ -38,7 +41,7 @@ class PendingRows:
     def scan(self, start: str, end: str, limit: int) -> list[str]:
         """Return the first keys of rows from `start` up to `end`."""
         changed = {key: value is not None for key, value in self._changes.items() if start <= key < end}
-        return self._merged(changed, start, end, limit, False)
+        return _merged(changed, in_steps(self._table.scan, start, end, limit + len(changed)), limit, False)
 
     def mark(self, index: str, position: str, is_set: bool) -> None:
         """Add an absent position to an index, or remove a present one. Doing both before `take` writes nothing."""
@@ -52,7 +55,8 @@ class PendingRows:
         """Return the first positions of an index from `start` up to `end`. A position begins with a hex digit."""
         start, end = index + start, index + end
         changed = {key: is_set for key, is_set in self._marks.get(index, {}).items() if start <= key < end}
-        return [key[len(index) :] for key in self._merged(changed, start, end, limit, reverse)]
+        stored = self._table.scan(start, end, limit + len(changed), reverse=reverse) if start < end else ()
+        return [key[len(index) :] for key in _merged(changed, stored, limit, reverse)]
 
     def take(self) -> dict[str, bytes | None]:
         """Return the changes, and forget them. The caller writes them to the table at once."""
@@ -63,7 +67,7 @@ class PendingRows:
         self._changes, self._marks, self.size = {}, {}, 0
         return changes
 
-    def _merged(self, changed: dict[str, bool], start: str, end: str, limit: int, reverse: bool) -> list[str]:
-        added = [key for key, is_set in changed.items() if is_set]
-        stored = self._table.scan(start, end, limit + len(changed), reverse=reverse) if start < end else ()
-        return sorted([key for key, _ in stored if key not in changed] + added, reverse=reverse)[:limit]
+
+def _merged(changed: dict[str, bool], stored: Iterable[tuple[str, bytes]], limit: int, reverse: bool) -> list[str]:
+    added = [key for key, is_set in changed.items() if is_set]
+    return sorted([key for key, _ in stored if key not in changed] + added, reverse=reverse)[:limit]

@@ -1,6 +1,7 @@
 """`fdn backup`: write a backup, check one, and show the last one."""
 
 import contextlib
+import os
 import sys
 import time
 from collections.abc import Iterator
@@ -17,7 +18,14 @@ from fdn.errors import Conflict, Error, NotFound, VersionMismatch
 from fdn.runtime.parts.trends import rough_duration
 from fdn.services.backup.commands import reading
 from fdn.services.backup.file import BackupReader, BackupWriter, NewFile, RecordParser
-from fdn.services.backup.requests import BackupManifest, BeginBackup, EndBackup, ReadBackup, ReadBackupStatus
+from fdn.services.backup.requests import (
+    BackupManifest,
+    BeginBackup,
+    EndBackup,
+    ReadBackup,
+    ReadBackupStatus,
+    ScheduleInfo,
+)
 from fdn.values.units import format_size
 
 if TYPE_CHECKING:
@@ -66,13 +74,15 @@ def create(invocation: Invocation, /, file: str, passphrase_file: str | None, fo
         try:
             id = ask(client, BeginBackup(), timeout=reading.STEP_S)
         except NotFound:
-            raise VersionMismatch(f"node {client.node['name']} is too old for backups", hint="upgrade it") from None
+            hint = "stop one voter, copy its data_dir, and start it again; docs/how-to/upgrade.md has the steps"
+            raise VersionMismatch(f"node {client.node['name']} is too old for backups", hint=hint) from None
         end = EndBackup(id)
         try:
             with _target(file, force) as stream:
+                is_discarded = _is_null(stream)
                 writer = BackupWriter(stream, passphrase)
                 manifest = _transfer(client, id, writer)
-            end = EndBackup(id, name, writer.size)
+            end = end if is_discarded else EndBackup(id, name, writer.size)
         except OSError as error:
             raise Error(f"{name} cannot be written: {error.strerror or error}", hint="no backup was made") from None
         finally:
@@ -117,6 +127,13 @@ def _target(file: str, force: bool) -> Iterator[BinaryIO]:
         new.keep()
 
 
+def _is_null(stream: BinaryIO) -> bool:
+    try:
+        return os.path.samestat(os.fstat(stream.fileno()), os.stat(os.devnull))
+    except OSError:  # a stream in memory
+        return False
+
+
 def _transfer(client: "Client", id: str, writer: BackupWriter) -> BackupManifest:
     parser, offset = RecordParser(), 0
     with reading.TransferProgress("backing up") as progress:
@@ -144,7 +161,7 @@ def verify(invocation: Invocation, /, file: str, passphrase_file: str | None) ->
     name = "standard input" if file == "-" else file
     with reading.opened(file) as stream:
         reader = BackupReader(stream, name)
-        passphrase = reading.passphrase_of(invocation, passphrase_file) if reader.is_encrypted else b""
+        passphrase = reading.passphrase_for(invocation, passphrase_file, reader)
         manifest = reading.verified(reader, passphrase)
     sentence = f"{name} is intact; it holds cluster {printable(manifest.cluster)} as of {reading.utc(manifest.at)}"
     facts = {"file": name, "size": reader.size, "encrypted": reader.is_encrypted}
@@ -157,7 +174,7 @@ def verify(invocation: Invocation, /, file: str, passphrase_file: str | None) ->
 @target_options
 @click.pass_obj
 def status(invocation: Invocation, /) -> None:
-    """Show the cluster's last backup, a failed scheduled backup, and an unfinished restore."""
+    """Show the cluster's last backup with its content, the schedule, and an unfinished restore."""
     with connected(invocation) as client:
         found = ask(client, ReadBackupStatus())
     if invocation.is_json:
@@ -168,10 +185,21 @@ def status(invocation: Invocation, /) -> None:
         age = rough_duration(max(0.0, time.time() - last.at))
         shown = {"last backup": f"{reading.utc(last.at)}, {age} ago", "file": last.file}
         shown |= {"size": format_size(last.size), "node": last.node}
-    if last.error or last.is_running:
-        state = f"has failed: {last.error}" if last.error else "is running"
-        shown["schedule"] = f"the backup on {last.tried_by} {state} ({reading.utc(last.tried_at)})"
+        if last.holds is not None:
+            shown["holds"] = ", ".join(f"{kind} {count:,}" for kind, count in last.holds.items()) or "nothing"
+    if found.schedules is not None:
+        shown["schedule"] = "; ".join(map(_described, found.schedules)) or "none on the members that answered"
+    if found.schedules and not last.is_running:
+        shown["next run"] = reading.utc(min(it.next_at for it in found.schedules))
+    if last.is_running or last.error or last.was_empty:
+        ended = f"has failed: {last.error}" if last.error else "has found no data, and has written no file"
+        state = "is running" if last.is_running else ended
+        shown["last run"] = f"the backup on {last.tried_by} {state} ({reading.utc(last.tried_at)})"
     if (restore := found.restore) is not None:
         state = f"has stopped: {restore.error}" if restore.error else "is unfinished"
         shown["restore"] = f"{restore.file} {state} (last progress {reading.utc(restore.at)})"
     invocation.emit(shown)
+
+
+def _described(schedule: ScheduleInfo) -> str:
+    return f"{schedule.when} to {schedule.node}:{schedule.dir}, {'' if schedule.is_encrypted else 'not '}encrypted"

@@ -18,7 +18,17 @@ from fdn.services.backup.file import BackupReader, RecordParser, read_passphrase
 from fdn.services.backup.requests import BackupItem, BackupManifest
 from fdn.values.units import format_size
 
-__all__ = ("STEP_S", "TransferProgress", "opened", "passphrase_of", "passphrase_option", "report", "utc", "verified")
+__all__ = (
+    "STEP_S",
+    "TransferProgress",
+    "opened",
+    "passphrase_for",
+    "passphrase_of",
+    "passphrase_option",
+    "report",
+    "utc",
+    "verified",
+)
 
 STEP_S: Final = 300.0  # for one request; the node has shorter limits, and names the cause
 _Command = TypeVar("_Command", bound=Callable[..., Any])
@@ -40,6 +50,20 @@ def passphrase_of(invocation: Invocation, file: str | None) -> bytes:
     if file is None and not (file := invocation.load().settings.section("backup").passphrase_file):
         return b""
     return read_passphrase(str(file))
+
+
+def passphrase_for(invocation: Invocation, file: str | None, reader: BackupReader) -> bytes:
+    """Return the passphrase that opens a backup. Warn an operator who has one, and reads a plain file."""
+    if reader.is_encrypted:
+        return passphrase_of(invocation, file)
+    with contextlib.suppress(ConfigError):  # a plain file needs no settings
+        if (
+            file
+            or os.environ.get("FDN_BACKUP_PASSPHRASE")
+            or invocation.load().settings.section("backup").passphrase_file
+        ):
+            note("warning: this backup is not encrypted, so the passphrase does not prove who has written it")
+    return b""
 
 
 def utc(at: float) -> str:

@@ -62,12 +62,13 @@ def command(
     began_at, shown = time.monotonic(), "standard input" if file == "-" else file
     with _seekable(file) as stream:
         reader = BackupReader(stream, shown)
-        passphrase = reading.passphrase_of(invocation, passphrase_file) if reader.is_encrypted else b""
+        passphrase = reading.passphrase_for(invocation, passphrase_file, reader)
         manifest = reading.verified(reader, passphrase, patterns)
         items = selected(manifest.items, patterns)
         with connected(invocation) as client:
             if replace and not dry_run:
-                confirm(f"Replace data of the cluster with its state of {reading.utc(manifest.at)}?", yes)
+                at = reading.utc(manifest.at)
+                confirm(f"Replace data with its state of {at}? Only a backup of the present state undoes that.", yes)
             request = BeginRestore(manifest, name, patterns, replace, dry_run)
             if dry_run:
                 ask(client, request, timeout=reading.STEP_S)

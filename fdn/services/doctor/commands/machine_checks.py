@@ -16,6 +16,7 @@ from fdn._dataclass import dataclass
 from fdn.cli.options import DEFAULT_TARGET, Invocation
 from fdn.config_file import load
 from fdn.errors import Error
+from fdn.settings.paths import path_checks
 from fdn.transports.channel import Channel
 from fdn.transports.endpoint import Endpoint
 from fdn.values.units import format_size
@@ -219,6 +220,10 @@ def _configuration(env: Mapping[str, str]) -> Iterator[CheckResult]:
     yield CheckResult(
         "configuration", Verdict.OK, f"{read}; {given} of {len(loaded.origins)} settings given, the rest default"
     )
+    for check in path_checks(loaded.settings):
+        for key, fault in check().items():
+            if fault:  # only a warning: the node may run as another user, or on another machine
+                yield CheckResult(key, Verdict.WARN, fault, "mend that for the node's user, or change the setting")
     if loaded.ignored:
         hint = "correct the name, or unset it"
         yield CheckResult(

@@ -4,7 +4,6 @@ Like its other checks each answers one question and never raises. What cannot be
 keys, if the secret cannot be read, and the cluster, if none runs.
 """
 
-import stat
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -19,6 +18,7 @@ from fdn.keys.files import read_authorized, read_key
 from fdn.keys.rules import EVERYTHING
 from fdn.services.doctor.commands.machine_checks import CheckResult, Verdict
 from fdn.settings import Settings
+from fdn.settings.paths import exposed_mode
 
 __all__ = ("examine_security",)
 
@@ -78,7 +78,7 @@ def _without_keys(settings: Settings) -> CheckResult:
 def _data_folder(folder: Path) -> CheckResult:
     name = "data folder"
     try:
-        mode = stat.S_IMODE(folder.stat().st_mode)
+        mode = exposed_mode(folder.stat())
     except OSError:
         return CheckResult(name, Verdict.OK, f"{folder} is not there yet")
     if mode & 0o077:

@@ -12,9 +12,15 @@ from fdn.keys.authorized import Authorized, AuthorizedKey
 from fdn.keys.files import KeyFolder, read_authorized, write_authorized
 from fdn.keys.keyring import Keyring, KeyWatch
 from fdn.keys.spreading import KEY, Spreading, reserved
+from fdn.runtime.membership.view import Member, Standing
 from fdn.testing.clock import until
 
 N1, N2, N3 = (AuthorizedKey("node", f"n{number}", bytes([number]) * 32) for number in (1, 2, 3))
+
+
+def members(**standings: Standing) -> dict[str, Member]:
+    fields: dict[str, Any] = {"status": "alive", "incarnation": (1, 0), "endpoints": {}, "tags": {}}
+    return {name: Member(node=name, name=name, standing=it, **fields) for name, it in standings.items()}
 
 
 class Store:
@@ -56,6 +62,7 @@ class Rig:
         key_file = folder.issue(N1, b"s" * 32)
         folder.authorize(N2)
         self.path = path
+        self.members = members(n1=Standing(), n2=Standing())
         self.ring = Keyring(str(key_file), lambda who, reason: None)
         self.store = store or Store()
         self.changes = asyncio.Semaphore(0)
@@ -63,7 +70,7 @@ class Rig:
             self.ring,
             DesiredRows(self.store.ask),
             lambda: True,
-            lambda: ["n1", "n2"],
+            lambda: self.members,
             asyncio.get_running_loop(),
             self.changes.release,
         )
@@ -144,7 +151,7 @@ def test_a_set_that_would_end_the_cluster_is_refused(tmp_path: Path):
     async def scenario() -> None:
         rig = Rig(tmp_path / "one")
         for text in (str(Authorized([N1])), str(Authorized([N2, N3]))):
-            with pytest.raises(BadRequest, match="living members"):
+            with pytest.raises(BadRequest, match=r"exclude (this node|too many voters)"):
                 await rig.spreading.put(text)
         with pytest.raises(BadRequest, match="not a valid authorised set: line 1"):
             await rig.spreading.put("nonsense")
@@ -175,3 +182,14 @@ def test_a_set_that_would_end_the_cluster_is_refused(tmp_path: Path):
 )
 def test_what_only_nodes_may_ask(request_: str, payload: Any, is_reserved: bool):
     assert reserved(request_, payload) is is_reserved
+
+
+@pytest.mark.parametrize("own", [Standing(), Standing(role="leader", voters=("n1",))])
+def test_the_keys_of_all_workers_can_be_revoked_at_once(tmp_path: Path, own: Standing):
+    async def scenario() -> None:
+        rig = Rig(tmp_path / "one")
+        rig.members = members(n1=own, n2=Standing(stateless=True), n3=Standing(stateless=True))
+        assert await rig.spreading.put(str(Authorized([N1]))) == 1
+        rig.spreading.close()
+
+    asyncio.run(scenario())

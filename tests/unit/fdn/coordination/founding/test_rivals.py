@@ -1,5 +1,7 @@
 import itertools
 
+import pytest
+
 from fdn.coordination.founding.rivals import describe_groups, new_cluster_id
 
 
@@ -8,3 +10,10 @@ def test_the_recovered_or_else_the_older_group_is_kept():
     ids = [*recovered, "7c1d00aa55ee0042", new_cluster_id(1.8e9), new_cluster_id(1.8e9 + 1)]
     for kept, other in itertools.combinations(ids, 2):
         assert f"to keep {kept}, restart b, c, d, e and 2 more:" in describe_groups({other: "bcdefg", kept: "a"})
+
+
+@pytest.mark.parametrize(("restored_at", "kept"), [(100, "recovered"), (300, "restored")])
+def test_the_group_that_an_operator_has_restored_or_recovered_last_is_kept(restored_at, kept):
+    ids = {"old": new_cluster_id(0), "restored": new_cluster_id(50), "recovered": new_cluster_id(200, recovered=True)}
+    advice = describe_groups({id: [name] for name, id in ids.items()}, {ids["restored"]: restored_at})
+    assert f"to keep {ids[kept]}," in advice

@@ -59,3 +59,12 @@ async def test_both_groups_name_the_same_node_to_restart(caplog, monkeypatch):
         await cluster[0].stop()
         assert (await (await cluster.start("n1")).kv.get("k")).value == b"v"
         await until(lambda: not standing(survivor).problems, timeout_s=2)
+
+
+@virtual
+async def test_nodes_whose_join_lists_them_all_start_without_a_warning(caplog):
+    async with Cluster(expect=3) as cluster:
+        join = [f"memory://{name}" for name in ("n1", "n2", "n3")]
+        await asyncio.gather(*(cluster.start(name, join=join) for name in ("n1", "n2", "n3")))
+        await cluster[0].kv.put("k", "v")
+        assert [it.getMessage() for it in caplog.records if it.levelname in ("WARNING", "ERROR")] == []

@@ -16,7 +16,7 @@ async def test_a_damaged_log_is_refused_with_the_advice_to_delete_it(tmp_path, c
         (tmp_path / "consensus/raft.sqlite").write_bytes(content)
         with pytest.raises(ConfigError, match=r"raft\.sqlite") as refused:
             await cluster.start(0)
-        assert f"delete {tmp_path}/consensus" in refused.value.hint
+        assert f"move {tmp_path}/consensus aside" in refused.value.hint
 
 
 @virtual

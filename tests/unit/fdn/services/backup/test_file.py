@@ -73,3 +73,17 @@ def test_a_restore_by_name_counts_only_the_selected_keys(only, count):
     records = file.framed(BackupRecord("consensus", "kv", "", [("tea", b"green"), ("milk", b"oat")], 2))
     records += file.framed(file.manifest_record(BackupManifest("id", items=[BackupItem("kv", "consensus", 2)])))
     assert verified(file.BackupReader(io.BytesIO(written(records)), "a.fdn"), b"", only).items[0].count == count
+
+
+SAVED = [b"s\xc3\xa9cret \n", "sécret\r\n".encode("utf-8-sig"), "sécret\r\n".encode("utf-16")]
+
+
+@pytest.mark.parametrize("saved", [*SAVED, "\ufeffsécret\r\n".encode("utf-16-be")])
+def test_a_passphrase_is_the_same_however_an_editor_has_saved_it(saved, tmp_path, monkeypatch):
+    (tmp_path / "secret").write_bytes(saved)
+    passphrase, typed = file.read_passphrase(str(tmp_path / "secret")), "sécret".encode()
+    assert read(written(RECORDS, passphrase), typed).id == read(written(RECORDS, typed), passphrase).id
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr(file, "_as_typed", lambda it, required: it)
+        former = written(RECORDS, passphrase)
+    assert read(former, passphrase).id == "id"

@@ -287,6 +287,7 @@ async def test_an_interrupted_restore_is_a_problem_also_after_a_restart_and_can_
 async def test_one_node_makes_each_scheduled_backup_old_files_go_and_failures_are_problems(tmp_path):
     folder = tmp_path / "backups"
     async with Cluster(2, expect=2, parts={"backup": {"dir": str(folder), "every_s": 20, "keep": 2}}) as cluster:
+        await cluster[0].kv.put("limit", "10")
         names = set()
         for _ in range(14):
             await asyncio.sleep(5)
@@ -297,7 +298,11 @@ async def test_one_node_makes_each_scheduled_backup_old_files_go_and_failures_ar
         folder.rename(tmp_path / "moved")
         folder.write_text("")
         await asyncio.sleep(110)
-        assert (await problem_ids(cluster[0])).keys() == {"backup_failed", "backup_old"}
+        assert (await problem_ids(cluster[0])).keys() >= {
+            "backup_failed",
+            "backup_old",
+            "setting_unusable:backup.dir@n1",
+        }
         folder.unlink()
         await asyncio.sleep(30)
         assert await problem_ids(cluster[0]) == {}
@@ -327,6 +332,8 @@ async def test_a_backup_with_large_values_outlives_a_leader_and_an_old_node_stay
             await cluster.start(leader)
         await asyncio.sleep(5)
         assert [it.name for it in new.members()] == ["new"]
+        (advice,) = new.members()[0].standing.problems.values()
+        assert f"restart {leader}:" in advice
         assert await events_of(new) == events
         assert (await new.kv.get("large")).value == large
         assert (await new.tasks.get("large")).arguments_bytes > 2 * len(large)
@@ -349,3 +356,55 @@ async def test_a_leader_keeps_no_restored_rows_in_memory(tmp_path):
         finally:
             tracemalloc.stop()
         assert held < offset / 3
+
+
+@pytest.mark.parametrize("when", [{"every_s": 30}, {"cron": "* * * * *"}])
+@virtual
+async def test_an_empty_cluster_writes_no_backup_and_a_restore_makes_one_due(tmp_path, when):
+    app, _, _ = shop([])
+
+    @app.every("10s", singleton=True)
+    async def tick() -> None: ...
+
+    async with Cluster(1) as old:
+        await old[0].kv.put("limit", "10")
+        blocks = await backed_up(old[0])
+    async with Cluster(1, app=app, seed=1, parts={"backup": {"dir": str(tmp_path), **when}}) as new:
+        await asyncio.sleep(200)
+        status = await ask(new[0], requests.ReadBackupStatus())
+        assert (list(tmp_path.iterdir()), status.last.was_empty, await problem_ids(new[0])) == ([], True, {})
+        assert 0 < status.schedules[0].next_at - new.now.timestamp() <= 60
+        await restored(new[0], blocks)
+        await asyncio.sleep(2)
+        last = (await ask(new[0], requests.ReadBackupStatus())).last
+        assert ([last.file], last.holds["kv"] > 0) == ([str(it) for it in tmp_path.iterdir()], True)
+
+
+@virtual
+async def test_a_backup_outlasts_a_reader_that_stalls_for_minutes():
+    async with Cluster(1, parts={"partitions": {"log_bytes": 65_536}}) as cluster:
+        node = cluster[0]
+        await node.streams.create("orders", "orders.>")
+        await node.submit("bill", bytes(1_200_000), id="large")
+        backing_up = asyncio.create_task(backed_up(node, pause_s=60))
+        for _ in range(25):
+            await node.submit("bill", bytes(50_000))
+            await asyncio.sleep(2)
+        parser = RecordParser()
+        parser.feed(b"".join(await backing_up))
+        assert {"tasks/bill", "streams/orders"} <= {it.name for it in parser.manifest().items}
+
+
+@virtual
+async def test_a_setting_that_would_fail_hours_later_is_a_problem_until_it_is_mended(tmp_path):
+    (tmp_path / "taken").write_text("")
+    backup = {"dir": str(tmp_path / "taken/backups"), "cron": "0 3 * * *", "passphrase_file": str(tmp_path / "secret")}
+    blobs = fdn.settings.BlobSettings(spool_dir=str(tmp_path / "spool"))
+    async with Cluster(1, parts={"backup": backup}, blobs=blobs) as cluster:
+        keys = ("backup.dir", "backup.passphrase_file", "blobs.spool_dir")
+        assert await problem_ids(cluster[0]) == {f"setting_unusable:{key}@n1": "warning" for key in keys}
+        (tmp_path / "taken").unlink()
+        (tmp_path / "secret").write_text("a passphrase")
+        (tmp_path / "spool").mkdir()
+        await asyncio.sleep(5)
+        assert await problem_ids(cluster[0]) == {}
