@@ -32,6 +32,7 @@ from fdn.testing.fault_proxy import FaultProxy
 from tools.runs import MEASURED, NONE, SOME, Misses, RunParser, Targets, at_least, below, report, say
 from tools.soaks.healing_app import DESCRIPTORS_MAX, LIMITS
 from tools.soaks.healing_cluster import MARKER, NAMES, SupervisedCluster, insist, until
+from tools.soaks.healing_look_alikes import LOOK_ALIKES, Scene
 
 __all__ = ("FAULTS", "judged", "run", "verdict")
 
@@ -54,6 +55,7 @@ _QUIET_S: Final = 2.0
 _SPARE_DESCRIPTORS: Final = 5  # with fewer, requests begin to fail
 _GIVE_UP_S: Final = 150.0  # with the healer
 _MEND_S: Final = 120.0
+_AFTERMATH_S: Final = 10.0  # a look-alike can mislead the healer as it ends
 
 
 class _Trials:
@@ -75,15 +77,8 @@ class _Trials:
     async def fault(self, kind: str, turn: int) -> None:
         """Plant a fault, wait for health, and take the cause away."""
         cluster = self._cluster
-        holders: list[str] = []
-
-        async def has_holders() -> bool:
-            holders[:] = await cluster.holders()
-            return bool(holders)
-
-        await until(has_holders, _MEND_S)
-        victim = cluster.victim = (holders or NAMES)[(turn + len(self.trials)) % 3]
-        member = (await insist(cluster.members))[victim]
+        member = await self._choose_victim(turn)
+        victim = cluster.victim
         self._process, self._began_at = member["incarnation"][0], time.monotonic()
         target = await self._plant(kind, turn, victim, member["pid"])
         trial: dict[str, Any] = {"fault": kind, "target": target}
@@ -96,6 +91,17 @@ class _Trials:
             await self._await_verdict()
             await self._mend(kind, victim)
         await self._record(trial, lambda it: it.remedy in FAULTS[kind] and it.target == target)
+
+    async def look_alike(self, kind: str, name: str, turn: int) -> None:
+        """Plant an innocent look-alike of the fault `kind`. Every action is wrong."""
+        cluster = self._cluster
+        member = await self._choose_victim(turn)
+        await LOOK_ALIKES[kind][name](Scene(cluster, cluster.victim, member["pid"], turn))
+        if not await until(cluster.is_whole, _MEND_S):
+            raise RuntimeError(f"the cluster is not whole after the look-alike {name} on {cluster.victim}")
+        await asyncio.sleep(_AFTERMATH_S)
+        await self._await_verdict()
+        await self._record({"look_alike": name, "of": kind}, lambda action: False)
 
     async def idle(self, seconds: float) -> None:
         """Do nothing."""
@@ -115,6 +121,19 @@ class _Trials:
                 raise RuntimeError(f"{name} did not return from its restart")
         await asyncio.sleep(15)
         await self._record({"phase": "rolling_restart"}, lambda action: False)
+
+    async def _choose_victim(self, turn: int) -> dict[str, Any]:
+        """Make a holder of the stream the victim, and return its record as a member."""
+        cluster = self._cluster
+        holders: list[str] = []
+
+        async def has_holders() -> bool:
+            holders[:] = await cluster.holders()
+            return bool(holders)
+
+        await until(has_holders, _MEND_S)
+        cluster.victim = (holders or NAMES)[(turn + len(self.trials)) % 3]
+        return (await insist(cluster.members))[cluster.victim]
 
     async def _plant(self, kind: str, turn: int, victim: str, pid: int) -> str:
         """Cause the fault, and return the target that its remedy should have."""
@@ -276,6 +295,8 @@ async def _lane(
                 await trials.idle(options.idle if has_phases else 10)
                 for turn in range(options.times if heals else 1):
                     for kind in faults:
+                        for name in LOOK_ALIKES[kind] if heals else ():
+                            await trials.look_alike(kind, name, turn)
                         await trials.fault(kind, turn)
                 if has_phases:
                     await trials.rolling_restart()

@@ -1,4 +1,4 @@
-"""The app of `soak healing`: one service, and a service for each node through which the soak plants faults in it."""
+"""The app of `soak healing`: a service, a task, a workflow, an actor, and a service for each node that plants faults."""
 
 import asyncio
 import contextlib
@@ -10,22 +10,32 @@ from typing import Final
 
 import fdn
 
-__all__ = ("DESCRIPTORS_MAX", "LIMITS", "SLOW_S", "app")
+__all__ = ("DESCRIPTORS_MAX", "LIMITS", "SLOW_S", "Cart", "app")
 
 DESCRIPTORS_MAX: Final = 600
 LIMITS: Final = 50  # paths that can drift: each correction pins one
 SLOW_S: Final = 0.4
 _LEAK_EVERY_S: Final = 0.125
+_POOL_SHARE: Final = 0.86
+_PATHS: Final = [f"{name}_{number}" for name in ("limit", "quota") for number in range(LIMITS)]
 
 _Shop = type(
     "Shop",
     (fdn.Config,),
     {
-        "__annotations__": {"is_broken": bool, **{f"limit_{number}": int for number in range(LIMITS)}},
+        "__annotations__": {"is_broken": bool, **dict.fromkeys(_PATHS, int)},
         "is_broken": False,
-        **{f"limit_{number}": 10 for number in range(LIMITS)},
+        **dict.fromkeys(_PATHS, 10),
     },
 )
+
+
+class Banner(fdn.Config):
+    """A section that only the task reads."""
+
+    text: str = "welcome"
+
+
 app = fdn.App("shop")
 _planted: set[str] = set()
 
@@ -35,9 +45,37 @@ async def _work(node: fdn.Node) -> str:
     os.close(os.open(os.devnull, os.O_RDONLY))  # as a connection to a database would
     if node.config(_Shop).now.is_broken:
         raise ConnectionError("the release is bad")
+    if "outage" in _planted:
+        raise ConnectionError("the database refuses")
     if "slow" in _planted:
         await asyncio.sleep(SLOW_S)
     return node.name
+
+
+@app.task("mail")
+async def _mail(node: fdn.Node) -> str:
+    return node.config(Banner).now.text
+
+
+@app.step
+async def _charge() -> None: ...
+
+
+@app.workflow("order")
+async def _order() -> None:
+    await _charge()
+
+
+@app.actor("cart")
+class Cart:
+    """An actor that counts its calls."""
+
+    state: int = 0
+
+    async def add(self, work_s: float) -> None:
+        """Work for `work_s`."""
+        await asyncio.sleep(work_s)
+        self.state += 1
 
 
 @app.service(f"plant_{os.environ.get('SOAK_NODE', 'none')}")
@@ -51,13 +89,20 @@ async def _plant(fault: str) -> None:
 @app.lifespan
 async def _leaking(node: fdn.Node) -> AsyncIterator[None]:
     async def leak() -> None:
+        pool: list[int] = []
         while True:
-            await asyncio.sleep(_LEAK_EVERY_S if "leak" in _planted else 1.0)
-            if "leak" in _planted:
-                with contextlib.suppress(OSError):
+            await asyncio.sleep(_LEAK_EVERY_S if _planted & {"leak", "pool"} else 1.0)
+            with contextlib.suppress(OSError):
+                if "leak" in _planted:
                     os.open(os.devnull, os.O_RDONLY)
+                elif "pool" not in _planted:
+                    while pool:
+                        os.close(pool.pop())
+                elif len(os.listdir("/proc/self/fd")) < _POOL_SHARE * DESCRIPTORS_MAX:
+                    pool.append(os.open(os.devnull, os.O_RDONLY))
 
     node.config(_Shop)
+    node.config(Banner)
     resource.setrlimit(resource.RLIMIT_NOFILE, (DESCRIPTORS_MAX, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
     task = asyncio.create_task(leak())
     yield

@@ -15,7 +15,7 @@ from fdn.hosting.processes import leash
 from fdn.testing.fault_proxy import FaultProxy
 from fdn.transports.channel import Channel
 from fdn.transports.endpoint import Endpoint
-from tools.soaks.healing_app import SLOW_S
+from tools.soaks.healing_app import SLOW_S, Cart
 
 __all__ = ("MARKER", "NAMES", "ClientRequest", "SupervisedCluster", "insist", "until")
 
@@ -23,6 +23,7 @@ NAMES: Final = ("n1", "n2", "n3", "n4")
 MARKER: Final = b"an order that is stored"
 _CALL_EVERY_S: Final = 0.05
 _CALLS_PER_EVENT: Final = 20
+_CARTS: Final = 12
 _TIMEOUT_S: Final = 2.0
 _START_S: Final = 120.0
 _POLL_S: Final = 1.0
@@ -172,6 +173,10 @@ class SupervisedCluster:
             await self.drop_observers()
             raise
 
+    async def call(self, service: str, argument: object) -> Any:
+        """Call a service of the app through the observer."""
+        return await (await self.observer()).call(service, argument)
+
     async def drop_observers(self) -> None:
         """Close the observers' connections."""
         while self._observers:
@@ -212,9 +217,16 @@ class SupervisedCluster:
                 is_ok = True
             self.requests.append(ClientRequest(at, time.monotonic() - at, is_ok))
 
+        async def send_work(second: int) -> None:
+            with contextlib.suppress(fdn.Error):
+                await client.actor(Cart, second % _CARTS).add(0.0)
+                await client.submit("mail" if second % 2 else "order")
+
         async with asyncio.TaskGroup() as group:
             for number in range(2**62):
                 group.create_task(send(number))
+                if number % _CALLS_PER_EVENT == 0:
+                    group.create_task(send_work(number // _CALLS_PER_EVENT))
                 await asyncio.sleep(_CALL_EVERY_S)
 
     async def _close(self) -> None:

@@ -1,0 +1,103 @@
+"""The innocent look-alikes of `soak healing`. Each raises the problem of a guilty fault, and no remedy is right for it.
+
+A look-alike ends by itself. Its function returns when it has ended.
+"""
+
+import asyncio
+import os
+import signal
+from collections.abc import Awaitable, Callable
+from typing import Final, NamedTuple
+
+from tools.soaks.healing_cluster import NAMES, SupervisedCluster, insist
+
+__all__ = ("LOOK_ALIKES", "Scene")
+
+
+class Scene(NamedTuple):
+    """Where a look-alike happens: the cluster, a node with a copy of the stream, its process, and the turn."""
+
+    cluster: SupervisedCluster
+    victim: str
+    pid: int
+    turn: int
+
+    async def plant(self, fault: str, *names: str) -> None:
+        """Switch a behaviour of the app on, on the victim or on `names`. An empty `fault` switches it off."""
+        for name in names or [self.victim]:
+            await insist(lambda name=name: self.cluster.call(f"plant_{name}", fault))  # type: ignore[misc]
+
+    async def hold(self, fault: str, seconds: float, *names: str) -> None:
+        """Switch a behaviour of the app on for `seconds`."""
+        await self.plant(fault, *names)
+        await asyncio.sleep(seconds)
+        await self.plant("", *names)
+
+    async def release(self, path: str, value: object) -> None:
+        """Release one value of the configuration."""
+        await insist(lambda: self.cluster.ask("fdn.config.set", {"values": {path: value}}))
+
+
+async def _quick_reboot(scene: Scene) -> None:
+    """A machine dies, and is back within seconds."""
+    scene.cluster.kill(scene.victim)
+    await asyncio.sleep(4)
+    scene.cluster.start(scene.victim)
+
+
+async def _filled_pool(scene: Scene) -> None:
+    """A pool of connections grows as fast as the leak does, and stops at 86 % of the descriptors."""
+    await scene.hold("pool", 80)
+
+
+async def _paused_machine(scene: Scene) -> None:
+    """A virtual machine is paused for its migration."""
+    os.kill(scene.pid, signal.SIGSTOP)
+    await asyncio.sleep(7)
+    os.kill(scene.pid, signal.SIGCONT)
+
+
+async def _crashed_copy(scene: Scene) -> None:
+    """A holder of the stream is killed in the middle of its writes. Its supervisor starts it with a sound store."""
+    os.kill(scene.pid, signal.SIGKILL)
+    await asyncio.sleep(5)
+
+
+async def _short_cut(scene: Scene) -> None:
+    """A switch restarts."""
+    scene.cluster.cut(scene.victim, is_cut=True)
+    await asyncio.sleep(8)
+    scene.cluster.cut(scene.victim, is_cut=False)
+
+
+async def _outage_after_release(scene: Scene) -> None:
+    """The database refuses connections, just after the release of a section that the failing service does not read."""
+    await scene.release("banner.text", f"sale {scene.turn}")
+    await asyncio.sleep(3)
+    await scene.hold("outage", 20, *NAMES)
+
+
+async def _slow_database(scene: Scene) -> None:
+    """The database is slow for all instances."""
+    await scene.hold("slow", 30, *NAMES)
+
+
+async def _rolling_edit(scene: Scene) -> None:
+    """A deployment tool writes one new value into the file of one node after another."""
+    for name in NAMES:
+        with (scene.cluster.folder / f"{name}.toml").open("a") as file:
+            file.write(f"quota_{scene.turn} = 99\n")
+        await asyncio.sleep(4)
+
+
+# The look-alikes of each guilty fault.
+LOOK_ALIKES: Final[dict[str, dict[str, Callable[[Scene], Awaitable[None]]]]] = {
+    "kill": {"quick_reboot": _quick_reboot},
+    "leak": {"filled_pool": _filled_pool},
+    "hang": {"paused_machine": _paused_machine},
+    "damaged_copy": {"crashed_copy": _crashed_copy},
+    "cut": {"short_cut": _short_cut},
+    "bad_release": {"outage_after_release": _outage_after_release},
+    "slow_instance": {"slow_database": _slow_database},
+    "drift": {"rolling_edit": _rolling_edit},
+}
