@@ -315,6 +315,7 @@ class Caller(PendingCalls):
                         sender: Connection | LaneSender | None = connection
                         if options is not None:
                             meta = options.add_to(meta)
+                            meters = meters if options.is_counted else None
                             if connection is not None:
                                 _, sender = await self._connector.lane(node, options, body, deadline_at)
                         call_id, future = self._ask(route.to, node, sender, meta, body, deadline_at)

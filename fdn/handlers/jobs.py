@@ -51,6 +51,7 @@ class CallJob(Job, eq=False):
         sender: For a streamed reply, or None.
         incoming: The request stream, or None.
         admitted_at: The loop time at which a call that has waited got its worker, or 0.0.
+        is_passed_on: Whether another node has run the call, and counts it.
     """
 
     is_call: ClassVar[bool] = True
@@ -59,6 +60,7 @@ class CallJob(Job, eq=False):
     sender: StreamSender | None = None
     incoming: StreamReceiver | None = None
     admitted_at: float = 0.0
+    is_passed_on: bool = False
 
     def admit(self, now: float) -> None:
         """Judge a call that is about to begin. A stream always begins.

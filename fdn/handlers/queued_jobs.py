@@ -4,6 +4,7 @@ Work whose deadline has passed, or that was cancelled while it waited, is droppe
 """
 
 import asyncio
+import itertools
 from collections.abc import Coroutine
 from typing import Any
 
@@ -29,13 +30,14 @@ from fdn.messages.payloads import MISFITS, does_not_fit
 from fdn.messages.receipt import Receipt
 from fdn.runner.admission import WAITED_SHARE
 from fdn.runtime.data.data_plane import Origin, Ticket
-from fdn.runtime.data.send_options import reply_ms_of
-from fdn.scopes.context import end_deadline, set_scope
+from fdn.runtime.data.send_options import key_of, reply_ms_of
+from fdn.scopes.context import end_deadline, get_scope, set_scope
 from fdn.transports.parcel import Parcel
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
 __all__ = ("QueuedJobs",)
 
+_PASSED_ON = "fdn.forwarded.call"  # the target under which the calls count that another node has run
 # Plain numbers: looking up an enum member costs as much as making an envelope.
 _CALL = int(Kind.CALL)
 _REPLY = int(Kind.REPLY)
@@ -103,6 +105,17 @@ class QueuedJobs:
     def unfinished(self) -> int:
         """Calls and casts queued or running; those that wait as a run count as one."""
         return self._unfinished
+
+    def unanswered_keys(self, calls_max: int) -> list[tuple[str, str]]:
+        """Return the service and the `key` of the oldest calls that are queued or running, on any thread."""
+        jobs = itertools.islice(self._calls.copy().values(), calls_max)
+        keys = ((job.method.service.name, key_of(job.envelope.meta) or "") for job in jobs)
+        return [(service, key if isinstance(key, str) else key.hex()) for service, key in keys]
+
+    def pass_on(self, caller: str) -> None:
+        """Note that another node has run the call that the running code handles. Only that node counts it."""
+        if (scope := get_scope()) is not None and (job := self._calls.get((caller, scope.call_id))) is not None:
+            job.is_passed_on = True
 
     def _calls_of(self, caller: str) -> list[CallJob]:
         return [job for (peer, _), job in self._calls.items() if peer == caller]
@@ -251,7 +264,8 @@ class QueuedJobs:
         is_call = type(job) is CallJob
         meters = self._call_meters if is_call else self._cast_meters
         if meters is not None:
-            meter = meters.known.get(job.method.target) or meters[job.method.target]
+            target = _PASSED_ON if type(job) is CallJob and job.is_passed_on else job.method.target
+            meter = meters.known.get(target) or meters[target]
             if error is None:
                 meter.done(job.began, job.scope, job.origin.peer)
             else:

@@ -16,6 +16,7 @@ __all__ = (
     "MATCH",
     "NO_OPTIONS",
     "PRIORITIES",
+    "ForwardOptions",
     "Key",
     "SendOptions",
     "clusters_of",
@@ -51,6 +52,7 @@ class SendOptions:
 
     __slots__ = ("clusters", "key", "latest", "match", "priority", "refuse", "reply_ms")
     id: str | None = None  # see `with_id`
+    is_counted = True
 
     def __init__(
         self,
@@ -108,6 +110,13 @@ class SendOptions:
         if self.reply_ms:
             meta[int(MetaKey.REPLY_MS)] = self.reply_ms
         return meta
+
+
+class ForwardOptions(SendOptions):
+    """The options of a call that a node passes on. Its first caller has counted it, so this node does not."""
+
+    __slots__ = ()
+    is_counted = False
 
 
 class _OptionsWithId(SendOptions):

@@ -8,6 +8,7 @@ from typing import Final
 from fdn.errors import Error
 from fdn.services.actors.host import ActorHost, ActorPeers
 from fdn.services.actors.placement import BUSY_MIN, plan_moves
+from fdn.services.actors.problems import HotActor
 from fdn.services.actors.requests import HeldActors, HostSummary, ProbeActors
 from fdn.services.actors.settings import ActorSettings
 
@@ -15,6 +16,9 @@ __all__ = ("ActorBalancer",)
 
 _ASKED_MAX: Final = 16  # nodes in one comparison
 _NEW_SHARE: Final = 0.5  # of a measurement in an actor's smoothed load
+_HOT_LOAD: Final = 0.7  # share of an actor's time
+_HOT_CALLS_MIN: Final = 3  # unanswered
+_HOT_MAX: Final = 5
 _PROBED_MAX: Final = 2000  # keys in one request
 
 
@@ -24,6 +28,7 @@ class ActorBalancer:
     Attributes:
         busy: The load of each node in the last comparison, by id.
         moves: The number of actors that this node has given away.
+        hot: The busiest actors that had calls waiting at the last measurement.
     """
 
     def __init__(self, hosts: Mapping[str, ActorHost], settings: ActorSettings, peers: ActorPeers) -> None:
@@ -31,6 +36,7 @@ class ActorBalancer:
         self._probed: dict[str, set[str]] = {}  # node ids by class
         self.busy: dict[str, float] = {}
         self.moves = 0
+        self.hot: list[HotActor] = []
 
     def summary(self) -> HostSummary:
         """Return the number and the load of this node's actors."""
@@ -44,10 +50,14 @@ class ActorBalancer:
         while True:
             await asyncio.sleep(self._settings.balance_interval_s * self._peers.rng.uniform(0.8, 1.2))
             span_s, measured_at = loop.time() - measured_at, loop.time()
+            hot = []
             for host in self._hosts.values():
                 for each in host.active.values():
                     each.load += _NEW_SHARE * (each.busy_s / span_s - each.load)
                     each.busy_s = 0.0
+                    if each.load >= _HOT_LOAD and each.open_calls >= _HOT_CALLS_MIN:
+                        hot.append(HotActor(each.load, each.actor, each.open_calls))
+            self.hot = sorted(hot, reverse=True)[:_HOT_MAX]
             await self._compare()
             if not self._peers.active():
                 self.busy.clear()

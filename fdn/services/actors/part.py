@@ -19,6 +19,7 @@ from fdn.port import A, Request
 from fdn.problems import Problem
 from fdn.registry.description import Description
 from fdn.runtime.control.responding import answers
+from fdn.runtime.data.send_options import ForwardOptions
 from fdn.runtime.membership.view import View
 from fdn.runtime.parts.part import Part
 from fdn.scopes.context import Context
@@ -40,7 +41,7 @@ from fdn.services.actors.messages import (
     valid_key,
 )
 from fdn.services.actors.placement import ActorNode
-from fdn.services.actors.problems import actor_problems
+from fdn.services.actors.problems import actor_problems, hot_keys
 from fdn.services.actors.requests import (
     ActorInfo,
     ActorList,
@@ -67,6 +68,7 @@ __all__ = ("ActorStats", "ActorsPart")
 
 _TENANT: Final = "actors"
 _CAPABILITY: Final = "actor"  # marks a service as an actor class
+_FORWARD: Final = ForwardOptions()
 _RELEASE_S: Final = 1.0
 _ANSWER: Final = decoder_of(CallOutcome | ActorRedirect)
 
@@ -108,7 +110,14 @@ class ActorsPart(Part):
 
         def entry(method: str) -> Callable[..., Any]:
             async def run(_: object, call: ActorCall, context: Context) -> Any:
-                answer = await host.call(method, call, context)
+                try:
+                    answer = await host.call(method, call, context)
+                except BaseException as error:
+                    if call.key not in host.active and _is_from_holder(error):
+                        self.kernel.dispatcher.pass_on(context.caller)
+                    raise
+                if answer.holder != self.node:
+                    self.kernel.dispatcher.pass_on(context.caller)
                 return answer if call.hop or isinstance(answer, ActorRedirect) else msgspec.Raw(answer.result)
 
             run.__doc__ = getattr(declared.target, method).__doc__
@@ -179,7 +188,7 @@ class ActorsPart(Part):
         return ActorStats(summary.active, mailbox, summary.busy, self._balancer.moves)
 
     def problems(self) -> Iterable[Problem]:
-        return actor_problems(self.name, self.hosts.values(), self._ledgers())
+        return (*actor_problems(self.name, self.hosts.values(), self._ledgers()), *hot_keys(self._balancer.hot))
 
     def _activations(self) -> list[Activation]:
         return [each for host in self.hosts.values() for each in host.active.values()]
@@ -226,7 +235,7 @@ class ActorsPart(Part):
 
     async def forward(self, node: str, target: str, call: ActorCall) -> CallOutcome | ActorRedirect:
         """Call a node within the deadline of the running call."""
-        send = functools.partial(self.kernel.caller.call, f"{target}@{node}", call, 86_400.0, _ANSWER, None)
+        send = functools.partial(self.kernel.caller.call, f"{target}@{node}", call, 86_400.0, _ANSWER, None, _FORWARD)
         return cast("CallOutcome | ActorRedirect", await self._while_alive(node, send))
 
     async def ask_node(self, node: str, request: Request[A]) -> A:
@@ -385,6 +394,11 @@ class ActorsPart(Part):
     def _unknown(self, name: str) -> Error:
         hint = f"the running nodes have {', '.join(self._classes()) or 'no actor class'}"
         return NotFound(f"no running node has the actor class {name!r}", hint=hint)
+
+
+def _is_from_holder(error: BaseException) -> bool:
+    """Return whether a forwarded call has ended on the actor's holder, or was cancelled there too."""
+    return isinstance(error, asyncio.CancelledError) or bool(getattr(error, "node", None))
 
 
 def _info(actor: str, record: ActorRecord) -> ActorInfo:

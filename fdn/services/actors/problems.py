@@ -1,21 +1,46 @@
 """The problems of one node's actors."""
 
+import shlex
 from collections.abc import Iterable, Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 from fdn.problems import Problem
 from fdn.services.actors.host import ActorHost
 from fdn.services.actors.ledger import ActorLedger
 
-__all__ = ("actor_problems",)
+__all__ = ("HotActor", "actor_problems", "hot_keys")
 
 _WINDOW_S: Final = 60.0  # a refusal stays in the list for this time
+_HOT_HOLD_S: Final = 10.0
 _SENTENCES: Final = {
     "mailbox_full": "has refused calls because its mailbox is full",
     "state_full": "has refused a call that would pass actors.state_bytes_max",
     "state_unreadable": "has refused calls because it cannot read its state",
     "node_full": "could not start because the node holds actors.active_max actors",
 }
+
+
+class HotActor(NamedTuple):
+    """An actor whose calls wait for each other. `load` is the busy share of its time."""
+
+    load: float
+    actor: str
+    open_calls: int
+
+
+def hot_keys(actors: Iterable[HotActor]) -> Iterator[Problem]:
+    """Yield a problem for each hot actor. It names no node, because the actor would be as slow on any other."""
+    for load, actor, open_calls in actors:
+        yield Problem(
+            kind="hot_key",
+            subject=actor,
+            sentence=f"Actor {actor} is hot: it is {min(1.0, load):.0%} busy, with {open_calls:,} unanswered calls",
+            reason="an actor runs one call at a time; spread its calls over several keys",
+            look=shlex.join(["fdn", "actor", "show", actor]),
+            numbers={"unanswered_calls": open_calls, "busy_share": round(min(1.0, load), 2)},
+            service=actor.partition("/")[0],
+            hold_s=_HOT_HOLD_S,
+        )
 
 
 def actor_problems(node: str, hosts: Iterable[ActorHost], ledgers: Iterable[ActorLedger]) -> Iterator[Problem]:
