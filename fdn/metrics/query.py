@@ -67,6 +67,7 @@ class MetricSeries(MetricPoint, kw_only=True):
         labels: The labels that the query kept.
         help: The metric's description.
         points: The steps, oldest first, if the query gave `step`.
+        stale_s: The age of the oldest reading, if a node's event loop was too busy for a new one; otherwise 0.
     """
 
     name: str
@@ -74,6 +75,7 @@ class MetricSeries(MetricPoint, kw_only=True):
     labels: dict[str, str]
     help: str = ""
     points: list[MetricPoint] = []
+    stale_s: float = 0.0
 
     def quantile(self, q: float) -> float | None:
         """Return a quantile of a histogram, such as 0.99; None without samples."""
@@ -87,15 +89,18 @@ class MetricsResult(msgspec.Struct, frozen=True):
         series: The merged series, sorted by name and labels.
         answered: Names of the members whose values are included.
         missing: The other members by name, each with a reason as in `fdn.MissingAnswer`.
+        stale: The members whose event loop was too busy for a new reading, each with the age of its last in seconds.
     """
 
     series: list[MetricSeries]
     answered: tuple[str, ...]
     missing: dict[str, str]
+    stale: dict[str, float] = {}
 
     @property
     def coverage(self) -> str:
-        """One line that says how many nodes answered, and names the missing ones."""
+        """One line that says how many nodes answered, and names the missing and the stale ones."""
         count = f"{len(self.answered)} of {len(self.answered) + len(self.missing)} nodes answered"
         missing = ", ".join(f"{name} ({reason})" for name, reason in self.missing.items())
-        return f"{count}; missing: {missing}" if missing else count
+        stale = ", ".join(f"{name} ({age_s:.0f} s old)" for name, age_s in self.stale.items())
+        return count + f"; missing: {missing}" * bool(missing) + f"; stale: {stale}" * bool(stale)

@@ -76,7 +76,8 @@ def query(
 ) -> int:
     """Merge the metrics NAMES over all nodes. NAMES may contain *.
 
-    VALUE is the sum of counters or gauges, or a histogram's number of samples. Exit status 9 when a node is missing.
+    VALUE is the sum of counters or gauges, or a histogram's number of samples.
+    Exit status 9 when a node is missing or stale.
     """
     if step is not None and last is None:
         raise click.UsageError("--step needs --last")
@@ -148,7 +149,8 @@ def emit_merged(
 ) -> int:
     """Print rows with the nodes that they cover, and return the exit status."""
     if invocation.is_json:
-        invocation.emit({"series": rows, "answered": result.answered, "missing": result.missing})
+        stale = {"stale": result.stale} if result.stale else {}
+        invocation.emit({"series": rows, "answered": result.answered, "missing": result.missing} | stale)
     elif rows:
         invocation.emit(rows, *columns)
     covered_s = max((time.time() - each.at for each in result.series if each.kind != "gauge"), default=0)
@@ -164,7 +166,7 @@ def figure_column(key: str, *, wide: bool = False) -> Column:
 
 def _report(result: "MetricsResult") -> int:
     note(printable(result.coverage))
-    return ExitCode.DEGRADED if set(result.missing.values()) - {"left"} else ExitCode.OK
+    return ExitCode.DEGRADED if set(result.missing.values()) - {"left"} or result.stale else ExitCode.OK
 
 
 def _existing(client: Any, result: "MetricsResult", names: Sequence[str]) -> "MetricsResult":

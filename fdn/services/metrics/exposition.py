@@ -27,12 +27,14 @@ _TYPES: Final = {"counter": (0, 3), "gauge": (1, 2), "histogram": (4, 7)}  # Met
 
 
 def with_coverage(result: MetricsResult) -> list[MetricSeries]:
-    """Return the series, and `fdn_node_up` for each member that has not left."""
+    """Return the series, `fdn_node_up` for each member that has not left, and the age of stale readings."""
     up = dict.fromkeys(result.answered, 1) | {name: 0 for name, reason in result.missing.items() if reason != "left"}
     text = "1 if the member answered, 0 if it is missing."
+    stale = "The age of a member's readings, while its event loop is too busy for new ones."
     return result.series + [
-        MetricSeries(at=0, name="fdn_node_up", kind="gauge", labels={"node": name}, value=value, help=text)
-        for name, value in up.items()
+        MetricSeries(at=0, name=metric, kind="gauge", labels={"node": name}, value=value, help=meaning)
+        for metric, values, meaning in (("fdn_node_up", up, text), ("fdn_node_stale_seconds", result.stale, stale))
+        for name, value in values.items()
     ]
 
 

@@ -14,15 +14,15 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
-from fdn.errors import BadRequest, Error, Overloaded
+from fdn.errors import BadRequest, Overloaded
 from fdn.metrics.api import own_readings
+from fdn.metrics.loop_reading import LoopReading
 from fdn.metrics.query import READ, MetricSeries, MetricsQuery, MetricsResult
 from fdn.metrics.readings import Labels, MetricValues, Readings, change
 from fdn.metrics.settings import MetricsSettings
 from fdn.parts import PARTS, PartOf
 from fdn.runtime.control.request_fields import bounded, read
 from fdn.runtime.diagnostics.redaction import redacted
-from fdn.runtime.loops.loop_call import run_on
 from fdn.runtime.loops.pausing import pause
 from fdn.runtime.membership.view import NodeState, View
 from fdn.runtime.parts.part import Part
@@ -40,7 +40,9 @@ __all__ = ("MetricsPart",)
 
 _log = logging.getLogger(__name__)
 _T = TypeVar("_T")
-_PATIENCE_S: Final = 0.25  # for the user's loop; afterwards its components report their last known values
+_PATIENCE_S: Final = 1.0  # for the user's loop; afterwards its components report their last known values
+_MEASURE_S: Final = 0.125
+_STALE_S: Final = 3.0
 _TICK_LATE_S: Final = 2.0
 _READS_MAX: Final = 256
 _SERVICES_REMEMBERED_MAX: Final = 10_000
@@ -59,6 +61,8 @@ class MetricsPart(Part):
         self._channels = ChannelTotals()
         self._data: Readings = {}
         self._data_plane: Any = None
+        self._reading = LoopReading(kernel.loop, self._read_data_plane)
+        self._samples_problems = False
         self._services: Collection[str] = ()
         self._history: MetricsHistory | None = None
         self._departed = DepartedHistories(self._settings.history_bytes_max // 8)
@@ -88,7 +92,7 @@ class MetricsPart(Part):
         if self._history is not None:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self.kernel.settings.stop_timeout_s / 4):
-                    await self._store()
+                    await self._store(self.kernel.settings.stop_timeout_s / 16)
                     await self._hand_over(self._history)
 
     def on_view(self, view: View) -> None:
@@ -99,6 +103,7 @@ class MetricsPart(Part):
         if self._ticks is not None:
             self._ticks.cancel()
             await asyncio.wait([self._ticks])
+        await self._reading.close()
 
     async def answer(self, name: str, payload: Any) -> Any:
         if name == ADOPT:
@@ -129,15 +134,17 @@ class MetricsPart(Part):
             raise BadRequest(own.detail)
 
         def merge() -> MetricsResult:
-            merger = SeriesMerger()
+            merger, stale = SeriesMerger(), {}
             for name, answer in asked.answers.items():
                 try:
-                    merger.add(msgspec.msgpack.decode(answer, type=list[MetricSeries]))
+                    found = msgspec.msgpack.decode(answer, type=list[MetricSeries])
+                    if stale_s := max((it.stale_s for it in found), default=0.0):
+                        stale[name] = stale_s
+                    merger.add(found)
                 except (msgspec.DecodeError, TypeError):
                     missing[name] = "failed"
-            return MetricsResult(
-                merger.sorted(), tuple(name for name in asked.answered if name not in missing), missing
-            )
+            answered = tuple(name for name in asked.answered if name not in missing)
+            return MetricsResult(merger.sorted(), answered, missing, stale)
 
         async with self._selecting:
             return await self._compute(merge)
@@ -152,9 +159,13 @@ class MetricsPart(Part):
             raise Overloaded(f"{_READS_MAX} reads of metrics are under way", hint="try again")
         self._reads += 1
         try:
-            await self._ask_data_plane()
+            await self._reading.refresh(min(_PATIENCE_S, query.timeout_s / 4))
+            age_s = min(self._reading.age_s, self.kernel.loop.time() - self.kernel.started_at)
             async with self._selecting:
-                return await self._select(query)
+                found = await self._select(query)
+            for series in found if age_s > _STALE_S and query.until is None else ():
+                series.stale_s = round(age_s, 1) if series.name in self._data else 0.0
+            return found
         finally:
             self._reads -= 1
 
@@ -215,21 +226,18 @@ class MetricsPart(Part):
             handed = newest_within([*self._departed.held, own], _HANDED_BYTES_MAX, since)
             await self.ask_all(ADOPT, handed, members=[heir.node], timeout_s=_HAND_OVER_S)
 
-    async def _ask_data_plane(self, *, samples_problems: bool = False) -> None:
-        async def there() -> None:
+    async def _read_data_plane(self) -> None:
+        stats = await self.kernel.node.stats()
+        parts = [await self.kernel.load(it.name) for it in PARTS if it.readings and it.name in stats.parts]
+        if measuring := [part.measure() for part in parts if hasattr(part, "measure")]:
+            await asyncio.wait([asyncio.gather(*measuring, return_exceptions=True)], timeout=_MEASURE_S)
             stats = await self.kernel.node.stats()
-            parts = [await self.kernel.load(it.name) for it in PARTS if it.readings and it.name in stats.parts]
-            if measuring := [part.measure() for part in parts if hasattr(part, "measure")]:
-                await asyncio.wait([asyncio.gather(*measuring, return_exceptions=True)], timeout=_PATIENCE_S / 2)
-                stats = await self.kernel.node.stats()
-            if samples_problems:
-                await self.kernel.problems("data")
-            services = self.kernel.node.registry.services()
-            self._data, self._data_plane = data_readings(stats, services), stats.data
-            self._services = {*services, *(self._services if len(self._services) < _SERVICES_REMEMBERED_MAX else ())}
-
-        with contextlib.suppress(TimeoutError, RuntimeError, Error):  # the loop is blocked, or the node is not running
-            await run_on(self.kernel.loop, there, _PATIENCE_S)
+        if self._samples_problems:
+            self._samples_problems = False
+            await self.kernel.problems("data")
+        services = self.kernel.node.registry.services()
+        self._data, self._data_plane = data_readings(stats, services), stats.data
+        self._services = {*services, *(self._services if len(self._services) < _SERVICES_REMEMBERED_MAX else ())}
 
     async def _collect(self, query: MetricsQuery, *, ends_interval: bool = False) -> Readings:
         kernel = self.kernel
@@ -260,10 +268,11 @@ class MetricsPart(Part):
             except Exception:
                 _log.exception("an interval of metrics was not stored; the next one includes it")
 
-    async def _store(self) -> None:
+    async def _store(self, patience_s: float = _PATIENCE_S) -> None:
         history = self._history
         assert history is not None
-        await self._ask_data_plane(samples_problems=True)
+        self._samples_problems = True
+        await self._reading.refresh(min(_PATIENCE_S, patience_s))
         await self.kernel.problems("control")  # parts sample their backlogs here, so a first look finds a trend
         async with self._storing:  # queries do not wait for the disk
             async with self._collecting:

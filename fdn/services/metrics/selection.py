@@ -43,6 +43,7 @@ class SeriesMerger:
             if held is series:
                 continue
             _add(held, series)
+            held.stale_s = max(held.stale_s, series.stale_s)
             points = {point.at: point for point in held.points}
             for point in series.points:
                 if points.setdefault(point.at, point) is not point:

@@ -1,0 +1,50 @@
+"""A reading that the control plane takes on the user's loop, which user code may keep busy."""
+
+import asyncio
+import contextlib
+import math
+from collections.abc import Callable, Coroutine
+from typing import Any, Final
+
+from fdn.errors import Error
+from fdn.runtime.loops.loop_call import run_on
+
+__all__ = ("LoopReading",)
+
+_GIVE_UP_S: Final = 60.0
+
+
+class LoopReading:
+    """Runs `read` on `loop`, one run at a time. A late run goes on without its reader, so the next reader gets it."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, read: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        self._loop = loop
+        self._read = read
+        self._running: asyncio.Task[None] | None = None
+        self._began_at = self._fresh_at = -math.inf
+
+    @property
+    def age_s(self) -> float:
+        """The seconds since the start of the last run that has ended; infinite before the first."""
+        return asyncio.get_running_loop().time() - self._fresh_at
+
+    async def refresh(self, patience_s: float) -> None:
+        """Begin a run unless one is under way, and wait until it has ended or is `patience_s` old."""
+        now = asyncio.get_running_loop().time()
+        if self._running is None or self._running.done():
+            self._began_at = now
+            self._running = asyncio.create_task(self._run(), name="fdn-reading")
+        running = self._running
+        await asyncio.wait([running], timeout=max(0.0, self._began_at + patience_s - now))
+        if running.done() and not running.cancelled():
+            running.result()
+
+    async def close(self) -> None:
+        """End the run under way."""
+        if self._running is not None and self._running.cancel():
+            await asyncio.wait([self._running])
+
+    async def _run(self) -> None:
+        with contextlib.suppress(TimeoutError, RuntimeError, Error):  # the loop is blocked, or the node is not running
+            await run_on(self._loop, self._read, _GIVE_UP_S)
+            self._fresh_at = self._began_at
