@@ -22,6 +22,10 @@ _WAIT_SHARE_MIN: Final = 0.15  # of the handler's time at the highest rate
 _OWN_SHARE_MAX: Final = 0.8  # of the measured load; a smaller remainder would be noise
 _DISTINCT: Final = 0.7  # of the lowest other estimate
 _UNEXPLAINED_MAX: Final = 0.3  # of the variance of the handler's time
+_CALL_COST_S: Final = 0.001  # that a node spends on a call outside its handler, at most
+_IDLE_MAX: Final = 0.95
+_OTHERS_MAX: Final = 0.1  # of a service's calls
+_TOGETHER_MIN: Final = 0.5  # correlation between the service's rate and that of other work
 
 
 class LoadSample(NamedTuple):
@@ -32,6 +36,7 @@ class LoadSample(NamedTuple):
         handler_s: The sum of their handlers' times.
         variation: The squared coefficient of variation of these times.
         loop_s: The time for which the node's interpreter was busy, with any work.
+        others: The messages of other handlers, and the runs of tasks, on the node.
     """
 
     seconds: float
@@ -39,6 +44,7 @@ class LoadSample(NamedTuple):
     handler_s: float
     variation: float
     loop_s: float
+    others: float = 0.0
 
     @property
     def rate(self) -> float:
@@ -55,6 +61,8 @@ class InstanceShape(NamedTuple):
         cores: The cores that the instance may use.
         worker_cpu_s: The processor time of one call in a worker process.
         control_load: The share of a core that the node's control thread uses, with or without calls.
+        holds_loop: Whether the handlers are plain functions, whose time is all the event loop's.
+        runs_tasks: Whether a task runs on the node now.
     """
 
     workers: int
@@ -62,14 +70,20 @@ class InstanceShape(NamedTuple):
     cores: float = 1.0
     worker_cpu_s: float = 0.0
     control_load: float = 0.0
+    holds_loop: bool = False
+    runs_tasks: bool = False
 
 
 class Knee(NamedTuple):
-    """The rate at which an instance saturates, and the highest rate that it has served."""
+    """The rate at which an instance saturates, and the highest rate that it has served.
+
+    With `is_shared`, the rate is only a lower bound: the processor time of other work may be in it.
+    """
 
     rate: float
     bottleneck: Bottleneck
     peak: float
+    is_shared: bool = False
 
 
 def find_knee(samples: Sequence[LoadSample], shape: InstanceShape) -> Knee | None:
@@ -87,7 +101,11 @@ def find_knee(samples: Sequence[LoadSample], shape: InstanceShape) -> Knee | Non
     variability = (1 + min(1.0, min(busy, key=lambda it: it.rate).variation if busy else 1.0)) / 2
     quiet = [it.loop_s / it.seconds for it in samples if not it.calls and it.seconds >= _SAMPLE_S_MIN]
     own_load = min(quiet) if quiet else shape.control_load
-    idle, loop_s = _line([it for it in samples if it.calls or not busy], own_load)
+    idle, loop_s, is_own = _line([it for it in samples if it.calls or not busy], own_load, shape.runs_tasks)
+    if loop_s > (own_max_s := mean_s + _CALL_COST_S):  # a call cannot use the processor for longer than it lasts
+        rate = calls / sum(it.seconds for it in samples)
+        idle, loop_s, is_own = min(_IDLE_MAX, idle + (loop_s - own_max_s) * rate), own_max_s, False
+    is_own = is_own or shape.holds_loop or loop_s <= 2 * _CALL_COST_S or shape.worker_cpu_s > loop_s
     limits: dict[Bottleneck, float] = {
         "workers": _ratio(shape.workers, mean_s),
         "event loop": _ratio(min(1.0, shape.cores) - idle, loop_s),
@@ -102,7 +120,9 @@ def find_knee(samples: Sequence[LoadSample], shape: InstanceShape) -> Knee | Non
             limits["contention"] = hidden
     bottleneck = min(limits, key=limits.__getitem__)
     peak = max((it.rate for it in busy), default=calls / sum(it.seconds for it in samples))
-    return None if math.isinf(limits[bottleneck]) else Knee(max(limits[bottleneck], peak), bottleneck, peak)
+    if math.isinf(limits[bottleneck]):
+        return None
+    return Knee(max(limits[bottleneck], peak), bottleneck, peak, not is_own and bottleneck in ("event loop", "cores"))
 
 
 def _ratio(amount: float, each: float) -> float:
@@ -114,21 +134,24 @@ def _has_spread(samples: Sequence[LoadSample]) -> bool:
     return len(rates) >= 3 and max(rates) > _SPREAD_MIN * min(rates)
 
 
-def _line(samples: Sequence[LoadSample], own_load: float) -> tuple[float, float]:
-    """Return the interpreter's load without this service, and its seconds for each call.
+def _line(samples: Sequence[LoadSample], own_load: float, runs_tasks: bool) -> tuple[float, float, bool]:
+    """Return the interpreter's load without this service, its seconds for each call, and whether those are its own.
 
     Args:
         own_load: The node's load without calls, for a steady rate at which no line can be fitted.
     """
+    is_alone = sum(it.others for it in samples) <= _OTHERS_MAX * sum(it.calls for it in samples)
     if _has_spread(samples):
         whole = [it for it in samples if it.seconds >= _SAMPLE_S_MIN]
         rates, loads = [it.rate for it in whole], [it.loop_s / it.seconds for it in whole]
         slope, idle = statistics.linear_regression(rates, loads)
         if slope > 0 and idle >= 0 and statistics.correlation(rates, loads) ** 2 > 1 - _UNEXPLAINED_MAX:
-            return idle, slope
+            others = [it.others / it.seconds for it in whole]
+            rises_too = len(set(others)) > 1 and statistics.correlation(rates, others) > _TOGETHER_MIN
+            return idle, slope, is_alone or not rises_too
     busy_s, seconds = sum(it.loop_s for it in samples), sum(it.seconds for it in samples)
     idle = min(own_load, _OWN_SHARE_MAX * busy_s / seconds)
-    return idle, (busy_s - idle * seconds) / sum(it.calls for it in samples)
+    return idle, (busy_s - idle * seconds) / sum(it.calls for it in samples), is_alone and not runs_tasks
 
 
 def _utilization(present: float, workers: int, variability: float) -> float:

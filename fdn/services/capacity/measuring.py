@@ -28,8 +28,10 @@ INCOMING: Final = {"direction": "in", "kind": "ca*"}  # calls and casts
 _PERIODS: Final = ((3600.0, 10.0), (DAY_S, STEP_S))  # the second serves where the last hour was too quiet
 _DURATIONS: Final = "fdn_message_duration_seconds"
 _CPU: Final = "fdn_process_cpu_seconds_total"
+_TASK_RUNS: Final = "fdn_task_runs_total"
+_EVENTS: Final = "fdn_messages_total"
 _QUOTA: Final = "fdn_container_cpu_limit_cores"
-_PATIENCE_S: Final = 0.25  # for the user's loop
+_PATIENCE_S: Final = 1.0  # for the user's loop
 
 
 async def own_knees(kernel: "Kernel", metrics: MetricsPart) -> list[InstanceKnee]:
@@ -37,9 +39,9 @@ async def own_knees(kernel: "Kernel", metrics: MetricsPart) -> list[InstanceKnee
     offered = (kernel.dispatcher.service(name) for name in kernel.dispatcher.callees())
     services = {it.name: it for it in offered if it is not None}
     found = {name: InstanceKnee(name, kernel.identity.name) for name in services}
-    pools: Mapping[str, Any] = {}
+    parts: Mapping[str, Any] = {}
     with contextlib.suppress(TimeoutError, RuntimeError, Error):  # the loop is blocked, or the node is not running
-        pools = (await run_on(kernel.loop, kernel.node.stats, _PATIENCE_S)).parts.get("workers", {})
+        parts = (await run_on(kernel.loop, kernel.node.stats, _PATIENCE_S)).parts
     has_thread = kernel.host.loop is not kernel.loop
     control_load = time.thread_time() / max(1.0, kernel.loop.time() - kernel.started_at) if has_thread else 0.0
     for last_s, step_s in _PERIODS:
@@ -49,9 +51,11 @@ async def own_knees(kernel: "Kernel", metrics: MetricsPart) -> list[InstanceKnee
         names = [_DURATIONS, "fdn_message_errors_total"]
         series = await metrics.read(MetricsQuery(names, INCOMING, ["service", "error"], **period))
         series += await metrics.read(MetricsQuery([_CPU, _QUOTA], **period))
+        series += await metrics.read(MetricsQuery([_TASK_RUNS], by=[], **period))
+        series += await metrics.read(MetricsQuery([_EVENTS], {"direction": "in", "kind": "event"}, [], **period))
 
         def measure(series: Sequence[MetricSeries] = series) -> None:
-            for knee in _knees(kernel.identity.name, services, pools, series, control_load):
+            for knee in _knees(kernel.identity.name, services, parts, series, control_load):
                 if (before := found[knee.service]).load_seen < ROUGH_BELOW and knee.load_seen >= before.load_seen:
                     found[knee.service] = knee
 
@@ -62,7 +66,7 @@ async def own_knees(kernel: "Kernel", metrics: MetricsPart) -> list[InstanceKnee
 def _knees(
     node: str,
     services: Mapping[str, "Service"],
-    pools: Mapping[str, Any],
+    parts: Mapping[str, Any],
     series: Sequence[MetricSeries],
     control_load: float,
 ) -> list[InstanceKnee]:
@@ -71,18 +75,26 @@ def _knees(
     knees = []
     for name, service in services.items():
         samples = _samples(name, inline, series)
-        pool = pools.get(name, {})
+        pool = parts.get("workers", {}).get(name, {})
         if name in inline:
             workers = 1
         else:
             is_threaded = not any(it.is_coroutine or it.is_stream for it in service.methods.values())
             workers = min(service.concurrency, pool.get("size") or (is_threaded and service.threads) or 2**31)
         has_queue = name not in inline and workers < service.concurrency
-        shape = InstanceShape(workers, has_queue, min(quota, cores()), _worker_cpu_s(pool), control_load)
+        shape = InstanceShape(
+            workers=workers,
+            has_inner_queue=has_queue,
+            cores=min(quota, cores()),
+            worker_cpu_s=_worker_cpu_s(pool),
+            control_load=control_load,
+            holds_loop=name in inline,
+            runs_tasks="tasks" in parts and parts["tasks"].running > 0,
+        )
         knee = find_knee(samples, shape)
         calls = sum(it.calls for it in samples)
-        if knee is None:
-            knees.append(InstanceKnee(name, node, calls))
+        if knee is None or knee.is_shared:
+            knees.append(InstanceKnee(name, node, calls, is_shared=knee is not None))
         else:
             bottleneck = "event loop" if name in inline else knee.bottleneck
             rate = float(f"{knee.rate:.4g}")
@@ -94,8 +106,12 @@ def _samples(service: str, inline: Collection[str], series: Sequence[MetricSerie
     """Return the intervals of one service. A plain `def` holds the loop also while it uses no processor."""
     own: dict[float, Distribution] = {}
     refused, held_s = collections.Counter[float](), collections.defaultdict[float, float](float)
+    others = collections.defaultdict[float, float](float)
     for it in series:
         name = it.labels.get("service")
+        is_other = it.name == _DURATIONS and name != service and not (name or "").startswith("fdn.")
+        for point in it.points if is_other or it.name in (_TASK_RUNS, _EVENTS) else ():
+            others[point.at] += point.value
         for point in it.points if name == service or name in inline else ():
             if point.distribution is not None:
                 held_s[point.at] += point.distribution.sum if name in inline else 0.0
@@ -110,6 +126,7 @@ def _samples(service: str, inline: Collection[str], series: Sequence[MetricSerie
             times.sum,
             _variation(times),
             max(point.value, held_s[point.at]),
+            others[point.at],
         )
         for it in series
         if it.name == _CPU

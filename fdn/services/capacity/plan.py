@@ -64,6 +64,8 @@ def plan_service(
         if not is_complete:
             needed = max(needed, len(nodes))
             notes.append("no scaling in: members are missing")
+    elif any(it.is_shared for it in nodes):
+        notes.append("no knee: its processor time cannot be told from that of other work on its nodes")
     else:
         notes.append(f"no knee: an instance needs {CALLS_MIN} timed calls")
     return ServiceCapacity(

@@ -23,6 +23,7 @@ class InstanceKnee(msgspec.Struct, frozen=True):
         knee_per_s: The rate at which the instance saturates; None with too few calls.
         bottleneck: The resource that saturates first: `workers`, `event loop`, `cores` or `contention`.
         load_seen: The highest measured rate, as a share of the knee. Below 0.1, the knee is a rough guess.
+        is_shared: Whether there is no knee because the processor time of other work cannot be told from the service's.
     """
 
     service: str
@@ -31,6 +32,7 @@ class InstanceKnee(msgspec.Struct, frozen=True):
     knee_per_s: float | None = None
     bottleneck: Bottleneck = ""
     load_seen: float = 0.0
+    is_shared: bool = False
 
 
 class ServiceCapacity(msgspec.Struct, frozen=True, kw_only=True):

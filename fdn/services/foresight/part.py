@@ -17,6 +17,7 @@ from fdn.metrics.query import MetricSeries, MetricsQuery
 from fdn.runtime.control.responding import answers
 from fdn.runtime.diagnostics.redaction import redacted
 from fdn.runtime.parts.part import Part
+from fdn.services.alerts.requests import ListProblems
 from fdn.services.foresight import analysis, rules, signals
 from fdn.services.foresight.detectors import MEMORY_S, WARM_UP
 from fdn.services.foresight.requests import (
@@ -37,6 +38,7 @@ __all__ = ("ForesightPart",)
 
 _T = TypeVar("_T")
 _Row = TypeVar("_Row", Outlook, Anomaly, Advice)
+_PROBLEMS_S: Final = 2.0
 _DETAIL_S: Final = 10.0
 _SIBLINGS_S: Final = 60.0
 _REUSE_FACTOR: Final = 20  # a result is reused for this many times its cost
@@ -181,7 +183,12 @@ class ForesightPart(Part):
         series = await self._read(
             MetricsQuery([*rules.CLUSTER_METRICS], by=labels, last_s=rules.PERIOD_S), query, found
         )
-        found.rows = _redacted(await self._compute(lambda: rules.advice_for_cluster(series)))
+        without_node = set()
+        if any(it.name == "fdn_task_oldest_waiting_seconds" and it.value for it in series):
+            asked = ListProblems(_PROBLEMS_S)
+            problems = asked.read_answer(await self.kernel.control.requests.answer_here(asked.NAME, asked.to_payload()))
+            without_node = {it.subject for it in problems if it.kind == "task_without_node"}
+        found.rows = _redacted(await self._compute(lambda: rules.advice_for_cluster(series, without_node)))
         return found
 
     async def _tracks(

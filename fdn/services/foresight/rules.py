@@ -3,7 +3,7 @@
 import collections
 import math
 import statistics
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -124,13 +124,17 @@ def advice_for_node(measures: NodeMeasures) -> list[Advice]:
     return [*_blocking(measures), *_hot_actors(measures), *(() if is_blocked else _few_workers(measures))]
 
 
-def advice_for_cluster(found: Iterable[MetricSeries]) -> list[Advice]:
-    """Apply the rules to `CLUSTER_METRICS` over `PERIOD_S`, with all labels that the rules need, and `node`."""
+def advice_for_cluster(found: Iterable[MetricSeries], without_node: Collection[str] = ()) -> list[Advice]:
+    """Apply the rules to `CLUSTER_METRICS` over `PERIOD_S`, with all labels that the rules need, and `node`.
+
+    Args:
+        without_node: The names of the tasks that no running node declares.
+    """
     by_name = collections.defaultdict(list)
     for series in found:
         by_name[series.name].append(series)
     calls, waiters, lock_waits, task_waits, runs = (by_name[name] for name in CLUSTER_METRICS)
-    return [*_hot_locks(waiters, lock_waits), *_hot_instances(calls), *_waiting_tasks(task_waits, runs)]
+    return [*_hot_locks(waiters, lock_waits), *_hot_instances(calls), *_waiting_tasks(task_waits, runs, without_node)]
 
 
 def _blocking(measures: NodeMeasures) -> Iterator[Advice]:
@@ -259,11 +263,21 @@ def _hot_instances(calls: Sequence[MetricSeries]) -> Iterator[Advice]:
                 )
 
 
-def _waiting_tasks(waits: Sequence[MetricSeries], runs: Sequence[MetricSeries]) -> Iterator[Advice]:
+def _waiting_tasks(
+    waits: Sequence[MetricSeries], runs: Sequence[MetricSeries], without_node: Collection[str]
+) -> Iterator[Advice]:
     for series in waits:
         name = series.labels["task"]
         count = sum(it.value for it in runs if it.labels["task"] == name)
-        if series.value >= _TASK_WAIT_S and count:  # without any run, the task lacks a node and not workers
+        if name in without_node:
+            yield Advice(
+                rule="too_few_instances",
+                subject=f"task:{name}",
+                measured=f"no node declares the task, and one has waited for {rough_duration(series.value)}",
+                change=f"start a node whose app declares the task {name}",
+                numbers={"waiting_s": series.value},
+            )
+        elif series.value >= _TASK_WAIT_S and count:
             yield Advice(
                 rule="too_few_workers",
                 subject=f"task:{name}",

@@ -50,6 +50,16 @@ def test_a_steady_low_rate_is_not_charged_with_the_nodes_own_work(quiet, control
     assert found.rate == pytest.approx(0.98 / 0.002)
 
 
+@pytest.mark.parametrize(
+    ("handler_s", "others", "runs_tasks", "knee_min"),
+    [(0.00005, 0, True, 700), (0.05, 0, True, None), (0.05, 400, False, None), (0.005, 0, False, None)],
+)
+def test_other_work_is_not_charged_to_a_service(handler_s, others, runs_tasks, knee_min) -> None:
+    samples = [LoadSample(10, 40, 40 * handler_s, 0, 2.0, others)] * 6
+    found = find_knee(samples, InstanceShape(64, runs_tasks=runs_tasks))
+    assert found.is_shared if knee_min is None else (found.rate > knee_min and not found.is_shared)
+
+
 def test_a_forecast_raises_the_number_of_instances_and_never_lowers_it() -> None:
     nodes = [InstanceKnee("a", f"n{number}", 1000, 100.0, "workers", 0.5) for number in range(6)]
 
