@@ -20,13 +20,13 @@ from fdn.runtime.diagnostics.journal import AFTER_CRASH
 from fdn.runtime.membership.view import View
 from fdn.runtime.parts.part import Part
 from fdn.services.alerts import outages
-from fdn.services.alerts.listing import AlertStanding, listed, merged
+from fdn.services.alerts.listing import AlertStanding, listed, merged, under_hot_keys
 from fdn.services.alerts.requests import (
     ListAlerts,
     ReadVitals,
 )
 from fdn.services.alerts.roles import succession
-from fdn.services.alerts.settings import AlertSettings
+from fdn.services.alerts.settings import NEWS, AlertSettings
 from fdn.services.alerts.symptoms import symptoms
 from fdn.services.alerts.vitals import Vitals
 
@@ -51,6 +51,7 @@ class ProblemBoard:
     Attributes:
         vitals: The answers of the last round, by member name.
         missing: The members without an answer in the last round, each with the reason.
+        news: The changes of the healer's actions that the last round has reported.
     """
 
     def __init__(
@@ -75,12 +76,14 @@ class ProblemBoard:
         self._heard: dict[str, tuple[float, Vitals]] = {}
         self.vitals: dict[str, Vitals] = {}
         self.missing: dict[str, str] = {}
+        self.news: list[Problem] = []
 
-    async def ls(self, wait_s: float, *, evaluates: bool) -> ProblemList:
+    async def ls(self, wait_s: float, *, evaluates: bool, by_spell: bool = False) -> ProblemList:
         """Return the list. If the evidence is old, wait up to `wait_s` for new evidence.
 
         Args:
             evaluates: Whether to start the evaluation of alerts in a cluster without a notifier.
+            by_spell: Whether to date each problem by its present spell, and not by its open alert.
         """
         ends_at = self._now() + wait_s
         await self._refresh(ends_at, evaluates=evaluates)
@@ -89,6 +92,8 @@ class ProblemBoard:
             await asyncio.sleep(_ELECTION_S)
             await self._refresh(ends_at, evaluates=evaluates, again=True)
             found, _ = self._list()
+        if by_spell:
+            found = [replace(it, since=self._since.get(it.id, it.since)) for it in found]
         return ProblemList(found[:_PROBLEMS_MAX], len(found[_PROBLEMS_MAX:]), self.missing, self._collected_at)
 
     async def close(self) -> None:
@@ -131,10 +136,14 @@ class ProblemBoard:
             held = {name: it for name, it in self._heard.items() if name in alive and now - it[0] < _HELD_S}
             reported += [replace(it, sources=(name,)) for name in held.keys() - vitals for it in held[name][1].problems]
             self._heard = held | fresh
-            vitals = {name: each for name, (_, each) in self._heard.items()}
-            return vitals, merged([*symptoms(vitals, self._settings, kernel.wall(), just_lost), *reported])
+            vitals = {name: replace(each, age_s=now - at) for name, (at, each) in self._heard.items()}
+            found = merged([*symptoms(vitals, self._settings, kernel.wall(), just_lost), *reported])
+            return vitals, under_hot_keys(found, actors)
 
-        self.vitals, self._reported = await self._compute(judge)
+        actors = {name for name, found in self.instances().items() if any("actor" in it.capabilities for it in found)}
+        self.vitals, found = await self._compute(judge)
+        self.news = sorted((it for it in found if it.kind == NEWS), key=lambda it: it.since)
+        self._reported = [it for it in found if it.kind != NEWS]
         silent = {name: why.detail for name, why in asked.missing.items() if why.reason == "silent"}
         self._silent = {name: silent[name] for name in silent if name in self.missing}  # a first answer needs imports
         absent = {

@@ -1,7 +1,7 @@
 """Early warnings of one member: a bounded queue that fills, and a link that gets slower. Pure."""
 
 import shlex
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 
 from fdn.problems import Problem
@@ -13,12 +13,15 @@ __all__ = ("EarlyWarnings",)
 
 _WATCHED_FROM: Final = 0.02  # share of the limit; an idle queue and a fast link cost no memory
 _SAME_MOMENT_S: Final = 0.05
+_LINK_LEVEL_MIN: Final = 0.4
+_LINK_LEAD_MIN_S: Final = 20.0  # nobody can act on less, and a busy machine causes such short rises
 
 
 class _Trends:
     """One trend for each name that is present."""
 
-    def __init__(self) -> None:
+    def __init__(self, make: Callable[[], ResourceTrend] = ResourceTrend) -> None:
+        self._make = make
         self._trends: dict[str, ResourceTrend] = {}
         self._left_s: dict[str, float | None] = {}
         self._sampled_at = -_SAME_MOMENT_S
@@ -28,7 +31,7 @@ class _Trends:
         if now - self._sampled_at >= _SAME_MOMENT_S:
             self._sampled_at, known = now, self._trends
             watched = (name for name, share in shares.items() if name in known or share >= _WATCHED_FROM)
-            self._trends = {name: known.get(name) or ResourceTrend() for name in watched}
+            self._trends = {name: known.get(name) or self._make() for name in watched}
             self._left_s = {name: trend.add(now, shares[name]) for name, trend in self._trends.items()}
         return [
             (name, left_s, self._trends[name])
@@ -42,7 +45,10 @@ class EarlyWarnings:
 
     def __init__(self, me: str) -> None:
         self._me = me
-        self._mailboxes, self._subscriptions, self._links = _Trends(), _Trends(), _Trends()
+        self._mailboxes = _Trends()
+        self._subscriptions = _Trends()
+        self._links = _Trends(lambda: ResourceTrend(_LINK_LEVEL_MIN))
+        self._announced: set[str] = set()  # peers
 
     def of_mailboxes(self, shares: Mapping[str, float], now: float) -> Iterator[Problem]:
         """Take the used share of each service's mailbox."""
@@ -58,7 +64,10 @@ class EarlyWarnings:
 
     def of_links(self, round_trips_s: Mapping[str, float], limit_s: float, now: float) -> Iterator[Problem]:
         """Take the round trip to each member by name, and the time that a probe waits for its answer."""
-        for peer, left_s, trend in self._links.rising({name: it / limit_s for name, it in round_trips_s.items()}, now):
+        rising = self._links.rising({name: it / limit_s for name, it in round_trips_s.items()}, now)
+        rising = [it for it in rising if it[0] in self._announced or not 0 < it[1] < _LINK_LEAD_MIN_S]
+        self._announced = {peer for peer, _, _ in rising}
+        for peer, left_s, trend in rising:
             took_s, rise_s = round_trips_s[peer], trend.slope * trend.span_s * limit_s
             when = f"will pass {format_duration(limit_s)} in about {rough_duration(left_s)}"
             yield Problem(

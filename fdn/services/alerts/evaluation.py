@@ -17,7 +17,7 @@ from fdn.services.alerts.board import ProblemBoard
 from fdn.services.alerts.ledger import Alert, AlertFinding, AlertLedger, finding_of
 from fdn.services.alerts.matches import PatternAlerts
 from fdn.services.alerts.rules import MetricRule, load_rules
-from fdn.services.alerts.settings import KINDS, AlertSettings
+from fdn.services.alerts.settings import KINDS, NEWS, AlertSettings
 from fdn.services.metrics.part import MetricsPart
 
 if TYPE_CHECKING:
@@ -96,6 +96,8 @@ class AlertEvaluator:
             return f"service_gone:{alert.service}" in ids or not self.board.vitals.keys() >= set(sources)
 
         ledger.update(found, is_unknown, now, settings)
+        for news in self.board.news if NEWS not in settings.quiet else ():
+            ledger.tell(finding_of(news, 0.0).alert, news.since, now, settings.history_max)
         waits = (ledger.alerts[it.alert.id].since + it.hold_s - now for it in found if it.alert.id in ledger.alerts)
         return min([settings.interval_s, *(wait_s + 0.01 for wait_s in waits if wait_s > 0)])
 

@@ -224,6 +224,15 @@ class AlertLedger(msgspec.Struct):
             if alert.state == "firing" and alert.id in found and not alert.told_at:
                 self._fire(alert, now)
 
+    def tell(self, news: Alert, at: float, now: float, history_max: int) -> None:
+        """Notify once of something that has happened at the time `at`. It opens no alert, and needs no resolution."""
+        key = _event_id("healing", news, at)
+        is_forgotten = len(self.history) >= history_max and all(it.at > at for it in self.history.values())
+        if key not in self.history and not is_forgotten:
+            is_silenced = self.is_silenced(news, now)
+            alert = replace(news, state="firing", since=at)
+            self.history[key] = AlertEvent(key, at, "healing", alert, "", "silenced" * is_silenced, due=not is_silenced)
+
     def _admitted(self, findings: Iterable[AlertFinding], alerts_max: int) -> dict[str, AlertFinding]:
         found, refused = {}, []
         room = alerts_max - len(self.alerts.keys() - {"overflow"})

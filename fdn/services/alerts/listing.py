@@ -1,6 +1,6 @@
 """Makes one list out of the reported problems and the alerts: merged, grouped by cause, the worst first. Pure."""
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
 import msgspec
@@ -9,10 +9,11 @@ from msgspec.structs import replace
 from fdn.problems import Problem
 from fdn.services.alerts.ledger import Alert, AlertSilence
 
-__all__ = ("AlertStanding", "listed", "merged")
+__all__ = ("AlertStanding", "listed", "merged", "under_hot_keys")
 
 _LEVELS: Final = ("critical", "warning", "notice")
 _FIRST: Final = ("partition", "crash_loop", "error_budget", "node_gone", "service_gone")  # within one level
+_OF_HOT_KEY: Final = ("error_budget", "service_slow", "retry_storm", "backlog_filling", "actor_mailbox_full")
 _SOURCES_MAX: Final = 10
 
 
@@ -40,6 +41,23 @@ def merged(reports: Iterable[Problem]) -> list[Problem]:
             sources = tuple(sorted({*known.sources, *report.sources})[:_SOURCES_MAX])
             found[report.id] = replace(worst, since=since, sources=sources)
     return list(found.values())
+
+
+def under_hot_keys(problems: Sequence[Problem], actors: Collection[str]) -> list[Problem]:
+    """Let a hot key explain the errors and the slowness of its service, at the level of the worst of them.
+
+    The instances of the actor classes in `actors` are not compared, because each holds other keys.
+    """
+    hot = [it for it in problems if it.kind == "hot_key"]
+    found, levels = [], {it.service: it.level for it in hot}
+    for problem in problems:
+        if problem.kind == "instance_worse" and problem.service in actors:
+            continue
+        keys = tuple(it.id for it in hot if it.service == problem.service and problem.kind in _OF_HOT_KEY)
+        if keys:
+            levels[problem.service] = min(levels[problem.service], problem.level, key=_LEVELS.index)
+        found.append(replace(problem, causes=(*keys, *problem.causes)) if keys else problem)
+    return [replace(it, level=levels[it.service]) if it.kind == "hot_key" else it for it in found]
 
 
 def listed(problems: Iterable[Problem], standing: AlertStanding) -> list[Problem]:

@@ -53,7 +53,9 @@ class Notifier:
         self.settings = settings
         self._me = kernel.identity.node
         self._run = f"{self._me}/{kernel.identity.generation}"
-        self.store = LedgerStore(self._me, functools.partial(kernel.control.ask, self._me))
+        self.store = LedgerStore(
+            self._me, functools.partial(kernel.control.ask, self._me), lambda: kernel.identity.may_write("0.3.0")
+        )
         self.evaluator = AlertEvaluator(part, settings)
         self.delivery = AlertDelivery(self.store, settings, kernel.settings.cluster, kernel.wall)
         self._now = kernel.host.loop.time
@@ -206,7 +208,7 @@ class Notifier:
 
     def _write_journal(self, known: set[str]) -> None:
         for event in self.store.ledger.history.values():
-            if event.id not in known:
+            if event.id not in known and event.event != "healing":  # the healer writes its own entries
                 alert, fires = event.alert, event.event == "firing"
                 self._kernel.journal.write(
                     "alert",

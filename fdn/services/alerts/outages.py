@@ -10,8 +10,7 @@ from fdn.problems import Problem
 from fdn.registry.instance import Health, Instance, instance_of, why_not
 from fdn.runtime.membership.view import Member, NodeState, View
 from fdn.runtime.parts.trends import rough_duration
-from fdn.services.alerts.symptoms import broken_callees
-from fdn.services.alerts.vitals import Vitals
+from fdn.services.alerts.vitals import Vitals, broken_callees
 
 __all__ = (
     "consensus_dangers",

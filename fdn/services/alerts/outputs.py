@@ -49,7 +49,7 @@ def message_of(event: AlertEvent) -> str:
     """Return a notification as lines for people."""
     alert = event.alert
     head = f"{event.event.upper()} {alert.id}{' (perhaps twice)' if event.perhaps_twice else ''}: {alert.text}"
-    if event.event != "firing":
+    if event.event not in ("firing", "healing"):
         return head
     return "\n".join([head, f"why: {alert.reason}", f"look: {alert.look}", *(f"also: {it}" for it in event.dependants)])
 

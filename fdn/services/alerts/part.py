@@ -77,7 +77,7 @@ class AlertsPart(Part):
 
     async def close(self) -> None:
         self._is_closed = True
-        self._reporter.close()
+        await self._reporter.close()
         if self._board is not None:
             await self._board.close()
         if self._notifier is not None:
@@ -92,7 +92,7 @@ class AlertsPart(Part):
         board = await self._load_board()
         if self._is_closed:
             raise Unreachable("this node stops", hint="ask another node")
-        return await board.ls(query.wait_s, evaluates=query.evaluate)
+        return await board.ls(query.wait_s, evaluates=query.evaluate, by_spell=query.by_spell)
 
     @answers(ListAlerts, AlertHistory, AckAlerts, SilenceAlerts, TryOutputs)
     async def _ask_notifier(self, query: OperatorQuery) -> dict[str, Any]:

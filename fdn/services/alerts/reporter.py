@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from fdn.errors import Error
+from fdn.metrics.loop_reading import LoopReading
 from fdn.metrics.query import MetricSeries, MetricsQuery
 from fdn.problems import Problem
 from fdn.runtime.diagnostics.redaction import redacted
-from fdn.runtime.loops.loop_call import run_on
 from fdn.services.alerts.early_warnings import EarlyWarnings
 from fdn.services.alerts.recurrences import MEMORY_S, DroppedEvents, crash_loops, leader_changes, loop_stalls
 from fdn.services.alerts.settings import AlertSettings
 from fdn.services.alerts.trends import BURN_WINDOWS_S, GAP_MAX_S
-from fdn.services.alerts.vitals import HISTORY, Vitals, VitalsTracker, read_resources
+from fdn.services.alerts.vitals import HISTORY, KeySightings, Vitals, VitalsTracker, read_resources
 
 if TYPE_CHECKING:
     from fdn.kernel import Kernel
@@ -31,6 +31,8 @@ _REUSE_S: Final = 0.5
 _BATCH_MIN_S: Final = 5.0
 _STEP_S: Final = 10.0
 _PROBLEMS_MAX: Final = 100
+_KEYED_CALLS_MAX: Final = 1000
+_KEY_MAX: Final = 100
 _LEVELS: Final = ("critical", "warning", "notice")
 
 
@@ -54,6 +56,8 @@ class VitalsReporter:
         self._drops = DroppedEvents(kernel.identity.name, kernel.started_at)
         self._warnings = EarlyWarnings(kernel.identity.name)
         self._of_data_plane: list[Problem] = []
+        self._reading = LoopReading(kernel.loop, self._read_data_plane)
+        self._keys = KeySightings()
         self._sampling: asyncio.Task[Vitals] | None = None
         self._services: frozenset[str] = frozenset()
 
@@ -69,10 +73,11 @@ class VitalsReporter:
         _, found = await asyncio.gather(late, self._read_problems(as_witness=kernel.identity.node in witnesses))
         return msgspec.structs.replace(last.result() if last.done() else Vitals(is_late=True), problems=found)
 
-    def close(self) -> None:
+    async def close(self) -> None:
         """End the sample under way."""
         if self._sampling is not None:
             self._sampling.cancel()
+        await self._reading.close()
 
     async def _sample(self, services: frozenset[str], *, is_first: bool) -> Vitals:
         kernel = self._kernel
@@ -82,15 +87,18 @@ class VitalsReporter:
         def sample() -> Vitals:
             resources = read_resources(kernel.settings.data_dir, self._settings.memory_bytes_max)
             meters, callees = kernel.recorder.meters(), kernel.dispatcher.callees()
-            return self._tracker.sample(kernel.loop.time(), meters, resources, services, callees, history)
+            vitals = self._tracker.sample(kernel.loop.time(), meters, resources, services, callees, history)
+            keys = self._keys.add(kernel.dispatcher.unanswered_keys(_KEYED_CALLS_MAX))
+            for batch in vitals.batches.values():
+                batch.key = redacted(keys.get(batch.service, ""))[:_KEY_MAX]
+            return vitals
 
         vitals: Vitals = await self._compute(sample)
         return vitals
 
     async def _read_problems(self, *, as_witness: bool) -> list[Problem]:
         kernel = self._kernel
-        with contextlib.suppress(TimeoutError, RuntimeError):  # the loop is blocked, or has ended
-            self._of_data_plane = await run_on(kernel.loop, self._read_data_plane, _PATIENCE_S)
+        await self._reading.refresh(_PATIENCE_S)
         me, now = kernel.identity.name, kernel.wall()
         entries = kernel.journal.recent(("member", "deployment", "leader"), now - MEMORY_S)
         repeats = [*crash_loops(me, entries, len(kernel.control.last_view.offers), now), *leader_changes(entries, now)]
@@ -106,7 +114,7 @@ class VitalsReporter:
             for it in self._bounded(found)
         ]
 
-    async def _read_data_plane(self) -> list[Problem]:
+    async def _read_data_plane(self) -> None:
         kernel, dropped = self._kernel, collections.Counter[str]()
         if (consumers := kernel.started("consumers")) is not None:
             with contextlib.suppress(Error, TimeoutError):  # the last lag counts while a stream waits for its disk
@@ -123,7 +131,7 @@ class VitalsReporter:
         }
         now = kernel.loop.time()
         filling = [*self._warnings.of_mailboxes(mailboxes, now), *self._warnings.of_subscriptions(queues, now)]
-        return [*await kernel.problems("data"), *self._drops.judge(dropped, kernel.loop.time()), *filling]
+        self._of_data_plane = [*await kernel.problems("data"), *self._drops.judge(dropped, now), *filling]
 
     async def _read_history(self) -> list[MetricSeries]:
         """Read the longest window from the history of metrics, if there is one. Times are on the loop's clock."""

@@ -33,10 +33,12 @@ class ListProblems(Request[ProblemList]):
     Attributes:
         wait_s: How long to wait for new evidence if the node's evidence is old.
         evaluate: Whether to start the evaluation of alerts in a cluster without a notifier.
+        by_spell: Whether `since` is the start of the present spell, also while an earlier spell's alert is open.
     """
 
     wait_s: Annotated[float, msgspec.Meta(ge=0, le=3600)] = 4.0
     evaluate: bool = False
+    by_spell: bool = False
 
 
 @request("fdn.alerts.vitals", ADMIN)

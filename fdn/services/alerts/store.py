@@ -1,6 +1,7 @@
 """Keeps the ledger and the notifier's lease in the key-value store.
 
-The notifier is a `Decider`. Each write also compares the ledger's revision.
+The notifier is a `Decider`. Each write also compares the ledger's revision. A delivered event of the history moves
+into a row of its own, so that a write holds only the open alerts and what has changed.
 """
 
 import asyncio
@@ -13,13 +14,15 @@ import msgspec
 from fdn.coordination.key_value.desired import DesiredRows, StoredRow
 from fdn.coordination.locks.decider import Decider
 from fdn.errors import Conflict, Corrupt, Error
-from fdn.services.alerts.ledger import AlertLedger
+from fdn.services.alerts.ledger import AlertEvent, AlertLedger
 
 __all__ = ("LedgerStore",)
 
 _LEASE: Final = "fdn.alerts/notifier"
 _LEDGER: Final = "fdn.alerts/ledger"
+_HISTORY: Final = "fdn.alerts/history/"
 _TIMEOUT_S: Final = 2.0
+_MOVES_MAX: Final = 50  # rows that one write adds, and rows that it deletes
 
 
 class LedgerStore:
@@ -27,12 +30,17 @@ class LedgerStore:
 
     Args:
         ask: Sends a system request to this node, with a timeout in seconds.
+        may_split: Returns whether every member reads the rows of the history.
 
     Attributes:
         written: The revision of this node's last write.
     """
 
-    def __init__(self, me: str, ask: Callable[[str, Any, float], Awaitable[Any]]) -> None:
+    def __init__(
+        self, me: str, ask: Callable[[str, Any, float], Awaitable[Any]], may_split: Callable[[], bool] = bool
+    ) -> None:
+        self._may_split = may_split
+        self._archive: dict[str, AlertEvent | None] = {}  # the rows of the history by id; None for an unreadable row
         self._rows = DesiredRows(lambda request, payload: ask(request, payload, _TIMEOUT_S), timeout_s=_TIMEOUT_S)
         self._decider = Decider(self._rows, _LEASE, me)
         self._base = AlertLedger()
@@ -59,7 +67,11 @@ class LedgerStore:
         async with self._lock:
             changed = await self._decider.read()
             if whole or changed:
-                self._adopt(await self._rows.read(_LEDGER))
+                row = await self._rows.read(_LEDGER)
+                if row.revision != self._revision:  # a write in between fails this node's next write
+                    rows, _ = await self._rows.read_prefix(_HISTORY)
+                    self._archive = dict(map(_archived, rows))
+                self._adopt(row)
             if changed:
                 self._decider.adopt(changed)
 
@@ -72,10 +84,14 @@ class LedgerStore:
         """
         async with self._lock:
             written, stored = self.ledger.copy(), StoredRow(_LEDGER, revision=self._revision)
-            if not (
-                revision := await self._decider.write([stored], {_LEDGER: msgspec.json.encode(written)}, take=lease)
-            ):
+            moves = self._moves(written)
+            archive = {key: it for key, it in (self._archive | moves).items() if it or key not in moves}
+            rest = {key: it for key, it in written.history.items() if archive.get(key) != it}
+            values = {_HISTORY + key: msgspec.json.encode(it) if it else None for key, it in moves.items()}
+            values[_LEDGER] = msgspec.json.encode(msgspec.structs.replace(written, history=rest))
+            if not (revision := await self._decider.write([stored], values, take=lease)):
                 raise Conflict("another node has changed the alerts", hint="try again")
+            self._archive = archive
             self._base = written
             self.written = self._revision = revision
 
@@ -86,6 +102,15 @@ class LedgerStore:
                 row = await self._rows.read(_LEDGER, consistency="local")
                 if row.revision > self._revision:
                     self._adopt(row)
+
+    def _moves(self, ledger: AlertLedger) -> dict[str, AlertEvent | None]:
+        """Return the rows of the history to write, and with None those to delete."""
+        if not self._may_split():
+            return {}
+        history = ledger.history
+        added = [key for key, it in history.items() if not it.due and self._archive.get(key) != it]
+        dropped = [key for key in self._archive if key not in history]
+        return {key: history.get(key) for key in (*added[:_MOVES_MAX], *dropped[:_MOVES_MAX])}
 
     def _adopt(self, row: StoredRow) -> None:
         _, value, revision = row
@@ -98,6 +123,17 @@ class LedgerStore:
         except (ValueError, RecursionError) as error:
             hint = f"upgrade this node, or delete the key {_LEDGER}"
             raise Corrupt(f"the stored alerts cannot be read: {error}", hint=hint) from None
+        if self._archive:
+            events = {key: it for key, it in self._archive.items() if it} | stored.history
+            stored.history = dict(sorted(events.items(), key=lambda it: it[1].at))
         if revision:  # a row that was deleted is written again from the copy
             self.ledger = self.ledger.rebased(self._base, stored)
         self._base, self._revision = stored, revision
+
+
+def _archived(row: StoredRow) -> tuple[str, AlertEvent | None]:
+    key = row.key.removeprefix(_HISTORY)
+    with contextlib.suppress(ValueError, RecursionError):
+        event = msgspec.json.decode(row.value or b"", type=AlertEvent)
+        return key, event if event.id == key else None
+    return key, None

@@ -12,10 +12,11 @@ from typing import Final, NamedTuple
 
 from fdn.metrics.error_share import error_share
 from fdn.problems import Problem
-from fdn.runtime.parts.trends import counted, rough_duration
+from fdn.runtime.parts.trends import rough_duration
 from fdn.services.alerts.settings import AlertSettings
-from fdn.services.alerts.trends import BURN_WINDOWS_S
-from fdn.services.alerts.vitals import CallBatch, ServiceErrors, Vitals
+from fdn.services.alerts.siblings import WORSE_FACTOR, worse_instances
+from fdn.services.alerts.trends import BURN_WINDOWS_S, QUIET_SPANS_S
+from fdn.services.alerts.vitals import CallBatch, ServiceErrors, Vitals, broken_callees
 from fdn.values.units import format_duration, format_size
 
 __all__ = ("broken_callees", "symptoms")
@@ -29,12 +30,8 @@ _SETTLE_S: Final = 5.0  # before an alert fires, so that the present window lies
 _FAST_BURN_S: Final = 20.0  # for which the fastest burn rate must last in the present window alone
 _SLOW_BURN_S: Final = 1800.0
 _OF_LOSS: Final = ("Unreachable", "DeadlineExceeded")  # a handler passes these on when its callee's node has died
-_WORSE_FACTOR: Final = 3.0
-_SLOWER_MIN_S: Final = 0.02
-_MORE_ERRORS_MIN: Final = 0.05
 _SLOW_ALERT_FACTOR: Final = 12.0  # healthy services have spells below this, in surges and nightly batches
 _FRESH_S: Final = 60.0  # of a batch that speaks for its instance's present speed
-_CATCH_UP_S: Final = 15.0  # from the start of a batch, until the siblings' batches show a common change
 _RETRIES_MIN: Final = 20
 _RETRY_SHARE_MIN: Final = 0.15  # of first tries
 _RETRY_HOLD_S: Final = 20.0
@@ -86,6 +83,8 @@ class _Failures:
         shortest = _Window.of(counts)._replace(span_s=max(count[1] for count in counts))
         longer = [self.windows[span_s] for span_s in BURN_WINDOWS_S[: 3 if self.burn else 2]]
         self.present = _present([shortest, *longer], [shortest.span_s, *BURN_WINDOWS_S], self.windows[300].share)
+        if _are_over([it for _, it in reports if it.windows[2][1]]):
+            self.present = None
 
     def threshold(self, burn_rate: float) -> float:
         return min(_RATIO_MAX, burn_rate * self._budget)
@@ -93,6 +92,18 @@ class _Failures:
     def _burns(self, long_s: int, short_s: int, rate: float) -> bool:
         long, short = self.windows[long_s], self.windows[short_s]
         return long.errors >= _ERRORS_MIN and min(long.share, short.share) >= self.threshold(rate)
+
+
+def _are_over(reports: list[ServiceErrors]) -> bool:
+    """Return whether a window since the last error should have had errors. It stays so until a new error comes."""
+    known = [(it.direction, *it.quiet) for it in reports if it.quiet is not None]
+    if not known or len(known) < len(reports):
+        return False
+    quiet_s, expected = min(it[1] for it in known), collections.defaultdict[tuple[str, int], float](float)
+    for direction, own_s, _, counts in known:
+        for index, ((span_s, long_s), count) in enumerate(zip(QUIET_SPANS_S, counts, strict=False)):
+            expected[direction, index] += count if span_s <= quiet_s > own_s - long_s else 0.0
+    return max(expected.values(), default=0.0) >= _PRESENT_ERRORS_MIN
 
 
 def _failing_s(reports: list[ServiceErrors]) -> float:
@@ -139,20 +150,10 @@ def symptoms(
         *_failing_subjects(subjects, settings),
         *_retry_storms(services, just_lost),
         *_slow(methods, vitals),
-        *_worse(methods, vitals),
+        *worse_instances(methods, vitals),
         *_exhausted(vitals),
         *_stopped(services, vitals, now),
     ]
-
-
-def broken_callees(
-    service: str, vitals: Mapping[str, Vitals], kinds: Iterable[str] = ("service_gone", "error_budget")
-) -> list[str]:
-    """Return the ids that problems of the direct and indirect callees of a service would have."""
-    reached = [service]
-    for name in reached:
-        reached += sorted({it for each in vitals.values() for it in each.callees.get(name, ())}.difference(reached))
-    return [f"{kind}:{name}" for name in reached[1:] for kind in kinds]
 
 
 def _losses(names: Collection[str]) -> list[str]:
@@ -185,6 +186,13 @@ def _failing_services(
             hold_s = _FAST_BURN_S if is_fast else _SLOW_BURN_S
         # A callee with far fewer errors does not explain these.
         callees = [it for it in broken_callees(service, vitals) if 3 * recent_errors.get(it, math.inf) >= short.errors]
+        numbers = _numbers(present, "calls")
+        if quiet := [it.quiet[1] + vitals[node].age_s for node, it in services[service] if it.quiet]:
+            numbers["quiet_s"] = round(min(quiet), 1)
+        if medians := [
+            it.median_s for each in vitals.values() for it in each.batches.values() if it.service == service
+        ]:
+            numbers["median_s"] = max(medians)
         reason = f"its {'callers' if present.at_callers else 'handlers'} saw {_fraction(present)} calls fail"
         reason += f", mostly with {failures.error}" if failures.error else ""
         reason += f", and {_fraction(long)} in {rough_duration(long.span_s)}" if long.span_s > present.span_s else ""
@@ -195,7 +203,7 @@ def _failing_services(
             sentence=f"{service} fails {present.share:.1%} of its calls in the last {rough_duration(present.span_s)}",
             reason=f"{reason}; the objective allows {100 * (1 - settings.objective):.3g}%",
             look=shlex.join(["fdn", "errors", service]),
-            numbers=_numbers(present, "calls"),
+            numbers=numbers,
             since=now - failures.failing_s,
             service=service,
             sources=failures.sources,
@@ -264,7 +272,7 @@ def _slow(methods: Mapping[str, Mapping[str, CallBatch]], vitals: Mapping[str, V
             continue
         # An instance that is new has no usual speed of its own, and is compared with its siblings' usual speed.
         usual_s, medians = statistics.median(usual), [it.median_s for it in fresh.values()]
-        if all(it.usual_s or it.median_s > max(_WORSE_FACTOR * usual_s, min(medians) / 2) for it in fresh.values()):
+        if all(it.usual_s or it.median_s > max(WORSE_FACTOR * usual_s, min(medians) / 2) for it in fresh.values()):
             median_s, service = statistics.median(medians), next(iter(fresh.values())).service
             span_s = max(it.age_s + it.span_s for it in fresh.values())
             yield Problem(
@@ -280,51 +288,6 @@ def _slow(methods: Mapping[str, Mapping[str, CallBatch]], vitals: Mapping[str, V
                 sources=tuple(fresh),
                 hold_s=None,
                 causes=tuple(broken_callees(service, vitals, ("service_gone", "service_slow"))),
-            )
-
-
-def _worse(methods: Mapping[str, Mapping[str, CallBatch]], vitals: Mapping[str, Vitals]) -> Iterator[Problem]:
-    for method, batches in methods.items():
-        if len(batches) < 2:
-            continue
-        # Without the worst value, these are the medians of the siblings of any instance that is above them.
-        usual_s = statistics.median_low(sorted(it.median_s for it in batches.values())[:-1])
-        usual_ratio = statistics.median_low(sorted(it.errors / it.calls for it in batches.values())[:-1])
-        for node, batch in batches.items():
-            # When all instances slow down within a batch, only some medians tip over. So its predecessor must agree.
-            is_young = batch.earlier_s > 0 and batch.age_s + batch.span_s < _CATCH_UP_S
-            median_s = min(batch.median_s, batch.earlier_s) if is_young else batch.median_s
-            service, tolerated = batch.service, batch.calls * max(_WORSE_FACTOR * usual_ratio, _MORE_ERRORS_MIN)
-            if batch.errors > tolerated + 4 * math.sqrt(tolerated):  # four standard deviations
-                how, look, kinds = "fails more often", ["errors", service], ("service_gone", "error_budget")
-                reason = f"fails {batch.errors / batch.calls:.1%} there, and {usual_ratio:.1%} elsewhere"
-                numbers = {"error_share": batch.errors / batch.calls, "siblings_error_share": usual_ratio}
-            elif median_s > max(_WORSE_FACTOR * usual_s, usual_s + _SLOWER_MIN_S):
-                how, kinds = "is slower", ("error_budget", "service_slow")
-                look = ["service", "stats", service, "--by", "node", "--last", "5m"]
-                reason = (
-                    f"has a median of {format_duration(batch.median_s)} there, {format_duration(usual_s)} elsewhere"
-                )
-                numbers = {"median_s": batch.median_s, "siblings_median_s": usual_s}
-            else:
-                continue
-            ages = {"age_s": round(batch.age_s + batch.span_s, 1), "idle_s": round(batch.age_s, 1)}
-            yield Problem(
-                kind="instance_worse",
-                subject=f"{service}@{node}",
-                sentence=f"{service} on {node} {how} than its siblings in its last {counted(batch.calls, 'call')}",
-                reason=f"{method} {reason}",
-                look=shlex.join(["fdn", *look]),
-                numbers=numbers | {"total_calls": batch.calls, **ages},
-                node=node,
-                service=service,
-                sources=(node,),
-                hold_s=None,
-                causes=(
-                    *(f"{kind}:{service}" for kind in kinds),
-                    f"loop_stalls:{node}",
-                    *broken_callees(service, vitals, kinds),
-                ),
             )
 
 
@@ -380,7 +343,13 @@ def _exhausted(vitals: Mapping[str, Vitals]) -> Iterator[Problem]:
                 sentence=forecast if it.left_s else f"{user} has used {it.used / it.limit:.0%} of its {name}",
                 reason=f"{show(int(it.used))} of {show(int(it.limit))} are in use{witnesses}",
                 look=f"fdn metrics query fdn_{metric} --where node={node} --last 10m --step 30s",
-                numbers={f"used_{unit}": it.used, f"limit_{unit}": it.limit, "left_s": round(it.left_s, 1)},
+                numbers={
+                    f"used_{unit}": it.used,
+                    f"limit_{unit}": it.limit,
+                    "left_s": round(it.left_s, 1),
+                    "used_share": round(it.used / it.limit, 4),
+                    "growing": int(it.is_growing),
+                },
                 node=node,
                 sources=(node,),
                 causes=tuple(sharing[it.device] if it.device else ()),

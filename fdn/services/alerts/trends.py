@@ -8,9 +8,19 @@ from typing import Final
 
 from fdn.runtime.parts.trends import Samples
 
-__all__ = ("BURN_WINDOWS_S", "FULL", "GAP_MAX_S", "ErrorWindows", "ResourceTrend", "UsualSpeed")
+__all__ = (
+    "BURN_WINDOWS_S",
+    "FULL",
+    "GAP_MAX_S",
+    "QUIET_SPANS_S",
+    "ErrorWindows",
+    "ResourceTrend",
+    "SpeedSpells",
+    "UsualSpeed",
+)
 
 BURN_WINDOWS_S: Final = (30, 300, 1800, 3600, 21_600)
+QUIET_SPANS_S: Final = ((5, 30), (30, 30), (30, 300), (300, 1800))  # each with the window that gives its rate
 FULL: Final = 0.98  # share of a limit that needs no forecast
 GAP_MAX_S: Final = 90  # between two samples; the errors of a longer gap may be long past, and are left out
 
@@ -25,6 +35,11 @@ _FALL: Final = 0.03  # a level from which usage falls by this share of the limit
 _PEAK_MEMORY_S: Final = 8 * 86_400
 _STILL_S: Final = 3600  # without a new high, after which a forecast is withdrawn; a short trend ends after its span
 _PRESENT_S: Final = 5.0
+_SPELL_SLICE_S: Final = 0.9
+_SPELL_FACTOR: Final = 2.0  # between the medians of two spells
+_SPELL_FLOOR_S: Final = 0.01  # faster medians count as equal
+_SPELLS_MAX: Final = 8
+_GROWTH_MIN: Final = 0.002  # of the limit in a third of the shortest span, for usage without a forecast
 _STEADY_SLICE_S: Final = 15.0
 _STEADY_SLICES: Final = 3
 _STEADY_CALLS_MIN: Final = 10  # in each slice
@@ -91,8 +106,30 @@ class ErrorWindows:
             called, failed = (each.at(began) - each.at(earlier) for each in (self._calls, self._errors))
             if 3 * failed * calls <= called * errors:
                 break
+            total, totals = self._errors.at(earlier), self._errors.values
+            first, last = (times[it] for it in (bisect.bisect_left(totals, total), bisect.bisect(totals, total) - 1))
+            if last - first >= _PRESENT_S and (self._calls.at(last) - self._calls.at(first)) * errors >= 3 * calls:
+                began = last  # earlier errors were over, so they belong to another fault
+                break
             began = earlier
         return self._sampled_at - began
+
+    def quiet(self) -> tuple[float, float, list[float]] | None:
+        """Describe the last error; None without any.
+
+        Returns:
+            The least and the most seconds since that error. Also the errors that each window of `QUIET_SPANS_S` should
+            have had afterwards, at the rate that led up to it. That rate is past, so only a new error changes it.
+        """
+        errors = self._errors
+        if not (index := bisect.bisect_left(errors.values, errors.values[-1])):
+            return None
+        last_at, covered_s = errors.times[index], errors.times[index] - errors.times[0]
+        expected = [
+            round((errors.values[-1] - errors.at(last_at - long_s)) * span_s / max(span_s, min(long_s, covered_s)), 2)
+            for span_s, long_s in QUIET_SPANS_S
+        ]
+        return self._sampled_at - last_at, self._sampled_at - errors.times[index - 1], expected
 
     def stopped(self) -> tuple[float, float]:
         """Return the seconds since steady traffic has stopped, and its calls per second; otherwise zeros."""
@@ -108,6 +145,37 @@ class ErrorWindows:
     def _restart(self, now: float) -> None:
         self._calls, self._errors = Samples(BURN_WINDOWS_S[-1]), Samples(BURN_WINDOWS_S[-1])
         self._called_at = now
+
+
+class SpeedSpells:
+    """The speed of one method since `began`, as a few spells with about equal medians. A steady method has one."""
+
+    def __init__(self, began: float) -> None:
+        self._spells: list[tuple[float, float, float]] = []  # the start, the end and the median
+        self._ended_at = began
+
+    def is_due(self, now: float) -> bool:
+        """Whether the calls since the last `add` span enough time."""
+        return now - self._ended_at >= _SPELL_SLICE_S
+
+    def add(self, now: float, median_s: float) -> None:
+        """Take the median of the calls since the last `add`."""
+        spells, start, self._ended_at = self._spells, self._ended_at, now
+        low, high = sorted(max(_SPELL_FLOOR_S, it) for it in (median_s, spells[-1][2] if spells else math.inf))
+        spells.append((start, now, median_s))
+        if high < _SPELL_FACTOR * low:
+            self._merge(len(spells) - 2)
+        elif len(spells) > _SPELLS_MAX:  # the newest spell stays as it is
+            self._merge(min(range(len(spells) - 2), key=lambda it: spells[it + 1][1] - spells[it][0]))
+
+    def ages(self, now: float) -> list[tuple[float, float, float]]:
+        """Return the age of each spell's start and end, and its median. The oldest comes first."""
+        return [(round(now - start, 2), round(now - end, 2), median_s) for start, end, median_s in self._spells]
+
+    def _merge(self, index: int) -> None:
+        (start, middle, first_s), (_, end, second_s) = self._spells[index : index + 2]
+        weight = (end - middle) / min(end - start, max(end - middle, _USUAL_SPAN_S))
+        self._spells[index : index + 2] = [(start, end, first_s + weight * (second_s - first_s))]
 
 
 class UsualSpeed:
@@ -140,18 +208,28 @@ class ResourceTrend:
     soon. The second is the level: it is high, and above every peak from which usage came down by itself. A noisy
     series is smoothed, and counts as high as its spikes reach. A lone spike counts for nothing.
 
+    Args:
+        level_min: The share of the limit from which the level is high.
+
     Attributes:
         slope: The rise behind the forecast in force, in shares of the limit a second; 0 without a forecast.
         span_s: The span in which that rise was measured.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, level_min: float = _LEVEL_MIN) -> None:
+        self._level_min = level_min
         self._levels = Samples(_FORECASTS_S[-1][0])
         self._before: tuple[float, float] | None = None  # the last two samples
         self._at = self._level = self._noise = self._high = self._high_at = self._peak = self._peak_at = 0.0
         self._is_full = self._was_full = False  # now, and since the last fall
         self.slope = self.span_s = 0.0
         self._pace = 0.0  # the rise in the span's latest third, which gives the lead time
+
+    @property
+    def is_growing(self) -> bool:
+        """Whether usage has risen in the latest third of the span, at half of the forecast's pace or more."""
+        third_s = (self.span_s if self.slope else _FORECASTS_S[0][0]) / 3
+        return self._level - self._levels.at(self._at - third_s) >= (self.slope * third_s / 2 or _GROWTH_MIN)
 
     def add(self, now: float, share: float) -> float | None:
         """Take the used share of the limit. Return the seconds until it is full, or None if there is no danger."""
@@ -173,7 +251,7 @@ class ResourceTrend:
         reach = max(share, level + _SPIKES * noise)
         if now - self._high_at > min(_STILL_S, self.span_s):
             self.slope = 0.0
-        if now == self._high_at and reach > _LEVEL_MIN and level > self._peak + min(_FALL, (1 - self._peak) / 3):
+        if now == self._high_at and reach > self._level_min and level > self._peak + min(_FALL, (1 - self._peak) / 3):
             for span_s, ahead_s in _FORECASTS_S:
                 slope = self._levels.slowest_rise(span_s) if span_s >= _SPAN_STEPS_MIN * step_s else 0.0
                 if slope * span_s > 3 * noise and reach + slope * ahead_s >= 1:

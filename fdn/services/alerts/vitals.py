@@ -18,16 +18,18 @@ from fdn.metrics.error_share import CALLERS_FAULT
 from fdn.metrics.query import MetricSeries
 from fdn.problems import Problem
 from fdn.runtime.parts.trends import Samples
-from fdn.services.alerts.trends import BURN_WINDOWS_S, GAP_MAX_S, ErrorWindows, ResourceTrend, UsualSpeed
+from fdn.services.alerts.trends import BURN_WINDOWS_S, GAP_MAX_S, ErrorWindows, ResourceTrend, SpeedSpells, UsualSpeed
 from fdn.services.metrics.process import process_readings
 
 __all__ = (
     "HISTORY",
     "CallBatch",
     "Exhaustion",
+    "KeySightings",
     "ServiceErrors",
     "Vitals",
     "VitalsTracker",
+    "broken_callees",
     "read_resources",
 )
 
@@ -48,6 +50,9 @@ _BATCH_STALE_S: Final = 600.0
 _RECENT_S: Final = 60.0
 _SHORT_S: Final = 10.0
 _UNKNOWN_MAX: Final = 20
+_KEY_MEMORY: Final = 0.9  # the weight of a sighting after one further sample
+_KEYS_MAX: Final = 200
+_SIGHTINGS_MIN: Final = 2.5
 
 
 class ServiceErrors(msgspec.Struct, omit_defaults=True):
@@ -62,6 +67,7 @@ class ServiceErrors(msgspec.Struct, omit_defaults=True):
         retries: Seconds, tries and retries of the callers' last 10 s or more.
         stopped: Seconds since steady traffic has stopped, and its calls per second.
         error: The name of the latest frequent error.
+        quiet: The result of `ErrorWindows.quiet`. None without an error, and from an earlier release.
     """
 
     service: str
@@ -73,6 +79,7 @@ class ServiceErrors(msgspec.Struct, omit_defaults=True):
     retries: tuple[_Amount, _Amount, _Amount] = (0.0, 0.0, 0.0)
     stopped: tuple[_Amount, _Amount] = (0.0, 0.0)
     error: str = ""
+    quiet: tuple[_Amount, _Amount, list[_Amount]] | None = None
 
 
 class CallBatch(msgspec.Struct):
@@ -83,6 +90,8 @@ class CallBatch(msgspec.Struct):
         age_s: Seconds since the batch ended.
         span_s: Seconds that the batch took.
         earlier_s: The median of the batch before it; 0 if there is none.
+        spells: The method's speed over time: the age of each spell's start and end, and its median. Oldest first.
+        key: The `key` that most of the service's unanswered calls have had lately, if there is one.
     """
 
     service: str
@@ -93,6 +102,8 @@ class CallBatch(msgspec.Struct):
     age_s: _Amount = 0.0
     span_s: _Amount = 0.0
     earlier_s: _Amount = 0.0
+    spells: list[tuple[_Amount, _Amount, _Amount]] = []
+    key: str = ""
 
 
 class Exhaustion(msgspec.Struct):
@@ -102,6 +113,7 @@ class Exhaustion(msgspec.Struct):
     limit: Annotated[float, msgspec.Meta(ge=1, le=1e20)]
     left_s: _Amount
     device: str = ""
+    is_growing: bool = True
 
 
 class Vitals(msgspec.Struct, omit_defaults=True):
@@ -118,6 +130,7 @@ class Vitals(msgspec.Struct, omit_defaults=True):
         problems: What the member's parts and its own records report.
         is_cold: Whether the member has just begun to sample, and so cannot date its errors yet.
         is_late: Whether the sample has not ended in time. Only `problems` is then valid.
+        age_s: For how long the asking node has held the answer, in the place of a newer one.
     """
 
     errors: list[ServiceErrors] = []
@@ -130,6 +143,7 @@ class Vitals(msgspec.Struct, omit_defaults=True):
     problems: list[Problem] = []
     is_cold: bool = False
     is_late: bool = False
+    age_s: _Amount = 0.0
 
 
 class _Method:
@@ -138,6 +152,29 @@ class _Method:
         self.batch: CallBatch | None = None
         self.batch_at = began
         self.speed = UsualSpeed()
+        self.spells = SpeedSpells(began)
+        self.in_spells = Distribution()  # the totals at the end of the last spell
+
+
+class KeySightings:
+    """The keys of a node's unanswered calls, as the samples see them. A key with slow calls is seen more often."""
+
+    def __init__(self) -> None:
+        self._seen: dict[tuple[str, str], float] = {}  # by service and key; a call without a key has the empty key
+
+    def add(self, calls: Iterable[tuple[str, str]]) -> dict[str, str]:
+        """Take the service and the key of each unanswered call. Return each service's key with most sightings."""
+        seen = collections.Counter({it: count * _KEY_MEMORY for it, count in self._seen.items()})
+        seen.update(calls)
+        self._seen = {it: count for it, count in seen.most_common(_KEYS_MAX) if count >= 1 - _KEY_MEMORY}
+        totals = collections.Counter[str]()
+        for (service, _), count in seen.items():
+            totals[service] += count
+        return {
+            service: key
+            for (service, key), count in self._seen.items()
+            if key and count >= _SIGHTINGS_MIN and count > totals[service] / 2
+        }
 
 
 class _Totals(msgspec.Struct):
@@ -165,7 +202,16 @@ class _Traffic:
         retried = (span_s, tries, retries) if retries and span_s <= GAP_MAX_S else (0.0, 0.0, 0.0)
         present, failing_s, stopped = windows.present(), windows.failing_s(), windows.stopped()
         return ServiceErrors(
-            name, direction, counts, present, windows.covered_s, failing_s, retried, stopped, self.error
+            name,
+            direction,
+            counts,
+            present,
+            windows.covered_s,
+            failing_s,
+            retried,
+            stopped,
+            self.error,
+            windows.quiet(),
         )
 
 
@@ -226,7 +272,7 @@ class VitalsTracker:
                 self._trends[name] = ResourceTrend()
             self._resources.pop(name, None)
             if (left_s := self._trends[name].add(now, used / limit)) is not None:
-                self._resources[name] = Exhaustion(used, limit, left_s, device)
+                self._resources[name] = Exhaustion(used, limit, left_s, device, self._trends[name].is_growing)
         vitals.resources = dict(self._resources)
         for name, targets in callees.items():
             if called := {_service_of(target, services) for target in targets} - {"", name}:
@@ -279,6 +325,9 @@ class VitalsTracker:
         """A batch ends by count, not by time: load balancing sends few calls to exactly the instance that is bad."""
         method = self._methods.get(target) or self._methods.setdefault(target, _Method(self.sampled_at))
         calls, span_s = durations.count - method.durations.count, now - method.batch_at
+        if durations.count > method.in_spells.count and method.spells.is_due(now):
+            method.spells.add(now, durations.since(method.in_spells).quantile(0.5) or 0.0)
+            method.in_spells = durations
         if calls >= _BATCH_CALLS and span_s >= self._batch_min_s:
             median_s = durations.since(method.durations).quantile(0.5) or 0.0
             usual_s, failed = method.speed.add(now, median_s), errors - method.errors
@@ -288,7 +337,9 @@ class VitalsTracker:
                 method.batch = None
             method.durations, method.errors, method.batch_at = durations, errors, now
         age_s = now - method.batch_at
-        return method.batch and msgspec.structs.replace(method.batch, age_s=age_s) if age_s < _BATCH_STALE_S else None
+        if method.batch is None or age_s >= _BATCH_STALE_S:
+            return None
+        return msgspec.structs.replace(method.batch, age_s=age_s, spells=method.spells.ages(now))
 
     # -- from the history of metrics
 
@@ -346,6 +397,16 @@ class VitalsTracker:
                     trend.add(following.at, 1 - point.value / limit)
                 elif point.at >= self._began:  # a restart frees memory and descriptors
                     trend.add(following.at, point.value / limit)
+
+
+def broken_callees(
+    service: str, vitals: Mapping[str, Vitals], kinds: Iterable[str] = ("service_gone", "error_budget")
+) -> list[str]:
+    """Return the ids that problems of the direct and indirect callees of a service would have."""
+    reached = [service]
+    for name in reached:
+        reached += sorted({it for each in vitals.values() for it in each.callees.get(name, ())}.difference(reached))
+    return [f"{kind}:{name}" for name in reached[1:] for kind in kinds]
 
 
 def read_resources(data_dir: str, memory_bytes_max: int) -> dict[str, tuple[float, float, str]]:

@@ -104,9 +104,11 @@ def stream_problems(part: "LogsPart[Any]") -> Iterator[Problem]:
         left[level := "critical" if stopped else "warning"] -= 1
         if left[level] < 0:
             continue
-        names, working = [part.name_of(it) for it in row.copies], len(health.fit.intersection(row.copies))
+        names = [part.name_of(it) for it in row.copies]
+        working = sum(it in health.fit and node_of(it) not in part.watch.silent for it in row.copies)
         wanted = max(len(row.copies), row.policy.copies)
         causes = [f"node_gone:{name}" for name, it in zip(names, row.copies, strict=True) if it not in health.up]
+        causes += [f"resource_full:descriptors@{name}" for name in names]
         causes += [f"store_{kind}:streams@{name}" for name in names for kind in ("damaged", "hanging", "full")]
         yield Problem(
             kind="stream_majority" if stopped else "stream_copies",

@@ -47,19 +47,22 @@ async def test_filling_queues_are_announced_before_they_are_full_and_a_burst_is_
 
 
 @virtual
-@pytest.mark.parametrize("rises", [True, False])
-async def test_a_link_that_gets_slower_is_announced_and_a_long_one_is_not(rises):
+@pytest.mark.parametrize("rise_s", [0.001, 0.008, 0])  # of the round trip, in a second
+async def test_a_link_that_gets_slower_is_announced_in_time_or_at_its_limit_and_a_long_one_is_not(rise_s):
     async with Cluster(2) as cluster:
 
         async def delay(second):
-            cluster.network.delay_s = 0.004 * second if rises else 0.1
+            cluster.network.delay_s = rise_s / 2 * second if rise_s else 0.1
 
-        seen = [it for each in await watch(cluster, "link_degrading", 62, delay) for it in each]
+        seen = [
+            it for each in await watch(cluster, "link_degrading", 80 if rise_s == 0.001 else 40, delay) for it in each
+        ]
         first, second = (node.name for node in cluster.nodes)
-        assert {it.subject for it in seen} == ({f"{first}@{second}", f"{second}@{first}"} if rises else set())
-        if rises:  # by 8 ms of round trip a second
+        assert {it.subject for it in seen} == ({f"{first}@{second}", f"{second}@{first}"} if rise_s else set())
+        if rise_s:
             first = seen[0].numbers
-            assert 0 < first["left_s"] == pytest.approx((first["limit_s"] - first["round_trip_s"]) / 0.008, rel=0.25)
+            left_s = (first["limit_s"] - first["round_trip_s"]) / rise_s
+            assert first["left_s"] == (pytest.approx(max(20, left_s), rel=0.25) if rise_s == 0.001 else 0)
 
 
 @pytest.mark.parametrize("step_s", [1, 10])

@@ -1,6 +1,7 @@
 import pytest
 
 import fdn
+from fdn.services.alerts.ledger import Alert, AlertEvent
 from fdn.services.alerts.store import LedgerStore
 from fdn.testing import Cluster, virtual
 from tests.unit.fdn.services.alerts.watching import firing, found
@@ -24,3 +25,24 @@ async def test_a_replaced_writer_is_fenced_and_its_changes_are_merged():
             await cluster[0].kv.put("fdn.alerts/ledger", value)
             with pytest.raises(fdn.Corrupt):
                 await old.read(whole=True)
+
+
+@pytest.mark.parametrize("is_confirmed", [True, False])
+@virtual
+async def test_a_change_writes_no_past_event_once_the_upgrade_is_confirmed(is_confirmed):
+    async with Cluster(1) as cluster:
+        sizes = []
+
+        async def ask(name, payload, timeout_s):
+            sizes.append(len(repr(payload)))
+            return await cluster[0].ask("n1", name, payload)
+
+        store, other = (LedgerStore(me, ask, lambda: is_confirmed) for me in "ab")
+        for number in range(124):
+            store.ledger.history[f"e{number}"] = AlertEvent(f"e{number}", number, "firing", Alert("x"))
+            if number >= 120:
+                store.ledger.trim(120)
+                await store.write(lease=True)
+        assert (sizes[-1] < 3000) == is_confirmed
+        await other.read(whole=True)
+        assert list(other.ledger.history.items()) == list(store.ledger.history.items())

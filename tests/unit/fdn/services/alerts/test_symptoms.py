@@ -1,9 +1,12 @@
+import types
+
 import pytest
 
+from fdn.metrics.distribution import Distribution
 from fdn.services.alerts.ledger import finding_of
 from fdn.services.alerts.settings import AlertSettings
 from fdn.services.alerts.symptoms import symptoms
-from fdn.services.alerts.vitals import CallBatch, Exhaustion, ServiceErrors, Vitals
+from fdn.services.alerts.vitals import CallBatch, Exhaustion, KeySightings, ServiceErrors, Vitals, VitalsTracker
 from tests.unit.fdn.services.alerts.watching import firing
 
 
@@ -65,3 +68,49 @@ def test_an_instance_is_not_blamed_for_being_the_first_to_show_a_common_slowness
     slow = CallBatch("shop", 40, 0, 1.0, age_s=age_s, span_s=6, earlier_s=earlier_s)
     found = judge(Vitals(batches={"shop.buy": each}) for each in (slow, sibling, sibling))
     assert [each.id for each in found] == ["instance_worse:shop@n0"] * is_worse
+
+
+def watch(rates, seconds, call):
+    """Yield each look's time and problems. `call(instance, now)` gives a call's duration, or None for an error."""
+    trackers, totals = [VitalsTracker(0, 5) for _ in rates], [Distribution() for _ in rates]
+    errors = [{"OSError": 0} for _ in rates]
+    for now in range(2, seconds, 2):
+        vitals = []
+        for index, rate in enumerate(rates):
+            for number in range(int((now - 2) * rate), int(now * rate)):
+                took_s = call(index, number / rate)
+                totals[index].add(took_s or 0.002)
+                errors[index]["OSError"] += took_s is None
+            meter = {"activity": "call.in", "target": "shop", "errors": errors[index], "read": totals[index].copy}
+            vitals.append(trackers[index].sample(now, [types.SimpleNamespace(**meter, retries=0)], {}, ["shop"], {}))
+        yield now, judge(vitals)
+
+
+@pytest.mark.parametrize("rates", [(1, 0.8, 0.6), (20, 20, 0.5), (0.5, 0.5, 20)])
+@pytest.mark.parametrize("trouble", [0.5, None])
+@pytest.mark.parametrize(("hit", "blamed"), [({0, 1, 2}, set()), ({2}, {"n2"})])
+def test_instances_are_compared_over_the_same_span_of_time(rates, trouble, hit, blamed):
+    looks = watch(rates, 260, lambda index, now: trouble if index in hit and 100 < now < 170 else 0.002)
+    assert {it.node for _, found in looks for it in found if it.kind == "instance_worse"} == blamed
+
+
+@pytest.mark.parametrize("rates", [(0.2,), (0.07,) * 3, (3,), (0.05, 3)])
+def test_errors_that_are_over_stay_over(rates):
+    looks = watch(rates, 640, lambda index, now: None if 60 < now < 260 else 0.002)
+    listed = [now for now, found in looks if any(it.kind == "error_budget" for it in found)]
+    assert [now for now in listed if now > 250] == [*range(252, listed[-1] + 1, 2)]
+    assert listed[-1] < 310
+
+
+def test_errors_after_a_short_calm_are_dated_as_a_new_fault():
+    looks = dict(watch([12], 56, lambda index, now: None if 20 < now < 41 or now > 49 else 0.002))
+    assert [-it.since <= 6 for it in looks[54]] == [True]
+
+
+def test_a_key_that_takes_most_of_an_instances_time_is_blamed_in_its_place():
+    sightings, calls = KeySightings(), [("shop", "sale"), ("shop", "sale"), ("shop", ""), ("mail", "a"), ("mail", "b")]
+    assert [sightings.add(calls) for _ in range(4)][::3] == [{}, {"shop": "sale"}]
+    batches = CallBatch("shop", 100, 0, 0.01), CallBatch("shop", 100, 0, 1.0, key="sale")
+    assert [(it.id, it.node) for it in judge(Vitals(batches={"shop": it}) for it in batches)] == [
+        ("hot_key:shop/sale", "")
+    ]

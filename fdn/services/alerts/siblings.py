@@ -1,0 +1,175 @@
+"""Finds the instances that are slower than their siblings, or fail more often, in the same span of time. Pure.
+
+Each instance ends a batch after its own number of calls, so the batches of siblings cover different times. They only
+select the suspects. A suspect is then compared with what its siblings did during its own batch.
+"""
+
+import math
+import shlex
+import statistics
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+from msgspec.structs import replace
+
+from fdn.problems import Problem
+from fdn.runtime.parts.trends import counted
+from fdn.services.alerts.trends import BURN_WINDOWS_S
+from fdn.services.alerts.vitals import CallBatch, ServiceErrors, Vitals, broken_callees
+from fdn.values.units import format_duration
+
+__all__ = ("WORSE_FACTOR", "worse_instances")
+
+WORSE_FACTOR: Final = 3.0
+_SLOWER_MIN_S: Final = 0.02
+_MORE_ERRORS_MIN: Final = 0.05
+_EXPECTED_ERRORS_MIN: Final = 3
+_CATCH_UP_S: Final = 15.0  # from the start of a batch, for which its predecessor must agree
+_SPAN_MAX_S: Final = 30.0  # to which a long spell extends the span of a batch
+_SAMPLE_S: Final = 2.5
+_FAST_SHARE: Final = 0.75  # of the span, for which a sibling must have been faster
+
+
+def worse_instances(methods: Mapping[str, Mapping[str, CallBatch]], vitals: Mapping[str, Vitals]) -> Iterator[Problem]:
+    """Yield `instance_worse`, or `hot_key` where one key takes most of the instance's time."""
+    for method, batches in methods.items():
+        if len(batches) < 2:
+            continue
+        # Without the worst value, these are the medians of the siblings of any instance that is above them.
+        usual_s = statistics.median_low(sorted(it.median_s for it in batches.values())[:-1])
+        usual_ratio = statistics.median_low(sorted(it.errors / it.calls for it in batches.values())[:-1])
+        for node, batch in batches.items():
+            found = None
+            if _fails_more(batch, usual_ratio):
+                found = _failing(method, node, batches, vitals)
+            if found is None and _is_slower(batch, usual_s):
+                found = _slower(method, node, batches, vitals)
+            if found is not None:
+                yield _of_key(found, batch.key) if batch.key else found
+
+
+def _fails_more(batch: CallBatch, usual_ratio: float) -> bool:
+    tolerated = batch.calls * max(WORSE_FACTOR * usual_ratio, _MORE_ERRORS_MIN)
+    return batch.errors > tolerated + 4 * math.sqrt(tolerated)  # four standard deviations
+
+
+def _is_slower(batch: CallBatch, usual_s: float) -> bool:
+    is_young = batch.earlier_s > 0 and batch.age_s + batch.span_s < _CATCH_UP_S
+    median_s = min(batch.median_s, batch.earlier_s) if is_young else batch.median_s
+    return median_s > max(WORSE_FACTOR * usual_s, usual_s + _SLOWER_MIN_S)
+
+
+def _failing(method: str, node: str, batches: Mapping[str, CallBatch], vitals: Mapping[str, Vitals]) -> Problem | None:
+    batch = batches[node]
+    began_s, share = vitals[node].age_s + batch.age_s + batch.span_s, batch.errors / batch.calls
+    lasted_s = max([batch.span_s, *(it.failing_s for it in _handled(batch.service, vitals[node]))])
+    usual = statistics.median_low(
+        # A sibling with too few calls to have shown the fault proves nothing.
+        1.0
+        if it.span_s and share * lasted_s * it.calls / it.span_s < _EXPECTED_ERRORS_MIN
+        else _error_share(it, vitals[name], began_s, batch.span_s)
+        for name, it in batches.items()
+        if name != node
+    )
+    if not _fails_more(batch, usual):
+        return None
+    problem = _problem(node, batches, vitals, "fails more often", ("service_gone", "error_budget"))
+    return replace(
+        problem,
+        reason=f"{method} fails {share:.1%} there, and {usual:.1%} elsewhere",
+        look=shlex.join(["fdn", "errors", batch.service]),
+        numbers={"error_share": share, "siblings_error_share": usual} | problem.numbers,
+    )
+
+
+def _error_share(sibling: CallBatch, vitals: Vitals, began_s: float, span_s: float) -> float:
+    """Return a sibling's error share in a span, as if all errors of the shortest window around it fell into it."""
+    share = sibling.errors / sibling.calls
+    index = next((index for index, it in enumerate(BURN_WINDOWS_S) if it >= began_s), -1)
+    for report in _handled(sibling.service, vitals):
+        (calls, errors), window_s = report.windows[index], min(BURN_WINDOWS_S[index], report.covered_s)
+        if calls and span_s and report.quiet and report.quiet[0] < began_s:
+            share = max(share, errors / calls * max(1.0, window_s / span_s))
+    return min(1.0, share)
+
+
+def _handled(service: str, vitals: Vitals) -> list[ServiceErrors]:
+    return [it for it in vitals.errors if (it.service, it.direction) == (service, "in")]
+
+
+def _slower(method: str, node: str, batches: Mapping[str, CallBatch], vitals: Mapping[str, Vitals]) -> Problem | None:
+    batch = batches[node]
+    spell_s = next((start_s for start_s, end_s, _ in batch.spells if end_s <= batch.age_s + 0.01), 0.0)
+    began_s = batch.age_s + max(batch.span_s, min(_SPAN_MAX_S, spell_s - batch.age_s))
+    speeds = [
+        _speed_s(it, began_s + later_s, batch.age_s + later_s)
+        for name, it in batches.items()
+        if name != node
+        for later_s in (vitals[node].age_s - vitals[name].age_s,)
+    ]
+    if not _is_slower(batch, usual_s := statistics.median_low(speeds)):
+        return None
+    problem = _problem(node, batches, vitals, "is slower", ("error_budget", "service_slow"))
+    latest = {"latest_s": batch.spells[-1][2]} if batch.spells else {}
+    return replace(
+        problem,
+        reason=f"{method} has a median of {format_duration(batch.median_s)} there, "
+        f"{format_duration(usual_s)} elsewhere",
+        look=shlex.join(["fdn", "service", "stats", batch.service, "--by", "node", "--last", "5m"]),
+        numbers={"median_s": batch.median_s, "siblings_median_s": usual_s} | latest | problem.numbers,
+    )
+
+
+def _speed_s(sibling: CallBatch, began_s: float, ended_s: float) -> float:
+    """Return the median that a sibling kept for most of the time between two ages. Infinite if that is unknown."""
+    if not sibling.spells:  # an earlier release
+        return sibling.median_s
+    if 0 < (unknown_s := sibling.spells[-1][1] - ended_s) <= _SAMPLE_S and unknown_s < began_s - ended_s:
+        ended_s += unknown_s  # the sibling's last call came just before a sample, and the suspect's just after it
+    left_s = _FAST_SHARE * (began_s - ended_s)
+    for start_s, end_s, median_s in sorted(sibling.spells, key=lambda it: it[2]):
+        if (left_s := left_s - max(0.0, min(began_s, start_s) - max(ended_s, end_s))) <= 0:
+            return median_s
+    return math.inf
+
+
+def _problem(
+    node: str, batches: Mapping[str, CallBatch], vitals: Mapping[str, Vitals], how: str, kinds: tuple[str, ...]
+) -> Problem:
+    batch, service = batches[node], batches[node].service
+    numbers = {
+        "total_calls": batch.calls,
+        "age_s": round(batch.age_s + batch.span_s, 1),
+        "idle_s": round(batch.age_s, 1),
+    }
+    if all(it.span_s for it in batches.values()):
+        usual_rate = statistics.median(it.calls / it.span_s for name, it in batches.items() if name != node)
+        numbers["load_ratio"] = round(batch.calls / batch.span_s / usual_rate, 2)
+    return Problem(
+        kind="instance_worse",
+        subject=f"{service}@{node}",
+        sentence=f"{service} on {node} {how} than its siblings in its last {counted(batch.calls, 'call')}",
+        numbers=numbers,
+        node=node,
+        service=service,
+        sources=(node,),
+        hold_s=None,
+        causes=(
+            *(f"{kind}:{service}" for kind in kinds),
+            f"loop_stalls:{node}",
+            *broken_callees(service, vitals, kinds),
+        ),
+    )
+
+
+def _of_key(worse: Problem, key: str) -> Problem:
+    """Blame the key, because any instance that gets its calls would look worse."""
+    return replace(
+        worse,
+        kind="hot_key",
+        subject=f"{worse.service}/{key}",
+        sentence=f"the key {key} of {worse.service} takes most of its instance's time",
+        reason=f"{worse.reason}; spread its calls over several keys",
+        node="",
+        causes=(),
+    )
