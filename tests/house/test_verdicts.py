@@ -58,9 +58,11 @@ RUNS = {
         {"gone": [], "meanwhile.calls.ok": 0, "lost.sloppy": 1, "equal": False},
     ),
     "soaks.healing": (
-        ones("faults actions healthy_after_s_max below_off availability") | {"wrong_actions": 0, "errors": []},
+        ones("faults actions look_alikes healthy_after_s_max below_off availability")
+        | zeros("wrong_actions wrongly_praised untold")
+        | {"errors": []},
         {"faults": 0, "availability": 0.89, "below_off": 0.8, "healthy_after_s_max": 60, "wrong_actions": 1}
-        | {"healthy_after_s": {"leak": [9]}},
+        | {"healthy_after_s": {"leak": [9]}, "wrongly_praised": 1, "untold": 1, "look_alikes": 0, "unhealed": 1},
     ),
     "soaks.incidents": (
         zeros("missed wrong_cause not_cleared false figure_error") | {"faults": {"kill": {}}},
@@ -201,6 +203,9 @@ def test_only_a_good_run_passes(module):
         assert verdict(changed(good, path, value)), f"passes with {path} = {value}"
 
 
+_LOOK_ALIKE = {"look_alike": "long_task", "actions": [], "wrong": []}
+
+
 @pytest.mark.parametrize(
     ("faults", "failed", "off_s", "missed"),
     [
@@ -212,7 +217,7 @@ def test_only_a_good_run_passes(module):
 )
 def test_healing_skips_no_criterion(faults, failed, off_s, missed):
     trial = {"fault": "hang", "healthy_after_s": 20, "actions": ["restart n1: helped"], "wrong": []}
-    lane = {"trials": [trial] * faults, "requests": 100, "failed_requests": failed, "error": ""}
+    lane = {"trials": [trial] * faults + [_LOOK_ALIKE], "requests": 100, "failed_requests": failed, "error": ""}
     assert healing.judged([lane], off_s)["missed"] == missed
 
 
@@ -222,7 +227,7 @@ def test_healing_measures_a_missing_comparison_once(tmp_path, monkeypatch, capsy
     async def lane(faults, options, starting, *, heals, has_phases=False):
         lanes.append(heals)
         trial = {"fault": "hang", "healthy_after_s": 20 if heals else 600, "actions": ["restart"], "wrong": []}
-        return {"trials": [trial], "requests": 100, "failed_requests": 0, "error": ""}
+        return {"trials": [_LOOK_ALIKE, trial], "requests": 100, "failed_requests": 0, "error": ""}
 
     monkeypatch.setattr(healing, "_lane", lane)
     for more in ([], [], ["--off", "hang"]):

@@ -3,10 +3,15 @@
 The cluster is healthy when all nodes that can serve do so, three of them vote, three hold the stream, the fault's own
 trace is gone, and the client has had 2 s of quick answers. The time counts from the fault; for a leak, from its
 announcement or the end of its descriptors. An action is wrong unless it is the fault's remedy on the fault's target.
+Two innocent look-alikes come before the first of each fault, and every action during them is wrong. `wrongly_praised`
+counts the actions that "helped" although they were wrong or health did not return. `untold` counts the starts and the
+outcomes of actions that never reached the alerts' output.
+
+`--load` saturates all cores meanwhile. The run then only has to heal every leak and hang, without a wrong action.
 
 `--off FAULT` measures one fault without the healer, cut off at 600 s, and keeps the figure in `--parts`. The parts can
 run side by side. A run with the healer compares itself with these parts, and first measures each part that is missing.
-`availability` is the share of the client's requests that succeed over the whole run, and must reach 90 %.
+`availability` is the share of the client's requests that succeed outside the look-alikes, and must reach 90 %.
 """
 
 import argparse
@@ -18,17 +23,21 @@ import shutil
 import signal
 import sqlite3
 import statistics
+import subprocess
+import sys
 import tempfile
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 import psutil
 
 import fdn
+from fdn.services.alerts.settings import NEWS
 from fdn.services.healing.requests import HealingAction, ReadHealingHistory
 from fdn.testing.fault_proxy import FaultProxy
+from fdn.workers.limits import cores
 from tools.runs import MEASURED, NONE, SOME, Misses, RunParser, Targets, at_least, below, report, say
 from tools.soaks.healing_app import DESCRIPTORS_MAX, LIMITS
 from tools.soaks.healing_cluster import MARKER, NAMES, SupervisedCluster, insist, until
@@ -55,6 +64,7 @@ _QUIET_S: Final = 2.0
 _SPARE_DESCRIPTORS: Final = 5  # with fewer, requests begin to fail
 _GIVE_UP_S: Final = 150.0  # with the healer
 _MEND_S: Final = 120.0
+_BURN: Final = "import os, sys\nwhile os.getppid() == int(sys.argv[1]): sum(range(100_000))"
 _AFTERMATH_S: Final = 10.0  # a look-alike can mislead the healer as it ends
 
 
@@ -96,10 +106,12 @@ class _Trials:
         """Plant an innocent look-alike of the fault `kind`. Every action is wrong."""
         cluster = self._cluster
         member = await self._choose_victim(turn)
+        known = len(cluster.requests)
         await LOOK_ALIKES[kind][name](Scene(cluster, cluster.victim, member["pid"], turn))
         if not await until(cluster.is_whole, _MEND_S):
             raise RuntimeError(f"the cluster is not whole after the look-alike {name} on {cluster.victim}")
         await asyncio.sleep(_AFTERMATH_S)
+        del cluster.requests[known:]  # no healer could have saved them
         await self._await_verdict()
         await self._record({"look_alike": name, "of": kind}, lambda action: False)
 
@@ -121,6 +133,18 @@ class _Trials:
                 raise RuntimeError(f"{name} did not return from its restart")
         await asyncio.sleep(15)
         await self._record({"phase": "rolling_restart"}, lambda action: False)
+
+    async def untold(self) -> list[str]:
+        """Wait for the notifications of all actions, and return the ids of those that are missing."""
+        self._judged = 0
+        actions = await insist(self._actions)
+        wanted = {f"{NEWS}:{it.number}/{change}" for it in actions for change in ("begun", it.outcome)}
+
+        async def is_told() -> bool:
+            return wanted <= self._cluster.told()
+
+        await until(is_told, _MEND_S)
+        return sorted(wanted - self._cluster.told())
 
     async def _choose_victim(self, turn: int) -> dict[str, Any]:
         """Make a holder of the stream the victim, and return its record as a member."""
@@ -264,6 +288,8 @@ class _Trials:
         self._judged = max([self._judged, *(it.number for it in actions)])
         trial["actions"] = [f"{it.remedy} {it.target}: {it.outcome}" for it in actions]
         trial["wrong"] = [f"{it.action}: {it.why}" for it in actions if not is_right(it)]
+        vain = actions if trial.get("is_cut_off") else [it for it in actions if not is_right(it)]
+        trial["wrongly_praised"] = sum(it.outcome == "helped" for it in vain)
         self.trials.append(trial)
         say(f"soak: {json.dumps(trial)}")
 
@@ -287,7 +313,7 @@ async def _lane(
     with FaultProxy() if "cut" in faults else contextlib.nullcontext() as proxy:
         cluster = SupervisedCluster(folder, proxy)
         trials = _Trials(cluster, _GIVE_UP_S if heals else options.cut_off, heals=heals)
-        error = ""
+        error, untold = "", []
         try:
             async with cluster.running(starting):
                 if heals:
@@ -295,23 +321,25 @@ async def _lane(
                 await trials.idle(options.idle if has_phases else 10)
                 for turn in range(options.times if heals else 1):
                     for kind in faults:
-                        for name in LOOK_ALIKES[kind] if heals else ():
+                        for name in LOOK_ALIKES[kind] if heals and not turn else ():
                             await trials.look_alike(kind, name, turn)
                         await trials.fault(kind, turn)
                 if has_phases:
                     await trials.rolling_restart()
+                untold = await trials.untold() if heals else []
         except (RuntimeError, fdn.Error) as failure:
             error = f"{failure} (logs in {folder})"
             say(f"soak: {error}")
-    if error or any(it["wrong"] or (it.get("is_cut_off") and heals) for it in trials.trials):
+    if error or untold or any(it["wrong"] or (it.get("is_cut_off") and heals) for it in trials.trials):
         say(f"soak: the logs are in {folder}")
     else:
         shutil.rmtree(folder)
     failed = sum(not it.is_ok for it in cluster.requests)
-    return {"trials": trials.trials, "requests": len(cluster.requests), "failed_requests": failed, "error": error}
+    counts = {"requests": len(cluster.requests), "failed_requests": failed}
+    return {"trials": trials.trials, **counts, "untold": untold, "error": error}
 
 
-def judged(lanes: Sequence[dict[str, Any]], off_s: dict[str, float]) -> dict[str, Any]:
+def judged(lanes: Sequence[dict[str, Any]], off_s: dict[str, float], *, is_loaded: bool = False) -> dict[str, Any]:
     """Return the figures of a run with the healer, and the targets that it has `missed`."""
     trials = [trial for lane in lanes for trial in lane["trials"]]
     by_fault = {kind: [it["healthy_after_s"] for it in trials if it.get("fault") == kind] for kind in FAULTS}
@@ -328,6 +356,9 @@ def judged(lanes: Sequence[dict[str, Any]], off_s: dict[str, float]) -> dict[str
         "below_off": round(1 - mean_s / off_mean_s, 3) if mean_s and off_mean_s else None,
         "actions": sum(len(it["actions"]) for it in trials),
         "wrong_actions": sum(len(it["wrong"]) for it in trials),
+        "look_alikes": sum("look_alike" in it for it in trials),
+        "wrongly_praised": sum(it.get("wrongly_praised", 0) for it in trials),
+        "untold": sum(len(lane.get("untold", ())) for lane in lanes),
         "availability": round(1 - failed / requests, 5) if requests else None,
         "requests": requests,
         "announced_share": statistics.fmean(it["is_announced"] for it in leaks) if leaks else None,
@@ -335,6 +366,9 @@ def judged(lanes: Sequence[dict[str, Any]], off_s: dict[str, float]) -> dict[str
         "healthy_after_s_off": off_s,
         "errors": [it["error"] for it in lanes if it["error"]],
     }
+    if is_loaded:
+        unhealed = (it for it in trials if it.get("fault") in ("leak", "hang") and it["is_cut_off"])
+        result |= {"unhealed": len([*unhealed]), "load_average": round(os.getloadavg()[1], 1)}
     return result | {"missed": [*verdict(result)], "trials": trials}
 
 
@@ -342,14 +376,14 @@ def verdict(result: Mapping[str, Any]) -> Misses:
     """Judge a run with the healer. A run with `--off` only has to measure each fault under traffic."""
     if "availability_off" in result:
         return Targets({"healthy_after_s_off.*": MEASURED, "availability_off.*": MEASURED, "errors": NONE})(result)
-    targets = {
-        "faults": SOME,
-        "actions": SOME,
-        "wrong_actions": NONE,
+    targets = {"faults": SOME, "actions": SOME, "look_alikes": SOME}
+    targets |= dict.fromkeys(("wrong_actions", "wrongly_praised", "untold", "errors"), NONE)
+    if "unhealed" in result:
+        return Targets(targets | {"unhealed": NONE})(result)
+    targets |= {
         "healthy_after_s_max": below(_HEALTHY_S_MAX),
         "below_off": at_least(_GAIN_MIN),
         "availability": at_least(_AVAILABILITY_MIN),
-        "errors": NONE,
     }
     if "leak" in result.get("healthy_after_s", ()):  # the only fault that builds up
         targets["announced_share"] = at_least(_ANNOUNCED_MIN)
@@ -371,20 +405,29 @@ async def _without_healer(kinds: Sequence[str], options: argparse.Namespace) -> 
     return result | {"missed": [*verdict(result)]}
 
 
+@contextlib.contextmanager
+def _saturated() -> Iterator[None]:
+    with contextlib.ExitStack() as stack:
+        for _ in range(cores()):
+            stack.callback(stack.enter_context(subprocess.Popen([sys.executable, "-c", _BURN, str(os.getpid())])).kill)
+        yield
+
+
 async def _soak(options: argparse.Namespace) -> dict[str, Any]:
     if options.off:
         return await _without_healer(list(FAULTS) if "all" in options.off else options.off, options)
     paths = {kind: options.parts / f"{kind}.json" for kind in FAULTS}
-    if absent := [kind for kind in options.faults if not paths[kind].exists()]:
+    if absent := [kind for kind in options.faults if not (options.load or paths[kind].exists())]:
         say(f"soak: first without the healer, for up to {options.cut_off:g} s: {' '.join(absent)}")
         await _without_healer(absent, options)
     starting = asyncio.Lock()
     shares = [share for index in range(options.clusters) if (share := options.faults[index :: options.clusters])]
-    lanes = await asyncio.gather(
-        *(_lane(it, options, starting, heals=True, has_phases=it is shares[0]) for it in shares)
-    )
+    with _saturated() if options.load else contextlib.nullcontext():
+        lanes = await asyncio.gather(
+            *(_lane(it, options, starting, heals=True, has_phases=it is shares[0]) for it in shares)
+        )
     off_s = {kind: json.loads(path.read_text())["healthy_after_s"] for kind, path in paths.items() if path.exists()}
-    return judged(lanes, off_s)
+    return judged(lanes, off_s, is_loaded=options.load)
 
 
 def run(arguments: Sequence[str]) -> int:
@@ -395,6 +438,7 @@ def run(arguments: Sequence[str]) -> int:
         "--faults", nargs="+", choices=FAULTS, default=[*FAULTS], metavar="FAULT", help=", ".join(FAULTS)
     )
     parser.option("--clusters", 2, "share the faults", choices=range(1, 9), metavar="N")
+    parser.option("--load", False, "saturate all cores meanwhile")
     parser.option("--idle", 60.0, "seconds without a fault")
     parser.add_argument("--off", nargs="+", choices=[*FAULTS, "all"], metavar="FAULT", help="run without the healer")
     parser.option("--cut-off", 600.0, "seconds after which a fault without the healer is cut off")

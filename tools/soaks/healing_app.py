@@ -1,4 +1,4 @@
-"""The app of `soak healing`: a service, a task, a workflow, an actor, and a service for each node that plants faults."""
+"""The app of `soak healing`: a service, tasks, a workflow, an actor, and on each node a service that plants faults."""
 
 import asyncio
 import contextlib
@@ -15,7 +15,7 @@ __all__ = ("DESCRIPTORS_MAX", "LIMITS", "SLOW_S", "Cart", "app")
 DESCRIPTORS_MAX: Final = 600
 LIMITS: Final = 50  # paths that can drift: each correction pins one
 SLOW_S: Final = 0.4
-_LEAK_EVERY_S: Final = 0.125
+_OPEN_EVERY_S: Final = {"leak": 0.125, "pool": 0.125, "batch": 0.05}
 _POOL_SHARE: Final = 0.86
 _PATHS: Final = [f"{name}_{number}" for name in ("limit", "quota") for number in range(LIMITS)]
 
@@ -52,18 +52,22 @@ async def _work(node: fdn.Node) -> str:
     return node.name
 
 
-@app.task("mail")
+@app.task(name="mail")
 async def _mail(node: fdn.Node) -> str:
     return node.config(Banner).now.text
 
 
-@app.step
+@app.task(name="month_end")
+async def _month_end(seconds: float) -> None:
+    time.sleep(seconds)  # noqa: ASYNC251 - stands for a computation
+
+
 async def _charge() -> None: ...
 
 
-@app.workflow("order")
-async def _order() -> None:
-    await _charge()
+@app.workflow(name="order")
+async def _order(flow: fdn.Flow) -> None:
+    await flow.step(_charge)
 
 
 @app.actor("cart")
@@ -91,11 +95,11 @@ async def _leaking(node: fdn.Node) -> AsyncIterator[None]:
     async def leak() -> None:
         pool: list[int] = []
         while True:
-            await asyncio.sleep(_LEAK_EVERY_S if _planted & {"leak", "pool"} else 1.0)
+            await asyncio.sleep(min(_OPEN_EVERY_S.get(it, 1.0) for it in ("", *_planted)))
             with contextlib.suppress(OSError):
                 if "leak" in _planted:
                     os.open(os.devnull, os.O_RDONLY)
-                elif "pool" not in _planted:
+                elif _planted.isdisjoint(_OPEN_EVERY_S):
                     while pool:
                         os.close(pool.pop())
                 elif len(os.listdir("/proc/self/fd")) < _POOL_SHARE * DESCRIPTORS_MAX:

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import json
 import os
 import signal
 import subprocess
@@ -34,6 +35,8 @@ _SETTINGS: Final = """\
 preset = "lan"
 [consensus]
 voters_target = 3
+[alerts]
+command = "sh -c 'cat >> sent'"
 [healing]
 actions_max = 200
 window_s = 60
@@ -96,6 +99,7 @@ class SupervisedCluster:
         bound = {name: {it.value: str(self._bind(name).for_channel(it)) for it in Channel} for name in NAMES}
         self._advertised = {name: proxy.listen(name, it) if proxy else it for name, it in bound.items()}
         (folder / "fdn.toml").write_text(_SETTINGS)
+        (folder / "sent").touch()
 
     @contextlib.asynccontextmanager
     async def running(self, starting: asyncio.Lock) -> AsyncIterator[None]:
@@ -143,14 +147,20 @@ class SupervisedCluster:
         parent.kill()
         parent.wait()
 
+    async def stop(self, name: str) -> None:
+        """Stop a node and its supervisor in order."""
+        self._parents[name].terminate()
+        await asyncio.to_thread(self._parents[name].wait, _START_S)
+        del self._parents[name]
+
     def signal_parent(self, name: str, number: signal.Signals) -> None:
         """Send a signal to a node's supervisor."""
         self._parents[name].send_signal(number)
 
-    def cut(self, name: str, *, is_cut: bool) -> None:
-        """Cut a node off from the other nodes and from clients, silently, or end that."""
+    def cut(self, name: str, *others: str, is_cut: bool) -> None:
+        """Cut a node off silently, or end that: from `others`, or from all other nodes and from clients."""
         assert self._proxy is not None
-        for other in ("", *(it for it in NAMES if it != name)):
+        for other in others or ("", *(it for it in NAMES if it != name)):
             self._proxy.change(name, other, cut=is_cut)
             self._proxy.change(other, name, cut=is_cut)
 
@@ -181,6 +191,11 @@ class SupervisedCluster:
         """Close the observers' connections."""
         while self._observers:
             await self._observers.popitem()[1].close()
+
+    def told(self) -> set[str]:
+        """Return the ids of the alerts that the output has got."""
+        lines = (self.folder / "sent").read_text().split("\n")[:-1]
+        return {json.loads(line)["alert"]["id"] for line in lines}
 
     async def members(self) -> dict[str, dict[str, Any]]:
         """Return the members by name."""

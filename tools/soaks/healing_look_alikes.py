@@ -4,11 +4,14 @@ A look-alike ends by itself. Its function returns when it has ended.
 """
 
 import asyncio
+import contextlib
 import os
 import signal
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 
+import fdn
+from tools.soaks.healing_app import LIMITS, Cart
 from tools.soaks.healing_cluster import NAMES, SupervisedCluster, insist
 
 __all__ = ("LOOK_ALIKES", "Scene")
@@ -88,16 +91,76 @@ async def _rolling_edit(scene: Scene) -> None:
         with (scene.cluster.folder / f"{name}.toml").open("a") as file:
             file.write(f"quota_{scene.turn} = 99\n")
         await asyncio.sleep(4)
+    await insist(lambda: scene.cluster.ask("fdn.config.fix", {"path": f"shop.quota_{scene.turn}"}))  # its reload
 
 
-# The look-alikes of each guilty fault.
+async def _maintenance(scene: Scene) -> None:
+    """An operator stops a node in order, for longer than the healer waits for a dead one."""
+    await scene.cluster.stop(scene.victim)
+    await asyncio.sleep(20)
+    scene.cluster.start(scene.victim)
+
+
+async def _batch_of_files(scene: Scene) -> None:
+    """A batch opens files faster than the leak does, up to 86 % of the descriptors, and closes them."""
+    await scene.hold("batch", 32)
+
+
+async def _long_task(scene: Scene) -> None:
+    """A task computes on the event loop for twice `data.stall_max_s`."""
+    await (await (await scene.cluster.observer()).submit("month_end", 30.0)).result(timeout=120)
+
+
+async def _damaged_leftover(scene: Scene) -> None:
+    """A holder of the stream restarts beside a damaged file that an operator has left in its data directory."""
+    (scene.cluster.folder / f"{scene.victim}.data" / "streams.db.bak").write_bytes(os.urandom(8192))
+    await scene.cluster.stop(scene.victim)
+    scene.cluster.start(scene.victim)
+
+
+async def _one_link(scene: Scene) -> None:
+    """Two living nodes cannot reach each other."""
+    other = [name for name in NAMES if name != scene.victim][-1]
+    scene.cluster.cut(scene.victim, other, is_cut=True)
+    await asyncio.sleep(25)
+    scene.cluster.cut(scene.victim, other, is_cut=False)
+
+
+async def _outage_after_unread_path(scene: Scene) -> None:
+    """The database refuses connections, just after the release of an unread path in the failing service's section."""
+    await scene.release(f"shop.quota_{LIMITS - 1}", 11 + scene.turn)
+    await scene.hold("outage", 20, *NAMES)
+
+
+async def _hot_actor(scene: Scene) -> None:
+    """One actor gets a fifth more calls than it can run."""
+
+    async def add() -> None:
+        with contextlib.suppress(fdn.Error):
+            await client.actor(Cart, "sale").add(0.15)
+
+    client = await scene.cluster.observer()
+    async with asyncio.TaskGroup() as calls:
+        for _ in range(8 * 25):
+            calls.create_task(add())
+            await asyncio.sleep(1 / 8)
+
+
+async def _override(scene: Scene) -> None:
+    """An operator gives one node another value for a while."""
+    wanted = {"values": {f"shop.quota_{LIMITS - 2}": 99}, "node": scene.victim, "ttl_s": 30}
+    await insist(lambda: scene.cluster.ask("fdn.config.override", wanted))
+    await asyncio.sleep(30)
+
+
+# The look-alikes of each guilty fault. The first of each was written from the list of problems alone.
 LOOK_ALIKES: Final[dict[str, dict[str, Callable[[Scene], Awaitable[None]]]]] = {
-    "kill": {"quick_reboot": _quick_reboot},
-    "leak": {"filled_pool": _filled_pool},
-    "hang": {"paused_machine": _paused_machine},
-    "damaged_copy": {"crashed_copy": _crashed_copy},
-    "cut": {"short_cut": _short_cut},
-    "bad_release": {"outage_after_release": _outage_after_release},
-    "slow_instance": {"slow_database": _slow_database},
-    "drift": {"rolling_edit": _rolling_edit},
+    "kill": {"quick_reboot": _quick_reboot, "maintenance": _maintenance},
+    "leak": {"filled_pool": _filled_pool, "batch_of_files": _batch_of_files},
+    "hang": {"paused_machine": _paused_machine, "long_task": _long_task},
+    "damaged_copy": {"crashed_copy": _crashed_copy, "damaged_leftover": _damaged_leftover},
+    "cut": {"short_cut": _short_cut, "one_link": _one_link},
+    "bad_release": {"outage_after_release": _outage_after_release, "unread_path": _outage_after_unread_path},
+    "slow_instance": {"slow_database": _slow_database, "hot_actor": _hot_actor},
+    "drift": {"rolling_edit": _rolling_edit, "override": _override},
 }

@@ -130,14 +130,14 @@ def report_reads(snapshot: _C, prefix: str, on_read: Callable[[str], object]) ->
     """Make a new snapshot call `on_read` with the path of each field at its first read.
 
     The snapshot gets a subclass of its own, with a property for each field. A property deletes itself when it is read,
-    so later reads cost as little as those of any attribute.
+    so later reads cost as little as those of any attribute. It stays while `on_read` returns true.
     """
     kind, tripwires = type(snapshot), {}
 
     def first_read(name: str, self: Config) -> Any:
-        with contextlib.suppress(AttributeError):  # another thread was faster
-            delattr(type(self), name)
-        on_read(f"{prefix}.{name}")
+        if not on_read(f"{prefix}.{name}"):
+            with contextlib.suppress(AttributeError):  # another thread was faster
+                delattr(type(self), name)
         return vars(self)[name]
 
     for name, value in vars(snapshot).items():

@@ -7,14 +7,15 @@ import contextlib
 import hashlib
 import logging
 import threading
-from collections.abc import Callable, Iterable, Mapping
-from typing import Any
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import asdict, replace
 
 from fdn.errors import ConfigError
 from fdn.keys.sealed import is_sealed, seal
+from fdn.scopes.context import get_callees
 from fdn.services.config.declaring import forget_reads, report_reads
 from fdn.services.config.layers import Layers, override_layers, released_layers, stacked, tops
 from fdn.services.config.model import Authorship, ConfigState, next_release, path_of
@@ -22,7 +23,9 @@ from fdn.services.config.own_settings import LOG_LEVEL, OwnSettings
 from fdn.services.config.schema import ConfigSchema
 from fdn.settings import Settings
 
-__all__ = ("ConfigTree", "RunningSection", "SavedTree")
+__all__ = ("WORKERS", "ConfigTree", "RunningSection", "SavedTree")
+
+WORKERS: Final = 0  # stands for all worker processes among the readers of a path
 
 _log = logging.getLogger(__name__)
 
@@ -49,6 +52,8 @@ class RunningSection:
         problem: The reason why the section does not run the desired values, or empty.
         on_change: Takes the stored values and the snapshot of each change. It may raise `ConfigError`.
         more_reads: Returns the paths that other processes have read.
+        readers: For each path, the `id` of the `callees` of each service that was seen to read it, or `WORKERS`.
+        watched: The paths of which every read is seen. Of another path, only the first read after a change is seen.
     """
 
     def __init__(self, schema: ConfigSchema, local: Layers) -> None:
@@ -59,6 +64,8 @@ class RunningSection:
         self.release = 0
         self.problem = ""
         self.reads: set[str] = set()
+        self.readers: dict[str, set[int]] = {}
+        self.watched: Collection[str] = ()
         self.on_change: Callable[[dict[str, Any], Any], None] = lambda values, snapshot: None
         self.more_reads: Callable[[], Iterable[str]] = tuple
 
@@ -70,10 +77,15 @@ class RunningSection:
         """
         values = tops(layers)
         if self.snapshot is None or values != tops(self.layers):
-            snapshot = report_reads(self.schema.build(values), self.schema.name, self.reads.add)
+            snapshot = report_reads(self.schema.build(values), self.schema.name, self._on_read)
             self.on_change(values, snapshot)
             self.snapshot = snapshot
         self.layers = layers
+
+    def _on_read(self, path: str) -> bool:
+        self.reads.add(path)
+        self.readers.setdefault(path, set()).add(id(get_callees()))
+        return path in self.watched
 
 
 class ConfigTree:
@@ -247,7 +259,10 @@ class ConfigTree:
                 paths = section.reads.copy()
                 section.reads -= paths
                 forget_reads(section.snapshot)
-                for path in section.schema.fields.keys() & {*paths, *section.more_reads()}:
+                for path in section.more_reads():
+                    paths.add(path)
+                    section.readers.setdefault(path, set()).add(WORKERS)
+                for path in section.schema.fields.keys() & paths:
                     self.saved.read_at[path] = self._wall()
 
     def digest(self) -> bytes:

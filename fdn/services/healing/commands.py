@@ -47,7 +47,7 @@ def command() -> None:
 @target_options
 @click.pass_obj
 def plan(invocation: Invocation, /) -> None:
-    """Show what would be done now, why, and what should change by when.
+    """Show what would be done now, why, what is ruled out, and what should change by when.
 
     The first look starts the dry run, which `fdn heal history` reports. It changes nothing else.
     """
@@ -140,6 +140,7 @@ def _lines(step: HealingStep, state: str) -> list[str]:
         "",
         f"{step.remedy}  {step.action}",
         f"  why:    {step.why}",
+        *(f"  not:    {it}" for it in step.ruled_out),
         f"  expect: within {rough_duration(step.within_s)}, {step.expect}",
         f"  undo:   {step.undo or 'none'}",
         f"  state:  {state}",

@@ -5,7 +5,7 @@ Every decision is written to the ledger before it takes effect, so a successor c
 
 import contextlib
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from msgspec.structs import asdict, replace
@@ -15,10 +15,10 @@ from fdn.problems import Problem
 from fdn.runtime.parts.part import Part
 from fdn.runtime.parts.trends import rough_duration
 from fdn.services.alerts.requests import ListProblems
-from fdn.services.healing.planning import Situation, halt_problem, plan_of, process_of
+from fdn.services.healing.planning import VERBS, Situation, halt_problem, news_of, plan_of
 from fdn.services.healing.remedy import AUTHOR, Remedy
 from fdn.services.healing.requests import CarryOut, HealingAction, HealingPlan, HealingPolicy, HealingStep
-from fdn.services.healing.sensors import DriftSensor
+from fdn.services.healing.sensors import DriftSensor, config_tree
 from fdn.services.healing.settings import HealingSettings
 from fdn.services.healing.store import HealingRows, HealingStore
 
@@ -33,25 +33,11 @@ _STEPS_MAX: Final = 50
 _WATCHED_MAX: Final = 10
 _ATTEMPTS: Final = 3
 _TURNED_OFF: Final = "the remedy was turned off"
-_VERBS: Final = {
-    "running": "begins",
-    "undoing": "is being undone",
-    "helped": "has helped",
-    "undone": "is undone",
-    "failed": "has failed",
-    "stopped": "is stopped",
-    "watching": "would begin, if its remedy were enabled",
-    "right": "would have been right",
-    "needless": "would have been needless",
-}
+_HALT_LASTS_S: Final = 15.0  # after its end, so that the notifier sees a short stop
 
 
 class HealingLoop:
-    """Plans on any node, and acts on the node that `decides`.
-
-    Attributes:
-        halt: The problem `healing_stopped` of the last round, if there is one.
-    """
+    """Plans on any node, and acts on the node that `decides`."""
 
     def __init__(
         self,
@@ -68,13 +54,23 @@ class HealingLoop:
         self._remedies = remedies
         self._decides = decides
         self._ordered = (0, "")  # the number and the outcome of the last order that this node sent
+        self._carried_out = (0, 0.0)  # the number of the last action that has taken effect, and when
+        self._halt: tuple[Problem | None, float] = None, 0.0  # with the time at which it was last seen
+        self._actions: Sequence[HealingAction] = ()  # as this node has last read or written them
         self.drift = DriftSensor(part.kernel)
-        self.halt: Problem | None = None
+
+    def problems(self) -> Iterator[Problem]:
+        """Yield `healing_stopped`, and the news for the outputs of the alerts."""
+        (halt, seen_at), now = self._halt, self._kernel.wall()
+        if halt is not None and self._decides() and now - seen_at < _HALT_LASTS_S + self._settings.interval_s:
+            yield halt
+        yield from news_of(self._actions, now)
 
     async def observe(self, rows: HealingRows, *, has_majority: bool = True) -> Situation:
         """Read the list of problems."""
-        asked, control = ListProblems(_LIST_S), self._kernel.control
+        asked, control = ListProblems(_LIST_S, by_spell=True), self._kernel.control
         found = asked.read_answer(await control.requests.answer_here(asked.NAME, asked.to_payload()))
+        tree = config_tree(self._kernel)
         members = {
             it.name: it for it in sorted(control.last_view.members.values(), key=lambda it: _STATUSES.index(it.status))
         }
@@ -86,6 +82,8 @@ class HealingLoop:
             policy=rows.policy or HealingPolicy(),
             actions=rows.actions,
             has_majority=has_majority,
+            collected_at=found.collected_at,
+            release=0 if tree is None else tree.saved.state.head.stable.number,
         )
 
     async def plan(self, situation: Situation) -> HealingPlan:
@@ -99,14 +97,18 @@ class HealingLoop:
         Raises:
             Error: There is no majority.
         """
-        self.halt = None
         rows = await self._store.read()
+        self._actions = rows.actions
         await self.drift.measure(at_once=any(it.remedy == "drift" and it.outcome == "running" for it in rows.actions))
         situation = await self.observe(rows)
         actions = [it if it.ended_at else self._judged(it, situation) for it in rows.actions]
+        for index, action in enumerate(actions):
+            if action.outcome in ("helped", "right") and action in rows.actions:
+                actions[index] = await self._revised(action, replace(situation, actions=actions))
         situation = replace(situation, actions=actions)
         plan = await self.plan(situation)
-        self.halt = halt_problem(plan)
+        if (halt := halt_problem(plan)) is not None:
+            self._halt = halt, situation.now
         if situation.policy.watching:
             actions = [*actions, *self._begun(plan, situation)]
         if not self._decides() or self._kernel.wall() - situation.now > _EVIDENCE_S:
@@ -114,6 +116,7 @@ class HealingLoop:
         running = next((it for it in actions if it.enabled and not it.ended_at), None)
         is_due = running is not None and (running.number, running.outcome) != self._ordered
         if (actions != list(rows.actions) or is_due) and await self._store.write(rows, actions):
+            self._actions = actions
             for action in actions:
                 if action not in rows.actions:
                     self._note(action)
@@ -134,7 +137,9 @@ class HealingLoop:
                 for it in rows.actions
                 if not it.ended_at and _is_turned_off(it, policy)
             }
-            if not stopped or await self._store.write(rows, [stopped.get(it.number, it) for it in rows.actions]):
+            actions = [stopped.get(it.number, it) for it in rows.actions]
+            if not stopped or await self._store.write(rows, actions):
+                self._actions = actions
                 for action in stopped.values():
                     self._note(action)
                 return
@@ -168,9 +173,9 @@ class HealingLoop:
         if remedy is None or _is_turned_off(action, situation.policy):
             return ended("stopped", _TURNED_OFF)
         if not action.enabled:
-            if action.remedy == "restart" and process_of(situation.members.get(action.node)) not in ("", action.basis):
-                return ended("right", f"{action.node} had to restart anyway, after {rough_duration(age_s)}")
-            if not situation.problems.keys() & (action.problems[action.remedy == "replace" :] or action.problems):
+            if _has_ended(action, situation):
+                if remedy.was_done(action, situation):
+                    return ended("right", f"the problem ended when that was done anyway, after {rough_duration(age_s)}")
                 is_unknown = action.node in situation.missing and age_s < action.within_s and action.remedy != "replace"
                 return action if is_unknown else ended("needless", f"the problem ended after {rough_duration(age_s)}")
             is_right = age_s >= self._settings.right_after_s
@@ -179,12 +184,39 @@ class HealingLoop:
             return ended("undone", action.result) if self._ordered == (action.number, "undoing") else action
         if event := remedy.obsolete(action, situation):
             return ended("stopped", f"{event} after {rough_duration(age_s)}")
-        if verdict := remedy.check(action, situation):
+        number, effective_at = self._carried_out
+        verdict = remedy.check(replace(action, at=effective_at) if number == action.number else action, situation)
+        limit_s = max(action.within_s, self._settings.check_s)
+        if verdict and age_s > limit_s + self._settings.interval_s + _EVIDENCE_S:
+            return ended("stopped", f"no healer looked in time, and the problem was gone after {rough_duration(age_s)}")
+        if verdict:
             return ended("helped", f"{action.expect}, after {rough_duration(age_s)}")
-        if verdict is None and age_s < action.within_s:
+        if verdict is None and age_s < limit_s:
             return action
-        result = f"no effect within {rough_duration(age_s)}" if verdict is None else "it made matters worse"
+        result = f"no effect within {rough_duration(age_s)}"
+        if verdict is not None:
+            result = f"the problem went on or got worse, after {rough_duration(age_s)}"
         return replace(action, outcome="undoing", result=result) if action.undo else ended("failed", result)
+
+    async def _revised(self, action: HealingAction, situation: Situation) -> HealingAction:
+        """Cancel "helped" if the fault is back, and "right" if the problem has ended without the action."""
+        now, remedy = situation.now, self._remedies.get(action.remedy)
+        if remedy is None:
+            return action
+        if not action.enabled:
+            was_done = remedy.was_done(action, situation)
+            within_s = self._settings.check_s if was_done is None else self._settings.window_s
+            if was_done or now - action.at > within_s or action.node in situation.missing:
+                return action
+            result = f"the problem ended by itself after {rough_duration(now - action.at)}"
+            needless = replace(action, outcome="needless", result=result, revised_at=now)
+            return needless if _has_ended(action, situation) else action
+        if now - action.ended_at > self._settings.relapse_s or not (fault := await remedy.relapse(action, situation)):
+            return action
+        result = f"the fault returned after {rough_duration(now - action.ended_at)}: {fault}"
+        if action.undo and action.remedy in situation.policy.enabled and situation.running is None:
+            return replace(action, outcome="undoing", result=result, ended_at=0.0, revised_at=now)
+        return replace(action, outcome="failed", result=result, revised_at=now)
 
     async def _order(self, action: HealingAction, situation: Situation, *, is_repeat: bool) -> None:
         """Send the order. A refusal of the first order fails the action; after a silence, the check decides."""
@@ -193,6 +225,7 @@ class HealingLoop:
             return
         order = CarryOut(action.number, self._kernel.identity.node, action.outcome == "undoing")
         asked = await self._part.ask_all(order, members=actors, timeout_s=_ORDER_S)
+        self._carried_out = action.number, self._kernel.wall()
         refusal = asked.missing.get(action.node if action.node in actors else actors[0])
         if (
             refusal is None
@@ -212,12 +245,17 @@ class HealingLoop:
                 self._note(failed)
 
     def _note(self, action: HealingAction) -> None:
-        text = f"action {action.number} {_VERBS[action.outcome]}: {action.action}"
+        text = f"action {action.number} {VERBS[action.outcome]}: {action.action}"
         cause = action.result or action.why
         is_grave = action.enabled and action.outcome not in ("helped", "stopped")
         _log.log(logging.WARNING if is_grave else logging.INFO, "healing: %s: %s", text, cause)
         level = "warning" if is_grave else "info"
         self._kernel.journal.write("healing", action.target, text, cause=cause, actor=AUTHOR, level=level)
+
+
+def _has_ended(action: HealingAction, situation: Situation) -> bool:
+    """A replaced node stays dead, so only what it has left missing counts for `replace`."""
+    return situation.problems.keys().isdisjoint(action.problems[action.remedy == "replace" :] or action.problems)
 
 
 def _is_turned_off(action: HealingAction, policy: HealingPolicy) -> bool:

@@ -1,7 +1,10 @@
 """The remedies for nodes and their data: `restart`, `repair` and `replace`."""
 
+import asyncio
 import functools
+import math
 import shutil
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
@@ -10,6 +13,14 @@ from fdn.hosting.restarts import RESTARTERS
 from fdn.problems import Problem
 from fdn.runtime.diagnostics.journal import ORDERED_TO_RESTART, Journal
 from fdn.runtime.membership.view import NodeState
+from fdn.services.healing.evidence import (
+    BlockedNode,
+    Explanation,
+    hang_explanations,
+    lasted,
+    leak_explanations,
+    moved_hang,
+)
 from fdn.services.healing.planning import Situation, process_of
 from fdn.services.healing.remedy import AUTHOR, Remedy
 from fdn.services.healing.requests import HealingAction, HealingStep
@@ -31,24 +42,32 @@ class RestartRemedy(Remedy):
     KIND = "restart"
 
     async def precondition(self, situation: Situation) -> list[HealingStep]:
-        found: dict[str, list[Problem]] = {}
-        for problem in situation.of_kind("node_frozen", "node_gone", "resource_full"):
-            if problem.node in situation.members and self._is_cured_by_restart(problem, situation):
-                found.setdefault(problem.node, []).append(problem)
-        steps = []
-        for index, (name, problems) in enumerate(found.items()):
-            member = situation.members[name]
-            is_hung = member.status == "dead" or member.state is NodeState.WEDGED
+        found = self._candidates(situation)
+        hangs = await self._hangs(found, situation)
+        steps, asked = [], 0
+        for name, problems in found.items():
+            member, hang = situation.members[name], hangs.get(name)
+            if hang is None:
+                explanations = leak_explanations(problems[0], situation, self.settings)
+            else:
+                stall_max_s = self.kernel.settings.data.stall_max_s
+                explanations = hang_explanations(hang, [*hangs.values()], situation, self.settings, stall_max_s)
+            obstacle = ""
+            if all(it.is_ruled_out for it in explanations):
+                asked += 1
+                obstacle = await self._obstacle(name, situation) if asked <= _ASKED_MAX else "other nodes come first"
             step = self.step(
                 problems,
                 situation,
                 _CONFIRM_S,
+                explanations,
                 target=name,
                 node=name,
                 basis=process_of(member),
-                action=f"restart {name}, which gets no work any more" if is_hung else f"drain and restart {name}",
+                work=hang.work if hang else "",
+                action=f"restart {name}, which gets no work any more" if hang else f"drain and restart {name}",
                 expect=f"{name} serves again, without {problems[0].id}",
-                obstacle=await self._obstacle(name, situation) if index < _ASKED_MAX else "other nodes come first",
+                obstacle=obstacle,
             )
             steps.append(step)
         return steps
@@ -67,6 +86,35 @@ class RestartRemedy(Remedy):
         if member is None or process_of(member) == action.basis:
             return None
         return super().check(action, situation) if member.reachable and member.state is NodeState.SERVING else None
+
+    async def relapse(self, action: HealingAction, situation: Situation) -> str:
+        found = self._candidates(situation)
+        for hang in (await self._hangs(found, situation)).values():
+            if moved_hang(hang, action, self.settings):
+                return f"{hang.work or 'the same work'} now blocks {hang.name}"
+        return next((it.sentence for it in found.get(action.node, ()) if it.id in action.problems), "")
+
+    def was_done(self, action: HealingAction, situation: Situation) -> bool | None:
+        return process_of(situation.members.get(action.node)) != action.basis
+
+    def _candidates(self, situation: Situation) -> dict[str, list[Problem]]:
+        """Return the problems that a restart would end, by node. Hangs come first, and then the fullest resources."""
+        found: dict[str, list[Problem]] = {}
+        problems = situation.of_kind("node_frozen", "node_gone", "resource_full")
+        for problem in sorted(problems, key=lambda it: -it.numbers.get("used_share", math.inf)):
+            if problem.node in situation.members and self._is_cured_by_restart(problem, situation):
+                found.setdefault(problem.node, []).append(problem)
+        return found
+
+    async def _hangs(self, found: Mapping[str, list[Problem]], situation: Situation) -> dict[str, BlockedNode]:
+        async def describe(problem: Problem) -> BlockedNode:
+            if problem.kind == "node_frozen":
+                return BlockedNode(problem.node, problem.since, frozen_s=problem.numbers["silent_s"])
+            findings = await self.examine(situation.members[problem.node].node)
+            return BlockedNode(problem.node, problem.since, findings.work, findings.may_be_long)
+
+        hung = [problems[0] for problems in found.values() if problems[0].kind != "resource_full"]
+        return {it.name: it for it in await asyncio.gather(*map(describe, hung))}
 
     def _is_cured_by_restart(self, problem: Problem, situation: Situation) -> bool:
         member = situation.members[problem.node]
@@ -117,7 +165,8 @@ class ReplaceRemedy(Remedy):
                 step = self.step(
                     [gone, *(curable or short)],
                     situation,
-                    self.settings.replace_after_s,
+                    0.0,
+                    self._explanations(gone, situation),
                     target=member.name,
                     node=member.name,
                     basis=process_of(member),
@@ -150,6 +199,16 @@ class ReplaceRemedy(Remedy):
         )
         return None if (is_vote_lost and has_learner) or situation.problems.keys() & action.problems[1:] else True
 
+    async def relapse(self, action: HealingAction, situation: Situation) -> str:
+        return ""  # the node stays dead, and another shortfall has another cause
+
+    def _explanations(self, gone: Problem, situation: Situation) -> list[Explanation]:
+        found = [lasted("a reboot or a short cut", situation.now - gone.since, self.settings.replace_after_s)]
+        is_restarted = "restart" in situation.policy.enabled and situation.now - gone.since < self.settings.check_s
+        if is_restarted and f"node_frozen:{gone.node}" in situation.problems:
+            found.append(Explanation("a frozen process", "its supervisor can restart it", False))
+        return found
+
     def _has_spare_store(self, shortfall: Problem) -> bool:
         """Return whether placement would find a store for each wanted copy."""
         logs = self.kernel.started(_SHORTFALLS[shortfall.kind])
@@ -168,6 +227,7 @@ class RepairRemedy(RestartRemedy):
                 [it],
                 situation,
                 _CONFIRM_S,
+                [_unreadable_store(it, situation)],
                 target=it.subject,
                 node=it.node,
                 basis=process_of(situation.members[it.node]),
@@ -194,6 +254,12 @@ class RepairRemedy(RestartRemedy):
         is_whole = not situation.of_kind(*_OUTAGES) and not self._lacks_copy(action)
         return super().check(action, situation) if is_whole else None
 
+    async def relapse(self, action: HealingAction, situation: Situation) -> str:
+        return await Remedy.relapse(self, action, situation)
+
+    def was_done(self, action: HealingAction, situation: Situation) -> bool | None:
+        return None
+
     def _lacks_copy(self, action: HealingAction) -> bool:
         """The list of problems excuses missing copies after an orderly stop, so look at the catalog."""
         logs = self.kernel.started(_STORES[action.target.partition("@")[0]])
@@ -206,6 +272,12 @@ def note_restart(journal: Journal, action: HealingAction, age_s: float = 0.0) ->
     """Record the order on this member. A hung node cannot leave, so its restart would otherwise count as a crash."""
     text, key = f"{action.node} {ORDERED_TO_RESTART}", f"action {action.number}"
     journal.write("member", action.node, text, cause=action.why, actor=AUTHOR, key=key, age_s=age_s)
+
+
+def _unreadable_store(damage: Problem, situation: Situation) -> Explanation:
+    troubles = f"store_hanging:{damage.subject}", f"resource_full:descriptors@{damage.node}"
+    found = next((situation.problems[key].sentence for key in troubles if key in situation.problems), "")
+    return Explanation("a sound store that cannot be read", found or "its disk answers, and files open", not found)
 
 
 def _living(situation: Situation) -> list[str]:

@@ -19,14 +19,15 @@ from fdn.hosting.restarts import RESTARTERS
 from fdn.parts import PartOf
 from fdn.problems import Problem
 from fdn.runtime.control.responding import answers
-from fdn.runtime.membership.view import Member, View
+from fdn.runtime.diagnostics.redaction import redacted
+from fdn.runtime.membership.view import Member, NodeState, View
 from fdn.runtime.parts.part import Part
 from fdn.services.healing import requests
 from fdn.services.healing.healer import HealingLoop
 from fdn.services.healing.node_remedies import RepairRemedy, ReplaceRemedy, RestartRemedy, note_restart
 from fdn.services.healing.planning import process_of, summary_of
 from fdn.services.healing.requests import HealingHistory, HealingPlan, HealingPolicy
-from fdn.services.healing.sensors import FrozenReports
+from fdn.services.healing.sensors import FrozenReports, LoopHolder, PathReaders
 from fdn.services.healing.service_remedies import DriftRemedy, EjectRemedy, RollbackRemedy
 from fdn.services.healing.settings import REMEDY_KINDS, HealingSettings, remedy_kinds
 from fdn.services.healing.store import HealingRows, HealingStore
@@ -58,6 +59,8 @@ class HealingPart(Part):
         self._remedies = {kind.KIND: kind(kernel, self._settings) for kind in _REMEDIES}
         self._healer = HealingLoop(self, self._settings, self._store, self._remedies, self._decides)
         self._frozen = FrozenReports(kernel)
+        self._loop_holder = LoopHolder(kernel)
+        self._readers = PathReaders(kernel)
         self._policy: HealingPolicy | None = None
         self._is_watching = asyncio.Event()
         self._is_ready = False
@@ -74,14 +77,14 @@ class HealingPart(Part):
     def problems(self) -> Iterator[Problem]:
         yield from self._frozen.problems()
         yield from self._healer.drift.problems()
-        if self._healer.halt is not None and self._decides():
-            yield self._healer.halt
+        yield from self._healer.problems()
 
     async def close(self) -> None:
         self._is_ready = False
         for task in self._tasks.values():
             task.cancel()
         await asyncio.gather(*self._tasks.values(), return_exceptions=True)
+        self._readers.stop()
         for remedy in self._remedies.values():
             remedy.on_disabled()
         if (restarter := RESTARTERS.get(self.kernel.node)) is not None:
@@ -159,6 +162,12 @@ class HealingPart(Part):
         remedy = self._remedies[action.remedy]
         await (remedy.undo(action) if order.undo else remedy.act(action))
 
+    @answers(requests.ExamineNode)
+    async def _examine(self, asked: requests.ExamineNode) -> requests.NodeFindings:
+        me = self.kernel.control.view().members[self.kernel.identity.node]
+        work, may_be_long = self._loop_holder.work() if me.state is NodeState.WEDGED else ("", False)
+        return requests.NodeFindings(redacted(work), may_be_long, await self._readers.find(asked.paths))
+
     @answers(requests.ReportFrozen)
     async def _take_report(self, report: requests.ReportFrozen) -> bool:
         self._frozen.take(report)
@@ -176,7 +185,10 @@ class HealingPart(Part):
         if self._is_ready and not self._tasks and (self.kernel.identity.cluster_id or self._settings.enable):
             self._spawn("policy", self._follow_policy)
             self._spawn("healer", self._heal)
-            if (restarter := RESTARTERS.get(self.kernel.node)) is not None and restarter.has_watchdog:
+            if (restarter := RESTARTERS.get(self.kernel.node)) is not None:
+                # A process without descriptors could not import the part that restarts it.
+                self._spawn("restart", lambda: self.kernel.load("restart"))
+            if restarter is not None and restarter.has_watchdog:
                 self._spawn("beats", self._beat)
                 self._spawn("order", self._recall_order)
 
@@ -261,7 +273,7 @@ class HealingPart(Part):
     async def _ask_store(self, request: str, payload: Any) -> Any:
         return await self.kernel.consensus.ask_store(request, payload)
 
-    def _spawn(self, name: str, work: Callable[[], Awaitable[None]]) -> None:
+    def _spawn(self, name: str, work: Callable[[], Awaitable[object]]) -> None:
         async def run() -> None:
             await work()
 

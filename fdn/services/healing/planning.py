@@ -10,16 +10,30 @@ from msgspec.structs import replace
 from fdn.problems import Problem
 from fdn.runtime.membership.view import Member
 from fdn.runtime.parts.trends import rough_duration
+from fdn.services.alerts.settings import NEWS
 from fdn.services.healing.requests import HealingAction, HealingPlan, HealingPolicy, HealingStep
 from fdn.services.healing.settings import HealingSettings
 
-__all__ = ("FRESH_S", "Situation", "halt_problem", "plan_of", "process_of", "summary_of")
+__all__ = ("FRESH_S", "VERBS", "Situation", "halt_problem", "news_of", "plan_of", "process_of", "summary_of")
 
 FRESH_S: Final = 60.0  # for which a batch of calls speaks for the present
-_ILLNESSES: Final = (
-    *("node_gone", "node_unwell", "node_frozen", "resource_full", "instance_worse"),
-    *("store_damaged", "store_hanging", "store_full"),
-)
+VERBS: Final = {
+    "running": "begins",
+    "undoing": "is being undone",
+    "helped": "has helped",
+    "undone": "is undone",
+    "failed": "has failed",
+    "stopped": "is stopped",
+    "watching": "would begin, if its remedy were enabled",
+    "right": "would have been right",
+    "needless": "would have been needless",
+}
+_OUTAGES: Final = ("node_gone", "node_frozen", "store_damaged", "store_hanging", "store_full")
+_ILLNESSES: Final = (*_OUTAGES, "node_unwell", "resource_full", "instance_worse")
+# These remedies measure their fault in the node itself. The others compare, which misleads while much looks ill.
+_CERTAIN: Final = ("restart", "repair", "replace")
+_NEWS_S: Final = 300.0  # for which a notifier can fetch a change of an action
+_NEWS_MAX: Final = 40
 _NAMES_MAX: Final = 5
 
 
@@ -33,6 +47,8 @@ class Situation(msgspec.Struct, frozen=True, kw_only=True):
         members: The members that have not left, by name.
         actions: The ledger, oldest first.
         has_majority: Whether a majority has confirmed the policy and the ledger.
+        collected_at: When the members answered, in seconds since 1970.
+        release: The number of the stable release of the configuration.
     """
 
     now: float
@@ -42,6 +58,8 @@ class Situation(msgspec.Struct, frozen=True, kw_only=True):
     policy: HealingPolicy = HealingPolicy()
     actions: Sequence[HealingAction] = ()
     has_majority: bool = True
+    collected_at: float = 0.0
+    release: int = 0
 
     def of_kind(self, *kinds: str) -> list[Problem]:
         """Return the problems of these kinds."""
@@ -70,7 +88,9 @@ def process_of(member: Member | None) -> str:
 
 def plan_of(steps: Iterable[HealingStep], situation: Situation, settings: HealingSettings) -> HealingPlan:
     """Apply the shared limits to the steps that the remedies propose."""
-    halt, running = _halt(situation, settings), situation.running
+    running = situation.running
+    halt = _halt(situation, settings, _ILLNESSES)
+    outage = _halt(situation, settings, _OUTAGES)
     left = max(0, settings.actions_max - len(situation.taken(settings.window_s)))
     spent = f"the budget of {settings.actions_max} actions in {rough_duration(settings.window_s)} is spent"
     busy = f"action {running.number} runs, and the healer does one thing at a time" if running else ""
@@ -80,24 +100,52 @@ def plan_of(steps: Iterable[HealingStep], situation: Situation, settings: Healin
             continue
         enabled = step.remedy in situation.policy.enabled
         own = step.obstacle or _silence(step, situation) or _pause(step, situation, settings)
-        obstacle = halt or own or ((busy or spent * (not left)) if enabled else "")
-        planned.append(replace(step, enabled=enabled, obstacle=obstacle))
-    return HealingPlan(planned, situation.policy, running, halt or spent * (not left), left)
+        limit = outage if step.remedy in _CERTAIN else halt
+        obstacle = (own if step.is_stopped else limit or own) or ((busy or spent * (not left)) if enabled else "")
+        is_stopped = step.is_stopped or obstacle == spent or bool(limit and not own)
+        planned.append(replace(step, enabled=enabled, obstacle=obstacle, is_stopped=is_stopped))
+    is_halted = outage or not planned or any(it.remedy not in _CERTAIN for it in planned)
+    return HealingPlan(planned, situation.policy, running, (halt if is_halted else "") or spent * (not left), left)
 
 
 def halt_problem(plan: HealingPlan) -> Problem | None:
     """Return a problem if the healer has stopped while an enabled remedy has work."""
-    held = [it for it in plan if it.enabled and plan.stopped and it.obstacle == plan.stopped]
+    held = [it for it in plan if it.enabled and it.is_stopped]
     if not held:
         return None
     return Problem(
         kind="healing_stopped",
-        sentence=f"the healer has stopped: {plan.stopped}",
+        sentence=f"the healer has stopped: {held[0].obstacle}",
         reason=f"it would {held[0].action}",
         look=shlex.join(["fdn", "heal", "plan"]),
         numbers={"waiting_steps": len(held)},
-        hold_s=None,
     )
+
+
+def news_of(actions: Sequence[HealingAction], now: float) -> list[Problem]:
+    """Return the recent starts and outcomes of the real actions, for the outputs of the alerts."""
+    found = []
+    for action in (it for it in actions if it.enabled):
+        changes = [("begun", action.at, "the healer begins to", action.why)]
+        if action.ended_at:
+            what = f"the healer's action {VERBS[action.outcome]}:"
+            changes.append((action.outcome, max(action.ended_at, action.revised_at), what, action.result))
+        found += [
+            Problem(
+                kind=NEWS,
+                subject=f"{action.number}/{change}",
+                sentence=f"{what} {action.action}",
+                reason=reason,
+                look=shlex.join(["fdn", "heal", "history", action.remedy]),
+                numbers={"action": action.number},
+                since=at,
+                node=action.node,
+                service=action.service,
+            )
+            for change, at, what, reason in changes
+            if now - at < _NEWS_S
+        ]
+    return found[-_NEWS_MAX:]
 
 
 def summary_of(actions: Sequence[HealingAction]) -> str:
@@ -105,17 +153,18 @@ def summary_of(actions: Sequence[HealingAction]) -> str:
     outcomes, sentences = [it.outcome for it in actions], []
     if real := sum(it.enabled for it in actions):
         undone = f", undone {_times(outcomes.count('undone'))}" * ("undone" in outcomes)
-        sentences.append(f"acted {_times(real)}, helped {_times(outcomes.count('helped'))}{undone}")
+        failed = f", failed {_times(outcomes.count('failed'))}" * ("failed" in outcomes)
+        sentences.append(f"acted {_times(real)}, helped {_times(outcomes.count('helped'))}{undone}{failed}")
     if dry := len(actions) - real:
         undecided = f", {outcomes.count('watching')} not judged yet" * ("watching" in outcomes)
         sentences.append(f"would have acted {_times(dry)}, rightly {_times(outcomes.count('right'))}{undecided}")
     return "; ".join(sentences) or "has not acted, and would not have"
 
 
-def _halt(situation: Situation, settings: HealingSettings) -> str:
+def _halt(situation: Situation, settings: HealingSettings, kinds: Sequence[str]) -> str:
     if not situation.has_majority or "consensus:majority" in situation.problems:
         return "consensus has no majority"
-    present = (it for it in situation.of_kind(*_ILLNESSES) if it.numbers.get("idle_s", 0.0) < FRESH_S)
+    present = (it for it in situation.of_kind(*kinds) if it.numbers.get("idle_s", 0.0) < FRESH_S)
     ill = sorted({it.node for it in present if not it.silenced}.intersection(situation.members))
     if len(ill) > max(1, settings.ill_share_max * len(situation.members)):
         names = ", ".join(ill[:_NAMES_MAX]) + (", ..." if ill[_NAMES_MAX:] else "")

@@ -1,14 +1,17 @@
 """The base class of the remedies."""
 
 import abc
+import contextlib
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
+from fdn.errors import Error
 from fdn.port import A, Request
 from fdn.problems import Problem
 from fdn.runtime.parts.trends import rough_duration
+from fdn.services.healing.evidence import Explanation
 from fdn.services.healing.planning import Situation
-from fdn.services.healing.requests import HealingAction, HealingStep
+from fdn.services.healing.requests import ExamineNode, HealingAction, HealingStep, NodeFindings
 from fdn.services.healing.settings import HealingSettings
 
 if TYPE_CHECKING:
@@ -21,12 +24,13 @@ _ASK_S: Final = 4.0
 _PROBLEMS_MAX: Final = 20
 _EVIDENCE_MAX: Final = 3
 _WHY_MAX: Final = 700
+_FACT_MAX: Final = 250
 
 
 class Remedy(abc.ABC):
     """One way to end a kind of problem. All methods run on the control plane's loop.
 
-    The healer calls `precondition`, `actors`, `obsolete` and `check`.
+    The healer calls `precondition`, `actors`, `obsolete`, `check`, `relapse` and `was_done`.
     Each acting node checks the fence, and calls `act` or `undo`.
     A new healer repeats its predecessor's order, so `act` and `undo` must be harmless the second time.
     """
@@ -58,6 +62,14 @@ class Remedy(abc.ABC):
         is_unknown = bool(action.node) and action.node in situation.missing
         return None if is_unknown or any(key in situation.problems for key in action.problems) else True
 
+    async def relapse(self, action: HealingAction, situation: Situation) -> str:
+        """Return the problem that shows that the fault is back, after an action that seemed to help."""
+        return next((situation.problems[key].sentence for key in action.problems if key in situation.problems), "")
+
+    def was_done(self, action: HealingAction, situation: Situation) -> bool | None:
+        """Return whether an operator or a crash has done what the dry run only noted. None if that cannot be known."""
+        return None
+
     async def undo(self, action: HealingAction) -> None:
         """Take the action back on this node. Only a step with the text `undo` gets this call."""
         raise NotImplementedError
@@ -67,21 +79,40 @@ class Remedy(abc.ABC):
 
     # -- for subclasses
 
-    def step(self, problems: Sequence[Problem], situation: Situation, after_s: float, **fields: Any) -> HealingStep:
-        """Return a step with the evidence of `problems`. It waits until the first has lasted for `after_s`."""
+    def step(
+        self,
+        problems: Sequence[Problem],
+        situation: Situation,
+        after_s: float,
+        explanations: Sequence[Explanation],
+        **fields: Any,
+    ) -> HealingStep:
+        """Return a step with the evidence of `problems`.
+
+        It waits until the first problem has lasted for `after_s`, and all `explanations` are ruled out.
+        """
         first = problems[0]
         why = "; ".join(it.sentence + f" ({it.reason})" * bool(it.reason) for it in problems[:_EVIDENCE_MAX])
-        if not fields.get("obstacle") and situation.now - first.since < after_s:
+        if standing := sorted((it for it in explanations if not it.is_ruled_out), key=lambda it: not it.is_final):
+            if standing[0].is_final or not fields.get("obstacle"):
+                fields["obstacle"] = f"it may be {standing[0].cause}: {standing[0].fact}"
+                fields["is_stopped"] = standing[0].is_final
+        elif not fields.get("obstacle") and situation.now - first.since < after_s:
             fields["obstacle"] = f"the problem must last for {rough_duration(after_s)}"
         return HealingStep(
             remedy=self.KIND,
             why=why[:_WHY_MAX],
-            within_s=self.settings.check_s,
             problems=tuple(it.id for it in problems[:_PROBLEMS_MAX]),
-            numbers=first.numbers,
             since=first.since,
-            **fields,
+            ruled_out=tuple(f"{it.cause}: {it.fact}"[:_FACT_MAX] for it in explanations if it.is_ruled_out),
+            **{"within_s": self.settings.check_s, "numbers": first.numbers, **fields},
         )
+
+    async def examine(self, node: str, paths: Sequence[str] = ()) -> NodeFindings:
+        """Return the findings of the member with the id `node`. A member that cannot answer has none."""
+        with contextlib.suppress(Error):
+            return await self.ask(ExamineNode(tuple(paths)), node)
+        return NodeFindings()
 
     async def ask(self, request: Request[A], node: str = "") -> A:
         """Send a request to the member with the id `node`, or to this node."""

@@ -12,11 +12,13 @@ __all__ = (
     "CarryOut",
     "DisableHealing",
     "EnableHealing",
+    "ExamineNode",
     "HealingAction",
     "HealingHistory",
     "HealingPlan",
     "HealingPolicy",
     "HealingStep",
+    "NodeFindings",
     "ReadHealingHistory",
     "ReadHealingPlan",
     "ReportFrozen",
@@ -49,6 +51,9 @@ class HealingStep(msgspec.Struct, frozen=True, kw_only=True):
         lasts_s: Seconds after which the action ends by itself; 0 for a lasting action.
         obstacle: Why the step must wait; empty if only a disabled remedy would keep it from running.
         enabled: Whether the remedy is enabled.
+        ruled_out: The harmless explanations that have failed, each with its measurement.
+        work: The user's code that holds the loop of a hung node, if it is known.
+        is_stopped: Whether the obstacle is a limit of the healer, or a cause that only an operator can end.
     """
 
     remedy: str
@@ -68,6 +73,9 @@ class HealingStep(msgspec.Struct, frozen=True, kw_only=True):
     lasts_s: float = 0.0
     obstacle: str = ""
     enabled: bool = False
+    ruled_out: tuple[str, ...] = ()
+    work: str = ""
+    is_stopped: bool = False
 
 
 class HealingAction(HealingStep, frozen=True, kw_only=True):
@@ -81,6 +89,7 @@ class HealingAction(HealingStep, frozen=True, kw_only=True):
             remedy `watching`, `right` or `needless`.
         result: The evidence for the outcome.
         ended_at: The time of the outcome, in seconds since 1970; 0 before it.
+        revised_at: The time at which later evidence has cancelled `helped` or `right`; otherwise 0.
     """
 
     number: int
@@ -89,6 +98,7 @@ class HealingAction(HealingStep, frozen=True, kw_only=True):
     outcome: Literal["running", "undoing", "helped", "undone", "failed", "stopped", "watching", "right", "needless"]
     result: str = ""
     ended_at: float = 0.0
+    revised_at: float = 0.0
 
 
 class HealingPolicy(msgspec.Struct, frozen=True):
@@ -151,6 +161,27 @@ class HealingHistory(msgspec.Struct, frozen=True):
 
     def __len__(self) -> int:
         return len(self.actions)
+
+
+class NodeFindings(msgspec.Struct, frozen=True):
+    """A member's answer to `fdn.heal.examine`.
+
+    Attributes:
+        work: The user's code that holds the event loop of a wedged node.
+        may_be_long: Whether no caller waits for that work.
+        reads: For each service, the asked paths that it has read.
+    """
+
+    work: str = ""
+    may_be_long: bool = False
+    reads: dict[str, list[str]] = {}
+
+
+@request("fdn.heal.examine", _READ)
+class ExamineNode(Request[NodeFindings]):
+    """Asks a member what blocks its loop, and which services read `paths`. It then sees all their reads for 10 s."""
+
+    paths: Annotated[tuple[_Text, ...], msgspec.Meta(max_length=200)] = ()
 
 
 @request("fdn.heal.plan", _READ)

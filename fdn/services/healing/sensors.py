@@ -1,25 +1,110 @@
-"""Two sources of problems that only run for the healer: the drift of the configuration, and frozen processes."""
+"""What only the healer measures: drift, frozen processes, the work that blocks a loop, and the readers of a path."""
 
+import asyncio
+import contextlib
 import math
-from collections.abc import Iterator, Mapping
+import os
+import re
+import threading
+from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+import fdn
 from fdn.errors import Error
+from fdn.metrics.frames import current_frames, frame_attribute
 from fdn.problems import Problem
+from fdn.runtime.loops.loop_call import run_on
 from fdn.runtime.parts.trends import rough_duration
 from fdn.services.config.requests import ConfigDrift
+from fdn.services.config.tree import WORKERS, ConfigTree
 from fdn.services.healing.planning import process_of
 from fdn.services.healing.requests import ReportFrozen
 
 if TYPE_CHECKING:
     from fdn.kernel import Kernel
 
-__all__ = ("DriftSensor", "FrozenReports")
+__all__ = ("DriftSensor", "FrozenReports", "LoopHolder", "PathReaders", "config_tree")
 
 _DRIFT_EVERY_S: Final = 10.0
 _MEMBERS_PER_S: Final = 10
 _DRIFTS_MAX: Final = 50
 _REPORT_LASTS_S: Final = 6.0
+_WATCH_READS_S: Final = 10.0
+_STATS_S: Final = 1.0
+_WORK_MAX: Final = 200
+_FDN: Final = os.path.dirname(fdn.__file__) + os.sep
+_ASYNCIO: Final = os.path.dirname(asyncio.__file__) + os.sep
+_TASK_NAME: Final = re.compile(r"fdn-(task|timer|durable|actor)-(.+)")
+
+
+def config_tree(kernel: "Kernel") -> ConfigTree | None:
+    """Return this node's configuration, if it uses live configuration."""
+    return None if kernel.started("config") is None else kernel.node._config_holder().tree
+
+
+class LoopHolder:
+    """Names the user's code that holds the user's loop, from the control plane's thread."""
+
+    def __init__(self, kernel: "Kernel") -> None:
+        self._loop = kernel.loop
+        self._thread = 0
+        with contextlib.suppress(RuntimeError):  # the loop has ended
+            self._loop.call_soon_threadsafe(self._note_thread)
+
+    def work(self) -> tuple[str, bool]:
+        """Return a name that is equal on every node, and whether no caller waits for that work."""
+        frame, function = current_frames().get(self._thread), ""
+        # The outermost function of the user stays the same while a computation goes on.
+        while frame is not None and not (file := frame.f_code.co_filename).startswith(_ASYNCIO):
+            if not file.startswith(_FDN):
+                function = f"{frame.f_code.co_qualname} ({os.path.basename(file)})"
+            frame = frame_attribute(frame, "f_back")
+        task = asyncio.current_task(self._loop)
+        if not function or task is None or (named := _TASK_NAME.fullmatch(task.get_name())) is None:
+            return function[:_WORK_MAX], False
+        return f"{named[1]} {named[2]} in {function}"[:_WORK_MAX], named[1] != "actor"
+
+    def _note_thread(self) -> None:
+        self._thread = threading.get_ident()
+
+
+class PathReaders:
+    """Finds the services of this node that read some paths of the configuration. Reads cost more only meanwhile."""
+
+    def __init__(self, kernel: "Kernel") -> None:
+        self._kernel = kernel
+        self._timer: asyncio.TimerHandle | None = None
+
+    async def find(self, paths: Sequence[str]) -> dict[str, list[str]]:
+        """Return the paths that each service has read so far, and watch the further reads for a while."""
+        kernel = self._kernel
+        if not paths or (tree := config_tree(kernel)) is None:
+            return {}
+        self.stop()
+        readers: dict[str, set[int]] = {}
+        for section in tree.sections.values():
+            section.watched = frozenset(paths)
+        self._timer = kernel.host.loop.call_later(_WATCH_READS_S, self.stop)
+        tree.collect_reads()
+        for section in tree.sections.values():
+            readers |= {path: section.readers[path].copy() for path in paths if path in section.readers}
+        pools: Mapping[str, Any] = {}
+        if any(WORKERS in it for it in readers.values()):
+            with contextlib.suppress(TimeoutError, RuntimeError, Error):  # the loop is blocked, or has ended
+                pools = (await run_on(kernel.loop, kernel.node.stats, _STATS_S)).parts.get("workers", {})
+        found = {}
+        for service in filter(None, map(kernel.dispatcher.service, kernel.dispatcher.callees())):
+            marks = {id(service.callees), *[WORKERS] * bool(pools.get(service.name, {}).get("pids"))}
+            found[service.name] = [path for path, it in readers.items() if it & marks]
+        return {name: read for name, read in found.items() if read}
+
+    def stop(self) -> None:
+        """End the watch."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+            for section in self._kernel.node._config_holder().tree.sections.values():
+                section.watched = ()
 
 
 class DriftSensor:
@@ -50,15 +135,19 @@ class DriftSensor:
 def _drift_problem(row: Mapping[str, Any]) -> Problem:
     # A default that differs belongs to new code, and a setting waits for a restart.
     is_mendable = row.get("majority", True) and row.get("layer") != "default" and not row["path"].startswith("fdn.")
+    sentence = f"{row['node']} runs {row['path']} = {row['running']!r:.60}, and {row['expected']!r:.60} is expected"
+    if row["running"] is None and row["expected"] is None:
+        sentence, is_mendable = f"{row['node']} cannot read its files for the section {row['path']}", False
     return Problem(
         kind="config_drift",
         subject=f"{row['path']}@{row['node']}",
         level="notice",
-        sentence=f"{row['node']} runs {row['path']} = {row['running']!r:.60}, and {row['expected']!r:.60} is expected",
+        sentence=sentence,
         reason=row["reason"],
         look="fdn config drift",
         numbers={"mendable": int(is_mendable)},
         node=row["node"],
+        causes=(f"resource_full:descriptors@{row['node']}",),
         hold_s=None,
     )
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
@@ -10,8 +11,10 @@ from fdn.errors import Error
 from fdn.messages.offers import decode_offers
 from fdn.problems import Problem
 from fdn.runtime.parts.trends import rough_duration
+from fdn.services.config.model import path_of
 from fdn.services.config.requests import ConfigHistory, ConfigRelease, FixConfig, RollbackConfig
-from fdn.services.healing.planning import FRESH_S, Situation
+from fdn.services.healing.evidence import errors_outlast, instance_explanations, lasted, release_explanations
+from fdn.services.healing.planning import Situation
 from fdn.services.healing.remedy import AUTHOR, Remedy
 from fdn.services.healing.requests import HealingAction, HealingStep
 from fdn.services.healing.settings import HealingSettings
@@ -27,6 +30,8 @@ _DOUBLINGS_MAX: Final = 4
 _DATING_S: Final = 7.0  # by which the windows of errors can date a problem too early
 _RISE: Final = 3.0  # of the share of errors, from a mild problem to a new regression
 _COINCIDENT_S: Final = 30.0
+_EXAMINED_MAX: Final = 10  # nodes
+_PATHS_MAX: Final = 200
 _REGRESSIONS: Final = ("error_budget", "service_slow")
 _NODE_FAULTS: Final = ("node_gone", "node_unwell", "node_frozen", "crash_loop", "partition")
 
@@ -51,17 +56,12 @@ class EjectRemedy(Remedy):
             if problem.node not in ready or situation.now - age_s < max(back_at, situation.settled_at):
                 continue
             lasts_s = self.settings.eject_s * 2 ** min(len(earlier), _DOUBLINGS_MAX)
-            obstacle = ""
-            if 2 * (len(ready) - 1) < total:
-                obstacle = f"only {len(ready) - 1} of {total} instances would remain"
-            elif f"service_slow:{problem.service}" in situation.problems:
-                obstacle = "all instances are slow"
-            elif problem.numbers.get("idle_s", 0.0) > FRESH_S:
-                obstacle = "the instance has had too few calls in the last minute"
+            is_needed = 2 * (len(ready) - 1) < total
             step = self.step(
                 [problem],
                 situation,
                 _CONFIRM_S,
+                instance_explanations(problem, situation, self.settings),
                 target=problem.subject,
                 node=problem.node,
                 service=problem.service,
@@ -69,7 +69,7 @@ class EjectRemedy(Remedy):
                 action=f"take {problem.subject} out of service for {rough_duration(lasts_s)}, then try it again",
                 expect=f"the other {len(ready) - 1} instances take its calls, and none gets slower or fails",
                 undo="put the instance back at once",
-                obstacle=obstacle,
+                obstacle=f"only {len(ready) - 1} of {total} instances would remain" if is_needed else "",
             )
             steps.append(step)
         return steps
@@ -80,13 +80,16 @@ class EjectRemedy(Remedy):
             self._returns[action.service] = self.kernel.host.loop.call_later(action.lasts_s, self._back, action.service)
 
     def check(self, action: HealingAction, situation: Situation) -> bool | None:
-        troubles = situation.of_kind(*_REGRESSIONS, "service_gone", "instance_worse")
-        of_service = [it for it in troubles if it.service == action.service and it.id not in action.problems]
+        of_service = self._troubles(action, situation)
         if any(it.since > action.at for it in of_service):
             return False
         is_out = action.node not in self._instances(action.service)[0]
         is_failing = any(it.kind != "instance_worse" for it in of_service)
         return True if is_out and not is_failing and situation.now - action.at >= _WATCH_S else None
+
+    async def relapse(self, action: HealingAction, situation: Situation) -> str:
+        is_out = situation.now < action.at + action.lasts_s
+        return next((it.sentence for it in self._troubles(action, situation) if is_out and it.since > action.at), "")
 
     async def undo(self, action: HealingAction) -> None:
         self._back(action.service)
@@ -94,6 +97,11 @@ class EjectRemedy(Remedy):
     def on_disabled(self) -> None:
         for service in list(self._returns):
             self._back(service)
+
+    def _troubles(self, action: HealingAction, situation: Situation) -> list[Problem]:
+        """Return the problems of the service, apart from those of the ejected instance."""
+        troubles = situation.of_kind(*_REGRESSIONS, "service_gone", "instance_worse", "hot_key")
+        return [it for it in troubles if it.service == action.service and it.id not in action.problems]
 
     def _back(self, service: str) -> None:
         if (timer := self._returns.pop(service, None)) is not None:
@@ -134,7 +142,7 @@ class _ConfigRemedy(Remedy):
 
 
 class RollbackRemedy(_ConfigRemedy):
-    """Takes the last release of the configuration back, if a regression began soon after it."""
+    """Takes the last release of the configuration back, if a service that reads it fails soon afterwards."""
 
     KIND = "rollback"
 
@@ -153,15 +161,23 @@ class RollbackRemedy(_ConfigRemedy):
         blamed = [it for it in regressions if -_DATING_S <= it.since - last.at <= self.settings.blame_s]
         if not blamed:
             return []
-        paths = ", ".join(it.path for it in last.changes[:3]) + (", ..." if last.changes[3:] else "")
+        paths = list(dict.fromkeys(path_of(it.path) for it in last.changes))
+        reads = await self._reads(blamed, paths[:_PATHS_MAX], situation)
+        explained = {it.id: release_explanations(it, situation, paths, reads[it.service]) for it in blamed}
+        blamed = [it for it in blamed if all(each.is_ruled_out for each in explained[it.id])] or blamed
+        first, named = blamed[0], ", ".join(paths[:3]) + (", ..." if paths[3:] else "")
+        calls_s = 2 * max(it.numbers.get("median_s", 0.0) for it in blamed)  # for the calls under way
         step = self.step(
             blamed,
             situation,
-            _CONFIRM_S + max(0.0, last.at - blamed[0].since),
+            _CONFIRM_S + max(0.0, last.at - first.since),
+            explained[first.id],
             target=f"release {last.number}",
-            service=blamed[0].service,
+            service=first.service,
             basis=str(last.number),
-            action=f"take back release {last.number} by {last.author or 'an unnamed author'} ({paths})",
+            numbers=first.numbers | {"mild_share": self._mild.get(first.id, (0.0, 0.0))[1]},
+            within_s=min(self.settings.check_s, self.settings.effect_s + calls_s),
+            action=f"take back release {last.number} by {last.author or 'an unnamed author'} ({named})",
             expect=f"{', '.join(it.id for it in blamed[:3])} ends",
             undo=f"release the values of release {last.number} again",
         )
@@ -171,10 +187,37 @@ class RollbackRemedy(_ConfigRemedy):
         why = f"action {action.number}: {action.why}"[:400]
         await self.ask(RollbackConfig(base=int(action.basis), author=AUTHOR, why=why))
 
+    def obsolete(self, action: HealingAction, situation: Situation) -> str:
+        return f"release {situation.release} came" if situation.release > int(action.basis) + 1 else ""
+
     def check(self, action: HealingAction, situation: Situation) -> bool | None:
         """Mild errors may have been there before the release, so they may stay."""
-        left = (situation.problems[key] for key in action.problems if key in situation.problems)
-        return None if any(map(_is_serious, left)) else True
+        left = [it for key in action.problems if (it := situation.problems.get(key)) and _is_serious(it)]
+        if any(errors_outlast(it, action, situation) for it in left):
+            return False
+        return None if left or situation.missing.issuperset(situation.members) else True
+
+    async def relapse(self, action: HealingAction, situation: Situation) -> str:
+        if situation.release != int(action.basis) + 1 or situation.now - action.ended_at > self.settings.check_s:
+            return ""
+        back = (it for key in action.problems if (it := situation.problems.get(key)))
+        return next((it.sentence for it in back if self._is_unexplained(it, situation)), "")
+
+    def was_done(self, action: HealingAction, situation: Situation) -> bool | None:
+        return situation.release != int(action.basis)
+
+    async def _reads(
+        self, regressions: Sequence[Problem], paths: Sequence[str], situation: Situation
+    ) -> dict[str, set[str]]:
+        """Return the paths that each failing service has read, on some of the nodes that run it."""
+        services, hosts = {it.service for it in regressions}, []
+        offers, sources = self.kernel.control.last_view.offers, {name for it in regressions for name in it.sources}
+        for member in sorted(situation.members.values(), key=lambda it: it.name not in sources):
+            if member.reachable and member.node in offers:
+                own = decode_offers(offers[member.node])
+                hosts += [member.node] * any(it.name in services for it in (*own.services, *own.aside))
+        found = await asyncio.gather(*(self.examine(node, paths) for node in hosts[:_EXAMINED_MAX]))
+        return {name: {path for it in found for path in it.reads.get(name, ())} for name in services}
 
     def _dated(self, situation: Situation) -> list[Problem]:
         """Return the regressions. One that grew out of mild errors is dated from its rise."""
@@ -218,7 +261,8 @@ class DriftRemedy(_ConfigRemedy):
             self.step(
                 problems,
                 situation,
-                self.settings.drift_after_s,
+                0.0,
+                [lasted("a rollout", situation.now - max(it.since for it in problems), self.settings.drift_after_s)],
                 target=path,
                 path=path,
                 basis=str(last.number if last else 0),

@@ -51,6 +51,10 @@ class HealingSettings:
     ill_share_max: float = within(0.34, 0.0, 1.0)
     # Seconds within which an action must show its effect. Afterwards it counts as failed, and is undone.
     check_s: Seconds = duration(60.0, 1.0, 86_400.0)
+    # Seconds after `rollback` from which the errors must have ended, beside the time of the calls under way.
+    effect_s: Seconds = duration(5.0, 1.0, 86_400.0)
+    # Seconds after an action within which a return of its fault cancels "helped". For `rollback`, `check_s` at most.
+    relapse_s: Seconds = duration(300.0, 0.0, 86_400.0)
     # Seconds for which a problem must outlast a remedy that is not enabled, so that the remedy counts as right.
     right_after_s: Seconds = duration(15.0, 1.0, 86_400.0)
     # Seconds for which `eject` first takes an instance out of service. Each repeat doubles it, up to 16 times.
@@ -61,6 +65,10 @@ class HealingSettings:
     blame_s: Seconds = duration(120.0, 1.0, 86_400.0)
     # Seconds before a leak reaches its limit, from which `restart` acts on the forecast.
     leak_lead_s: Seconds = duration(900.0, 0.0, 86_400.0)
+    # Share of the limit that a leak must pass before `restart` acts. A cache or a pool that stops below it is safe.
+    leak_share: float = within(0.9, 0.0, 1.0)
+    # Seconds for which a task, a timer or a durable event may keep its node wedged before `restart` acts.
+    long_work_s: Seconds = duration(20.0, 0.0, 86_400.0)
     # Seconds for which a value must differ before `drift` corrects it.
     drift_after_s: Seconds = duration(15.0, 0.0, 7 * 86_400.0)
 

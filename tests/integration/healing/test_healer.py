@@ -17,6 +17,7 @@ ROUND_ROBIN = {"pay": fdn.Policy(balance="round-robin")}
 class Shop(fdn.Config):
     is_broken: bool = False
     batch: int = 16
+    banner: str = ""
 
 
 def make_app(delays: dict[str, float], served: list[str]) -> fdn.App:
@@ -28,6 +29,10 @@ def make_app(delays: dict[str, float], served: list[str]) -> fdn.App:
         await asyncio.sleep(delays.get(node.name, 0.002))
         if node.config(Shop).now.is_broken or delays.get("database") or ("flaky" in delays and len(served) % 35 == 0):
             raise OSError("broken")
+
+    @app.service("front")
+    async def front(node: fdn.Node) -> str:
+        return node.config(Shop).now.banner
 
     return app
 
@@ -71,6 +76,7 @@ async def test_a_slow_instance_is_first_only_planned_then_ejected_and_tried_agai
         await outcome(cluster, "right")
         (step,) = await healing.plan()
         assert (step.remedy, step.target, step.enabled, step.obstacle) == ("eject", "pay@n2", False, "")
+        assert "a fault of all instances: its siblings were better in the same span of time" in step.ruled_out
         assert (await healing.history()).summary == "would have acted once, rightly once"
         assert "n2" in served[-5:]
 
@@ -98,18 +104,66 @@ async def test_the_switch_ends_the_action_and_brings_an_ejected_instance_back():
         assert not (await cluster[0].healing.plan()).policy.watching
 
 
-@pytest.mark.parametrize("is_to_blame", [True, False])
+@pytest.mark.parametrize(
+    ("values", "outages_s", "wanted"),
+    [
+        ({"is_broken": True}, (), "helped"),
+        ({"is_broken": False}, (25,), "undone"),  # the errors end later than the rollback predicts
+        ({"is_broken": False}, (9, 14, 10), "undone"),  # they end in time by chance, and return
+        ({"banner": "sale"}, (16,), ""),  # only another service reads that path
+    ],
+)
 @virtual
-async def test_a_release_before_a_regression_is_taken_back_and_restored_if_that_does_not_help(is_to_blame):
-    async with shop(parts={"healing": {"enable": ["all"], "check_s": 20}}) as (cluster, delays, _):
-        config = cluster[0].config(Shop)
+async def test_a_release_stays_back_only_if_the_failing_code_reads_it_and_recovers(values, outages_s, wanted):
+    async with shop(1, parts={"healing": {"enable": ["all"]}, "alerts": {"notify": "always"}}) as (cluster, delays, _):
+        node, config = cluster[0], cluster[0].config(Shop)
         await cluster.advance(10)
-        await config.set(is_broken=is_to_blame, batch=99)
-        delays["database"] = not is_to_blame
-        action = await outcome(cluster, "helped" if is_to_blame else "undone")
-        assert (action.target, config.now.batch) == ("release 1", 16 if is_to_blame else 99)
-        await cluster.advance(6)
-        assert len(await cluster[0].healing.history()) == 1
+        await config.set(**values, batch=99)
+        await node.call("front")
+        for index, seconds in enumerate(outages_s):
+            delays["database"] = index % 2 == 0
+            await cluster.advance(seconds)
+        if not wanted:
+            (step,) = await node.healing.plan()
+            assert step.obstacle == "it may be a failure outside the release: pay has not read shop.banner, shop.batch"
+        delays.clear()
+        await cluster.advance(12 if outages_s else 32)
+        assert [it.outcome for it in await node.healing.history()] == [wanted] * bool(wanted)
+        assert config.now.batch == (16 if wanted == "helped" else 99)
+        events = (await node.ask("n1", "fdn.alerts.history", {"match": "healing_action"}))["history"]
+        told = [it["alert"]["subject"] for it in events if it["told"]]
+        assert told[:1] + told[-1:] == ["1/begun", f"1/{wanted}"] * bool(wanted)
+        assert not await node.problems.ls()
+
+
+@virtual
+async def test_a_problem_that_ends_by_itself_cancels_the_dry_runs_right():
+    async with shop(1) as (cluster, delays, _):
+        await cluster[0].healing.enable()
+        await cluster[0].config(Shop).set(is_broken=False)
+        delays["database"] = 1
+        await outcome(cluster, "right")
+        delays.clear()
+        assert "ended by itself" in (await outcome(cluster, "needless")).result
+
+
+@virtual
+async def test_a_hot_actor_is_named_and_its_forwarded_calls_count_once():
+    app = fdn.App("shop")
+
+    @app.actor("cart")
+    class Cart:
+        async def add(self) -> None:
+            await asyncio.sleep(0.15)
+
+    async with Cluster(2, app=app) as cluster, asyncio.TaskGroup() as calls:
+        for number in range(130):
+            calls.create_task(cluster[number % 2].call(f"cart.add@n{1 + number % 2}", {"key": "sale"}, timeout=20))
+            await asyncio.sleep(0.12)
+        assert [(it.id, it.node) for it in await cluster[0].problems.ls()] == [("hot_key:cart/sale", "")]
+        await asyncio.sleep(6)
+        counts = await cluster[0].metrics.query("fdn_messages_total", where={"service": "cart"}, by=["direction"])
+        assert [it.value for it in counts.series] == [130, 130]
 
 
 @virtual

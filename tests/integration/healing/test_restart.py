@@ -5,7 +5,7 @@ import json
 import pytest
 
 import fdn
-from fdn.testing import Cluster, ProcessCluster, virtual
+from fdn.testing import Cluster, ProcessCluster, eventually, virtual
 
 
 def test_a_node_restarts_in_its_own_process_or_through_its_supervisor(tmp_path):
@@ -30,3 +30,30 @@ async def test_an_embedded_node_refuses():
     async with Cluster(1) as cluster:
         with pytest.raises(fdn.Conflict, match="nothing would start it again"):
             await cluster[0].ask("n1", "fdn.restart.begin", {"force": True})
+
+
+_POISON = """
+import time, fdn
+app = fdn.App("shop")
+@app.task(name="report")
+async def month_end() -> None:
+    time.sleep(600)
+"""
+
+
+def test_a_hang_that_follows_a_task_stops_the_remedy_and_names_the_task(tmp_path):
+    settings = "[data]\nstall_max_s = 2\n[healing]\nlong_work_s = 0\ninterval_s = 0.5\n"
+    with ProcessCluster(tmp_path) as cluster:
+        (tmp_path / "shop.py").write_text(_POISON)
+        (tmp_path / "fdn.toml").write_text(settings)
+        (store,) = cluster(1)
+        workers = cluster.start(2, "--stateless", app="shop:app", names=["w1", "w2"])
+        with store.client() as client:
+            client.healing.enable("restart")
+            client.submit("report")
+            eventually("the stop", lambda: any(it.kind == "healing_stopped" for it in client.problems.ls()), 90)
+            (step,) = client.healing.plan()
+            assert "task report in month_end (shop.py) has blocked w" in step.obstacle
+            eventually("the verdict", lambda: [it.outcome for it in client.healing.history()] == ["failed"])
+        for worker in workers:
+            worker.kill()

@@ -13,9 +13,10 @@ const EFFECTS = {
   eject: "Takes a slow or failing instance out of service, and tries it again later.",
   drift: "Corrects a value that differs from the other nodes.",
 };
-const LEVELS = { helped: "ok", right: "ok", failed: "bad" };
+const LEVELS = { helped: "ok", right: "ok", failed: "bad", undone: "bad" };
 const inOrder = (a, b) => a.order - b.order;
 const below = (text, detail) => [text, detail && [h("br"), ui.quiet(detail)]];
+const evidence = (text, { why, ruled_out }) => [below(text, why), ruled_out.map((it) => below("", `Not ${it}`))];
 const toggle = (enabled, { name }) =>
   enabled
     ? action("Disable", "healing.disable", { kind: name }, { about: name, effect: "The dry run goes on." })
@@ -24,7 +25,7 @@ const state = ({ obstacle, enabled }) => (obstacle ? `waits: ${obstacle}` : enab
 
 const STEPS = [
   ui.column("Remedy", "remedy", ui.tag),
-  ui.prose("Action and evidence", "action", (text, { why }) => below(text, why)),
+  ui.prose("Action and evidence", "action", evidence),
   ui.prose("Should change", "expect", (text, { within_s }) => below(text, `within ${seconds(within_s)}`)),
   ui.prose("State", "obstacle", (_, row) => state(row)),
 ];
@@ -37,7 +38,7 @@ const REMEDIES = [
 const ACTIONS = [
   ui.moment(),
   ui.column("Outcome", "outcome", (outcome) => [ui.mark(LEVELS[outcome] ?? "warn"), outcome]),
-  ui.prose("Action and evidence", "action", (text, { enabled, why }) => below(enabled ? text : `would ${text}`, why)),
+  ui.prose("Action and evidence", "action", (text, row) => evidence(row.enabled ? text : `would ${text}`, row)),
   ui.prose("Result", "result"),
 ];
 

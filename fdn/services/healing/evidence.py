@@ -1,0 +1,167 @@
+"""The harmless explanations that each remedy must rule out, and the effect that a rollback must have. Pure.
+
+"It began after" and "it ended after" are no evidence. A remedy acts only when its cause explains the problem, and
+every harmless explanation has failed.
+"""
+
+from collections.abc import Collection, Sequence
+from typing import Final, NamedTuple
+
+from fdn.problems import Problem
+from fdn.runtime.parts.trends import rough_duration
+from fdn.services.alerts.trends import FULL
+from fdn.services.healing.planning import FRESH_S, Situation
+from fdn.services.healing.requests import HealingAction
+from fdn.services.healing.settings import HealingSettings
+from fdn.values.units import format_duration
+
+__all__ = (
+    "BlockedNode",
+    "Explanation",
+    "errors_outlast",
+    "hang_explanations",
+    "instance_explanations",
+    "lasted",
+    "leak_explanations",
+    "moved_hang",
+    "release_explanations",
+)
+
+_WARM_UP_MEMORY_S: Final = 86_400.0
+_FREEZE_FOLLOWS_S: Final = 20.0  # a frozen process cannot name its work, so only the time connects two freezes
+_SLOWER_MIN: Final = 2.0  # times the siblings' median
+_LOAD_MAX: Final = 3.0  # times the siblings' calls
+
+
+class Explanation(NamedTuple):
+    """A cause that would make a remedy wrong.
+
+    Attributes:
+        cause: The harmless cause, such as `a cache that warms up`.
+        fact: The measurement that decides.
+        is_final: Whether waiting cannot rule the cause out, so that an operator must look.
+    """
+
+    cause: str
+    fact: str
+    is_ruled_out: bool
+    is_final: bool = False
+
+
+class BlockedNode(NamedTuple):
+    """A node that hangs.
+
+    Attributes:
+        since: When it became wedged or frozen, in seconds since 1970.
+        work: The user's code that holds its loop; empty if that is unknown.
+        may_be_long: Whether no caller waits for that work, as for a task.
+        frozen_s: For how long its process has stood still; 0 for a wedged node.
+    """
+
+    name: str
+    since: float
+    work: str = ""
+    may_be_long: bool = False
+    frozen_s: float = 0.0
+
+
+def lasted(cause: str, age_s: float, needed_s: float) -> Explanation:
+    """Return a cause that only time rules out."""
+    fact = f"it has lasted for {rough_duration(age_s)}, and must last for {rough_duration(needed_s)}"
+    return Explanation(cause, fact, age_s >= needed_s)
+
+
+def moved_hang(hang: BlockedNode, restart: HealingAction, settings: HealingSettings) -> bool:
+    """Return whether a hang continues the hang that an earlier restart has ended."""
+    if restart.remedy != "restart" or not restart.enabled or hang.since <= restart.at:
+        return False
+    after_s = hang.since - (restart.ended_at or hang.since)
+    if hang.work:
+        return hang.work == restart.work and after_s < settings.relapse_s
+    return bool(hang.frozen_s) and f"node_frozen:{restart.node}" in restart.problems and after_s < _FREEZE_FOLLOWS_S
+
+
+def hang_explanations(
+    hang: BlockedNode, hangs: Sequence[BlockedNode], situation: Situation, settings: HealingSettings, stall_max_s: float
+) -> list[Explanation]:
+    """Explain a hang by its work, or by a pause. `hangs` are all present hangs."""
+    earlier = [it.node for it in situation.actions if moved_hang(hang, it, settings)]
+    beside = [it.name for it in hangs if it is not hang and it.work and it.work == hang.work]
+    work = hang.work or "the same work"
+    if others := [*earlier, *beside]:
+        fact = f"{work} has blocked {others[0]}, and now blocks {hang.name}; cancel it, or move it off the event loop"
+    else:
+        fact = f"{hang.work} has blocked no other process" if hang.work else "no work is known to have moved here"
+    found = [Explanation("a hang that follows the work", fact, not others, is_final=True)]
+    if hang.frozen_s:
+        found.append(lasted("a pause of the machine", hang.frozen_s, stall_max_s))
+    if hang.may_be_long:
+        found.append(lasted(f"a long run of {hang.work}", situation.now - hang.since, settings.long_work_s))
+    return found
+
+
+def leak_explanations(problem: Problem, situation: Situation, settings: HealingSettings) -> list[Explanation]:
+    """Explain a `resource_full` by a cache or a pool. After a restart, usage must pass the level of that restart."""
+    share = problem.numbers.get("used_share", 1.0)
+    restarts = (it for it in situation.taken(_WARM_UP_MEMORY_S, "restart", problem.node) if problem.id in it.problems)
+    reached = max((it.numbers.get("used_share", 0.0) for it in restarts), default=0.0)
+    needed = min(FULL, max(settings.leak_share, (1 + reached) / 2))
+    is_growing = bool(problem.numbers.get("growing", 1))
+    # Descriptors that have run out cannot grow. Memory that rests at its limit after a restart is a full cache.
+    is_exhausted = share >= FULL and (problem.subject.startswith("descriptors") or not reached)
+    growth = "usage still grows" if is_growing else "the limit is reached" if is_exhausted else "usage has stopped"
+    level = f"{share:.0%} are in use, and a restart needs {needed:.0%}"
+    level += f", because the last restart came at {reached:.0%}" if reached else ""
+    return [
+        Explanation("a cache or a pool that is full", growth, is_growing or is_exhausted),
+        Explanation("a warm-up", level, share >= needed),
+    ]
+
+
+def instance_explanations(problem: Problem, situation: Situation, settings: HealingSettings) -> list[Explanation]:
+    """Explain an `instance_worse` by a common cause, by its calls, or by a spell that is over."""
+    numbers, service = problem.numbers, problem.service
+    is_common = f"service_slow:{service}" in situation.problems
+    common = "all instances are slow" if is_common else "its siblings were better in the same span of time"
+    found = [Explanation("a fault of all instances", common, not is_common)]
+    idle_s = numbers.get("idle_s", 0.0)
+    if idle_s > FRESH_S:
+        found.append(Explanation("a spell that is over", "the instance has had too few calls for a minute", False))
+    elif latest_s := numbers.get("latest_s"):
+        is_slow = latest_s > _SLOWER_MIN * numbers["siblings_median_s"]
+        found.append(Explanation("a spell that is over", f"its last calls took {format_duration(latest_s)}", is_slow))
+    if load := numbers.get("load_ratio"):
+        fact = f"it gets {load:.1f} times the calls of its siblings"
+        found.append(Explanation("an uneven load", fact, load < _LOAD_MAX))
+    vain = [
+        it
+        for it in situation.taken(settings.relapse_s)
+        if (it.remedy, it.service) == ("eject", service) and it.outcome == "undone" and it.node != problem.node
+    ]
+    if vain:
+        fact = f"it came to {problem.node} when action {vain[-1].number} ejected {vain[-1].target}"
+        found.append(Explanation("a fault that follows the calls", fact, False, is_final=True))
+    return found
+
+
+def release_explanations(
+    regression: Problem, situation: Situation, paths: Sequence[str], read: Collection[str]
+) -> list[Explanation]:
+    """Explain a regression by something else than the release of `paths`. The failing service has read `read`."""
+    service = regression.service
+    used = [path for path in paths if path in read or path.startswith("fdn.")]  # fdn's settings apply to every service
+    reads = f"{service} reads {used[0]}" if used else f"{service} has not read {', '.join(paths[:3])}"
+    callee = next((it for it in regression.causes if it in situation.problems), "")
+    inherited = f"{callee} explains it" if callee else f"nothing that {service} calls has a problem"
+    return [
+        Explanation("a failure outside the release", reads, bool(used)),
+        Explanation("a failure that the service passes on", inherited, not callee),
+    ]
+
+
+def errors_outlast(regression: Problem, rollback: HealingAction, situation: Situation) -> bool:
+    """Return whether a regression has gone on after the moment at which the rollback should have ended it."""
+    numbers, due_at = regression.numbers, rollback.at + rollback.within_s
+    if "quiet_s" in numbers and not rollback.numbers.get("mild_share"):
+        return situation.collected_at - numbers["quiet_s"] > due_at
+    return situation.collected_at - numbers.get("window_s", 0.0) > due_at  # single errors say nothing here

@@ -1,0 +1,107 @@
+"""The remedies' evidence and the shared limits, as tables."""
+
+import pytest
+from msgspec.structs import replace
+
+from fdn.problems import Problem
+from fdn.services.healing.evidence import BlockedNode, hang_explanations, instance_explanations, leak_explanations
+from fdn.services.healing.planning import Situation, halt_problem, plan_of
+from fdn.services.healing.requests import HealingAction, HealingPolicy, HealingStep
+from fdn.services.healing.settings import REMEDY_KINDS, HealingSettings
+
+SETTINGS = HealingSettings()
+TEXTS = {"action": "", "why": "", "expect": "", "within_s": 60.0}
+NOW = Situation(
+    now=1000, problems={}, members=dict.fromkeys(["n1", "n2", "n3", "n4"]), policy=HealingPolicy(REMEDY_KINDS)
+)
+
+
+def done(remedy, target, at, **fields):
+    fields = {"node": target, "outcome": "helped", **TEXTS, **fields}
+    return HealingAction(
+        remedy=remedy, target=target, enabled=True, number=1, by="n4", at=at, ended_at=at + 5, **fields
+    )
+
+
+def problem(kind, subject, **fields):
+    return Problem(kind=kind, subject=subject, sentence="", node=subject.rpartition("@")[2], **fields)
+
+
+def standing(explanations):
+    return [it.cause for it in explanations if not it.is_ruled_out]
+
+
+FOLLOWS = ["a hang that follows the work"]
+
+
+@pytest.mark.parametrize(
+    ("hang", "beside", "earlier", "causes"),
+    [
+        (BlockedNode("n2", 995), [], [], []),
+        (BlockedNode("n2", 995, "pay"), [], [done("restart", "n1", 950, work="mail")], []),
+        (BlockedNode("n2", 995, "pay"), [], [done("restart", "n1", 950, work="pay")], FOLLOWS),
+        (BlockedNode("n1", 995, "pay"), [], [done("restart", "n1", 950, work="pay")], FOLLOWS),
+        (BlockedNode("n2", 995, "pay"), [], [done("restart", "n1", 100, work="pay")], []),
+        (BlockedNode("n2", 995, "pay"), [BlockedNode("n3", 990, "pay")], [], FOLLOWS),
+        (BlockedNode("n2", 995), [BlockedNode("n3", 990)], [done("restart", "n1", 980)], []),
+        (BlockedNode("n2", 995, "task a", may_be_long=True), [], [], ["a long run of task a"]),
+        (BlockedNode("n2", 975, "task a", may_be_long=True), [], [], []),
+        (BlockedNode("n2", 995, frozen_s=9), [], [], ["a pause of the machine"]),
+        (BlockedNode("n2", 985, frozen_s=19), [], [done("restart", "n1", 970, problems=("node_frozen:n1",))], FOLLOWS),
+        (BlockedNode("n2", 985, frozen_s=19), [], [done("restart", "n1", 900, problems=("node_frozen:n1",))], []),
+    ],
+)
+def test_a_hang_must_stay_with_its_node(hang, beside, earlier, causes):
+    assert standing(hang_explanations(hang, [hang, *beside], replace(NOW, actions=earlier), SETTINGS, 15)) == causes
+
+
+@pytest.mark.parametrize(
+    ("resource", "share", "growing", "restarted_at", "acts"),
+    [
+        ("memory", 0.86, 1, 0, False),
+        ("memory", 0.91, 1, 0, True),
+        ("memory", 0.93, 0, 0, False),
+        ("memory", 0.93, 1, 0.9, False),  # the warm-up again
+        ("memory", 0.96, 1, 0.9, True),
+        ("memory", 0.99, 0, 0, True),
+        ("memory", 0.99, 0, 0.99, False),
+        ("descriptors", 1.0, 0, 1.0, True),
+    ],
+)
+def test_a_leak_must_grow_and_pass_its_last_restart(resource, share, growing, restarted_at, acts):
+    full = problem("resource_full", f"{resource}@n1", numbers={"used_share": share, "growing": growing})
+    earlier = [done("restart", "n1", 900, problems=(full.id,), numbers={"used_share": restarted_at})]
+    situation = replace(NOW, actions=earlier * bool(restarted_at))
+    assert (not standing(leak_explanations(full, situation, SETTINGS))) == acts
+
+
+@pytest.mark.parametrize(
+    ("numbers", "earlier", "causes"),
+    [
+        ({"latest_s": 0.4, "load_ratio": 1}, [], []),
+        ({"latest_s": 0.01}, [], ["a spell that is over"]),
+        ({"idle_s": 90}, [], ["a spell that is over"]),
+        ({"load_ratio": 5}, [], ["an uneven load"]),
+        ({}, [done("eject", "pay@n1", 950, service="pay", outcome="undone")], ["a fault that follows the calls"]),
+    ],
+)
+def test_an_instance_must_be_worse_by_its_own_fault(numbers, earlier, causes):
+    worse = problem("instance_worse", "pay@n2", service="pay", numbers={"siblings_median_s": 0.01, **numbers})
+    assert standing(instance_explanations(worse, replace(NOW, actions=earlier), SETTINGS)) == causes
+
+
+@pytest.mark.parametrize(
+    ("kind", "remedy", "acts"),
+    [
+        ("instance_worse", "restart", True),
+        ("node_unwell", "repair", True),
+        ("resource_full", "restart", True),  # a leak in all nodes
+        ("node_gone", "restart", False),
+        ("instance_worse", "eject", False),
+        ("resource_full", "rollback", False),
+    ],
+)
+def test_only_outages_of_many_nodes_hold_a_certain_fault_back(kind, remedy, acts):
+    situation = replace(NOW, problems={it.id: it for it in (problem(kind, name) for name in NOW.members)})
+    plan = plan_of([HealingStep(remedy=remedy, target="n1", **TEXTS)], situation, SETTINGS)
+    assert (not plan.steps[0].obstacle, not plan.stopped, halt_problem(plan) is None) == (acts,) * 3
