@@ -1,7 +1,11 @@
 """`python3 -m tools eval`: replays recorded series through a node's detectors, forecasts and early warnings.
 
 Each value passes once, in order. No label and no file name reaches the code under test.
-The command writes what a scorer reads, and does not judge the accuracy.
+The command prints the scores of each set that has labels. `--out` also writes what another scorer reads.
+Without a KIND, it evaluates the sets `cloudmon`, `nab`, `resources` and `precursors` in the folder `--data`.
+
+A family is a subfolder of a set of anomalies. `cross_validated` scores each family with the threshold that is best
+for the other families, at no more than 0.5 false alarms a series and day.
 """
 
 import csv
@@ -12,18 +16,20 @@ import math
 import statistics
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from datetime import UTC, datetime
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from fdn.metrics.forecast import Forecaster
 from fdn.services.alerts.trends import ResourceTrend
-from fdn.services.foresight.detectors import WARM_UP, SeriesDetector
+from fdn.services.foresight.detectors import OUTLIER_IQRS, WARM_UP, SeriesDetector
+from tools.benches import scores
 from tools.runs import SOME, RunParser, Targets, report
 
 __all__ = ("run", "verdict")
 
 _T = TypeVar("_T")
+_SETS: Final = {"cloudmon": "anomaly", "nab": "anomaly", "resources": "forecast", "precursors": "failure"}
+_THRESHOLDS: Final = (1.5, 2.0, 2.5, 3.0, 4.0)  # among which a fold chooses
 
 
 class _Cost:
@@ -52,28 +58,42 @@ def _column(rows: Iterable[dict[str, str]], name: str) -> list[float]:
 
 
 def _times(rows: Iterable[dict[str, str]]) -> list[float]:
-    moments = (datetime.fromisoformat(row["timestamp"]) for row in rows)
-    return [moment.replace(tzinfo=moment.tzinfo or UTC).timestamp() for moment in moments]
+    return [scores.seconds_of(row["timestamp"]) for row in rows]
 
 
-def _write(path: Path, header: str, rows: Iterable[Sequence[object]]) -> None:
+def _labels(path: Path) -> Any:
+    return json.loads(path.read_text()) if path.exists() else {}
+
+
+def _write(out: Path | None, name: str, header: str, rows: Iterable[Sequence[object]]) -> None:
+    if out is None:
+        return
+    path = out / name
     path.parent.mkdir(parents=True, exist_ok=True)
     with (gzip.open if path.suffix == ".gz" else open)(path, "wt", newline="") as file:
         csv.writer(file).writerows([header.split(), *rows])
 
 
-def _anomaly(folder: Path, out: Path, cost: _Cost) -> None:
+def _anomaly(folder: Path, out: Path | None, cost: _Cost) -> dict[str, Any]:
+    windows = _labels(folder / "windows.json")
+    labelled: dict[str, scores.LabelledSeries] = {}
+    alerts: dict[float, dict[str, list[bool]]] = {it: {} for it in (*_THRESHOLDS, OUTLIER_IQRS)}
     for name, rows in _series(folder):
-        times = _times(rows)
+        times, values = _times(rows), _column(rows, "value")
         gaps = [after - before for before, after in itertools.pairwise(times[:WARM_UP]) if after > before]
-        detector = SeriesDetector(statistics.median(gaps or [60.0]))  # these observations get no verdict
-        found = cost.measure(detector.add, times, _column(rows, "value"))
-        alerts = (int(it is not None and it.is_news) for it in found)
-        _write(out / name, "timestamp alert", zip((row["timestamp"] for row in rows), alerts, strict=True))
+        step_s = statistics.median(gaps or [60.0])  # these observations get no verdict
+        if (key := name.removesuffix(".gz")) in windows:
+            labelled[key] = scores.LabelledSeries(times, windows[key])
+        for threshold in alerts if key in labelled else [OUTLIER_IQRS]:
+            found = cost.measure(SeriesDetector(step_s, outlier_iqrs=threshold).add, times, values)
+            alerts[threshold][key] = [it is not None and it.is_news for it in found]
+        flags = map(int, alerts[OUTLIER_IQRS][key])
+        _write(out, name, "timestamp alert", zip((row["timestamp"] for row in rows), flags, strict=True))
+    return scores.anomaly_scores(labelled, alerts, OUTLIER_IQRS) if labelled else {}
 
 
-def _forecast(folder: Path, out: Path, cost: _Cost) -> None:
-    described = json.loads((folder / "series.json").read_text())
+def _forecast(folder: Path, out: Path | None, cost: _Cost) -> dict[str, Any]:
+    described, close, covered = json.loads((folder / "series.json").read_text()), [], []
     for name, rows in _series(folder):
         values, ahead, season = _column(rows, "value"), described[name]["horizon"], described[name]["season"]
         cost.measure(Forecaster(ahead, season, peak=True).add, values)
@@ -86,10 +106,14 @@ def _forecast(folder: Path, out: Path, cost: _Cost) -> None:
             if origin >= first:
                 near, far, peak = (forecaster.predict() for forecaster in forecasters)
                 found.append((origin, near.median, far.median, peak.median, peak.high))
-        _write(out / name, "origin f1 fh peak p90", found)
+        _write(out, name, "origin f1 fh peak p90", found)
+        peaks = [(max(values[origin + 1 : origin + 1 + ahead]), median, high) for origin, _, _, median, high in found]
+        close.append(statistics.fmean(abs(median - true) <= 0.2 * abs(true) for true, median, _ in peaks))
+        covered.append(statistics.fmean(true <= high for true, _, high in peaks))
+    return {"peaks_within_20": round(statistics.fmean(close), 3), "peaks_covered": round(statistics.fmean(covered), 3)}
 
 
-def _failure(folder: Path, out: Path, cost: _Cost) -> None:
+def _failure(folder: Path, out: Path | None, cost: _Cost) -> dict[str, Any]:
     limits, found = json.loads((folder / "limits.json").read_text()), []
     for name, rows in _series(folder):
         times = _times(rows)
@@ -98,7 +122,9 @@ def _failure(folder: Path, out: Path, cost: _Cost) -> None:
             for row, left_s in zip(rows, cost.measure(ResourceTrend().add, times, shares), strict=True):
                 if left_s is not None:
                     found.append((name, row["timestamp"], metric, round(left_s / 60, 1)))
-    _write(out, "episode timestamp metric eta_minutes", found)
+    _write(out, "", "episode timestamp metric eta_minutes", found)
+    truth = _labels(folder / "truth.json")
+    return scores.warning_scores(truth, [it[:3] for it in found]) if truth else {}
 
 
 _KINDS: Final = {"anomaly": _anomaly, "forecast": _forecast, "failure": _failure}
@@ -108,17 +134,24 @@ verdict: Final = Targets({"observations": SOME, "observation_us": SOME})
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Write the results for one folder, and print the cost of an observation."""
+    """Print the scores of one set or of all sets, and the cost of an observation."""
     parser = RunParser("eval", __doc__)
-    parser.add_argument("kind", choices=_KINDS)
-    parser.add_argument("--set", type=Path, required=True, metavar="FOLDER", help="the series, as CSV files")
-    parser.add_argument("--out", type=Path, required=True, metavar="PATH", help="a folder; for `failure`, a CSV file")
+    parser.add_argument("kind", choices=_KINDS, nargs="?")
+    parser.add_argument("--set", type=Path, metavar="FOLDER", help="the series of the KIND, as CSV files")
+    parser.add_argument("--out", type=Path, metavar="PATH", help="a folder; for `failure`, a CSV file")
+    parser.option("--data", Path("../shared/data"), "the folder with all sets")
     options, cost = parser.parse_args(arguments), _Cost()
-    try:
-        _KINDS[options.kind](options.set, options.out, cost)
-    except (OSError, KeyError, ValueError) as error:
-        parser.error(f"cannot evaluate {options.set} as a set for {options.kind}: {error!r}")
-    if not cost.observations:
-        parser.error(f"{options.set} has no CSV file with observations")
-    result = {"observations": cost.observations, "observation_us": round(cost.seconds / cost.observations * 1e6, 2)}
+    if bool(options.kind) != bool(options.set) or (options.out and not options.kind):
+        parser.error("give KIND and --set together; --out needs both")
+    sets = {options.set: options.kind} if options.kind else {options.data / name: it for name, it in _SETS.items()}
+    result: dict[str, Any] = {}
+    for folder, kind in sets.items():
+        known = cost.observations
+        try:
+            result[folder.name] = _KINDS[kind](folder, options.out, cost)
+        except (OSError, KeyError, ValueError) as error:
+            parser.error(f"cannot evaluate {folder} as a set for {kind}: {error!r}")
+        if cost.observations == known:
+            parser.error(f"{folder} has no CSV file with observations")
+    result |= {"observations": cost.observations, "observation_us": round(cost.seconds / cost.observations * 1e6, 2)}
     return report(options.json, result, verdict(result))

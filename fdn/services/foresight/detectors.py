@@ -1,7 +1,8 @@
 """Detectors of outliers, changes of level, unusual times of day, and odd siblings. Pure, online and bounded.
 
-A detector needs no training. It keeps a sorted window of the recent past, and measures how far a value lies outside
-that window's range. `python3 -m tools eval anomaly` scores this code.
+A detector needs no training. An outlier lies far from the median of the recent past, in interquartile ranges. A change
+of level and an unusual time of day are smoothed values outside all of that past.
+`python3 -m tools eval anomaly` scores this code.
 """
 
 import math
@@ -11,16 +12,16 @@ from typing import Final, Literal, NamedTuple
 
 from fdn.metrics.forecast import DAY_S, SortedWindow
 
-__all__ = ("MEMORY_S", "WARM_UP", "Departure", "SeriesDetector", "odd_siblings")
+__all__ = ("MEMORY_S", "OUTLIER_IQRS", "WARM_UP", "Departure", "SeriesDetector", "odd_siblings")
 
-MEMORY_S: Final = 10 * DAY_S
+MEMORY_S: Final = 12 * DAY_S
+OUTLIER_IQRS: Final = 2.5  # interquartile ranges between an outlier and the median
 WARM_UP: Final = 6  # observations before the first verdict
 
 _WINDOW_MAX: Final = 2000  # observations
 _SETTLED: Final = 24  # observations; the range of fewer is widened
-_TRIM: Final = 0.075  # share of each end of the window that is no part of its range, at steps of an hour or more
-_OUTLIER: Final = 0.45  # ranges by which a single value must leave the range
-_RECORD: Final = 0.15  # ranges by which a smoothed value must leave the range
+_RECORD: Final = 0.3  # ranges by which a smoothed value must leave the range
+_FLAT_SHARE: Final = 1 / 16  # of the range; it stands in for an interquartile range of 0
 _LEVEL_GAIN: Final = 1 / 4
 _RESIDUAL_GAIN: Final = 1 / 2
 _PROFILE_GAIN: Final = 1 / 4
@@ -46,25 +47,33 @@ class Departure(NamedTuple):
 
 
 class _Range(SortedWindow):
-    __slots__ = ("_floor", "_trim")
+    __slots__ = ("_floor",)
 
-    def __init__(self, size: int, trim: float, floor: float) -> None:
+    def __init__(self, size: int, floor: float) -> None:
         super().__init__(size)
-        self._trim, self._floor = trim, floor
+        self._floor = floor
+
+    def distance(self, value: float) -> float:
+        """Take a value. Return its distance from the earlier values' median, in their interquartile ranges."""
+        ordered, distance = self.ordered, 0.0
+        if (count := len(ordered)) >= WARM_UP:
+            width = ordered[3 * count // 4] - ordered[count // 4] or _FLAT_SHARE * (ordered[-1] - ordered[0])
+            distance = self._in_widths(value, ordered[count // 2], width)
+        self.add(value)
+        return distance
 
     def excess(self, value: float) -> float:
         """Take a value. Return its distance from the earlier values' range, in widths of that range."""
         ordered, excess = self.ordered, 0.0
-        if (count := len(ordered)) >= WARM_UP:
-            cut = int(count * self._trim)
-            low, high = ordered[cut], ordered[-1 - cut]
-            if not low <= value <= high:
-                edge = high if value > high else low  # the side with the longer tail counts as wider
-                width = (high - low) / 2 + abs(edge - ordered[count // 2]) or ordered[-1] - ordered[0]
-                width = max(width * max(1.0, _SETTLED / count), self._floor, 1e-5 * abs(edge), 1e-12)
-                excess = abs(value - edge) / width
+        if len(ordered) >= WARM_UP and not (low := ordered[0]) <= value <= ordered[-1]:
+            edge = low if value < low else ordered[-1]  # the side with the longer tail counts as wider
+            excess = self._in_widths(value, edge, (ordered[-1] - low) / 2 + abs(edge - ordered[len(ordered) // 2]))
         self.add(value)
         return excess
+
+    def _in_widths(self, value: float, origin: float, width: float) -> float:
+        width *= max(1.0, _SETTLED / len(self.ordered))
+        return abs(value - origin) / max(width, self._floor, 1e-5 * abs(origin), 1e-12)
 
 
 class SeriesDetector:
@@ -73,12 +82,15 @@ class SeriesDetector:
     Args:
         step_s: The usual time between two values.
         floor: The narrowest range, so that a trifle in a constant series is no departure.
+        outlier_iqrs: The threshold of an outlier.
     """
 
-    def __init__(self, step_s: float, floor: float = 0.0) -> None:
+    def __init__(self, step_s: float, floor: float = 0.0, outlier_iqrs: float = OUTLIER_IQRS) -> None:
+        self._outlier_iqrs = outlier_iqrs
         size = max(_SETTLED, min(_WINDOW_MAX, int(MEMORY_S / step_s)))
-        self._values = _Range(size, _TRIM * min(1.0, step_s / 3600), floor)
-        self._levels, self._residuals = _Range(size, 0.0, floor), _Range(size, 0.0, floor)
+        self._values = _Range(size, floor / 2 / outlier_iqrs)
+        self._levels = _Range(size, floor)
+        self._residuals = _Range(size, floor)
         self._slot_s = max(step_s, DAY_S / _SLOTS_MAX)
         self._profile: dict[int, float] = {}  # the usual value at each time of day
         self._since: float | None = None
@@ -92,11 +104,9 @@ class SeriesDetector:
         if self._since is None:
             self._since, self._level = at, value
         self._level += _LEVEL_GAIN * (value - self._level)
-        outlier, level, seasonal = (
-            self._values.excess(value) / _OUTLIER,
-            self._levels.excess(self._level) / _RECORD,
-            0.0,
-        )
+        outlier = self._values.distance(value) / self._outlier_iqrs
+        level = self._levels.excess(self._level) / _RECORD
+        seasonal = 0.0
         slot = int(at % DAY_S / self._slot_s)
         usual = self._profile.get(slot, value)
         self._profile[slot] = usual + _PROFILE_GAIN * (value - usual)

@@ -38,3 +38,17 @@ def test_a_warning_names_its_metric_and_its_lead_time(tmp_path):
 def test_a_folder_without_series_is_refused(tmp_path):
     with pytest.raises(SystemExit, match="2"):
         run(["anomaly", "--set", str(tmp_path), "--out", str(tmp_path / "out")])
+
+
+def test_the_scores_are_printed_and_each_family_is_held_out(tmp_path, capsys):
+    values = [5, 6, 7, 8] * 50
+    for family in "ab":  # both have a spike at minute 100
+        (tmp_path / family).mkdir()
+        rows = (f"2024-03-01 {at // 60:02}:{at % 60:02}:00,{99 if at == 100 else it}" for at, it in enumerate(values))
+        (tmp_path / family / "x.csv").write_text("\n".join(["timestamp,value", *rows]))
+    windows = {"a/x.csv": [["2024-03-01 01:40:00"] * 2], "b/x.csv": [["2024-03-01 02:50:00"] * 2]}
+    (tmp_path / "windows.json").write_text(json.dumps(windows))
+    assert run(["anomaly", "--set", str(tmp_path), "--json"]) == 0
+    found = json.loads(capsys.readouterr().out)[tmp_path.name]
+    assert (found["recall"], found["cross_validated"]["recall"]) == (0.5, 0.5)
+    assert found["false_alarms_a_day"] == pytest.approx(1440 / 338, rel=0.01)
