@@ -34,7 +34,7 @@ from typing import Any, Final
 import psutil
 
 import fdn
-from fdn.services.alerts.settings import NEWS
+from fdn.services.alerts.requests import NEWS
 from fdn.services.healing.requests import HealingAction, ReadHealingHistory
 from fdn.testing.fault_proxy import FaultProxy
 from fdn.workers.limits import cores

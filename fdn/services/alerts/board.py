@@ -22,11 +22,12 @@ from fdn.runtime.parts.part import Part
 from fdn.services.alerts import outages
 from fdn.services.alerts.listing import AlertStanding, listed, merged, under_hot_keys
 from fdn.services.alerts.requests import (
+    NEWS,
     ListAlerts,
     ReadVitals,
 )
 from fdn.services.alerts.roles import succession
-from fdn.services.alerts.settings import NEWS, AlertSettings
+from fdn.services.alerts.settings import AlertSettings
 from fdn.services.alerts.symptoms import symptoms
 from fdn.services.alerts.vitals import Vitals
 

@@ -16,8 +16,9 @@ from fdn.services.alerts import outages
 from fdn.services.alerts.board import ProblemBoard
 from fdn.services.alerts.ledger import Alert, AlertFinding, AlertLedger, finding_of
 from fdn.services.alerts.matches import PatternAlerts
+from fdn.services.alerts.requests import NEWS
 from fdn.services.alerts.rules import MetricRule, load_rules
-from fdn.services.alerts.settings import KINDS, NEWS, AlertSettings
+from fdn.services.alerts.settings import KINDS, AlertSettings
 from fdn.services.metrics.part import MetricsPart
 
 if TYPE_CHECKING:

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from fdn.errors import Error
-from fdn.metrics.loop_reading import LoopReading
 from fdn.metrics.query import MetricSeries, MetricsQuery
 from fdn.problems import Problem
 from fdn.runtime.diagnostics.redaction import redacted
+from fdn.runtime.loops.loop_reading import LoopReading
 from fdn.services.alerts.early_warnings import EarlyWarnings
 from fdn.services.alerts.recurrences import MEMORY_S, DroppedEvents, crash_loops, leader_changes, loop_stalls
 from fdn.services.alerts.settings import AlertSettings

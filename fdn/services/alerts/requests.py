@@ -11,6 +11,7 @@ from fdn.values.durations import NO_LIMIT_S
 
 __all__ = (
     "BY_MAX",
+    "NEWS",
     "AckAlerts",
     "AlertChange",
     "AlertHistory",
@@ -23,6 +24,8 @@ __all__ = (
 )
 
 BY_MAX: Final = 100
+# A member reports each change of a healer's action under this kind. It is notified once, and is never in the list.
+NEWS: Final = "healing_action"
 _Match = Annotated[str, msgspec.Meta(min_length=1, max_length=400)]
 
 

@@ -6,13 +6,10 @@ from fdn._dataclass import dataclass
 from fdn.errors import ConfigError
 from fdn.settings.fields import Seconds, duration, one_of, within
 
-__all__ = ("BUILTIN", "KINDS", "NEWS", "AlertSettings")
+__all__ = ("BUILTIN", "KINDS", "AlertSettings")
 
 # No rule may have one of these names.
 BUILTIN: Final = ("error_budget", "instance_worse", "node_gone", "service_gone", "resource_full", "consensus")
-
-# A member reports each change of a healer's action under this kind. It is notified once, and is never in the list.
-NEWS: Final = "healing_action"
 
 # The kinds of problems that `docs/reference/problems.md` lists.
 KINDS: Final = (
@@ -28,7 +25,7 @@ KINDS: Final = (
     *("task_backlog", "task_failures", "task_without_node", "task_node_refused", "thread_blocked"),
     *("outbox_backlog", "outbox_refused", "outbox_unreadable"),
     *("model_load_failed", "model_load_slow", "model_run_slow", "model_fallback"),
-    *("node_frozen", "config_drift", "healing_stopped", NEWS, "worker_start_failed"),
+    *("node_frozen", "config_drift", "healing_stopped", "healing_action", "worker_start_failed"),
     *("backup_failed", "backup_old", "restore_unfinished"),
     *("restart_storm", "tree_failed", "child_without_node"),
     *("actor_mailbox_full", "actor_state_full", "actor_state_unreadable", "actor_node_full", "actor_alarm_failing"),

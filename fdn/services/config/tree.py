@@ -8,7 +8,7 @@ import hashlib
 import logging
 import threading
 from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 from msgspec.structs import asdict, replace
@@ -23,9 +23,7 @@ from fdn.services.config.own_settings import LOG_LEVEL, OwnSettings
 from fdn.services.config.schema import ConfigSchema
 from fdn.settings import Settings
 
-__all__ = ("WORKERS", "ConfigTree", "RunningSection", "SavedTree")
-
-WORKERS: Final = 0  # stands for all worker processes among the readers of a path
+__all__ = ("ConfigTree", "RunningSection", "SavedTree")
 
 _log = logging.getLogger(__name__)
 
@@ -52,7 +50,8 @@ class RunningSection:
         problem: The reason why the section does not run the desired values, or empty.
         on_change: Takes the stored values and the snapshot of each change. It may raise `ConfigError`.
         more_reads: Returns the paths that other processes have read.
-        readers: For each path, the `id` of the `callees` of each service that was seen to read it, or `WORKERS`.
+        readers: For each path, the `id` of the `callees` of each service that was seen to read it.
+        worker_reads: The paths that worker processes were seen to read.
         watched: The paths of which every read is seen. Of another path, only the first read after a change is seen.
     """
 
@@ -65,6 +64,7 @@ class RunningSection:
         self.problem = ""
         self.reads: set[str] = set()
         self.readers: dict[str, set[int]] = {}
+        self.worker_reads: set[str] = set()
         self.watched: Collection[str] = ()
         self.on_change: Callable[[dict[str, Any], Any], None] = lambda values, snapshot: None
         self.more_reads: Callable[[], Iterable[str]] = tuple
@@ -259,11 +259,18 @@ class ConfigTree:
                 paths = section.reads.copy()
                 section.reads -= paths
                 forget_reads(section.snapshot)
-                for path in section.more_reads():
-                    paths.add(path)
-                    section.readers.setdefault(path, set()).add(WORKERS)
-                for path in section.schema.fields.keys() & paths:
+                section.worker_reads.update(more := [*section.more_reads()])
+                for path in section.schema.fields.keys() & {*paths, *more}:
                     self.saved.read_at[path] = self._wall()
+
+    def watch_reads(self, paths: Collection[str]) -> tuple[dict[str, set[int]], set[str]]:
+        """See every read of `paths` until the next call. Return their `readers`, and those that workers have read."""
+        sections = self.sections.values()
+        for section in sections:
+            section.watched = frozenset(paths)
+        self.collect_reads()
+        readers = {path: it.readers[path].copy() for it in sections for path in paths if path in it.readers}
+        return readers, {path for it in sections for path in paths if path in it.worker_reads}
 
     def digest(self) -> bytes:
         """Return 8 bytes that identify the running values. A secret counts by its origin, so it cannot be guessed."""

@@ -9,7 +9,6 @@ from typing import Final, NamedTuple
 
 from fdn.problems import Problem
 from fdn.runtime.parts.trends import rough_duration
-from fdn.services.alerts.trends import FULL
 from fdn.services.healing.planning import FRESH_S, Situation
 from fdn.services.healing.requests import HealingAction
 from fdn.services.healing.settings import HealingSettings
@@ -105,16 +104,17 @@ def leak_explanations(problem: Problem, situation: Situation, settings: HealingS
     share = problem.numbers.get("used_share", 1.0)
     restarts = (it for it in situation.taken(_WARM_UP_MEMORY_S, "restart", problem.node) if problem.id in it.problems)
     reached = max((it.numbers.get("used_share", 0.0) for it in restarts), default=0.0)
-    needed = min(FULL, max(settings.leak_share, (1 + reached) / 2))
+    needed = max(settings.leak_share, (1 + reached) / 2 if reached else 0.0)
+    is_full = not problem.numbers.get("left_s")
     is_growing = bool(problem.numbers.get("growing", 1))
     # Descriptors that have run out cannot grow. Memory that rests at its limit after a restart is a full cache.
-    is_exhausted = share >= FULL and (problem.subject.startswith("descriptors") or not reached)
+    is_exhausted = is_full and (problem.subject.startswith("descriptors") or not reached)
     growth = "usage still grows" if is_growing else "the limit is reached" if is_exhausted else "usage has stopped"
-    level = f"{share:.0%} are in use, and a restart needs {needed:.0%}"
+    level = f"{share:.0%} are in use, and a restart needs {needed:.0%} or the limit"
     level += f", because the last restart came at {reached:.0%}" if reached else ""
     return [
         Explanation("a cache or a pool that is full", growth, is_growing or is_exhausted),
-        Explanation("a warm-up", level, share >= needed),
+        Explanation("a warm-up", level, is_full or share >= needed),
     ]
 
 

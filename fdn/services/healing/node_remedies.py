@@ -203,8 +203,11 @@ class ReplaceRemedy(Remedy):
         return ""  # the node stays dead, and another shortfall has another cause
 
     def _explanations(self, gone: Problem, situation: Situation) -> list[Explanation]:
-        found = [lasted("a reboot or a short cut", situation.now - gone.since, self.settings.replace_after_s)]
-        is_restarted = "restart" in situation.policy.enabled and situation.now - gone.since < self.settings.check_s
+        age_s, after_s = situation.now - gone.since, self.settings.replace_after_s
+        found = [lasted("a reboot or a short cut", age_s, after_s)]
+        if "refused" in situation.members[gone.node].reason:  # its host runs
+            found.append(lasted("a process that is starting", age_s, 2 * after_s))
+        is_restarted = "restart" in situation.policy.enabled and age_s < self.settings.check_s
         if is_restarted and f"node_frozen:{gone.node}" in situation.problems:
             found.append(Explanation("a frozen process", "its supervisor can restart it", False))
         return found

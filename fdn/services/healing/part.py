@@ -162,8 +162,8 @@ class HealingPart(Part):
         remedy = self._remedies[action.remedy]
         await (remedy.undo(action) if order.undo else remedy.act(action))
 
-    @answers(requests.ExamineNode)
-    async def _examine(self, asked: requests.ExamineNode) -> requests.NodeFindings:
+    @answers(requests.GatherEvidence)
+    async def _examine(self, asked: requests.GatherEvidence) -> requests.NodeFindings:
         me = self.kernel.control.view().members[self.kernel.identity.node]
         work, may_be_long = self._loop_holder.work() if me.state is NodeState.WEDGED else ("", False)
         return requests.NodeFindings(redacted(work), may_be_long, await self._readers.find(asked.paths))

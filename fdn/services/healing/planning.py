@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from fdn.problems import Problem
 from fdn.runtime.membership.view import Member
 from fdn.runtime.parts.trends import rough_duration
-from fdn.services.alerts.settings import NEWS
+from fdn.services.alerts.requests import NEWS
 from fdn.services.healing.requests import HealingAction, HealingPlan, HealingPolicy, HealingStep
 from fdn.services.healing.settings import HealingSettings
 

@@ -11,7 +11,7 @@ from fdn.problems import Problem
 from fdn.runtime.parts.trends import rough_duration
 from fdn.services.healing.evidence import Explanation
 from fdn.services.healing.planning import Situation
-from fdn.services.healing.requests import ExamineNode, HealingAction, HealingStep, NodeFindings
+from fdn.services.healing.requests import GatherEvidence, HealingAction, HealingStep, NodeFindings
 from fdn.services.healing.settings import HealingSettings
 
 if TYPE_CHECKING:
@@ -111,7 +111,7 @@ class Remedy(abc.ABC):
     async def examine(self, node: str, paths: Sequence[str] = ()) -> NodeFindings:
         """Return the findings of the member with the id `node`. A member that cannot answer has none."""
         with contextlib.suppress(Error):
-            return await self.ask(ExamineNode(tuple(paths)), node)
+            return await self.ask(GatherEvidence(tuple(paths)), node)
         return NodeFindings()
 
     async def ask(self, request: Request[A], node: str = "") -> A:

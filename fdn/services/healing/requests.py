@@ -12,7 +12,7 @@ __all__ = (
     "CarryOut",
     "DisableHealing",
     "EnableHealing",
-    "ExamineNode",
+    "GatherEvidence",
     "HealingAction",
     "HealingHistory",
     "HealingPlan",
@@ -178,7 +178,7 @@ class NodeFindings(msgspec.Struct, frozen=True):
 
 
 @request("fdn.heal.examine", _READ)
-class ExamineNode(Request[NodeFindings]):
+class GatherEvidence(Request[NodeFindings]):
     """Asks a member what blocks its loop, and which services read `paths`. It then sees all their reads for 10 s."""
 
     paths: Annotated[tuple[_Text, ...], msgspec.Meta(max_length=200)] = ()

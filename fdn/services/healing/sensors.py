@@ -16,7 +16,6 @@ from fdn.problems import Problem
 from fdn.runtime.loops.loop_call import run_on
 from fdn.runtime.parts.trends import rough_duration
 from fdn.services.config.requests import ConfigDrift
-from fdn.services.config.tree import WORKERS, ConfigTree
 from fdn.services.healing.planning import process_of
 from fdn.services.healing.requests import ReportFrozen
 
@@ -37,8 +36,8 @@ _ASYNCIO: Final = os.path.dirname(asyncio.__file__) + os.sep
 _TASK_NAME: Final = re.compile(r"fdn-(task|timer|durable|actor)-(.+)")
 
 
-def config_tree(kernel: "Kernel") -> ConfigTree | None:
-    """Return this node's configuration, if it uses live configuration."""
+def config_tree(kernel: "Kernel") -> Any:
+    """Return this node's `ConfigTree`, or None if it uses no live configuration."""
     return None if kernel.started("config") is None else kernel.node._config_holder().tree
 
 
@@ -80,22 +79,18 @@ class PathReaders:
         kernel = self._kernel
         if not paths or (tree := config_tree(kernel)) is None:
             return {}
-        self.stop()
-        readers: dict[str, set[int]] = {}
-        for section in tree.sections.values():
-            section.watched = frozenset(paths)
+        if self._timer is not None:
+            self._timer.cancel()
         self._timer = kernel.host.loop.call_later(_WATCH_READS_S, self.stop)
-        tree.collect_reads()
-        for section in tree.sections.values():
-            readers |= {path: section.readers[path].copy() for path in paths if path in section.readers}
+        readers, in_workers = tree.watch_reads(paths)
         pools: Mapping[str, Any] = {}
-        if any(WORKERS in it for it in readers.values()):
+        if in_workers:
             with contextlib.suppress(TimeoutError, RuntimeError, Error):  # the loop is blocked, or has ended
                 pools = (await run_on(kernel.loop, kernel.node.stats, _STATS_S)).parts.get("workers", {})
         found = {}
         for service in filter(None, map(kernel.dispatcher.service, kernel.dispatcher.callees())):
-            marks = {id(service.callees), *[WORKERS] * bool(pools.get(service.name, {}).get("pids"))}
-            found[service.name] = [path for path, it in readers.items() if it & marks]
+            found[service.name] = [path for path, it in readers.items() if id(service.callees) in it]
+            found[service.name] += in_workers if service.name in pools else ()
         return {name: read for name, read in found.items() if read}
 
     def stop(self) -> None:
@@ -103,8 +98,7 @@ class PathReaders:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-            for section in self._kernel.node._config_holder().tree.sections.values():
-                section.watched = ()
+            self._kernel.node._config_holder().tree.watch_reads(())
 
 
 class DriftSensor:

@@ -11,7 +11,6 @@ from fdn.errors import Error
 from fdn.messages.offers import decode_offers
 from fdn.problems import Problem
 from fdn.runtime.parts.trends import rough_duration
-from fdn.services.config.model import path_of
 from fdn.services.config.requests import ConfigHistory, ConfigRelease, FixConfig, RollbackConfig
 from fdn.services.healing.evidence import errors_outlast, instance_explanations, lasted, release_explanations
 from fdn.services.healing.planning import Situation
@@ -161,7 +160,7 @@ class RollbackRemedy(_ConfigRemedy):
         blamed = [it for it in regressions if -_DATING_S <= it.since - last.at <= self.settings.blame_s]
         if not blamed:
             return []
-        paths = list(dict.fromkeys(path_of(it.path) for it in last.changes))
+        paths = list(dict.fromkeys(it.path.partition("@")[0] for it in last.changes))
         reads = await self._reads(blamed, paths[:_PATHS_MAX], situation)
         explained = {it.id: release_explanations(it, situation, paths, reads[it.service]) for it in blamed}
         blamed = [it for it in blamed if all(each.is_ruled_out for each in explained[it.id])] or blamed

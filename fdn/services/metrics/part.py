@@ -16,13 +16,13 @@ import msgspec
 
 from fdn.errors import BadRequest, Overloaded
 from fdn.metrics.api import own_readings
-from fdn.metrics.loop_reading import LoopReading
 from fdn.metrics.query import READ, MetricSeries, MetricsQuery, MetricsResult
 from fdn.metrics.readings import Labels, MetricValues, Readings, change
 from fdn.metrics.settings import MetricsSettings
 from fdn.parts import PARTS, PartOf
 from fdn.runtime.control.request_fields import bounded, read
 from fdn.runtime.diagnostics.redaction import redacted
+from fdn.runtime.loops.loop_reading import LoopReading
 from fdn.runtime.loops.pausing import pause
 from fdn.runtime.membership.view import NodeState, View
 from fdn.runtime.parts.part import Part

@@ -69,7 +69,8 @@ def test_a_hang_must_stay_with_its_node(hang, beside, earlier, causes):
     ],
 )
 def test_a_leak_must_grow_and_pass_its_last_restart(resource, share, growing, restarted_at, acts):
-    full = problem("resource_full", f"{resource}@n1", numbers={"used_share": share, "growing": growing})
+    numbers = {"used_share": share, "growing": growing, "left_s": 9 * (share < 0.98)}
+    full = problem("resource_full", f"{resource}@n1", numbers=numbers)
     earlier = [done("restart", "n1", 900, problems=(full.id,), numbers={"used_share": restarted_at})]
     situation = replace(NOW, actions=earlier * bool(restarted_at))
     assert (not standing(leak_explanations(full, situation, SETTINGS))) == acts

@@ -2,7 +2,7 @@ import asyncio
 
 import pytest
 
-from fdn.metrics.loop_reading import LoopReading
+from fdn.runtime.loops.loop_reading import LoopReading
 from fdn.testing import Cluster, virtual
 
 
