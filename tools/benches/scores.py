@@ -94,7 +94,7 @@ class LabelledSeries:
         )
 
     def _blocks(self, span: range, usual_share: float) -> list[range]:
-        lengths = [max(_BLOCK_MIN, len(it)) for it in self.windows] or [usual_share * self.size]
+        lengths = [max(_BLOCK_MIN, len(it)) for it in self.windows] or [int(usual_share * self.size)]
         length = max(_BLOCK_MIN, int(statistics.median(lengths)))
         if len(span) < length // 2:
             return []
