@@ -96,9 +96,12 @@ if TYPE_CHECKING:
     from fdn.services.supervision.api import Child, Children, ChildTree, Supervisor
     from fdn.services.supervision.declaration import ChildContext
     from fdn.services.supervision.requests import ChildDeath, ChildInfo
-    from fdn.services.tasks.api import TaskRun, Tasks
-    from fdn.services.tasks.context import TaskContext
-    from fdn.services.tasks.requests import StepInfo, TaskCounts, TaskInfo, TaskProgress
+    from fdn.services.tasks.api import Tasks
+    from fdn.services.tasks.context import RetryAfter, SoftTimeout, TaskContext
+    from fdn.services.tasks.definition import task_stub
+    from fdn.services.tasks.groups import TaskGroup
+    from fdn.services.tasks.requests import GroupProgress, StepInfo, TaskCounts, TaskInfo, TaskProgress, TaskSchedule
+    from fdn.services.tasks.task_run import TaskRun
     from fdn.services.tuning.api import SelfTuning
     from fdn.services.workflows.flow import Flow
     from fdn.settings.node import Settings
@@ -165,6 +168,7 @@ __all__ = (
     "Gap",
     "Gate",
     "Get",
+    "GroupProgress",
     "Healing",
     "Health",
     "Hold",
@@ -210,12 +214,14 @@ __all__ = (
     "RemoteError",
     "RetireReport",
     "Retry",
+    "RetryAfter",
     "RwLock",
     "Secret",
     "SelfTuning",
     "Semaphore",
     "Sequence",
     "Settings",
+    "SoftTimeout",
     "Span",
     "StepInfo",
     "Stream",
@@ -226,9 +232,11 @@ __all__ = (
     "Supervisor",
     "TaskContext",
     "TaskCounts",
+    "TaskGroup",
     "TaskInfo",
     "TaskProgress",
     "TaskRun",
+    "TaskSchedule",
     "Tasks",
     "Topology",
     "TxnResult",
@@ -244,6 +252,7 @@ __all__ = (
     "in_share",
     "keep_trace",
     "option",
+    "task_stub",
     "trace",
 )
 
@@ -291,6 +300,7 @@ _HOMES: Final = {
     "EventualMap": "fdn.coordination.eventual",
     "EventualSet": "fdn.coordination.eventual",
     "Fact": "fdn.runtime.diagnostics.facts",
+    "GroupProgress": "fdn.services.tasks.requests",
     "PendingMove": "fdn.runtime.parts.hand_over",
     "RetireReport": "fdn.runtime.parts.hand_over",
     "Gap": "fdn.events.queue",
@@ -313,7 +323,11 @@ _HOMES: Final = {
     "ConfigRelease": "fdn.services.config.api",
     "LiveConfig": "fdn.services.config.api",
     "Config": "fdn.services.config.declaring",
+    "RetryAfter": "fdn.services.tasks.context",
     "Secret": "fdn.services.config.declaring",
+    "SoftTimeout": "fdn.services.tasks.context",
+    "TaskGroup": "fdn.services.tasks.groups",
+    "TaskSchedule": "fdn.services.tasks.requests",
     "in_share": "fdn.services.config.declaring",
     "option": "fdn.services.config.declaring",
     "Lock": "fdn.coordination.locks.lock",
@@ -355,7 +369,7 @@ _HOMES: Final = {
     "TaskCounts": "fdn.services.tasks.requests",
     "TaskInfo": "fdn.services.tasks.requests",
     "TaskProgress": "fdn.services.tasks.requests",
-    "TaskRun": "fdn.services.tasks.api",
+    "TaskRun": "fdn.services.tasks.task_run",
     "Actors": "fdn.services.actors.api",
     "ProblemReader": "fdn.services.alerts.api",
     "CodeIndex": "fdn.services.code.api",
@@ -371,6 +385,7 @@ _HOMES: Final = {
     "deadline": "fdn.scopes.context",
     "headers": "fdn.scopes.context",
     "idempotent": "fdn.handlers.services",
+    "task_stub": "fdn.services.tasks.definition",
     "trace": "fdn.scopes.tracing",
 }
 

@@ -88,11 +88,14 @@ from fdn.services.streams.requests import StreamInfo
 from fdn.services.supervision.api import Child, Children, ChildTree, Supervisor
 from fdn.services.supervision.decorator import H
 from fdn.services.supervision.requests import ChildDeath, ChildInfo, RestartPolicy
-from fdn.services.tasks.api import _P, _R, TaskRun, Tasks, _SubmitOptions, _TaskFilters, _Ts
+from fdn.services.tasks.api import _P, _R, Tasks, _ShapeOptions, _StartOptions, _SubmitOptions, _TaskFilters, _Ts
 from fdn.services.tasks.call_types import Keyword, KeywordCall, Option, Supplied
 from fdn.services.tasks.decorator import H as H_
-from fdn.services.tasks.requests import StepInfo, TaskCounts, TaskInfo, TaskState
+from fdn.services.tasks.groups import _R as _R__
+from fdn.services.tasks.requests import GroupProgress, StepInfo, TaskCounts, TaskInfo, TaskSchedule, TaskState
 from fdn.services.tasks.submission import StartTime
+from fdn.services.tasks.task_run import _R as _R_
+from fdn.services.tasks.task_run import TaskRun
 from fdn.services.tuning.api import SelfTuning
 from fdn.services.tuning.requests import TuningStatus
 from fdn.services.workflows.decorator import H as H__
@@ -220,6 +223,14 @@ class AppDecorators:
         cron: str = ...,
         timezone: str = ...,
         every: Duration | None = ...,
+        key_rate: str | float | None = ...,
+        ordered: bool = ...,
+        fair: bool = ...,
+        shared: str = ...,
+        unique: bool | str | Sequence[str] = ...,
+        debounce: Duration | None = ...,
+        expires: Duration | None = ...,
+        soft_timeout: Duration | None = ...,
     ) -> Callable[[H_], H_]:
         """Declare a task: a function whose calls `submit` stores until some node with this app has run them."""
     def vote(
@@ -1652,10 +1663,11 @@ class BlockingStreamAdmin:
     def list(self) -> builtins.list[StreamInfo]:
         """Return all streams, sorted by name."""
 
-class BlockingTaskRun(Generic[_R]):
+class BlockingTaskRun(Generic[_R_]):
     id: str
     name: str
-    def result(self, timeout: Duration | None = ...) -> _R:
+    is_merged: bool
+    def result(self, timeout: Duration | None = ...) -> _R_:
         """Wait until the task has ended, and return its result. The wait outlasts failovers."""
     def status(self) -> TaskState:
         """Return `scheduled`, `waiting`, `running`, `succeeded`, `failed` or `cancelled`."""
@@ -1690,6 +1702,26 @@ class BlockingTaskRun(Generic[_R]):
         """Return the history of a workflow, ordered by start time."""
 
 class BlockingTasks:
+    def pause(self, name: Callable[..., Any] | str) -> bool:
+        """Start no task of a name until `resume`. Running tasks finish, and submissions are stored."""
+    def resume(self, name: Callable[..., Any] | str) -> bool:
+        """Let the tasks of a paused name start again. Return False if the name was not paused."""
+    def schedule(
+        self,
+        task: Callable[..., Any] | str,
+        args: Sequence[Any] = ...,
+        kwargs: Mapping[str, Any] | None = ...,
+        *,
+        id: str | int | uuid.UUID,
+        cron: str = ...,
+        timezone: str = ...,
+        every: Duration | None = ...,
+    ) -> None:
+        """Store a schedule that submits a task with these arguments, or replace the schedule with this `id`."""
+    def unschedule(self, task: Callable[..., Any] | str, id: str | int | uuid.UUID) -> bool:
+        """Delete a schedule, and return whether there was one. A task that it has submitted stays."""
+    def schedules(self, task: Callable[..., Any] | str) -> builtins.list[TaskSchedule]:
+        """Return the schedules that `schedule` has stored for a name, sorted by id."""
     @overload
     def run(self, task: Callable[..., Coroutine[Any, Any, _R]], id: str) -> BlockingTaskRun[_R]:
         """Return the handle of a task that was submitted earlier, without a request."""
@@ -1699,14 +1731,38 @@ class BlockingTasks:
     @overload
     def run(self, task: str, id: str) -> BlockingTaskRun[Any]:
         """Return the handle of a task that was submitted earlier, without a request."""
+    @overload
+    def group(
+        self, task: Callable[..., Coroutine[Any, Any, _R]], members: str | Sequence[str]
+    ) -> BlockingTaskGroup[_R]:
+        """Return the handle of several tasks, without a request. `members` is `group=` or the ids of `submit_many`."""
+    @overload
+    def group(self, task: Callable[..., _R], members: str | Sequence[str]) -> BlockingTaskGroup[_R]:
+        """Return the handle of several tasks, without a request. `members` is `group=` or the ids of `submit_many`."""
+    @overload
+    def group(self, task: str, members: str | Sequence[str]) -> BlockingTaskGroup[Any]:
+        """Return the handle of several tasks, without a request. `members` is `group=` or the ids of `submit_many`."""
+    def submit(
+        self,
+        task: Callable[..., Any] | str,
+        args: Sequence[Any] = ...,
+        kwargs: Mapping[str, Any] | None = ...,
+        *,
+        id: str | int | uuid.UUID | None = ...,
+        **options: Unpack[_StartOptions],
+    ) -> BlockingTaskRun[Any]:
+        """Store a task as `node.submit` does, with the arguments apart from the options."""
     def submit_many(
         self,
         task: Callable[..., Any] | str,
         calls: Iterable[Sequence[Any]],
         *,
+        ids: Iterable[str | int | uuid.UUID] | None = ...,
+        group: str = ...,
         after: Duration | None = ...,
         at: StartTime | None = ...,
         priority: int | None = ...,
+        **options: Unpack[_ShapeOptions],
     ) -> builtins.list[str]:
         """Submit one task for each tuple of arguments, in batches, and return their ids."""
     def get(self, id: str, name: Callable[..., Any] | str = ...) -> TaskInfo:
@@ -2006,3 +2062,14 @@ class BlockingEventualMap:
         """A key's value as this node knows it, or None."""
     def items(self) -> dict[str, bytes]:
         """All keys and values that this node knows."""
+
+class BlockingTaskGroup(Generic[_R__]):
+    name: str
+    def progress(self) -> GroupProgress:
+        """Count the group's tasks by state."""
+    def results(self, timeout: Duration | None = ...) -> list[_R__]:
+        """Wait until all tasks have ended, and return their results in the order of submission."""
+    def cancel(self) -> int:
+        """Cancel the unfinished tasks, and return their number."""
+    def retry(self) -> int:
+        """Run the failed tasks again, and return their number."""

@@ -320,6 +320,7 @@ PARTS: Final = [
         decorators={"task": "fdn.services.tasks.decorator:task"},
         declared=lambda app: [it for it in app.tasks.values() if not it.is_workflow],
         commands={"task": ("fdn.services.tasks.commands", "List, inspect, submit and steer tasks and workflows.")},
+        subcommands={"task": "fdn.services.tasks.commands.names"},
         page="fdn.services.tasks.page",
         backup="fdn.services.tasks.backup:TasksBackup",
         requests=Requests("fdn.task.", "fdn.services.tasks.requests"),

@@ -72,14 +72,31 @@ class Slots:
 class Holding:
     """The slots of one run.
 
+    Args:
+        on_wait: Called on the loop when the run begins to wait for another task.
+
     Attributes:
+        awaited: The name and the id of each task that the run waits for, by wait.
         blocked: The end of the run's thread, if that thread has outlived the run.
     """
 
-    __slots__ = ("_held", "_is_released", "_lent", "_loop", "_queued_at", "_queued_s", "_waits", "blocked")
+    __slots__ = (
+        "_held",
+        "_is_released",
+        "_lent",
+        "_loop",
+        "_on_wait",
+        "_queued_at",
+        "_queued_s",
+        "_waits",
+        "awaited",
+        "blocked",
+    )
 
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, on_wait: Callable[[], None] | None = None) -> None:
         self._loop = loop
+        self._on_wait = on_wait
+        self.awaited: dict[object, tuple[str, str]] = {}
         self._held: list[Slots] = []
         self._lent: list[Slots] = []
         self._waits = 0
@@ -106,6 +123,15 @@ class Holding:
         """Take one of the slots, even beyond their number."""
         slots.taken += 1
         self._held.append(slots)
+
+    def give_back(self, slots: Slots) -> None:
+        """Give one of the slots back before the run's end, if the run has one."""
+        if slots in self._held:
+            self._held.remove(slots)
+            slots.give_back()
+        elif slots in self._lent:
+            self._lent.remove(slots)
+            slots.lent -= 1
 
     def release(self, _: object = None) -> None:
         """Give all slots back: now, or when the blocked thread ends."""
@@ -140,6 +166,8 @@ class Holding:
 
     def _lend(self) -> None:
         self._waits += 1
+        if self._on_wait is not None:
+            self._on_wait()
         for slots in [it for it in self._held if it.lent < it.lent_max]:
             self._held.remove(slots)
             self._lent.append(slots)

@@ -13,7 +13,7 @@ import msgspec
 from fdn.assembly import Assembly
 from fdn.handlers.injection import given
 from fdn.handlers.services import Service
-from fdn.runner.lending import with_lent_slot
+from fdn.runner.lending import AwaitedTask, with_lent_slot
 from fdn.scopes.context import Context, Scope, scope_var
 
 if TYPE_CHECKING:
@@ -157,14 +157,19 @@ class WorkVerbs(Assembly):
         return self._pools.handler(pattern, handler, limits._replace(threads=threads))
 
     async def _act_for_worker(
-        self, scope: Scope | None, is_waiting: bool, path: str, args: tuple[Any, ...], kwargs: dict[str, Any]
+        self,
+        scope: Scope | None,
+        is_waiting: AwaitedTask | bool,
+        path: str,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
     ) -> Any:
         """Call a member such as `kv.get` for a worker process. `is_waiting` tells that the worker waits for a task."""
         scope_var.set(scope)
         result = operator.attrgetter(path)(self)(*args, **kwargs)
         if not inspect.isawaitable(result):
             return result
-        return await (with_lent_slot(result) if is_waiting else result)
+        return await (with_lent_slot(result, is_waiting) if is_waiting else result)
 
     def _serve_map(self) -> None:
         """Answer `fdn.map` from now on. Only a node with tasks or pooled services does."""

@@ -23,6 +23,8 @@ KINDS: Final = (
     *("store_rolled_back", "stream_diverged", "stream_rolled_back"),
     *("partition_copies", "partition_majority", "partition_stuck", "partition_diverged", "partition_rolled_back"),
     *("task_backlog", "task_failures", "task_without_node", "task_node_refused", "thread_blocked"),
+    *("task_paused", "task_schedule_late", "task_run_long", "task_crashes", "task_deadlock", "task_misfit"),
+    *("task_name_conflict", "task_options_differ"),
     *("outbox_backlog", "outbox_refused", "outbox_unreadable"),
     *("model_load_failed", "model_load_slow", "model_run_slow", "model_fallback"),
     *("node_frozen", "config_drift", "healing_stopped", "healing_action", "worker_start_failed"),

@@ -23,10 +23,10 @@ from fdn.runner.slots import Holding
 from fdn.runner.surroundings import call_off_loop
 from fdn.scopes.context import Context, Scope, current_scope
 from fdn.services.client_workers.task_runner import LOCAL_OPTIONS
-from fdn.services.tasks.context import TaskContext
+from fdn.services.tasks.context import RetryAfter, TaskContext
 from fdn.services.tasks.decorator import options_of
 from fdn.services.tasks.definition import definition_of
-from fdn.services.tasks.execution import reporter, slots_of
+from fdn.services.tasks.execution import function_of, reporter, slots_of
 from fdn.services.tasks.settings import TaskSettings
 from fdn.services.tasks.values import chunks_of, pack_value
 from fdn.sync.blocking import at_once
@@ -69,7 +69,8 @@ class TaskWorker(ServedName):
         self.wish["packed"] = True
         self._client = client
         self._definition = definition
-        self._place = Place(Runner(), name, function=function)
+        self._function = function_of(definition)
+        self._place = Place(Runner(), name, function=self._function)
 
     def misfit(self, job: ClientJob) -> None:
         return None
@@ -104,10 +105,12 @@ class TaskWorker(ServedName):
         args, kwargs = definition.signature.call_with(values)
         try:
             if client._BLOCKS:
-                result = call_off_loop((), about, definition.function, args, kwargs)
+                result = call_off_loop((), about, self._function, args, kwargs)
             else:
                 limits = RunLimits(holding=Holding(asyncio.get_running_loop()))
-                result = await self._place.run(about, definition.function, args, kwargs, limits)
+                result = await self._place.run(about, self._function, args, kwargs, limits)
+        except RetryAfter as error:
+            raise Error(str(error), retry_after_s=error.pause_s) from None
         except definition.no_retry as error:
             if isinstance(error, Exception):
                 raise _final(error) from None

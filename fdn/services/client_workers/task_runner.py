@@ -29,7 +29,9 @@ __all__ = ("LOCAL_OPTIONS", "ClientTaskRunner", "WorkerOffer", "read_offer", "re
 
 _log = logging.getLogger(__name__)
 # The options of `@app.task` that concern the worker's own process, and so never travel.
-LOCAL_OPTIONS: Final = frozenset(("name", "no_retry", "threads", "processes", "memory", "recycle_after"))
+LOCAL_OPTIONS: Final = frozenset(
+    ("name", "no_retry", "threads", "processes", "memory", "recycle_after", "soft_timeout")
+)
 _SLOTS: Final = 16
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -78,6 +80,9 @@ def read_offer(name: str, options: Mapping[str, Any], now: float) -> WorkerOffer
         kinds: dict[str, Any] = dict.fromkeys(wire.parameters, inspect.Parameter.POSITIONAL_OR_KEYWORD)
         if per := options.get("per"):
             kinds.setdefault(per, inspect.Parameter.KEYWORD_ONLY)
+        unique = options.get("unique") or ()
+        for key in (unique,) if isinstance(unique, str) else () if unique is True else unique:
+            kinds.setdefault(key, inspect.Parameter.KEYWORD_ONLY)
         parameters = [inspect.Parameter(key, kind, default=None) for key, kind in kinds.items()]
         vars(elsewhere)["__signature__"] = inspect.Signature(parameters)
         chosen = {key: it for key, it in options.items() if key not in own}
@@ -102,6 +107,7 @@ class ClientTaskRunner(TaskRunner):
         super().__init__(offer.definition, host)
         self.offers: dict[ClientWorker, WorkerOffer] = {}
         self._number = pulls
+        self._build = self._origin = ""  # this node does not have the workers' functions
         self._node_slots = None  # `tasks.concurrency` protects the node's own processor
         self._takes_more = False
 
@@ -156,7 +162,7 @@ class ClientTaskRunner(TaskRunner):
                 raise RunInterrupted(RunReport(grant.token, "stopped")) from None
             fields = {"task": self._name, "task_id": grant.id}
             _log.warning("task %s %s crashed: %s", self._name, grant.id, gone, extra=fields)
-            raise RunInterrupted(RunReport(grant.token, "crashed", str(gone).encode())) from None
+            raise RunInterrupted(RunReport(grant.token, "crashed", str(gone).encode(), had_others=True)) from None
         return msgspec.Raw(result)
 
     def _take_progress(self, run: HeldRun, body: Body) -> None:
@@ -167,4 +173,7 @@ class ClientTaskRunner(TaskRunner):
 
     def _failure(self, grant: TaskGrant, error: BaseException, *, may_retry: bool) -> RunReport:
         is_final = isinstance(error, Error) and error.facts.pop("no_retry", False) is True
-        return super()._failure(grant, error, may_retry=may_retry and not is_final)
+        report = super()._failure(grant, error, may_retry=may_retry and not is_final)
+        if isinstance(error, Error) and isinstance(pause_s := error.facts.get("retry_after_s"), int | float):
+            report.pause_s = min(max(0.0, pause_s), 3e9)
+        return report

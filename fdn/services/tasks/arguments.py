@@ -6,9 +6,9 @@ from typing import Any, Final, TypeAlias
 import msgspec
 
 from fdn.services.tasks.records import QueuePolicy, TaskRecord
-from fdn.services.tasks.requests import NewTask
+from fdn.services.tasks.requests import INLINE_BYTES_MAX, NewTask
 
-__all__ = ("NO_ARGUMENTS", "RawArguments", "has_arguments", "key_of", "split_arguments")
+__all__ = ("NO_ARGUMENTS", "RawArguments", "complete_options", "has_arguments", "key_of", "split_arguments")
 
 RawArguments: TypeAlias = tuple[list[msgspec.Raw], dict[str, msgspec.Raw]]
 NO_ARGUMENTS: Final = b"\x92\x90\x80"
@@ -31,6 +31,35 @@ def key_of(packed: bytes, policy: QueuePolicy) -> str:
     """Return a digest of the argument that `per` names."""
     value = _by_name(packed, policy).get(policy.per, policy.per_default)
     return hashlib.blake2b(repr(_plain(value)).encode(errors="replace"), digest_size=12).hexdigest()
+
+
+def complete_options(task: NewTask, policy: QueuePolicy) -> None:
+    """Give a submission the declared options that it lacks, and turn `unique` into a key or nothing."""
+    if task.debounce_s is None:
+        task.debounce_s = policy.debounce_s
+    if not task.expires_s and not task.expires_at:
+        task.expires_s = policy.expires_s
+    if task.unique is True:
+        task.unique = _unique_key(task, policy, ())
+    elif not task.unique and (policy.unique is not None or task.debounce_s is not None):
+        task.unique = _unique_key(task, policy, policy.unique or ())
+
+
+def _unique_key(task: NewTask, policy: QueuePolicy, parameters: tuple[str, ...]) -> str:
+    """Return a digest of some arguments, or of all. It does not depend on how the call has passed them."""
+    if not parameters and (task.file is not None or len(task.packed) > INLINE_BYTES_MAX):
+        return (hashlib.sha256(task.packed).digest() if task.file is None else task.file.digest).hex()[:32]
+    named: dict[str | int, msgspec.Raw | bytes] = dict(policy.defaults)
+    named.update(_by_name(task.packed, policy))
+    values = {str(key): _sorted(_plain(it)) for key, it in named.items() if key in parameters or not parameters}
+    return hashlib.blake2b(repr(sorted(values.items())).encode(errors="replace"), digest_size=16).hexdigest()
+
+
+def _sorted(value: Any) -> Any:
+    """Return a plain value with the items of its maps in a fixed order."""
+    if isinstance(value, dict):
+        return {key: _sorted(value[key]) for key in sorted(value, key=repr)}
+    return [_sorted(it) for it in value] if isinstance(value, list) else value
 
 
 def _by_name(packed: bytes, policy: QueuePolicy) -> dict[str | int, msgspec.Raw]:

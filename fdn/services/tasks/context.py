@@ -1,10 +1,49 @@
-"""`fdn.TaskContext`: what a running task knows of itself."""
+"""What a running task knows of itself, and the two exceptions that it exchanges with fdn."""
 
+import time
 from collections.abc import Callable
+from typing import Any
 
-from fdn.errors import BadRequest
+from fdn.errors import BadRequest, Error
+from fdn.values.durations import Duration, to_seconds
 
-__all__ = ("TaskContext",)
+__all__ = (
+    "RetryAfter",
+    "SoftTimeout",
+    "TaskContext",
+)
+
+
+class RetryAfter(Exception):
+    """A task raises it to choose the pause before its next run. The run counts towards `retries`.
+
+    Args:
+        pause: A duration, or the value of the HTTP header `Retry-After`.
+
+    Attributes:
+        pause_s: The pause in seconds.
+
+    Raises:
+        BadRequest: `pause` is neither a duration nor an HTTP date.
+    """
+
+    def __init__(self, pause: Duration) -> None:
+        from email.utils import mktime_tz, parsedate_tz
+
+        if isinstance(pause, str) and (date := parsedate_tz(pause)) is not None:
+            pause = mktime_tz(date) - time.time()
+        self.pause_s = min(max(0.0, to_seconds("pause", pause, longest=None, required=True)), 3e9)
+        super().__init__(self.pause_s)
+
+    def __str__(self) -> str:
+        return f"the task asks for a retry in {self.pause_s:g} s, which needs one of its retries="
+
+
+class SoftTimeout(Error):
+    """Raised inside a task's function after `soft_timeout`. The function may clean up until `timeout`."""
+
+    def __init__(self, message: str = "the task has passed its soft_timeout", **details: Any) -> None:
+        super().__init__(message, **details)
 
 
 class TaskContext:

@@ -1,5 +1,6 @@
 """`@app.task`, a method of `fdn.App`. Its options and their defaults are the parameters of `define_task`."""
 
+import dataclasses
 from collections.abc import Callable
 from typing import Annotated, Any, Final, TypeVar, overload
 
@@ -38,7 +39,11 @@ def task(self: AppContents, function: Any = None, /, **options: Any) -> Any:
             as `"50/s"`, and spaces them evenly. `keep` is the time for which a finished task is stored. `slots`,
             `threads` or `processes` is the number of runs at once on one node; `processes` uses worker processes,
             with the limits `memory` and `recycle_after`. `cron` with `timezone`, or `every`, submits the task on a
-            schedule. Scheduled runs never overlap, and missed runs are made up by one run.
+            schedule. Scheduled runs never overlap, and missed runs are made up by one run. For each value of `per`,
+            `key_rate` limits the starts, and `ordered` ends each task before the next begins. `fair` lets the values
+            take turns. Names with an equal `shared` share `rate` and `concurrency`. `unique` keeps one unfinished task
+            for equal arguments, or for the named parameters. `debounce` also waits for a pause in the submissions.
+            `expires` cancels a task that has not begun in that time. `soft_timeout` raises `fdn.SoftTimeout` in a run.
 
     Raises:
         ConfigError: An option is invalid, or the app declares the name twice.
@@ -59,7 +64,7 @@ def declare_with(
             raise ConfigError(
                 f"the app {app.name!r} declares the task {task.name!r} twice", hint="give one of them a name="
             )
-        app.tasks[task.name] = task
+        app.tasks[task.name] = dataclasses.replace(task, app=app.name).marked()
         vars(function)[_OPTIONS] = options
         return function
 

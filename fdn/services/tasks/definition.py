@@ -1,12 +1,15 @@
 """A task as `@app.task` declares it: the function with its checked options."""
 
+import contextlib
 import dataclasses
 import functools
 import inspect
 import math
 import re
+import sys
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from pathlib import PurePath
+from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 
 import msgspec
 
@@ -21,8 +24,18 @@ from fdn.workers.limits import PoolLimits, pool_limits
 if TYPE_CHECKING:
     from fdn.services.tasks.signature import TaskSignature
 
-__all__ = ("TaskDefinition", "define_task", "definition_of", "valid_priority", "valid_task_name")
+__all__ = (
+    "TaskDefinition",
+    "define_task",
+    "definition_of",
+    "read_span",
+    "read_timing",
+    "task_stub",
+    "valid_priority",
+    "valid_task_name",
+)
 
+_F = TypeVar("_F", bound=Callable[..., Any])
 _ATTRIBUTE: Final = "__fdn_task__"
 _NAME: Final = re.compile(r"[\w-]+(\.[\w-]+)*")
 _NAME_CHARACTERS_MAX: Final = 200
@@ -37,6 +50,8 @@ class TaskDefinition:
     Attributes:
         limits: The leader's options, without those that depend on the signature.
         pool: The workers, and the timeout of a run.
+        soft_timeout_s: The time after which the function gets `fdn.SoftTimeout`; 0 for none.
+        app: The name of the declaring app.
         limit_s: The time limit of a whole workflow; 0 for none.
     """
 
@@ -50,6 +65,8 @@ class TaskDefinition:
     slots: int | None
     pool: PoolLimits
     is_workflow: bool = False
+    soft_timeout_s: float = 0.0
+    app: str = ""
     limit_s: float = 0.0
 
     @functools.cached_property
@@ -58,6 +75,15 @@ class TaskDefinition:
         from fdn.services.tasks.signature import TaskSignature
 
         return TaskSignature(self.name, self.function)
+
+    @property
+    def origin(self) -> str:
+        """Where the function is defined. Two nodes with different origins mean different tasks by one name."""
+        module, place = self.function.__module__ or "", self.function.__qualname__
+        if module == "__main__":
+            module = PurePath(getattr(sys.modules[module], "__file__", None) or module).stem
+        origin = f"{module}.{place}"
+        return f"{origin} of the app {self.app!r}" if "<locals>" in place else origin  # a factory makes many
 
     def __getstate__(self) -> dict[str, Any]:
         # A closure travels to a worker process with its attributes, and a decoder cannot be pickled.
@@ -74,6 +100,10 @@ class TaskDefinition:
         Raises:
             ConfigError: An option does not fit the function's signature.
         """
+        return self._policy
+
+    @functools.cached_property
+    def _policy(self) -> QueuePolicy:
         stored, limits = self.signature.stored.parameters, self.limits
         if limits.cron or limits.every_s:
             try:
@@ -85,8 +115,15 @@ class TaskDefinition:
             raise _no_parameter(self.name, limits.per, list(stored))
         if limits.per and (default := stored[limits.per].default) is not inspect.Parameter.empty:
             limits = msgspec.structs.replace(limits, per_default=pack_value(f"the default of {limits.per}", default))
+        if missing := [it for it in limits.unique or () if it not in stored]:
+            raise _no_parameter(self.name, missing[0], list(stored), "unique")
+        defaults = []
+        for key, it in stored.items():
+            with contextlib.suppress(BadRequest):  # no submission can pass such a value
+                if limits.unique is not None and it.default is not it.empty:
+                    defaults.append((key, pack_value(key, it.default)))
         positional = tuple(key for key, it in stored.items() if it.kind <= it.POSITIONAL_OR_KEYWORD)
-        return msgspec.structs.replace(limits, parameters=positional)
+        return msgspec.structs.replace(limits, parameters=positional, defaults=tuple(defaults))
 
     def pause_s(self, errors: int) -> float:
         """Return the pause after a run that has raised, given the number of earlier errors."""
@@ -115,6 +152,14 @@ def define_task(
     cron: str = "",
     timezone: str = "UTC",
     every: Duration | None = None,
+    key_rate: str | float | None = None,
+    ordered: bool = False,
+    fair: bool = False,
+    shared: str = "",
+    unique: bool | str | Sequence[str] = False,
+    debounce: Duration | None = None,
+    expires: Duration | None = None,
+    soft_timeout: Duration | None = None,
 ) -> TaskDefinition:
     """Check the options of `App.task`, and mark the function as that task.
 
@@ -133,34 +178,48 @@ def define_task(
         if not (count is None and is_limit) and (type(count) is not int or count < is_limit):
             raise ConfigError(f"task {name} has {key}={count!r}", hint=f"expected a whole number, {is_limit:d} or more")
     skipped = tuple(no_retry) if isinstance(no_retry, list | tuple | set | frozenset) else (no_retry,)
+    has_lanes = key_rate is not None or ordered or fair
+    soft_timeout_s = 0.0 if soft_timeout is None else _seconds("soft_timeout", soft_timeout, 0.001)
     misfits = {
-        "per= needs concurrency=": per and concurrency is None,
+        "per= needs concurrency=, key_rate=, ordered= or fair=": per and concurrency is None and not has_lanes,
+        "key_rate=, ordered= and fair= need per=": has_lanes and not per,
+        "ordered= runs one task of a key at a time, and excludes a higher concurrency=": ordered
+        and (concurrency or 1) > 1,
+        "shared= needs rate=, or concurrency= without per=": shared and rate is None and (per or not concurrency),
+        "unique= takes True, or the names of parameters": not isinstance(unique, bool | str | list | tuple),
+        "soft_timeout= must be shorter than timeout=": pool.timeout is not None and soft_timeout_s >= pool.timeout,
         "slots= excludes threads= and processes=, which set the number": slots and (threads or processes),
         "threads= is for a plain def": threads and inspect.iscoroutinefunction(function),
-        "cron= and every= exclude each other": cron and every is not None,
-        "timezone= needs cron=": timezone != "UTC" and not cron,
         "no_retry= takes exception classes": not all(
             isinstance(it, type) and issubclass(it, BaseException) for it in skipped
         ),
     }
     if misfit := next((text for text, is_found in misfits.items() if is_found), None):
         raise ConfigError(f"task {name}: {misfit}", hint="correct the options of @app.task")
-    if per and per not in (parameters := inspect.signature(function).parameters):
-        raise _no_parameter(name, per, list(parameters))
-    starts, period_s = (0.0, 1.0) if rate is None else _read_rate(rate)
-    limits = QueuePolicy(
-        concurrency=concurrency or 0,
+    keys = () if isinstance(unique, bool) or not unique else (unique,) if isinstance(unique, str) else tuple(unique)
+    for option, key in [("per", per)] * bool(per) + [("unique", it) for it in keys]:
+        if key not in (parameters := inspect.signature(function).parameters):
+            raise _no_parameter(name, key, list(parameters), option)
+    rate_text, starts, period_s = _read_rate("rate", rate)
+    key_rate_text, key_starts, key_period_s = _read_rate("key_rate", key_rate)
+    limits = msgspec.structs.replace(
+        read_timing(cron, timezone, every, f"task {name}"),
+        concurrency=1 if ordered else concurrency or 0,
         per=per,
-        rate="" if rate is None else rate.strip() if isinstance(rate, str) else f"{rate:g}/s",
+        rate=rate_text,
         rate_starts=starts,
         rate_period_s=period_s,
         keep_s=_seconds("keep", keep, 1.0),
         priority=valid_priority(priority, ConfigError),
-        cron=cron and _plain_cron(cron),
-        timezone=timezone,
-        every_s=0.0 if every is None else _seconds("every", every, 0.01),
+        key_rate=key_rate_text,
+        key_gap_s=key_starts and key_period_s / key_starts,
+        is_ordered=bool(ordered),
+        is_fair=bool(fair),
+        shared=shared and valid_task_name(shared, ConfigError),
+        unique=keys if unique or debounce is not None else None,
+        debounce_s=None if debounce is None else _seconds("debounce", debounce, 0.0),
+        expires_s=0.0 if expires is None else _seconds("expires", expires, 0.001),
     )
-    first_due(limits, 1.8e9)
     return TaskDefinition(
         name=name,
         function=function,
@@ -171,7 +230,60 @@ def define_task(
         no_retry=skipped,
         slots=slots,
         pool=pool,
+        soft_timeout_s=soft_timeout_s,
     ).marked()
+
+
+@overload
+def task_stub(function: _F, /) -> _F: ...
+@overload
+def task_stub(*, name: str = "") -> Callable[[_F], _F]: ...
+def task_stub(function: Any = None, /, *, name: str = "") -> Any:
+    """Mark a function without a body as the signature of a task that another program runs.
+
+    `submit` then checks and types its arguments and its result. The worker's options apply.
+
+    Args:
+        function: The function, when the decorator has no parentheses.
+        name: The task's name, by default the function's.
+    """
+
+    def mark(function: _F) -> _F:
+        define_task(function, name=name)
+        return function
+
+    return mark if function is None else mark(function)
+
+
+def read_timing(cron: str, timezone: str, every: Duration | None, owner: str = "the schedule") -> QueuePolicy:
+    """Return a policy that has only these times of a schedule.
+
+    Raises:
+        ConfigError: The times are invalid.
+    """
+    if cron and every is not None:
+        raise ConfigError(f"{owner}: cron= and every= exclude each other", hint="pass one of the two")
+    if timezone != "UTC" and not cron:
+        raise ConfigError(f"{owner}: timezone= needs cron=", hint="a period has no zone")
+    timing = QueuePolicy(
+        cron=cron and _plain_cron(cron),
+        timezone=timezone,
+        every_s=0.0 if every is None else _seconds("every", every, 0.01),
+    )
+    first_due(timing, 1.8e9)
+    return timing
+
+
+def read_span(key: str, value: Duration, least_s: float) -> float:
+    """Return the seconds of a submission's option.
+
+    Raises:
+        BadRequest: The value is no duration, or is below `least_s`.
+    """
+    try:
+        return _seconds(key, value, least_s)
+    except ConfigError as error:
+        raise BadRequest(error.message, hint=error.hint) from None
 
 
 def definition_of(task: Callable[..., Any] | str) -> tuple[str, TaskDefinition | None]:
@@ -206,7 +318,7 @@ def valid_priority(priority: object, error: type[Error] = BadRequest) -> int:
 
 def _seconds(key: str, value: Duration, least_s: float) -> float:
     try:
-        if key in ("keep", "every"):
+        if key in ("keep", "every", "expires", "debounce"):
             refuse_months(key, value)
     except BadRequest as error:
         raise ConfigError(error.message) from None
@@ -222,8 +334,10 @@ def _plain_cron(expression: str) -> str:
     return plain_cron(expression)
 
 
-def _read_rate(rate: str | float) -> tuple[float, float]:
-    """Return the starts and the period of `50`, `"50/s"`, `"100 per minute"` or `"5/10m"`."""
+def _read_rate(key: str, rate: str | float | None) -> tuple[str, float, float]:
+    """Return the text, the starts and the period of `50`, `"50/s"`, `"100 per minute"` or `"5/10m"`."""
+    if rate is None:
+        return "", 0.0, 1.0
     count, _, unit = re.sub(r"\s+per\s+", "/", str(rate).strip(), flags=re.IGNORECASE).partition("/")
     unit = unit.strip() or "s"
     try:
@@ -232,9 +346,10 @@ def _read_rate(rate: str | float) -> tuple[float, float]:
         if not (0 < starts < math.inf and 0 < period_s < math.inf):
             raise ValueError("expected more than 0")
     except ValueError as error:
-        raise ConfigError(f"rate={rate!r}: {error}", hint='such as "50/s", "100/m" or "5/10m"') from None
-    return starts, period_s
+        raise ConfigError(f"{key}={rate!r}: {error}", hint='such as "50/s", "100/m" or "5/10m"') from None
+    return rate.strip() if isinstance(rate, str) else f"{rate:g}/s", starts, period_s
 
 
-def _no_parameter(name: str, per: str, parameters: list[str]) -> ConfigError:
-    return ConfigError(f"task {name} has per={per!r}, and no such parameter", hint=f"it takes {', '.join(parameters)}")
+def _no_parameter(name: str, key: str, parameters: list[str], option: str = "per") -> ConfigError:
+    hint = f"it takes {', '.join(parameters)}"
+    return ConfigError(f"task {name} has {option}={key!r}, and no such parameter", hint=hint)

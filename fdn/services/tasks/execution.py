@@ -13,7 +13,7 @@ from fdn.services.tasks.definition import TaskDefinition
 from fdn.services.tasks.settings import TaskSettings
 from fdn.values.units import format_duration
 
-__all__ = ("limits_of", "reporter", "slots_of")
+__all__ = ("function_of", "limits_of", "reporter", "slots_of")
 
 
 def slots_of(definition: TaskDefinition, settings: TaskSettings) -> tuple[int, str]:
@@ -23,6 +23,15 @@ def slots_of(definition: TaskDefinition, settings: TaskSettings) -> tuple[int, s
     if is_async_handler(definition.function):
         return settings.slots, "tasks.slots"
     return settings.threads, "tasks.threads"
+
+
+def function_of(definition: TaskDefinition) -> Callable[..., Any]:
+    """Return the function that a run calls."""
+    if not definition.soft_timeout_s:
+        return definition.function
+    from fdn.services.tasks.soft_timeout import with_soft_timeout
+
+    return with_soft_timeout(definition.function, definition.soft_timeout_s)
 
 
 def limits_of(kind: str, definition: TaskDefinition, holding: Holding, flag: Callable[[], None]) -> RunLimits:

@@ -12,14 +12,17 @@ import msgspec
 from fdn.errors import BadRequest, Conflict, Denied, Error, NotFound, Overloaded, Unreachable
 from fdn.services.partitions.tenant import OutboxEntry, partition_of
 from fdn.services.tasks import messages
+from fdn.services.tasks.deadlocks import trace_waits
+from fdn.services.tasks.ledger import SCHEDULE_TIMER
 from fdn.services.tasks.messages import PULL_WAIT_S, PullAnswer
 from fdn.services.tasks.queue import TaskQueue
 from fdn.services.tasks.records import SEPARATOR, end_of, record_key
-from fdn.services.tasks.requests import ENDED, TaskEnd
+from fdn.services.tasks.requests import ENDED, PAGE_MAX, GroupPage, TaskEnd
 from fdn.services.tasks.rows import PendingRows
 from fdn.services.tasks.settings import TaskSettings
+from fdn.services.tasks.shared_limits import SharedLimits, take_credits
 from fdn.services.tasks.values import too_large
-from fdn.services.tasks.views import counts_of, end_of_task, info_of, scan_tasks
+from fdn.services.tasks.views import counts_of, end_of_task, info_of, scan_tasks, schedule_info
 
 if TYPE_CHECKING:
     from fdn.services.partitions.tenant import Table
@@ -30,6 +33,7 @@ _WRITE_BYTES_MAX: Final = 1024 * 1024
 _ANSWER_BYTES_MAX: Final = 512 * 1024
 _RECHECK_S: Final = 30.0  # the wall clock may be set while a timer waits
 _DROP_MAX: Final = 1000
+_SCHEDULES_MAX: Final = 50  # in one answer
 _LATER: Final = object()
 _Reply: TypeAlias = "asyncio.Future[bytes]"
 _encode = msgspec.msgpack.Encoder().encode
@@ -43,6 +47,7 @@ class TaskLeader:
         generation_of: Returns the current boot of a member, or 0 if that is unknown.
         allows: Returns whether a member may do an act to a subject. None in a cluster without keys.
         is_upgraded: Returns whether the upgrade to version 0.3.0 is confirmed.
+        has_left: Returns whether a member has said goodbye, which no death does.
 
     Attributes:
         queues: The queue of each name.
@@ -57,14 +62,17 @@ class TaskLeader:
         generation_of: Callable[[str], int],
         allows: Callable[[str, str, str], bool] | None = None,
         is_upgraded: Callable[[], bool] = lambda: True,
+        has_left: Callable[[str], bool] = lambda node: False,
     ) -> None:
         self._is_upgraded = is_upgraded
+        self._has_left = has_left
         self._table, self._settings, self._wall = table, settings, wall
         self._generation_of, self._allows = generation_of, allows
         self._loop, self._context = asyncio.get_running_loop(), contextvars.Context()
         self._rows = PendingRows(table)
         names = [key.removeprefix("n/") for key in self._rows.scan("n/", end_of("n/"), 2**31)]
         self.queues = {name: TaskQueue(name, self._rows, settings, self._checkpoint, is_upgraded) for name in names}
+        self._limits = SharedLimits(self._rows)
         self._alive: frozenset[str] = frozenset()
         self._touched = dict.fromkeys(names)  # the names that the next turn steps
         self._step_at: dict[str, float] = {}
@@ -104,7 +112,7 @@ class TaskLeader:
         self._alive = alive
         for name, queue in self.queues.items():
             self._touched[name] = None
-            queue.on_members(self._is_alive, self._wall())
+            queue.on_members(self._is_alive, self._has_left, self._wall())
         self._wake()
 
     def on_restarts(self) -> None:
@@ -127,7 +135,7 @@ class TaskLeader:
         """Return the seconds until the next planned step; 0 while a task runs."""
         if self._turn is not None or any(queue.ledger.held or _is_pulling(queue) for queue in self.queues.values()):
             return 0.0
-        return min(self._step_at.values(), default=math.inf) - self._wall()
+        return self._next_step_at() - self._wall()
 
     def on_clock(self) -> None:
         """Look at the wall clock, which may have jumped."""
@@ -147,7 +155,8 @@ class TaskLeader:
             case messages.AddTasks():
                 self._check(sender, "call", f"fdn.task.{name}")
                 is_promised = message.is_promised
-                self._queue(name, is_promised).add(message.tasks, now, self._table.refusal, is_promised=is_promised)
+                queue, refusal = self._queue(name, is_promised), self._table.refusal
+                return queue.add(message.tasks, now, refusal, is_promised=is_promised, may_merge=True) or None
             case messages.AddTasksOnce():
                 self._check(sender, "call", f"fdn.task.{name}")
                 key = f"receipt/{name}{SEPARATOR}{message.outbox}"
@@ -193,6 +202,20 @@ class TaskLeader:
             case messages.DropQueue():
                 self._check(sender, "write", f"fdn.task/{name}")
                 return queue is None or self._drop(queue)
+            case messages.SetPause() | messages.ChangeSchedule() | messages.LoadSchedules() | messages.LoadGroup():
+                return self._apply_to_name(sender, queue, message, now)
+            case messages.NoteWaits():
+                if queue is not None:
+                    queue.waits[sender] = message.waits
+            case messages.TraceWaits():
+                return trace_waits(message, queue, self._limits)
+            case messages.AskCredits():
+                self._check(sender, "call", f"fdn.task.{message.sharer}")
+                self._limits.ask(message)
+            case messages.GiveCredits():
+                self._check(sender, "call", f"fdn.task.{name}")
+                if queue is not None:
+                    take_credits(queue.ledger, message)
             case messages.AdoptChild():
                 self._check(sender, "call", f"fdn.task.{name}")
                 self._queue(name, True).adopt(message, now)
@@ -206,6 +229,40 @@ class TaskLeader:
             case messages.DeliverSignal() | messages.RewindFlow() | messages.LoadSteps():
                 raise NotFound(f"no workflow is named {name!r}")
         return None
+
+    def _apply_to_name(self, sender: str, queue: TaskQueue | None, message: messages.ToTaskLeader, now: float) -> Any:
+        name = message.name
+        match message:
+            case messages.SetPause():
+                self._check(sender, "write", f"fdn.task/{name}")
+                if queue is None:
+                    raise NotFound(f"no task is named {name!r}", hint="`fdn task stats` lists the names")
+                return queue.pause(message.is_paused, now)
+            case messages.ChangeSchedule() if message.schedule is not None:
+                self._check(sender, "call", f"fdn.task.{name}")
+                if (refusal := self._table.refusal) is not None:
+                    raise refusal
+                self._queue(name).timetable.put(message.schedule, now)
+            case messages.ChangeSchedule():
+                self._check(sender, "write", f"fdn.task/{name}")
+                return queue is not None and queue.timetable.remove(message.id)
+            case messages.LoadSchedules():
+                page = [] if queue is None else queue.timetable.page(message.after, _SCHEDULES_MAX)
+                return [schedule_info(name, it) for it in page]
+            case messages.LoadGroup():
+                return GroupPage() if queue is None else self._group(queue, message)
+        return None
+
+    def _group(self, queue: TaskQueue, message: messages.LoadGroup) -> GroupPage:
+        ids, following = message.ids, ""
+        if message.group:
+            self._save()
+            prefix = f"r/{message.group}/"
+            keys = self._rows.scan(prefix + message.after + "\0", end_of(prefix), PAGE_MAX)
+            numbers = (key[len(prefix) :].partition(SEPARATOR)[0] for key in keys)
+            ids = [f"{message.group}/{it}" for it in numbers if it.isdecimal()]
+            following = keys[-1][len(prefix) :] if len(keys) == PAGE_MAX else ""
+        return GroupPage({it.id: it.state for it in map(queue.ledger.get, ids) if it is not None}, following)
 
     def _apply_to_flow(self, sender: str, queue: TaskQueue, message: messages.ToTaskLeader, now: float) -> Any:
         name, flows = message.name, queue.ledger.flows
@@ -284,6 +341,8 @@ class TaskLeader:
         queue, answer = self.queues.get(name), None
         if queue is not None and (puller := queue.pullers.get(node)) is not None:
             answer, puller.answer = puller.answer, None
+            if answer is not None:
+                answer.waited_s = self._wall() - puller.opened_at
         self._end_wait(self._pulls[name].pop(node), answer or PullAnswer())
 
     def _await(self, queue: TaskQueue | None, message: messages.AwaitEnds, reply: _Reply) -> Any:
@@ -333,7 +392,9 @@ class TaskLeader:
         for state in ENDED:
             for record in ledger.oldest(state, _DROP_MAX):
                 ledger.delete(record)
-        if any(ledger.count(state) for state in ENDED):
+        for _, subject in (timers := ledger.timers.first(_DROP_MAX)):
+            (queue.timetable.remove if subject[0] == SCHEDULE_TIMER else queue.granter.keys.end_rest)(subject[1:])
+        if timers or any(ledger.count(state) for state in ENDED):
             return False
         ledger.files.sweep(math.inf)
         receipts = f"receipt/{ledger.name}{SEPARATOR}"
@@ -358,15 +419,20 @@ class TaskLeader:
                 self._answer_waits(name, queue)
                 self._step_at[name] = queue.next_step_at()
                 self._checkpoint()
+            if self._limits.step_at <= now:
+                self._limits.step(now)
             self._commit()
         finally:
             self._turn = None
         self._touched.clear()
-        if (at := min(self._step_at.values(), default=math.inf)) < self._timer_at and not self._is_closed:
+        if (at := self._next_step_at()) < self._timer_at and not self._is_closed:
             if self._timer is not None:
                 self._timer.cancel()
             pause_s = 0.0 if at <= now else min(at - now + 1e-5, _RECHECK_S)
             self._timer, self._timer_at = self._loop.call_later(pause_s, self.on_clock, context=self._context), at
+
+    def _next_step_at(self) -> float:
+        return min(min(self._step_at.values(), default=math.inf), self._limits.step_at)
 
     def _answer_waits(self, name: str, queue: TaskQueue) -> None:
         for node in list(self._pulls.get(name, ())):
@@ -388,9 +454,14 @@ class TaskLeader:
     def _save(self) -> None:
         for name in self._touched:
             (ledger := self.queues[name].ledger).save()
-            while ledger.flows.outbox:
-                it = ledger.flows.outbox.pop(0)
-                self._outbox.append(OutboxEntry(partition_of(it.name), messages.TENANT, _encode(it)))
+            if ledger.flows.outbox:
+                self._post(ledger.flows.outbox)
+        if self._limits.outbox:
+            self._post(self._limits.outbox)
+
+    def _post(self, outbox: list[messages.ToTaskLeader]) -> None:
+        self._outbox += [OutboxEntry(partition_of(it.name), messages.TENANT, _encode(it)) for it in outbox]
+        outbox.clear()
 
     def _checkpoint(self) -> None:
         if self._rows.size > _WRITE_BYTES_MAX:

@@ -6,14 +6,33 @@ from typing import Final
 import msgspec
 
 from fdn.services.tasks.files import TaskFiles
-from fdn.services.tasks.records import SEPARATOR, STAMP_DIGITS, QueueRow, TaskRecord, position_of, record_key, stamp_of
+from fdn.services.tasks.records import (
+    SEPARATOR,
+    STAMP_DIGITS,
+    QueueRow,
+    TaskRecord,
+    end_of,
+    position_of,
+    record_key,
+    stamp_of,
+)
 from fdn.services.tasks.requests import ENDED, STATES, TaskState
 from fdn.services.tasks.rows import PendingRows
 from fdn.services.tasks.settings import TaskSettings
+from fdn.services.tasks.timers import TimeIndex
 from fdn.services.tasks.workflow_rows import FlowHistories
 
-__all__ = ("TaskLedger",)
+__all__ = (
+    "EXPIRY_TIMER",
+    "KEY_TIMER",
+    "SCHEDULE_TIMER",
+    "TaskLedger",
+)
 
+# The first letter of a timer's subject. A task's id, a key or a schedule's id follows.
+EXPIRY_TIMER: Final = "e"
+KEY_TIMER: Final = "k"
+SCHEDULE_TIMER: Final = "s"
 _PRIORITY_DIGITS: Final = 3
 _encode = msgspec.msgpack.Encoder().encode
 _decode_record = msgspec.msgpack.Decoder(TaskRecord).decode
@@ -23,18 +42,22 @@ _decode_row = msgspec.msgpack.Decoder(QueueRow).decode
 class TaskLedger:
     """Reads and changes the stored tasks of one name. Only the tasks that have a holder stay in memory.
 
-    Change a record's state, stamp, holder or blocking only between `take_out` and `put_in`.
+    Change a record's state, stamp, holder, blocking, turn or expiry only between `take_out` and `put_in`.
 
     Attributes:
         row: The name's own state. Set `is_changed` after a change.
         held: The records that have a holder, by token.
         earliest: For `scheduled` and each final state, a time that no task's stamp precedes.
+        timers: The expiries, the ends of the keys' pauses, and the stored schedules.
+        held_up: The stored schedules that wait for their last task, by due time.
     """
 
     def __init__(self, name: str, rows: PendingRows, settings: TaskSettings) -> None:
         self.name = name
         self.files = TaskFiles(name, rows)
         self.flows = FlowHistories(name, rows, settings)
+        self.timers = TimeIndex(rows, f"timer/{name}{SEPARATOR}")
+        self.held_up = TimeIndex(rows, f"late/{name}{SEPARATOR}")
         self._rows = rows
         self._by_state = {state: f"i/{name}{SEPARATOR}{state}{SEPARATOR}" for state in STATES}
         self._ready = f"q/{name}{SEPARATOR}"
@@ -125,10 +148,31 @@ class TaskLedger:
         self.earliest[state] = int(found[len(due)][:STAMP_DIGITS], 16) / 1e6 if found[len(due) :] else math.inf
         return self._records(due, STAMP_DIGITS)
 
-    def ready(self, limit: int, key: str = "") -> list[TaskRecord]:
-        """Return the next waiting tasks in the order of granting; with `key`, those that are blocked behind it."""
-        index = self._blocked(key) if key else self._ready
-        return self._records(self._rows.positions(index, limit), _PRIORITY_DIGITS + STAMP_DIGITS)
+    def blocked(self, limit: int, key: str) -> list[TaskRecord]:
+        """Return the next tasks that are blocked behind a key, in the order of granting."""
+        return self._records(self._rows.positions(self._blocked(key), limit), _PRIORITY_DIGITS + STAMP_DIGITS)
+
+    def ready_ids(self, limit: int) -> list[str]:
+        """Return the ids of the next waiting tasks in the order of granting."""
+        return [it[_PRIORITY_DIGITS + STAMP_DIGITS :] for it in self._rows.positions(self._ready, limit)]
+
+    def front(self, key: str) -> TaskRecord | None:
+        """Return the task that stands in the queue for a lane, or None."""
+        task_id = self.get_row("front", key)
+        return None if task_id is None else self.get(task_id.decode())
+
+    def get_row(self, kind: str, subject: str) -> bytes | None:
+        """Return the row `KIND/NAME SUBJECT`, or None."""
+        return self._rows.get(f"{kind}/{self.name}{SEPARATOR}{subject}")
+
+    def put_row(self, kind: str, subject: str, value: bytes | None) -> None:
+        """Set the row `KIND/NAME SUBJECT`. None deletes it."""
+        self._rows.put(f"{kind}/{self.name}{SEPARATOR}{subject}", value)
+
+    def row_ids(self, kind: str, after: str, limit: int) -> list[str]:
+        """Return the first subjects of a kind's rows that follow `after`."""
+        prefix = f"{kind}/{self.name}{SEPARATOR}"
+        return [key[len(prefix) :] for key in self._rows.scan(prefix + after + "\0", end_of(prefix), limit)]
 
     def _records(self, positions: list[str], digits: int) -> list[TaskRecord]:
         return [record for position in positions if (record := self.get(position[digits:])) is not None]
@@ -141,6 +185,13 @@ class TaskLedger:
         counts[record.state] = counts.get(record.state, 0) + (1 if is_set else -1)
         self.is_changed = True
         self._rows.mark(self._by_state["running" if record.holder else record.state], position, is_set)
-        if record.state == "waiting" and not record.holder:
+        if record.holder:
+            return
+        if record.state == "waiting":
+            if record.turn:
+                position = position_of(record.turn, record.id)
+                self.put_row("front", record.key, record.id.encode() if is_set else None)
             index = self._blocked(record.key) if record.is_blocked else self._ready
             self._rows.mark(index, f"{0x800 - record.priority:03x}{position}", is_set)
+        if record.expires_at and record.state not in ENDED:
+            self.timers.mark(record.expires_at, EXPIRY_TIMER + record.id, is_set)

@@ -4,8 +4,8 @@ from typing import Final, Literal, TypeAlias
 
 import msgspec
 
-from fdn.services.tasks.records import FlowRow, ParentLink, QueuePolicy, StepRow
-from fdn.services.tasks.requests import FlowAnswer, ListTasks, NewTask, StoredFile, TaskProgress
+from fdn.services.tasks.records import FlowRow, ParentLink, QueuePolicy, ShareRow, StepRow
+from fdn.services.tasks.requests import FlowAnswer, ListTasks, NewSchedule, NewTask, StoredFile, TaskProgress
 
 __all__ = (
     "ISOLATED_FROM_CRASHES",
@@ -14,16 +14,22 @@ __all__ = (
     "AddTasks",
     "AddTasksOnce",
     "AdoptChild",
+    "AskCredits",
     "AwaitAnswer",
     "AwaitEnds",
     "CancelChild",
+    "ChangeSchedule",
     "CountQueues",
     "DeliverSignal",
     "DropQueue",
     "EndChild",
     "FindTask",
+    "GiveCredits",
+    "LoadGroup",
+    "LoadSchedules",
     "LoadSteps",
     "LoadTaskChunk",
+    "NoteWaits",
     "PullAnswer",
     "PullTasks",
     "RecordSteps",
@@ -31,16 +37,18 @@ __all__ = (
     "RewindFlow",
     "RunReport",
     "ScanTasks",
+    "SetPause",
     "SteerTasks",
     "StepPage",
     "StoreTaskChunk",
     "TaskGrant",
     "ToTaskLeader",
+    "TraceWaits",
 )
 
 TENANT: Final = "tasks"
 PULL_WAIT_S: Final = 20.0
-ISOLATED_FROM_CRASHES: Final = 2  # one crash makes no suspect, because a node's death hits all its tasks
+ISOLATED_FROM_CRASHES: Final = 2  # the `crashes` of a grant from which a node of any version isolates the run
 
 
 class _Message(msgspec.Struct, array_like=True):
@@ -48,7 +56,10 @@ class _Message(msgspec.Struct, array_like=True):
 
 
 class AddTasks(_Message, tag="add"):
-    """Stores tasks. With `is_promised`, the sender has committed to them, so no limit refuses them."""
+    """Stores tasks. With `is_promised`, the sender has committed to them, so no limit refuses them.
+
+    Answers with the id of the unfinished task that stands for a submission, by submitted id; nil without any.
+    """
 
     tasks: list[NewTask]
     is_promised: bool = False
@@ -123,7 +134,8 @@ class PullTasks(_Message, tag="pull"):
         slots: The number of tasks that the node holds at most; 0 while it drains.
         running: The tokens of the runs that go on.
         ending: The tokens of the runs that are being stopped or reported.
-        build: The digest of a workflow's code. It is empty for a task, and on version 0.2.0.
+        build: The digest of a workflow's code, or of a task's signature. It is empty on version 0.2.0.
+        origin: Where the node's function is defined; empty on version 0.2.0.
         room: The number of further tasks that the node can begin now, or None if only `slots` limits them.
     """
 
@@ -137,10 +149,11 @@ class PullTasks(_Message, tag="pull"):
     ending: list[int]
     room: int | None = None
     build: str = ""
+    origin: str = ""
 
 
 class TaskGrant(msgspec.Struct, array_like=True, gc=False):
-    """The right to run a task. Only a report with its `token` counts."""
+    """The right to run a task. Only a report with its `token` counts. After `probation_s`, the run is settled."""
 
     id: str
     token: int
@@ -154,13 +167,15 @@ class TaskGrant(msgspec.Struct, array_like=True, gc=False):
     priority: int = 0
     submitted_at: float = 0.0
     start_at: float = 0.0
+    probation_s: float = 0.0
 
 
 class PullAnswer(msgspec.Struct, array_like=True):
-    """New grants, and the tokens of runs that must stop."""
+    """New grants, and the tokens of runs that must stop. The leader has kept the pull for `waited_s`."""
 
     grants: list[TaskGrant] = []
     revoked: list[int] = []
+    waited_s: float = 0.0
 
 
 class RunReport(msgspec.Struct, array_like=True, gc=False):
@@ -172,6 +187,9 @@ class RunReport(msgspec.Struct, array_like=True, gc=False):
         packed: The MessagePack of the result, or of the error's wire form.
         pause_s: The time before the next run, for `retry`.
         is_blocked: Whether a thread of the ended run goes on. The task keeps its share of the limits until `stopped`.
+        is_settled: With `progress`: the run has outlived its probation.
+        is_misfit: With `failed`: the arguments do not fit this node's function, which was not called.
+        had_others: With `crashed`: the dead process may have run other tasks too, as a node does.
     """
 
     token: int
@@ -193,12 +211,73 @@ class RunReport(msgspec.Struct, array_like=True, gc=False):
     pause_s: float = 0.0
     progress: TaskProgress | None = None
     is_blocked: bool = False
+    is_settled: bool = False
+    is_misfit: bool = False
+    had_others: bool = False
 
 
 class ReportRuns(_Message, tag="report"):
     """Commits reports, and answers with the tokens that are not valid."""
 
     reports: list[RunReport]
+
+
+class NoteWaits(_Message, tag="waits"):
+    """Tells the name and the id of the tasks that a node's runs wait for, by token."""
+
+    waits: dict[int, list[tuple[str, str]]]
+
+
+class TraceWaits(_Message, tag="trace"):
+    """Answers with the name and the id of all that these tasks wait for; nil if one of them can go on."""
+
+    ids: list[str]
+
+
+class SetPause(_Message, tag="pause"):
+    """Pauses or resumes a name, and answers whether that has changed anything."""
+
+    is_paused: bool
+
+
+class ChangeSchedule(_Message, tag="schedule"):
+    """Stores a schedule, or deletes it for None. A deletion answers whether there was one."""
+
+    id: str
+    schedule: NewSchedule | None
+
+
+class LoadSchedules(_Message, tag="schedules"):
+    """Answers with the `TaskSchedule` of the next stored schedules."""
+
+    after: str
+
+
+class LoadGroup(_Message, tag="group"):
+    """Answers with a `GroupPage`."""
+
+    group: str
+    ids: list[str]
+    after: str
+
+
+class AskCredits(_Message, tag="ask"):
+    """Tells the shared limit `name` the state of one task name. `wanted` counts the tasks that could start."""
+
+    sharer: str
+    sequence: int
+    share: ShareRow
+    running: int
+    wanted: int
+    policy: QueuePolicy
+    policy_at: float
+
+
+class GiveCredits(_Message, tag="give"):
+    """Tells a task name the total of the credits that its shared limit has given it."""
+
+    epoch: int
+    granted: int
 
 
 class LoadSteps(_Message, tag="steps"):
@@ -307,6 +386,14 @@ ToTaskLeader: TypeAlias = (
     | DropQueue
     | PullTasks
     | ReportRuns
+    | NoteWaits
+    | TraceWaits
+    | SetPause
+    | ChangeSchedule
+    | LoadSchedules
+    | LoadGroup
+    | AskCredits
+    | GiveCredits
     | LoadSteps
     | RecordSteps
     | DeliverSignal

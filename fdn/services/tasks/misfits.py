@@ -1,4 +1,4 @@
-"""Parked workflows whose history did not fit a node's code, and the nodes that may still try them. Pure."""
+"""Parked tasks whose arguments or history did not fit a node's code, and the nodes that may still try them. Pure."""
 
 from collections.abc import Iterable, Iterator
 from typing import Final
@@ -8,15 +8,15 @@ import msgspec
 from fdn.errors import Error, from_wire, to_wire
 from fdn.services.tasks.messages import PullTasks
 
-__all__ = ("Misfits", "is_misfit", "parking")
+__all__ = ("Misfits", "has_unfit_arguments", "is_misfit", "parking")
 
 _FACT: Final = "misfit"
 _Boot = tuple[str, float]  # a node's name and start
 
 
-def parking(reason: str, hint: str, *, is_misfit: bool) -> bytes:
+def parking(reason: str, hint: str, *, is_misfit: bool, **facts: bool) -> bytes:
     """Return the stored error of a parked workflow."""
-    error = Error(f"parked: {reason}", hint=hint)
+    error = Error(f"parked: {reason}", hint=hint, **facts)
     if is_misfit:
         error.facts[_FACT] = True
     return msgspec.msgpack.encode(to_wire(error))
@@ -25,6 +25,11 @@ def parking(reason: str, hint: str, *, is_misfit: bool) -> bytes:
 def is_misfit(error: bytes) -> bool:
     """Return whether a stored error has parked a workflow that other code may fit."""
     return bool(error) and _FACT in from_wire(msgspec.msgpack.decode(error)).facts
+
+
+def has_unfit_arguments(error: bytes) -> bool:
+    """Return whether a stored error has parked a plain task."""
+    return bool(error) and "arguments" in from_wire(msgspec.msgpack.decode(error)).facts
 
 
 class Misfits:
@@ -51,6 +56,10 @@ class Misfits:
     def is_untried(self, task_id: str, pulls: Iterable[PullTasks]) -> bool:
         """Return whether a running node may still fit a parked workflow."""
         return task_id in self._tried and any(_may_try(it, self._tried[task_id]) for it in pulls)
+
+    def has_work_for(self, pull: PullTasks) -> bool:
+        """Return whether a node may try some parked task."""
+        return any(_may_try(pull, tried) for tried in self._waiting)
 
     def take(self, pull: PullTasks) -> Iterator[str]:
         """Yield the workflows that a node may try, each of which then waits no more."""

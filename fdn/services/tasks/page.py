@@ -11,14 +11,22 @@ import msgspec
 from fdn.errors import BadRequest
 from fdn.port import plain
 from fdn.services.dashboard.details.queries import Parameters, SystemAsk, ask_typed, history, selection
+from fdn.services.tasks.definition import read_span
+from fdn.services.tasks.groups import progress_of
 from fdn.services.tasks.requests import (
     PAGE_MAX,
     STATES,
     CancelTasks,
     CountTasks,
+    DeleteSchedule,
     GetTask,
+    ListGroup,
+    ListSchedules,
     ListSteps,
     ListTasks,
+    NewSchedule,
+    PauseTasks,
+    PutSchedule,
     ResumeWorkflow,
     RetryTasks,
     SignalWorkflow,
@@ -26,7 +34,7 @@ from fdn.services.tasks.requests import (
     TaskInfo,
 )
 from fdn.services.tasks.submission import new_task_id
-from fdn.services.tasks.values import pack_value
+from fdn.services.tasks.values import pack_arguments, pack_value
 
 __all__ = ("ACTIONS", "FEEDS")
 
@@ -34,6 +42,7 @@ _ROWS_MAX: Final = 50
 _SEARCHED_PAGES_MAX: Final = 10  # for one answer of the list's feed
 _CHANGED_PAGES_MAX: Final = 20  # for one action
 _BYTES_SHOWN_MAX: Final = 64
+_CRON_FIELDS: Final = 5
 
 
 async def task_names(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
@@ -64,6 +73,34 @@ async def task(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     return _row(info) | details | {"end": info.finished_at or time.time()}
 
 
+async def task_schedules(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+    """The stored schedules of the task `name` whose ids follow `after`."""
+    page = await ask_typed(ask, ListSchedules(parameters["name"], parameters.get("after", "")))
+    rows = [
+        {
+            "name": it.id,
+            "schedule": it.schedule,
+            "next_run_at": it.next_run_at,
+            "last_id": it.last_id,
+            "arguments": ", ".join([*map(_text, it.args), *(f"{key}={_text(at)}" for key, at in it.kwargs.items())]),
+        }
+        for it in page
+    ]
+    return {"schedules": rows}
+
+
+async def task_group(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+    """The progress of the group `group` of the task `name`. `is_whole` is false for a group that is too large."""
+    request, states = ListGroup(parameters["name"], parameters["group"]), list[str]()
+    for _ in range(_CHANGED_PAGES_MAX):
+        page = await ask_typed(ask, request)
+        states += page.states.values()
+        request.after = page.next
+        if not page.next:
+            break
+    return {**plain(progress_of(states)), "is_whole": not request.after}
+
+
 async def task_runs(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     """The runs of the task `name`, or of all tasks, by outcome over the period."""
     return await history(ask, parameters, {"fdn_task_runs_total": "runs"}, "outcome", where=_named(parameters))
@@ -73,6 +110,32 @@ async def task_backlog(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]
     """The waiting tasks of the task `name`, or of each name, over the period."""
     where = {"state": "waiting", **_named(parameters)}
     return await history(ask, parameters, {"fdn_task_stored": "waiting"}, "task", where=where)
+
+
+async def pause(is_paused: bool, ask: SystemAsk, fields: Mapping[str, Any]) -> None:
+    """Pause or resume a name."""
+    await ask_typed(ask, PauseTasks(fields["task"], is_paused))
+
+
+async def schedule(ask: SystemAsk, fields: Mapping[str, Any]) -> None:
+    """Store a schedule. `when` is a cron expression or a period, and `arguments` is a JSON list."""
+    try:
+        args = json.loads(fields["arguments"].strip() or "[]")
+    except (ValueError, RecursionError):
+        args = None
+    if not isinstance(args, list):
+        raise BadRequest("the arguments are not a JSON list", hint='such as ["acme", 7]')
+    given, when = NewSchedule(fields["id"], pack_arguments(fields["task"], args, {})), fields["when"].strip()
+    if when.startswith("@") or len(when.split()) >= _CRON_FIELDS:
+        given.cron, given.timezone = when, fields["timezone"].strip()
+    else:
+        given.every_s = read_span("every", when, 0.01)
+    await ask_typed(ask, PutSchedule(fields["task"], given))
+
+
+async def unschedule(ask: SystemAsk, fields: Mapping[str, Any]) -> None:
+    """Delete a stored schedule."""
+    await ask_typed(ask, DeleteSchedule(fields["task"], fields["id"]))
 
 
 async def change_one(kind: type[CancelTasks | RetryTasks], ask: SystemAsk, fields: Mapping[str, Any]) -> None:
@@ -163,6 +226,8 @@ FEEDS: Final = {
     "task_names": task_names,
     "tasks": tasks,
     "task": task,
+    "task_schedules": task_schedules,
+    "task_group": task_group,
     "task_runs": task_runs,
     "task_backlog": task_backlog,
 }
@@ -170,6 +235,10 @@ ACTIONS: Final = {
     "task.retry": functools.partial(change_one, RetryTasks),
     "task.retry_from": retry_from,
     "task.signal": signal,
+    "task.pause": functools.partial(pause, True),
+    "task.resume": functools.partial(pause, False),
+    "task.schedule": schedule,
+    "task.unschedule": unschedule,
     "task.cancel": functools.partial(change_one, CancelTasks),
     "task.retry_all": functools.partial(change_all, RetryTasks),
     "task.cancel_all": functools.partial(change_all, CancelTasks),

@@ -14,20 +14,21 @@ from fdn.errors import BadRequest, ConfigError, Conflict, NotFound
 from fdn.parts import PartOf
 from fdn.problems import Problem
 from fdn.runtime.control.responding import answers
-from fdn.runtime.membership.view import View
+from fdn.runtime.membership.view import View, rank
 from fdn.runtime.parts.part import Part
 from fdn.scopes.context import HEADERS_BYTES_MAX, unpack_headers
 from fdn.services.partitions.part import PartitionsPart
 from fdn.services.partitions.tenant import PARTITIONS, Table, partition_of
 from fdn.services.tasks import messages, requests
 from fdn.services.tasks.arguments import split_arguments
-from fdn.services.tasks.definition import TaskDefinition, valid_task_name
+from fdn.services.tasks.definition import TaskDefinition, read_timing, valid_task_name
+from fdn.services.tasks.held_runs import RunnerHost, unconfirmed
 from fdn.services.tasks.leader import TaskLeader
 from fdn.services.tasks.messages import TENANT
-from fdn.services.tasks.problems import queue_problems, refusal_problem
+from fdn.services.tasks.problems import deadlock_problem, queue_problems, refusal_problem
 from fdn.services.tasks.records import UPDATE
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, STATES, NewTask, TaskCounts, TaskEnd, TaskInfo, TaskPage
-from fdn.services.tasks.runner import RunnerHost, TaskRunner
+from fdn.services.tasks.runner import TaskRunner
 from fdn.services.tasks.settings import TaskSettings
 from fdn.services.tasks.submission import new_task_id, valid_task_id
 from fdn.services.tasks.values import chunks_of, file_of, outline_of, pack_arguments, too_large
@@ -41,6 +42,7 @@ __all__ = ("TasksPart", "TasksStats")
 _log = logging.getLogger(__name__)
 _T = TypeVar("_T")
 _LEAVE_S: Final = 2.0
+_SCHEDULE_ID_MAX: Final = 220  # characters; the id of a run adds its time
 _CATCH_UP_S: Final = 1.0  # for which a query waits for a workflow to read its signals
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -80,6 +82,8 @@ class TasksPart(Part):
             supplied=kernel.injected,
             spans=kernel.recorder.spans,
             runner=kernel.runner,
+            clock=kernel.boottime,
+            is_upgraded=self._takes_new_options,
         )
         self._definitions: dict[str, TaskDefinition] = {}
         self._runners: dict[str, TaskRunner] = {}
@@ -131,10 +135,9 @@ class TasksPart(Part):
         def allows(node: str, act: str, subject: str) -> bool:
             return kernel.allows is None or kernel.allows(node, act, subject)
 
-        def is_upgraded() -> bool:
-            return kernel.identity.may_write("0.3.0")
-
-        return TaskLeader(table, self._settings, kernel.wall, self._generation_of, allows, is_upgraded)
+        return TaskLeader(
+            table, self._settings, kernel.wall, self._generation_of, allows, self._is_upgraded, self._has_left
+        )
 
     # -- self-tuning
 
@@ -199,15 +202,56 @@ class TasksPart(Part):
         for name, runner in self._runners.items():
             if runner.refusal is not None:
                 yield refusal_problem(name, self.kernel.identity.name, runner.refusal)
+            if runner.waits.deadlocked is not None:
+                yield deadlock_problem(name, *runner.waits.deadlocked)
 
     # -- users' requests
 
-    @answers(requests.SubmitTasks)
+    @answers(requests.SubmitTasks, requests.EnqueueTasks)
     async def _submit(self, request: requests.SubmitTasks) -> list[str]:
         name = valid_task_name(request.name)
         tasks = [await self._normalised(name, task) for task in request.tasks]
-        await self._send(messages.AddTasks(name, tasks))
-        return [task.id for task in tasks]
+        merged = msgspec.msgpack.decode(await self._send(messages.AddTasks(name, tasks))) or {}
+        return [merged.get(task.id, task.id) for task in tasks]
+
+    @answers(requests.PauseTasks)
+    async def _pause(self, request: requests.PauseTasks) -> bool:
+        self._need_upgrade("a pause")
+        message = messages.SetPause(valid_task_name(request.name), request.is_paused)
+        return msgspec.msgpack.decode(await self._send(message), type=bool)
+
+    @answers(requests.PutSchedule)
+    async def _schedule(self, request: requests.PutSchedule) -> None:
+        self._need_upgrade("a stored schedule")
+        given = request.schedule
+        try:
+            read_timing(given.cron, given.timezone, given.every_s or None)
+            split_arguments(given.packed)
+        except (ConfigError, ValueError, RecursionError) as error:
+            raise BadRequest(f"the schedule cannot be read: {error}") from None
+        if not (given.cron or given.every_s):
+            raise BadRequest("the schedule has no times", hint="pass cron= or every=")
+        given.id = valid_task_id(given.id, _SCHEDULE_ID_MAX)
+        await self._send(messages.ChangeSchedule(valid_task_name(request.name), given.id, given))
+
+    @answers(requests.DeleteSchedule)
+    async def _unschedule(self, request: requests.DeleteSchedule) -> bool:
+        message = messages.ChangeSchedule(valid_task_name(request.name), valid_task_id(request.id), None)
+        return self._takes_new_options() and await self._exists() and msgspec.msgpack.decode(await self._send(message))
+
+    @answers(requests.ListSchedules)
+    async def _schedules(self, request: requests.ListSchedules) -> list[requests.TaskSchedule]:
+        message = messages.LoadSchedules(valid_task_name(request.name), request.after)
+        return await self._collect(message, list[requests.TaskSchedule]) if self._takes_new_options() else []
+
+    @answers(requests.ListGroup)
+    async def _group(self, request: requests.ListGroup) -> requests.GroupPage:
+        self._need_upgrade("the handle of a group")
+        group = request.group and valid_task_id(request.group)
+        message = messages.LoadGroup(valid_task_name(request.name), group, request.ids, request.after)
+        if not await self._exists():
+            return requests.GroupPage()
+        return msgspec.msgpack.decode(await self._send(message), type=requests.GroupPage)
 
     @answers(requests.PutTaskChunk)
     async def _put(self, request: requests.PutTaskChunk) -> None:
@@ -330,6 +374,25 @@ class TasksPart(Part):
     def _leaders(self) -> list[TaskLeader]:
         return [it for it in self._partitions.led(TENANT).values() if isinstance(it, TaskLeader)]
 
+    def _is_upgraded(self) -> bool:
+        return self.kernel.identity.may_write("0.3.0")
+
+    def _takes_new_options(self) -> bool:
+        """Whether no leader can have version 0.2.0. A new cluster has no confirmed version before its log exists."""
+        if self.kernel.identity.confirmed:
+            return self._is_upgraded()
+        return all(
+            it.me or rank(it.version) >= rank("0.3.0") for it in self.kernel.view().members.values() if it.version
+        )
+
+    def _need_upgrade(self, feature: str) -> None:
+        if not self._takes_new_options():
+            raise unconfirmed(feature)
+
+    def _has_left(self, node: str) -> bool:
+        member = self.kernel.view().members.get(node)
+        return member is not None and member.status == "left"
+
     def _generation_of(self, node: str) -> int:
         member = self.kernel.view().members.get(node)
         return 0 if member is None else member.incarnation[0]
@@ -357,6 +420,9 @@ class TasksPart(Part):
     async def _normalised(self, name: str, task: NewTask) -> NewTask:
         """Give a submission an id and packed arguments, and move large arguments into a file."""
         task.id = valid_task_id(task.id) if task.id else new_task_id()
+        if task.needs_upgrade:
+            self._need_upgrade("a unique, debounced or expiring task")
+            task.unique = task.unique and (task.unique is True or valid_task_id(task.unique))
         if task.packed:
             try:
                 split_arguments(task.packed)

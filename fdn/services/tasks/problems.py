@@ -3,19 +3,29 @@
 from collections.abc import Iterator
 from typing import Final
 
+import msgspec
+
 from fdn.errors import Error
 from fdn.problems import Problem
 from fdn.runtime.parts.trends import counted, rough_duration
+from fdn.services.tasks.crashes import SUSPECT_FROM_STRIKES
+from fdn.services.tasks.misfits import has_unfit_arguments
 from fdn.services.tasks.queue import TaskQueue
 from fdn.services.tasks.records import STAMP_DIGITS, position_of, stamp_of
+from fdn.services.tasks.schedules import next_due
 from fdn.services.tasks.settings import TaskSettings
-from fdn.services.tasks.views import counts_of, error_text
+from fdn.services.tasks.timetable import timing_of
+from fdn.services.tasks.views import counts_of, error_text, options_of
 
-__all__ = ("queue_problems", "refusal_problem")
+__all__ = ("deadlock_problem", "queue_problems", "refusal_problem")
 
 _WITHOUT_NODE_S: Final = 10.0  # a restart or a failover is shorter
 _ERRORS_IN_A_ROW_MIN: Final = 10
 _COUNTED_MAX: Final = 1000
+_LATE_S_MIN: Final = 30.0
+_LATE_PERIODS: Final = 2
+_LONG_S_MIN: Final = 60.0
+_LONG_FACTOR: Final = 10.0  # of the usual time of a run
 
 
 def queue_problems(queue: TaskQueue, settings: TaskSettings, now: float, led_s: float) -> Iterator[Problem]:
@@ -23,7 +33,17 @@ def queue_problems(queue: TaskQueue, settings: TaskSettings, now: float, led_s: 
     counts = counts_of(queue, now)
     name, waiting, age_s = counts.name, counted(counts.waiting, "task"), counts.oldest_waiting_s
     numbers = {"waiting_tasks": counts.waiting, "oldest_waiting_s": age_s}
-    if not counts.nodes:
+    if counts.paused_at:
+        yield Problem(
+            kind="task_paused",
+            subject=name,
+            level="warning" if age_s >= settings.backlog_s else "notice",
+            sentence=f"task {name} has been paused for {rough_duration(now - counts.paused_at)}; {waiting} waiting",
+            reason=f"`fdn task resume {name}` lets them start",
+            look=f"fdn task ls {name} --state waiting",
+            numbers=numbers,
+        )
+    elif not counts.nodes:
         if min(age_s, led_s) >= _WITHOUT_NODE_S:
             yield Problem(
                 kind="task_without_node",
@@ -39,6 +59,7 @@ def queue_problems(queue: TaskQueue, settings: TaskSettings, now: float, led_s: 
             counts.concurrency
         )
         limits += [f"rate is {counts.rate}"] * bool(counts.rate)
+        limits += options_of(queue.policy)
         yield Problem(
             kind="task_backlog",
             subject=name,
@@ -49,12 +70,119 @@ def queue_problems(queue: TaskQueue, settings: TaskSettings, now: float, led_s: 
         )
     if (failures := _failures(queue, settings.failure_window_s, now)) is not None:
         yield failures
+    yield from _late_schedule(queue, settings, now)
+    yield from _run_problems(queue, settings, now)
+    yield from _disagreements(queue)
     yield from _flow_problems(queue, settings)
+
+
+def _late_schedule(queue: TaskQueue, settings: TaskSettings, now: float) -> Iterator[Problem]:
+    """Report the first schedule that its last task has held up for several periods, or for `backlog_s`."""
+    ledger, name = queue.ledger, queue.ledger.name
+    held = [(ledger.row.schedule_at, queue.policy, ledger.row.scheduled_id)] if ledger.row.schedule_at else []
+    stored = (queue.timetable.get(it) for _, it in ledger.held_up.first(20)) if ledger.row.schedules else ()
+    held += [(it.due_at, timing_of(it.given), it.last_id) for it in stored if it is not None]
+    for due_at, timing, last_id in held:
+        if (late_s := now - due_at) < min(_LATE_S_MIN, settings.backlog_s) or (last := ledger.get(last_id)) is None:
+            continue
+        if late_s >= min(settings.backlog_s, _LATE_PERIODS * (next_due(timing, due_at, due_at) - due_at)):
+            cause = f"runs on {last.node}" if last.holder else f"is {last.state} after {error_text(last.error)}"
+            yield Problem(
+                kind="task_schedule_late",
+                subject=name,
+                sentence=f"a schedule of task {name} is {rough_duration(late_s)} late",
+                reason=f"its runs never overlap, and {last.id} {cause.removesuffix(' after ')}",
+                look=f"fdn task show {last.id} --name {name}",
+                numbers={"late_s": late_s},
+            )
+            return
+
+
+def _run_problems(queue: TaskQueue, settings: TaskSettings, now: float) -> Iterator[Problem]:
+    ledger, name, usual_s = queue.ledger, queue.ledger.name, queue.ledger.row.usual_s
+    if (oldest := min(ledger.held.values(), key=lambda it: it.started_at, default=None)) is None:
+        return
+    if ledger.flows.head(oldest.id).build:  # a run of a workflow ends at any wait, so it has no usual time
+        usual_s = 0.0
+    limit_s = max(_LONG_FACTOR * usual_s, min(_LONG_S_MIN, settings.long_run_s)) if usual_s else settings.long_run_s
+    if (age_s := now - oldest.started_at) >= limit_s:
+        count = sum(now - it.started_at >= limit_s for it in ledger.held.values())
+        usual = f"its runs take up to {rough_duration(usual_s)}" if usual_s else "that is above tasks.long_run_s"
+        yield Problem(
+            kind="task_run_long",
+            subject=name,
+            sentence=f"{counted(count, 'run')} of task {name} went on for up to {rough_duration(age_s)} without an end",
+            reason=f"{usual}; the oldest is {oldest.id} on {oldest.node}; timeout= would end it",
+            look=f"fdn task show {oldest.id} --name {name}",
+            numbers={"long_runs": count, "oldest_run_s": age_s},
+        )
+    worst = max(ledger.held.values(), key=lambda it: it.crashes)
+    if worst.strikes >= SUSPECT_FROM_STRIKES or (worst.crashes > settings.crashes_max and not worst.is_settled):
+        yield Problem(
+            kind="task_crashes",
+            subject=name,
+            sentence=f"task {name} {worst.id} has lost its node or worker process {worst.crashes} times",
+            reason=f"{worst.strikes} nodes in a row died soon after its start; it fails at {settings.crashes_max}",
+            look=f"fdn task show {worst.id} --name {name}",
+            numbers={"crashes": worst.crashes},
+        )
+
+
+def _disagreements(queue: TaskQueue) -> Iterator[Problem]:
+    """Report running nodes that mean different things by one name."""
+    name, pulls = queue.ledger.name, sorted(queue.granter.pulls(), key=lambda it: it.started_at)
+    origins = {it.origin: it.node_name for it in pulls if it.origin}
+    if len(origins) > 1:
+        yield Problem(
+            kind="task_name_conflict",
+            subject=name,
+            sentence=f"{len(origins)} different functions run as task {name}, and any of them gets its tasks",
+            reason="; ".join([*(f"{node} has {it}" for it, node in [*origins.items()][:3]), "give each a name="]),
+            look=f"fdn task stats {name}",
+            hold_s=None,
+        )
+        return
+    options = [(msgspec.structs.replace(it.policy, parameters=(), defaults=()), it.node_name) for it in pulls]
+    if others := [node for policy, node in options if policy != options[-1][0]]:
+        yield Problem(
+            kind="task_options_differ",
+            subject=name,
+            level="notice",
+            sentence=f"the options of task {name} on {others[0]} differ from those on {pulls[-1].node_name}",
+            reason=f"the limits and the schedule of {pulls[-1].node_name} hold while it is the youngest node",
+            look=f"fdn task stats {name} -o wide",
+        )
+
+
+def deadlock_problem(name: str, task_id: str, awaited: tuple[str, str]) -> Problem:
+    """Describe a run whose wait for another task cannot end."""
+    return Problem(
+        kind="task_deadlock",
+        subject=name,
+        sentence=f"task {name} {task_id} waits for {' '.join(awaited)}, which cannot end because all its runs wait too",
+        reason="a waiting run keeps its share of concurrency=, slots=, threads= and processes=; "
+        "raise that limit, give the children another name, or use a workflow",
+        look=f"fdn task ls {name} --state running,waiting",
+    )
 
 
 def _flow_problems(queue: TaskQueue, settings: TaskSettings) -> Iterator[Problem]:
     ledger, name = queue.ledger, queue.ledger.name
-    if (parked := ledger.flows.marked("p", _COUNTED_MAX)) and (first := ledger.get(parked[0])) is not None:
+    parked = ledger.flows.marked("p", _COUNTED_MAX)
+    first = ledger.get(parked[0]) if parked else None
+    if first is not None and has_unfit_arguments(first.error):
+        pulls = queue.granter.pulls()
+        unfit = [it for it in parked if not queue.granter.misfits.is_untried(it, pulls)]
+        if unfit and (first := ledger.get(unfit[0])) is not None:
+            yield Problem(
+                kind="task_misfit",
+                subject=name,
+                sentence=f"task {name} has {counted(len(unfit), 'task')} whose arguments fit no running node",
+                reason=f"{first.id} is {error_text(first.error).partition(': ')[2]}",
+                look=f"fdn task ls {name} --state scheduled --error parked",
+                numbers={"parked_tasks": len(unfit)},
+            )
+    elif first is not None:
         yield Problem(
             kind="workflow_parked",
             subject=name,

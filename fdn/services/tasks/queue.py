@@ -1,14 +1,9 @@
-"""The leader's decisions for one task name: admission, grants, limits, retries, crashes, schedule and expiry. Pure.
+"""The leader's decisions for one task name: admission, the ends of runs, retries, crashes and expiry. Pure.
 
 A grant writes a holder and a token into the record. There is no lease: the task stays with its holder until the holder
 reports, dies, or shows by its next pull that it never saw the grant.
 """
 
-import collections
-import dataclasses
-import heapq
-import itertools
-import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
@@ -16,37 +11,25 @@ import msgspec
 
 from fdn.errors import BadRequest, Cancelled, Conflict, Error, NotFound, Overloaded, from_wire, to_wire
 from fdn.services.tasks import messages
-from fdn.services.tasks.arguments import NO_ARGUMENTS, has_arguments, key_of
-from fdn.services.tasks.ledger import TaskLedger
-from fdn.services.tasks.messages import ISOLATED_FROM_CRASHES, PullAnswer, PullTasks, RunReport, TaskGrant
-from fdn.services.tasks.misfits import Misfits, is_misfit, parking
+from fdn.services.tasks.arguments import complete_options, has_arguments, key_of
+from fdn.services.tasks.crashes import SUSPECT_FROM_STRIKES, acquit, count_death, grant_of
+from fdn.services.tasks.granting import STEP_MAX, Granter, Puller
+from fdn.services.tasks.ledger import EXPIRY_TIMER, KEY_TIMER, TaskLedger
+from fdn.services.tasks.messages import PullAnswer, PullTasks, RunReport
+from fdn.services.tasks.misfits import is_misfit, parking
 from fdn.services.tasks.records import NEVER, FlowRow, QueuePolicy, TaskRecord, stamp_of
 from fdn.services.tasks.requests import ENDED, INLINE_BYTES_MAX, STEP_BYTES_MAX, NewTask, TaskState
 from fdn.services.tasks.rows import PendingRows
-from fdn.services.tasks.schedules import first_due, next_due, run_id
 from fdn.services.tasks.settings import TaskSettings
+from fdn.services.tasks.timetable import Timetable
+from fdn.services.tasks.unique import UniqueKeys, debounced_until
 from fdn.services.tasks.values import outline_of
 
-__all__ = ("Puller", "TaskQueue")
+__all__ = ("TaskQueue",)
 
-_STEP_MAX: Final = 256  # tasks that one step moves or grants, so that the loop stays responsive
-_GRANT_BYTES_MAX: Final = 1024 * 1024
-_RATE_SLACK_S: Final = 0.02  # a late timer may catch up by this much
 _EXPIRY_BATCH_S: Final = 0.25
+_USUAL_FADE: Final = 0.999
 _encode = msgspec.msgpack.Encoder().encode
-
-
-@dataclasses.dataclass(slots=True)
-class Puller:
-    """A node that runs this name's tasks.
-
-    Attributes:
-        pull: The node's last pull.
-        answer: Collects the answer while the pull is open; None after it was answered.
-    """
-
-    pull: PullTasks
-    answer: PullAnswer | None
 
 
 class TaskQueue:
@@ -58,6 +41,7 @@ class TaskQueue:
 
     Attributes:
         pullers: The nodes that run the tasks, by node id.
+        waits: The tasks that runs wait for, by node id and token.
         ended: The tasks that have ended since the driver last emptied this list.
         errors_in_a_row: The number of the latest runs that have all raised.
         last_error: The wire form of the latest of those errors, as MessagePack.
@@ -72,16 +56,17 @@ class TaskQueue:
         is_upgraded: Callable[[], bool] = lambda: True,
     ) -> None:
         self.ledger = TaskLedger(name, rows, settings)
-        self.pullers: dict[str, Puller] = {}
+        self.granter = Granter(self.ledger, settings, self._requeue)
+        self.pullers = self.granter.pullers
+        self.timetable = Timetable(self.ledger, settings, self._submit_scheduled)
+        self.unique = UniqueKeys(self.ledger)
+        self.waits: dict[str, dict[int, list[tuple[str, str]]]] = {}
         self.ended: list[TaskRecord] = []
         self.errors_in_a_row, self.last_error = 0, b""
         self._settings, self._checkpoint = settings, checkpoint
-        self._by_key = collections.Counter(record.key for record in self.ledger.held.values())
-        self._by_holder = collections.Counter(record.holder for record in self.ledger.held.values())
-        self._grant_at = math.inf
         self._is_upgraded = is_upgraded
-        parked = filter(None, map(self.ledger.get, self.ledger.flows.marked("p", 2**31)))
-        self._misfits = Misfits(it.id for it in parked if is_misfit(it.error))
+        self._keys = self.granter.keys
+        self._misfits = self.granter.misfits
 
     @property
     def policy(self) -> QueuePolicy:
@@ -95,8 +80,19 @@ class TaskQueue:
 
     # -- submitters and operators
 
-    def add(self, tasks: Sequence[NewTask], now: float, refusal: Error | None, *, is_promised: bool = False) -> None:
+    def add(
+        self,
+        tasks: Sequence[NewTask],
+        now: float,
+        refusal: Error | None,
+        *,
+        is_promised: bool = False,
+        may_merge: bool = False,
+    ) -> dict[str, str]:
         """Store the tasks whose ids are new: all of them, or none.
+
+        Returns:
+            With `may_merge`, the id of the unfinished task that stands for a unique submission, by submitted id.
 
         Raises:
             Conflict: An id is known with other arguments.
@@ -109,29 +105,19 @@ class TaskQueue:
             known = new.get(task.id) or ledger.get(task.id)
             if known is None:
                 new[task.id] = task
-            elif not is_promised and not has_arguments(known, task, self.policy):
+            elif not (is_promised or has_arguments(known, task, self.policy) or self._is_debounced(task)):
                 raise Conflict(
                     f"task {ledger.name} has the id {task.id!r} already, with other arguments",
                     hint="use another id; an id is free again when its task has passed keep=",
                 )
         if new and not is_promised:
             self._admit(new.values(), refusal)
-        is_upgraded = self._is_upgraded()
-        for task in new.values():
-            priority = self.policy.priority if task.priority is None else task.priority
-            record = TaskRecord(task.id, "waiting", 0, priority, task.packed, task.file, task.trace, now)
-            record.headers = task.headers
-            record.start_at = task.at
-            record.has_bare_keys = is_upgraded
-            if task.file is not None:
-                ledger.files.claim(task.file)
-            elif len(task.packed) > INLINE_BYTES_MAX:  # an outbox entry uploads no file
-                record.file = ledger.files.store(f"{ledger.next_stamp(now):016x}", task.packed)
-                record.packed = outline_of(task.packed)
-            self._enter(record, "waiting", now, due_at=max(now + task.after_s, task.at))
-            ledger.tally("submitted")
+        stored = {
+            key: self._store(task, now, is_promised=is_promised, may_merge=may_merge) for key, task in new.items()
+        }
+        return {key: task_id for key, task_id in stored.items() if task_id != key}
 
-    def cancel(self, task_id: str, now: float, *, may_skip: bool = True) -> bool:
+    def cancel(self, task_id: str, now: float, *, may_skip: bool = True, error: Error | None = None) -> bool:
         """Cancel a task, and return whether it was unfinished. Only an operator may skip a workflow's undos."""
         record = self.ledger.get(task_id)
         if record is None or record.state in ENDED:
@@ -140,11 +126,20 @@ class TaskQueue:
             return True
         had_turn = record.state == "waiting" and not record.is_blocked
         self.ledger.take_out(record)
+        record.error = record.error if error is None else _encode(to_wire(error))
         self._enter(record, "cancelled", now)
         if (puller := self.pullers.get(record.holder)) and puller.answer is not None:
             puller.answer.revoked.append(record.stamp)
         if had_turn:
-            self._unblock(record.key)
+            self._keys.unblock(record.key)
+        return True
+
+    def pause(self, is_paused: bool, now: float) -> bool:
+        """Stop or resume the grants, and return whether that has changed anything."""
+        if is_paused == bool(self.ledger.row.paused_at):
+            return False
+        self.ledger.row.paused_at = now if is_paused else 0.0
+        self.ledger.is_changed = True
         return True
 
     def retry(self, task_id: str, now: float, order: messages.RewindFlow | None = None) -> bool:
@@ -155,7 +150,8 @@ class TaskQueue:
         self._rewind(record, order or messages.RewindFlow(self.ledger.name, task_id, "", False), now)
         self.ledger.take_out(record)
         if record.state != "scheduled":
-            record.errors, record.crashes, record.finished_at, record.progress = 0, 0, 0.0, None
+            record.errors, record.finished_at, record.expires_at, record.progress = 0, 0.0, 0.0, None
+            acquit(record)
         self._enter(record, "waiting", now)
         return True
 
@@ -169,18 +165,17 @@ class TaskQueue:
             seen.append((former.pull.generation, former.pull.number))
         if (pull.generation, pull.number) < max(seen, default=(0, 0)):
             return False
-        self._adopt(pull, now)
         answer, listed = PullAnswer(), {*pull.running, *pull.ending}
         for record in held:
             if record.generation != pull.generation:
                 self._crash(record, now, f"node {record.node} restarted")
             elif record.pull == pull.number:  # the pull is repeated, because its answer was lost
                 if record.state == "running":
-                    answer.grants.append(_grant_of(record))
+                    answer.grants.append(grant_of(record, self._settings))
             elif record.stamp not in listed:
                 self._release(record, "waiting", now)
         answer.revoked = [token for token in pull.running if not self._is_valid(node, token)]
-        self.pullers[node] = Puller(pull, answer)
+        self.granter.open(node, Puller(pull, answer, now), now)
         return True
 
     def report(self, node: str, report: RunReport, now: float) -> bool:
@@ -192,35 +187,44 @@ class TaskQueue:
         if is_valid and report.progress is not None:
             record.progress = report.progress
         if report.outcome in ("progress", "begun"):
-            record.is_begun |= report.outcome == "begun"
+            if report.outcome == "begun":
+                record.is_begun, record.progress = True, None
+            if report.is_settled:
+                record.is_settled, record.strikes = True, 0
             self.ledger.touch(record)
         elif not is_valid or report.outcome == "stopped":
             if not report.is_blocked:
                 self._release(record, "waiting", now)
         elif report.outcome == "crashed":
-            self._crash(record, now, report.packed.decode(errors="replace"))
+            self._crash(record, now, report.packed.decode(errors="replace"), is_worker=not report.had_others)
         elif report.outcome in ("suspended", "parked", "restarted", "cancelled"):
             self._unload(record, report, now)
         elif report.outcome == "succeeded":
             self._succeed(record, report, now)
         elif self.ledger.flows.owed(record.id):
             self._park_failed(record, report.packed, now, is_misfit=True)
-        else:
+        elif not (report.is_misfit and self._parks_misfit(record, report, now)):
             record.runs, record.errors, record.error = record.runs + 1, record.errors + 1, report.packed
             self.errors_in_a_row, self.last_error = self.errors_in_a_row + 1, report.packed
             if report.outcome == "retry":
                 self.ledger.tally("retried")
+                self._keys.keep(record)
                 self._release(record, "waiting", now, now + report.pause_s)
             else:
                 self._end(record, "failed", report, now)
         return is_valid
 
-    def on_members(self, is_alive: Callable[[str, int], bool], now: float) -> None:
+    def on_members(self, is_alive: Callable[[str, int], bool], has_left: Callable[[str], bool], now: float) -> None:
         """Free the tasks of each holder that is gone. `is_alive` takes a node id and a generation."""
         for record in list(self.ledger.held.values()):
-            if not is_alive(record.holder, record.generation):
+            if is_alive(record.holder, record.generation):
+                continue
+            if has_left(record.holder):  # on an order, although its event loop was blocked
+                self._release(record, "waiting", now)
+            else:
                 self._crash(record, now, f"node {record.node} died")
-        self.pullers = {node: it for node, it in self.pullers.items() if is_alive(node, it.pull.generation)}
+        self.granter.on_members(is_alive, now)
+        self.waits = {node: it for node, it in self.waits.items() if node in self.pullers}
 
     # -- workflows
 
@@ -273,12 +277,12 @@ class TaskQueue:
     def _unload(self, record: TaskRecord, report: RunReport, now: float) -> None:
         flows, due_at = self.ledger.flows, now
         head = flows.head(record.id)
-        head.is_suspended, record.crashes, record.error = report.outcome == "suspended", 0, b""
+        head.is_suspended, record.expires_at, record.error = report.outcome == "suspended", 0.0, b""
+        acquit(record)
         flows.own(record.id, head, record.key if self.policy.per else "")
         flows.mark("t", record.id, head.is_suspended and bool(report.packed))
         if report.outcome == "parked" and is_misfit(report.packed):
-            holder = self.pullers.get(record.holder)
-            self._misfits.park(record.id, holder.pull.build if holder else "", self._pulls())
+            self._note_misfit(record)
         else:
             self._misfits.forget(record.id)
         if head.is_suspended:
@@ -304,12 +308,29 @@ class TaskQueue:
         packed = parking(f"the workflow has failed before its undos: {cause}", hint, is_misfit=is_misfit)
         self._unload(record, RunReport(record.stamp, "parked", packed), now)
 
-    def _pulls(self) -> list[PullTasks]:
-        return [it.pull for it in self.pullers.values() if it.pull.slots]
+    def _parks_misfit(self, record: TaskRecord, report: RunReport, now: float) -> bool:
+        """Park a task whose arguments may fit another node's function. Return False for a task that must fail."""
+        self._note_misfit(record)
+        if not record.is_checked and not self._misfits.is_untried(record.id, self.granter.pulls()):
+            self._misfits.forget(record.id)
+            return False
+        flows, cause = self.ledger.flows, from_wire(msgspec.msgpack.decode(report.packed)).message
+        hint = "start a node whose function takes them, or cancel the task"
+        record.error = parking(f"on {record.node}, {cause}", hint, is_misfit=True, arguments=True)
+        flows.save(record.id, flows.head(record.id))
+        flows.mark("p", record.id, True)
+        self._keys.keep(record)
+        self._keys.end_rest(record.key)  # the function was not called
+        self._release(record, "waiting", now, NEVER)
+        return True
+
+    def _note_misfit(self, record: TaskRecord) -> None:
+        holder = self.pullers.get(record.holder)
+        self._misfits.park(record.id, holder.pull.build if holder else "", self.granter.pulls())
 
     def _begins_undoing(self, record: TaskRecord, now: float, may_skip: bool) -> bool:
         """Have a workflow with compensations cancel itself. Return False for a task that must end at once."""
-        flows, pulls = self.ledger.flows, self._pulls()
+        flows, pulls = self.ledger.flows, self.granter.pulls()
         if (head := flows.find(record.id)) is None:
             return False
         is_parked = flows.is_parked(record.id)
@@ -349,21 +370,6 @@ class TaskQueue:
         flows.save(record.id, head)
         self._misfits.forget(record.id)
 
-    def _route(self, now: float) -> None:
-        """Grant parked misfits to the nodes whose code has not tried them."""
-        policy, flows = self.policy, self.ledger.flows
-        for node, puller in self.pullers.items():
-            room = min(self._room_of(node), _STEP_MAX)
-            if policy.concurrency and not policy.per:  # with `per`, a parked workflow has kept its share
-                room = min(room, policy.concurrency - len(self.ledger.held))
-            for record in filter(
-                None, map(self.ledger.get, itertools.islice(self._misfits.take(puller.pull), max(room, 0)))
-            ):
-                flows.mark("p", record.id, False)
-                record.error = b""
-                self._give(record, node, now)
-                record.ready_stamp = record.stamp
-
     def _end_flow(self, record: TaskRecord, head: FlowRow) -> None:
         flows, key = self.ledger.flows, head.key
         if record.state == "cancelled" and (skipped := flows.owed(record.id)):
@@ -376,7 +382,7 @@ class TaskQueue:
         self._misfits.forget(record.id)
         if not record.holder:  # otherwise the parent learns of the end when the run has stopped
             self._tell_parent(record, head)
-        self._unblock(key)
+        self._keys.unblock(key)
 
     def _tell_parent(self, record: TaskRecord, head: FlowRow) -> None:
         if head.parent is None:
@@ -391,40 +397,51 @@ class TaskQueue:
             end.state, end.packed = "succeeded", record.result if file is None else self.ledger.files.read(file, 0)
         self.ledger.flows.outbox.append(end)
 
-    def _is_kept(self, record: TaskRecord) -> bool:
-        """Whether waiting workflows keep the rest of a task's `per` key."""
-        owners = self.ledger.flows.owners(record.key, self.policy.concurrency + 1)
-        if not owners or self.ledger.flows.head(record.id).key == record.key:
-            return False
-        running = (it.id for it in self.ledger.held.values() if it.key == record.key)
-        return len({*owners, *running}) >= self.policy.concurrency
-
     # -- time
 
     def step(self, now: float) -> None:
         """Do a bounded share of what is due, and add grants to the open pulls."""
         ledger = self.ledger
         if 0 < ledger.row.schedule_at <= now:
-            self._run_schedule(now)
-        for record in ledger.due("scheduled", now, _STEP_MAX):
-            ledger.take_out(record)
-            self._enter(record, "waiting", now)
+            self.timetable.run_declared(now)
+        for record in ledger.due("scheduled", now, STEP_MAX):
+            self._requeue(record, now)
         for state in ENDED:
-            for record in ledger.due(state, now - self.policy.keep_s, _STEP_MAX):
+            for record in ledger.due(state, now - self.policy.keep_s, STEP_MAX):
                 ledger.delete(record)
                 self._checkpoint()
         if ledger.files.sweep_at <= now:
             ledger.files.sweep(now)
-        if self._misfits:
-            self._route(now)
-        self._grant_at = self._grant(now)
+        if ledger.timers.earliest <= now:
+            self._run_timers(now)
+        if ledger.timers.earliest > now:  # otherwise an expired task may still stand in the queue
+            self.granter.step(now)
 
     def next_step_at(self) -> float:
         """Return when `step` has work although no request arrives."""
-        ledger = self.ledger
-        expiry_at = min(ledger.earliest[state] for state in ENDED) + self.policy.keep_s + _EXPIRY_BATCH_S
-        schedule_at = ledger.row.schedule_at if ledger.row.schedule_at and not self._is_schedule_busy() else math.inf
-        return min(self._grant_at, ledger.earliest["scheduled"], expiry_at, ledger.files.sweep_at, schedule_at)
+        ledger, earliest = self.ledger, self.ledger.earliest
+        ended_at = min(earliest["succeeded"], earliest["failed"], earliest["cancelled"])
+        return min(
+            self.granter.step_at,
+            earliest["scheduled"],
+            ended_at + self.policy.keep_s + _EXPIRY_BATCH_S,
+            ledger.files.sweep_at,
+            ledger.timers.earliest,
+            self.timetable.declared_at(),
+        )
+
+    def _run_timers(self, now: float) -> None:
+        for _, subject in self.ledger.timers.due(now, STEP_MAX):
+            kind, key = subject[0], subject[1:]
+            if kind == EXPIRY_TIMER:
+                error = Cancelled(f"task {self.ledger.name} {key} has expired", hint="retry() runs it", expired=True)
+                self.cancel(key, now, error=error)
+                self.ledger.tally("expired")
+            elif kind == KEY_TIMER:
+                self._keys.end_rest(key)
+            else:
+                self.timetable.run(key, now)
+            self._checkpoint()
 
     # -- how
 
@@ -442,9 +459,61 @@ class TaskQueue:
             if not self.ledger.files.is_complete(file) or files.count(file) > 1:
                 raise BadRequest(f"file {file.id} is incomplete or taken", hint="upload each task's file before it")
 
+    def _is_debounced(self, task: NewTask) -> bool:
+        """Whether a later submission may have replaced a stored task's arguments."""
+        return task.debounce_s is not None or self.policy.debounce_s is not None
+
+    def _submit_scheduled(self, task: NewTask, now: float, schedule: str) -> None:
+        if self.ledger.get(task.id) is None:
+            self._store(task, now, is_promised=True, schedule=schedule)
+
+    def _store(
+        self, task: NewTask, now: float, *, is_promised: bool, may_merge: bool = False, schedule: str = ""
+    ) -> str:
+        """Store a new task, or merge it into an unfinished one. Return the id of the task that stands for it."""
+        ledger, policy, is_upgraded = self.ledger, self.policy, self._is_upgraded()
+        priority = policy.priority if task.priority is None else task.priority
+        record = TaskRecord(task.id, "waiting", 0, priority, task.packed, task.file, task.trace, now)
+        record.has_bare_keys = is_upgraded
+        record.schedule = schedule
+        record.start_at = task.at
+        due_at, twin = max(now + task.after_s, task.at), None
+        if policy.shapes_submissions or (task.needs_upgrade and (is_upgraded or not is_promised)):
+            complete_options(task, policy)
+            if task.unique and may_merge and (twin := self.unique.twin_of(task)) is not None:
+                ledger.tally("merged")
+                ledger.is_changed = True
+                if task.debounce_s is None:
+                    return twin.id
+                ledger.take_out(record := twin)
+                ledger.files.delete(twin.file)
+                self._keys.unblock(twin.key)
+            due_at = debounced_until(task, record.submitted_at, now)
+            record.unique = str(task.unique or "")
+            record.expires_at = task.expires_at or (task.expires_s and due_at + task.expires_s)
+        record.packed, record.file = task.packed, task.file
+        record.headers = task.headers
+        record.is_checked = task.is_checked
+        if task.file is not None:
+            ledger.files.claim(task.file)
+        elif len(task.packed) > INLINE_BYTES_MAX:  # an outbox entry uploads no file
+            record.file = ledger.files.store(f"{ledger.next_stamp(now):016x}", task.packed)
+            record.packed = outline_of(task.packed)
+        self._enter(record, "waiting", now, due_at)
+        if twin is None:
+            ledger.tally("submitted")
+        return record.id
+
+    def _requeue(self, record: TaskRecord, now: float, due_at: float = 0.0) -> None:
+        self.ledger.take_out(record)
+        self._enter(record, "waiting", now, due_at)
+
     def _enter(self, record: TaskRecord, state: TaskState, now: float, due_at: float = 0.0) -> None:
         """Put a record in with a new state. A held record keeps its stamp, which is the token."""
+        if record.unique and state == "waiting" and not self.unique.join(record):
+            record.due_at, due_at = due_at, NEVER
         record.state, record.is_blocked = "scheduled" if state == "waiting" and due_at > now else state, False
+        record.turn = 0
         if not record.holder:
             record.stamp = stamp_of(due_at) if record.state == "scheduled" else self.ledger.next_stamp(now)
         if state in ENDED and not record.finished_at:
@@ -453,7 +522,17 @@ class TaskQueue:
             self.ended.append(record)
             if (head := self.ledger.flows.find(record.id)) is not None:
                 self._end_flow(record, head)
-        self.ledger.put_in(record)
+        self._put_in(record)
+        if (record.unique or record.schedule) and state in ENDED and not record.holder:
+            self.timetable.on_end(record)
+            if record.unique and (follower := self.unique.leave(record)) is not None:
+                self._requeue(follower, now, follower.due_at)
+
+    def _put_in(self, record: TaskRecord) -> None:
+        if record.state == "waiting" and not record.holder and self.ledger.row.policy.has_lanes:
+            self._keys.line_up(record)
+        else:
+            self.ledger.put_in(record)
 
     def _is_valid(self, node: str, token: int) -> bool:
         record = self.ledger.held.get(token)
@@ -462,19 +541,16 @@ class TaskQueue:
     def _release(self, record: TaskRecord, state: TaskState, now: float, due_at: float = 0.0) -> None:
         """End a grant. A task that was cancelled or retried meanwhile keeps that state."""
         self.ledger.take_out(record)
-        for counter, key in ((self._by_key, record.key), (self._by_holder, record.holder)):
-            counter[key] -= 1
-            if not counter[key]:
-                del counter[key]
-        record.holder, record.is_begun = "", False
+        self.granter.on_release(record)
+        record.holder, record.is_begun, record.is_settled = "", False, False
         if record.state == "running" and state == "waiting" and not due_at:  # an interrupted task keeps its place
             record.state, record.stamp = "waiting", record.ready_stamp
-            self.ledger.put_in(record)
+            self._put_in(record)
         else:
             if record.state in ENDED and (head := self.ledger.flows.find(record.id)) is not None:
                 self._tell_parent(record, head)
             self._enter(record, state if record.state == "running" else record.state, now, due_at)
-        self._unblock(record.key)
+        self._keys.unblock(record.key)
         self._checkpoint()
 
     def _succeed(self, record: TaskRecord, report: RunReport, now: float) -> None:
@@ -485,6 +561,7 @@ class TaskQueue:
             self.ledger.files.claim(report.file)
         record.runs, record.result, record.result_file, record.error = record.runs + 1, report.packed, report.file, b""
         self.errors_in_a_row = 0
+        self.ledger.row.usual_s = max(now - record.started_at, self.ledger.row.usual_s * _USUAL_FADE, 1e-3)
         self._end(record, "succeeded", report, now)
 
     def _end(self, record: TaskRecord, state: TaskState, report: RunReport, now: float) -> None:
@@ -495,12 +572,11 @@ class TaskQueue:
         else:
             self._release(record, state, now)
 
-    def _crash(self, record: TaskRecord, now: float, cause: str) -> None:
-        """Count a death against a task, unless the task is a suspect that still waited for its turn."""
-        if record.state == "running" and (record.crashes < ISOLATED_FROM_CRASHES or record.is_begun):
-            record.crashes += 1
+    def _crash(self, record: TaskRecord, now: float, cause: str, *, is_worker: bool = False) -> None:
+        """Count a death, unless the task is a suspect that still waited for its turn."""
+        if record.state == "running" and (record.strikes < SUSPECT_FROM_STRIKES or record.is_begun):
             self.ledger.tally("crashed")
-            if record.crashes >= self._settings.crashes_max:
+            if count_death(record, self._settings, is_worker=is_worker):
                 error = Error(
                     f"task {self.ledger.name} crashed in {record.crashes} runs; in the last, {cause}",
                     hint="the task may exhaust the memory or crash the interpreter; processes= confines it",
@@ -512,126 +588,3 @@ class TaskQueue:
                     self._release(record, "failed", now)
                 return
         self._release(record, "waiting", now)
-
-    def _unblock(self, key: str) -> None:
-        """Return as many blocked tasks to the queue as their key has room for."""
-        room = self.policy.concurrency - self._by_key[key] if self.policy.per else _STEP_MAX
-        if key and room > 0:
-            for record in self.ledger.ready(min(room, _STEP_MAX), key):
-                self.ledger.take_out(record)
-                record.is_blocked = False
-                self.ledger.put_in(record)
-
-    def _grant(self, now: float) -> float:
-        """Grant waiting tasks to the least loaded open pulls. Return when to try again without a request."""
-        ledger, policy, row = self.ledger, self.policy, self.ledger.row
-        if not ledger.count("waiting"):
-            return math.inf
-        free = {node: room for node in self.pullers if (room := self._room_of(node)) > 0}
-        room = sum(free.values())
-        if policy.concurrency and not policy.per:
-            room = min(room, policy.concurrency - len(ledger.held))
-        if room <= 0:
-            return math.inf
-        slack_s = min(_RATE_SLACK_S, policy.rate_period_s / 50)
-        gap_s = (policy.rate_period_s + slack_s) / policy.rate_starts if policy.rate_starts else 0.0
-        if gap_s:
-            if now < row.next_start_at:
-                return row.next_start_at
-            room = min(room, 1 + int(slack_s / gap_s))
-        loads = [(self._by_holder[node] / self.pullers[node].pull.slots, node) for node in free]
-        heapq.heapify(loads)
-        size, limit = 0, min(room, _STEP_MAX)
-        records = ledger.ready(limit)
-        for record in records:
-            if size > _GRANT_BYTES_MAX or (gap_s and now < row.next_start_at):
-                return now
-            if self._blocks(record):
-                continue
-            node = heapq.heappop(loads)[1]
-            self._give(record, node, now)
-            size += len(record.packed)
-            if gap_s:
-                row.next_start_at = max(row.next_start_at, now - slack_s) + gap_s
-            free[node] -= 1
-            if free[node]:
-                heapq.heappush(loads, (self._by_holder[node] / self.pullers[node].pull.slots, node))
-        return now if len(records) == limit else math.inf
-
-    def _room_of(self, node: str) -> int:
-        """Return the number of tasks that a node's open pull can still take."""
-        puller = self.pullers[node]
-        if puller.answer is None:
-            return 0
-        free = puller.pull.slots - self._by_holder[node]
-        return free if puller.pull.room is None else min(free, puller.pull.room - len(puller.answer.grants))
-
-    def _blocks(self, record: TaskRecord) -> bool:
-        """Set a task aside if its `per` key is at the limit, and return whether it was."""
-        if not self.policy.per:
-            return False
-        former, key = record.key, key_of(record.packed, self.policy)
-        record.key = key
-        if is_blocked := self._by_key[key] >= self.policy.concurrency or self._is_kept(record):
-            self.ledger.take_out(record)
-            record.is_blocked = True
-            self.ledger.put_in(record)
-        if former != key:  # `per` has changed, so this task's end would not release the former key
-            self._unblock(former)
-        return is_blocked
-
-    def _give(self, record: TaskRecord, node: str, now: float) -> None:
-        puller = self.pullers[node]
-        assert puller.answer is not None
-        self.ledger.take_out(record)
-        record.state, record.holder, record.node, record.started_at = "running", node, puller.pull.node_name, now
-        record.generation, record.pull = puller.pull.generation, puller.pull.number
-        record.ready_stamp, record.stamp, record.progress = record.stamp, self.ledger.next_stamp(now), None
-        self.ledger.put_in(record)
-        self._by_key[record.key] += 1
-        self._by_holder[node] += 1
-        puller.answer.grants.append(_grant_of(record))
-
-    def _adopt(self, pull: PullTasks, now: float) -> None:
-        """Take the policy of the youngest node."""
-        row, new = self.ledger.row, pull.policy
-        if pull.slots and pull.started_at >= row.policy_at and (pull.started_at, new) != (row.policy_at, row.policy):
-            old = row.policy
-            if (new.cron, new.timezone, new.every_s) != (old.cron, old.timezone, old.every_s):
-                row.schedule_at = first_due(new, now)
-            if new.rate != old.rate:
-                row.next_start_at = 0.0
-            row.policy, row.policy_at, self.ledger.is_changed = new, pull.started_at, True
-
-    def _is_schedule_busy(self) -> bool:
-        """Whether the schedule's last task has started and not ended. Runs never overlap."""
-        last = self.ledger.get(self.ledger.row.scheduled_id)
-        return last is not None and (bool(last.holder) or last.state == "scheduled")
-
-    def _run_schedule(self, now: float) -> None:
-        """Add one task for all runs that are due. A task of the schedule that still waits stands for them."""
-        if self._is_schedule_busy():
-            return
-        row = self.ledger.row
-        last = self.ledger.get(row.scheduled_id)
-        if last is None or last.state in ENDED:
-            row.scheduled_id = run_id(self.ledger.name, row.schedule_at)
-            self.add([NewTask(row.scheduled_id, packed=NO_ARGUMENTS)], now, None, is_promised=True)
-        row.schedule_at, self.ledger.is_changed = next_due(self.policy, row.schedule_at, now), True
-
-
-def _grant_of(record: TaskRecord) -> TaskGrant:
-    return TaskGrant(
-        id=record.id,
-        token=record.stamp,
-        packed=record.packed,
-        file=record.file,
-        trace=record.trace,
-        runs=record.runs,
-        errors=record.errors,
-        crashes=record.crashes,
-        headers=record.headers,
-        priority=record.priority,
-        submitted_at=record.submitted_at,
-        start_at=record.start_at,
-    )

@@ -8,6 +8,11 @@
 | `q/NAME PRIORITY STAMP ID` | none; orders the waiting tasks for granting |
 | `b/NAME KEY PRIORITY STAMP ID` | none; replaces the `q/` row while the task's `per` key is at its limit |
 | `f/NAME FILE INDEX`, `u/NAME FILE` | a chunk of a file, and the mark of a file that no task names yet |
+| `front/NAME KEY`, `rest/NAME KEY` | the id of a lane's task in the queue; the end of a `key_rate` pause |
+| `unique/NAME KEY` | the ids of the unfinished tasks with a unique key |
+| `schedule/NAME ID` | a `StoredSchedule` |
+| `timer/NAME STAMP KIND SUBJECT`, `late/NAME STAMP ID` | none; what is due, and the held-up schedules |
+| `limit/LIMIT` | the names that share a limit, with their credits |
 | `receipt/NAME OUTBOX` | the tokens of the last rows that a database's outbox has handed over |
 
 A space stands for `SEPARATOR`. A stamp is a time in microseconds since 1970, as 14 hex digits.
@@ -34,6 +39,7 @@ __all__ = (
     "ParentLink",
     "QueuePolicy",
     "QueueRow",
+    "ShareRow",
     "StepRow",
     "TaskRecord",
     "end_of",
@@ -46,6 +52,7 @@ __all__ = (
 SEPARATOR: Final = "\x01"
 STAMP_DIGITS: Final = 14
 NEVER: Final = 2e10  # the due time of a workflow that is parked, or waits without a timeout
+_RATE_SLACK_S: Final = 0.02  # a late timer may catch up by this much
 # The prefixes of three kinds of keys in a history. Version 0.2.0 takes their entries for removed steps.
 BEFORE: Final = "before/"  # holds the undo that was registered before a step
 FORMER: Final = "former/"  # a step that an operator has repeated, and whose undo is still owed
@@ -60,6 +67,10 @@ class QueuePolicy(msgspec.Struct, frozen=True, omit_defaults=True):
         parameters: The names of the function's positional parameters.
         per_default: The MessagePack of the default of the parameter `per`.
         rate: The limit as it was declared; `rate_starts` in `rate_period_s` is its meaning.
+        key_rate: The limit for each value of `per` as it was declared; `key_gap_s` is the time between two starts.
+        shared: The name under which several names share `rate`, and `concurrency` without `per`.
+        unique: The parameters whose values are the unique key; empty for all of them, and None without a key.
+        defaults: The MessagePack of each parameter's default, if there is a unique key.
     """
 
     parameters: tuple[str, ...] = ()
@@ -74,17 +85,80 @@ class QueuePolicy(msgspec.Struct, frozen=True, omit_defaults=True):
     cron: str = ""
     timezone: str = "UTC"
     every_s: float = 0.0
+    key_rate: str = ""
+    key_gap_s: float = 0.0
+    is_ordered: bool = False
+    is_fair: bool = False
+    shared: str = ""
+    unique: tuple[str, ...] | None = None
+    defaults: tuple[tuple[str, bytes], ...] = ()
+    debounce_s: float | None = None
+    expires_s: float = 0.0
+
+    @property
+    def has_lanes(self) -> bool:
+        """Whether the values of `per` take turns."""
+        return self.is_fair or self.is_ordered or self.key_gap_s > 0
+
+    @property
+    def shapes_submissions(self) -> bool:
+        """Whether each submission gets a unique key or an expiry."""
+        return self.unique is not None or self.expires_s > 0
+
+    @property
+    def needs_upgrade(self) -> bool:
+        """Whether a leader of version 0.2.0 would ignore an option."""
+        return self.has_lanes or self.shapes_submissions or bool(self.shared)
+
+    def starts_due(self, next_start_at: float, now: float) -> int:
+        """Return the number of starts that `rate` admits now."""
+        slack_s, gap_s = self._pace()
+        return 0 if now < next_start_at else 1 + int(min(now - next_start_at, slack_s) / gap_s)
+
+    def next_start_at(self, former: float, now: float) -> float:
+        """Return the earliest time of the start that follows a start at `now`."""
+        slack_s, gap_s = self._pace()
+        return max(former, now - slack_s) + gap_s
+
+    def _pace(self) -> tuple[float, float]:
+        slack_s = min(_RATE_SLACK_S, self.rate_period_s / 50)
+        return slack_s, (self.rate_period_s + slack_s) / self.rate_starts
 
 
-class QueueRow(msgspec.Struct):
+class ShareRow(msgspec.Struct, array_like=True):
+    """One name's account with a shared limit.
+
+    Attributes:
+        epoch: Tells this account from the name's former accounts.
+        granted: The credits that have arrived.
+        used: The credits that the name has spent or returned.
+        told: The state that the limit was last told.
+    """
+
+    limit: str
+    epoch: int
+    granted: int = 0
+    used: int = 0
+    told: tuple[float, ...] = ()
+
+    @property
+    def credits(self) -> int:
+        """The number of tasks that may start."""
+        return self.granted - self.used
+
+
+class QueueRow(msgspec.Struct, omit_defaults=True):
     """The state of one task name.
 
     Attributes:
-        policy_at: The start time of the node that declared `policy`. The youngest node's policy holds.
+        policy_at: The start time of the node that declared `policy`. The youngest running node's policy holds.
         stamp: The last stamp given out. Stamps only grow, so each is also a fencing token.
         next_start_at: The earliest time at which the rate limit admits a start.
         schedule_at: When the schedule is due; 0 without a schedule.
         scheduled_id: The id of the schedule's last task.
+        paused_at: When the name was paused; 0 while it is not.
+        schedules: The number of stored schedules.
+        usual_s: The longest time of a successful run. Each further success lets it fade a little.
     """
 
     policy: QueuePolicy = QueuePolicy()
@@ -95,9 +169,13 @@ class QueueRow(msgspec.Struct):
     next_start_at: float = 0.0
     schedule_at: float = 0.0
     scheduled_id: str = ""
+    paused_at: float = 0.0
+    schedules: int = 0
+    usual_s: float = 0.0
+    share: ShareRow | None = None
 
 
-class TaskRecord(msgspec.Struct, array_like=True, gc=False):
+class TaskRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
     """One task.
 
     Attributes:
@@ -114,6 +192,15 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
         error: The MessagePack of the last error's wire form.
         headers: The submitter's headers, or None.
         has_bare_keys: Whether the task was stored after the upgrade to 0.3.0 was confirmed; see `FlowRow`.
+        is_checked: Whether the arguments have fitted the submitter's own function.
+        strikes: The deaths of nodes in a row that have come in the run's probation.
+        worker_deaths: The deaths of the run's worker process.
+        is_settled: Whether the run has outlived its probation.
+        turn: The place in the queue of a task that stands there for its lane; otherwise 0.
+        expires_at: The time from which no run begins; 0 for none.
+        unique: The unique key, or empty.
+        due_at: The earliest start of a task that waits for another task with its unique key.
+        schedule: The id of the stored schedule that has submitted the task, or empty.
         start_at: The `at` of the submission, or 0.
     """
 
@@ -145,6 +232,15 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
     headers: dict[str, str] | None = None
     has_bare_keys: bool = False
     start_at: float = 0.0
+    is_checked: bool = False
+    strikes: int = 0
+    worker_deaths: int = 0
+    is_settled: bool = False
+    turn: int = 0
+    expires_at: float = 0.0
+    unique: str = ""
+    due_at: float = 0.0
+    schedule: str = ""
 
 
 class ParentLink(msgspec.Struct, frozen=True, array_like=True):

@@ -17,12 +17,21 @@ __all__ = (
     "AwaitTasks",
     "CancelTasks",
     "CountTasks",
+    "DeleteSchedule",
+    "EnqueueTasks",
     "FlowAnswer",
     "ForgetTaskName",
     "GetTask",
+    "GroupPage",
+    "GroupProgress",
+    "ListGroup",
+    "ListSchedules",
     "ListSteps",
     "ListTasks",
+    "NewSchedule",
     "NewTask",
+    "PauseTasks",
+    "PutSchedule",
     "PutTaskChunk",
     "QueryWorkflow",
     "ReadHistory",
@@ -38,6 +47,7 @@ __all__ = (
     "TaskInfo",
     "TaskPage",
     "TaskProgress",
+    "TaskSchedule",
     "TaskState",
     "UpdateWorkflow",
 )
@@ -53,6 +63,7 @@ PAGE_MAX: Final = 500
 _SUBMIT: Final = Permission("call", "fdn.task.{name}")
 _READ: Final = Permission("read", "fdn.task/{name}")
 _STEER: Final = Permission("write", "fdn.task/{name}")
+_Seconds: TypeAlias = Annotated[float, msgspec.Meta(ge=0, le=1e10)]
 _Ids: TypeAlias = Annotated[list[str], msgspec.Meta(max_length=PAGE_MAX)]
 
 
@@ -81,6 +92,11 @@ class NewTask(msgspec.Struct, omit_defaults=True):
         priority: A higher priority starts first. None takes the declared priority.
         trace: The submitter's trace id and span id.
         headers: The headers that each run gets, up to 8 KiB.
+        is_checked: Whether the arguments fit the submitter's function. They then wait for a node that they fit.
+        unique: A key among the unfinished tasks of the name. True derives it from the arguments.
+        debounce_s: The pause after the key's latest submission. None takes the declared pause.
+        expires_s: The time after the first due time in which a run may begin. 0 takes the declared time.
+        expires_at: The time from which no run begins, in seconds since 1970.
     """
 
     id: str = ""
@@ -93,6 +109,82 @@ class NewTask(msgspec.Struct, omit_defaults=True):
     priority: Annotated[int, msgspec.Meta(ge=-1000, le=1000)] | None = None
     trace: Annotated[bytes, msgspec.Meta(max_length=24)] = b""
     headers: dict[str, str] | None = None
+    is_checked: bool = False
+    unique: str | bool = False
+    debounce_s: _Seconds | None = None
+    expires_s: _Seconds = 0.0
+    expires_at: _Seconds = 0.0
+
+    @property
+    def needs_upgrade(self) -> bool:
+        """Whether a node of version 0.2.0 would ignore an option."""
+        return bool(self.unique or self.expires_s or self.expires_at) or self.debounce_s is not None
+
+
+class NewSchedule(msgspec.Struct, omit_defaults=True):
+    """A schedule with `cron` and `timezone`, or with `every_s`. `packed` and `is_checked` are those of `NewTask`."""
+
+    id: str
+    packed: Annotated[bytes, msgspec.Meta(max_length=INLINE_BYTES_MAX)] = b"\x92\x90\x80"
+    cron: Annotated[str, msgspec.Meta(max_length=1000)] = ""
+    timezone: Annotated[str, msgspec.Meta(max_length=100)] = "UTC"
+    every_s: _Seconds = 0.0
+    is_checked: bool = False
+
+
+class TaskSchedule(msgspec.Struct, frozen=True, kw_only=True):
+    """A schedule that `tasks.schedule` has stored.
+
+    Attributes:
+        id: The schedule's id.
+        name: The name of its task.
+        schedule: The cron expression or period.
+        args: The positional arguments as plain values.
+        kwargs: The keyword arguments as plain values.
+        next_run_at: When the schedule is due, in seconds since 1970. It lies in the past while a run holds it up.
+        last_id: The id of the schedule's last task, or empty.
+    """
+
+    id: str
+    name: str
+    schedule: str
+    args: list[Any] = []
+    kwargs: dict[str, Any] = {}
+    next_run_at: float = 0.0
+    last_id: str = ""
+
+    _columns = ("id", "name", "schedule", "args", "kwargs")
+
+
+class GroupProgress(msgspec.Struct, frozen=True, kw_only=True):
+    """The stored tasks of a group.
+
+    Attributes:
+        total: All tasks.
+        done: Tasks that have succeeded, failed or been cancelled.
+        scheduled: Tasks that are delayed, or pause before a retry.
+        waiting: Tasks that are ready to start.
+        running: Tasks that a node runs.
+        succeeded: Tasks with a result.
+        failed: Tasks that have failed for good.
+        cancelled: Tasks that were cancelled, or have expired.
+    """
+
+    total: int = 0
+    done: int = 0
+    scheduled: int = 0
+    waiting: int = 0
+    running: int = 0
+    succeeded: int = 0
+    failed: int = 0
+    cancelled: int = 0
+
+
+class GroupPage(msgspec.Struct):
+    """The states of tasks by id. `next` is the `after` of the following page, or empty after the last page."""
+
+    states: dict[str, str] = {}
+    next: str = ""
 
 
 class TaskProgress(msgspec.Struct, frozen=True):
@@ -228,8 +320,8 @@ class TaskCounts(msgspec.Struct, frozen=True, kw_only=True):
         succeeded: Stored tasks with a result.
         failed: Stored tasks that have failed for good.
         cancelled: Stored tasks that were cancelled.
-        totals: Events since the name's first use: `submitted`, `succeeded`, `failed`, `cancelled`, `retried` and
-            `crashed`.
+        totals: Events since the name's first use: `submitted`, `succeeded`, `failed`, `cancelled`, `retried`,
+            `crashed`, `expired`, and `merged` for a submission that an unfinished task stands for.
         oldest_waiting_s: The time for which the oldest waiting task has been ready.
         nodes: The names of the nodes that can run the tasks.
         slots: The number of tasks that those nodes can run at once.
@@ -239,6 +331,9 @@ class TaskCounts(msgspec.Struct, frozen=True, kw_only=True):
         keep_s: The time for which a finished task is kept.
         schedule: The cron expression or period, or empty.
         next_run_at: When the schedule is due next, in seconds since 1970; 0 without a schedule.
+        paused_at: When the name was paused, in seconds since 1970; 0 while it is not.
+        schedules: The number of schedules that `tasks.schedule` has stored.
+        options: The further declared options, such as `ordered` and `key_rate=5/s`.
     """
 
     name: str
@@ -258,6 +353,9 @@ class TaskCounts(msgspec.Struct, frozen=True, kw_only=True):
     keep_s: float = 0.0
     schedule: str = ""
     next_run_at: float = 0.0
+    paused_at: float = 0.0
+    schedules: int = 0
+    options: list[str] = []
 
     _columns = ("name", *STATES, "nodes")
 
@@ -290,6 +388,14 @@ class SubmitTasks(Request[list[str]]):
 
     name: str
     tasks: Annotated[list[NewTask], msgspec.Meta(max_length=PAGE_MAX)]
+
+
+@request("fdn.task.enqueue", _SUBMIT)
+class EnqueueTasks(SubmitTasks):
+    """`fdn.task.submit` for tasks with `unique`, `debounce_s` or an expiry, which version 0.2.0 must not ignore.
+
+    The returned id is that of the unfinished task that stands for a submission, if there is one.
+    """
 
 
 @request("fdn.task.put", _SUBMIT)
@@ -377,6 +483,48 @@ class RetryTasks(Request[list[str]]):
 
     name: str
     ids: _Ids
+
+
+@request("fdn.task.pause", _STEER, audited=True)
+class PauseTasks(Request[bool]):
+    """Pauses or resumes a name, and returns whether that has changed anything."""
+
+    name: str
+    is_paused: bool
+
+
+@request("fdn.task.schedule", _SUBMIT, audited=True)
+class PutSchedule(Request[None]):
+    """Stores a schedule, in place of the one with its id."""
+
+    name: str
+    schedule: NewSchedule
+
+
+@request("fdn.task.unschedule", _STEER, audited=True)
+class DeleteSchedule(Request[bool]):
+    """Deletes a stored schedule, and returns whether there was one."""
+
+    name: str
+    id: str
+
+
+@request("fdn.task.schedules", _READ)
+class ListSchedules(Request[list[TaskSchedule]]):
+    """Lists the next stored schedules whose ids follow `after`. The list is empty after the last one."""
+
+    name: str
+    after: str = ""
+
+
+@request("fdn.task.group", _READ)
+class ListGroup(Request[GroupPage]):
+    """Reads the states of the tasks whose ids are `GROUP/NUMBER`, or of the stored tasks among `ids`."""
+
+    name: str
+    group: str = ""
+    ids: _Ids = []
+    after: str = ""
 
 
 @request("fdn.task.forget", _STEER, audited=True)

@@ -4,12 +4,10 @@ import asyncio
 import collections
 import contextlib
 import contextvars
-import dataclasses
 import functools
 import logging
 import math
-import random
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -28,19 +26,18 @@ from fdn.errors import (
 from fdn.failures import drop_own_frames, log_failure, release_frames, traceback_text
 from fdn.messages.interceptors import FunctionRun, RunKind
 from fdn.messages.meters import Meter
-from fdn.messages.spans import SpanRing
 from fdn.runner.lending import holding_var
 from fdn.runner.place import Place
-from fdn.runner.runner import Runner
 from fdn.runner.slots import Holding, Slots
 from fdn.scopes.context import Context, Scope, new_span, new_trace, scope_var
 from fdn.services.tasks import messages
-from fdn.services.tasks.context import TaskContext
+from fdn.services.tasks.context import RetryAfter, TaskContext
+from fdn.services.tasks.deadlocks import WaitWatch
 from fdn.services.tasks.definition import TaskDefinition
-from fdn.services.tasks.execution import limits_of, reporter, slots_of
+from fdn.services.tasks.execution import function_of, limits_of, reporter, slots_of
+from fdn.services.tasks.held_runs import HeldRun, RunInterrupted, RunnerHost, unconfirmed
 from fdn.services.tasks.messages import ISOLATED_FROM_CRASHES, PULL_WAIT_S, PullAnswer, RunReport, TaskGrant
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, StoredFile, TaskProgress
-from fdn.services.tasks.settings import TaskSettings
 from fdn.services.tasks.values import chunks_of, file_of, joined, pack_value, too_large
 from fdn.transports.offload import offload
 
@@ -56,70 +53,12 @@ _DENIED_PAUSE_S: Final = 5.0
 _PROGRESS_S: Final = 0.25
 _RESERVED_S: Final = 0.25  # for which a slot of the node waits for the grant of the name whose turn it is
 _JITTER: Final = 0.1
+_STALE_S: Final = 1.0  # the age of a grant from which the node asks again; no node is taken for dead sooner
+_AWAITED_MAX: Final = 16  # of one run, that the search for deadlocks follows
 _REPORT_BYTES_MAX: Final = 512 * 1024
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder().decode
 _decode_pull = msgspec.msgpack.Decoder(PullAnswer).decode
-
-
-@dataclasses.dataclass(frozen=True)
-class RunnerHost:
-    """The shared state of one node's runners.
-
-    Attributes:
-        ask: Sends a message to the leader of its name, with a timeout in seconds, and returns the encoded answer.
-        supplied: The values that functions get by annotation.
-        quarantine: Admits one task at a time that is suspected of crashes, so that a crash names its cause.
-    """
-
-    node: str
-    node_name: str
-    generation: int
-    started_at: float
-    settings: TaskSettings
-    ask: Callable[[messages.ToTaskLeader, float], Awaitable[bytes]]
-    rng: random.Random
-    supplied: Mapping[type, object] = dataclasses.field(default_factory=dict)
-    spans: SpanRing = dataclasses.field(default_factory=SpanRing)
-    quarantine: asyncio.Lock = dataclasses.field(default_factory=asyncio.Lock)
-    runner: Runner = dataclasses.field(default_factory=Runner)
-
-    @functools.cached_property
-    def slots(self) -> Slots | None:
-        """The slots of `tasks.concurrency`, which the tasks and steps of all names share; None without that limit."""
-        return (
-            Slots(self.settings.concurrency, lent_max=math.inf, is_strict=True) if self.settings.concurrency else None
-        )
-
-
-@dataclasses.dataclass(slots=True, eq=False)
-class HeldRun:
-    """A grant, from its arrival until the leader has acknowledged its last report."""
-
-    grant: TaskGrant
-    holding: Holding
-    task: "asyncio.Task[RunReport] | None" = None
-    context: TaskContext | None = None
-    is_ending: bool = False
-    progress: TaskProgress | None = None
-    progress_timer: asyncio.TimerHandle | None = None
-
-    def flag(self) -> None:
-        if self.context is not None:
-            self.context.is_cancelled = True
-
-    def stop(self) -> None:
-        self.is_ending = True
-        self.flag()
-        if self.task is not None:
-            self.task.cancel()
-
-
-class RunInterrupted(Exception):
-    """Ends a run that has neither a result nor an error, such as the run of a workflow that only waits."""
-
-    def __init__(self, report: RunReport) -> None:
-        self.report = report
 
 
 class TaskRunner:
@@ -129,6 +68,7 @@ class TaskRunner:
         outcomes: The number of runs by outcome.
         run_s: The seconds that the runs have taken.
         refusal: The leader's reason for refusing this node's pulls, or None.
+        waits: Finds deadlocks among the runs that wait for tasks.
 
     Raises:
         ConfigError: The definition cannot run.
@@ -139,7 +79,8 @@ class TaskRunner:
         self._policy, self._signature = definition.policy(), definition.signature
         self._kind: RunKind = "workflow" if definition.is_workflow else "task"
         pool = definition.pool._asdict() if definition.pool.processes else None
-        self._place = Place(host.runner, self._name, pool=pool, function=definition.function)
+        self._function = function_of(definition)
+        self._place = Place(host.runner, self._name, pool=pool, function=self._function)
         if self._signature.takes_flow and not definition.is_workflow:
             raise ConfigError(f"task {self._name} takes fdn.Flow", hint="declare it with @app.workflow")
         self._loop = asyncio.get_running_loop()
@@ -160,7 +101,10 @@ class TaskRunner:
         self._pulling: asyncio.Task[None] | None = None
         self._background: set[asyncio.Task[None]] = set()
         self._is_closed = False
-        self._build = ""  # of a workflow
+        self._build = self._signature.digest()
+        self._origin = definition.origin
+        self._watching: asyncio.Task[None] | None = None
+        self.waits = WaitWatch(self._name, host.ask, self._awaited)
         self.outcomes: collections.Counter[str] = collections.Counter()
         self._meter = Meter("task.in", self._name, self._loop.time, host.spans)
         self.run_s = 0.0
@@ -244,7 +188,16 @@ class TaskRunner:
         self._offered = self._capacity()
         slots = max(1, self._offered) if self._takes_more else 0  # to the leader, a node with 0 slots drains
         return messages.PullTasks(
-            self._name, *identity, self._policy, self._number, slots, running, ending, self._room(), self._build
+            self._name,
+            *identity,
+            self._policy,
+            self._number,
+            slots,
+            running,
+            ending,
+            self._room(),
+            self._build,
+            self._origin,
         )
 
     def _capacity(self) -> int:
@@ -278,8 +231,10 @@ class TaskRunner:
         while self._takes_more or not all(run.is_ending for run in self._held.values()):
             if (pool := self._place.pool) is not None and pool.start_failure:
                 self._recovering = self._recovering or self._spawn(self._await_workers(pool))
-            pull = self._next_pull()
+            pull, asked_at = self._next_pull(), self._host.clock()
             try:
+                if self._policy.needs_upgrade and not self._host.is_upgraded():
+                    raise unconfirmed(f"an option of task {self._name}")
                 answer = _decode_pull(await self._host.ask(pull, PULL_WAIT_S + _ASK_S))
             except Error as error:
                 await self._pause(error, failures)
@@ -290,7 +245,7 @@ class TaskRunner:
                 self._revoke(token)
             for grant in answer.grants:
                 if grant.token not in self._held and grant.token not in answer.revoked:
-                    self._begin(grant)
+                    self._begin(grant, min(asked_at + answer.waited_s, self._host.clock()))
             if answer.grants and pull.room == 0:  # a leader of version 0.2.0 does not read `room`
                 await asyncio.sleep(_PAUSES_S[-1])
         with contextlib.suppress(Error):  # tell the leader that this node takes no more
@@ -342,8 +297,8 @@ class TaskRunner:
 
     # -- one run
 
-    def _begin(self, grant: TaskGrant) -> None:
-        run = self._held[grant.token] = HeldRun(grant, Holding(self._loop))
+    def _begin(self, grant: TaskGrant, valid_at: float) -> None:
+        run = self._held[grant.token] = HeldRun(grant, Holding(self._loop, self._watch_waits), valid_at)
         self._is_empty.clear()
         if not self._take_slots(run.holding):
             run.is_ending = True
@@ -382,12 +337,15 @@ class TaskRunner:
         run.is_ending, run.task = True, None
         if run.progress_timer is not None:
             run.progress_timer.cancel()
+        if run.probation is not None:
+            run.probation.cancel()
+            run.holding.give_back(self._host.quarantine)
         run.holding.release()
         if self._is_closed:
             return
         report = RunReport(run.grant.token, "stopped") if task.cancelled() else task.result()
         report.progress = run.progress
-        self.outcomes[report.outcome] += 1
+        self.outcomes["misfit" if report.is_misfit else report.outcome] += 1
         if (thread := run.holding.blocked) is None or thread.done():
             self._report(report)
         else:
@@ -426,21 +384,58 @@ class TaskRunner:
                 sent = run.progress
             run.progress_timer = self._loop.call_later(_PROGRESS_S, self._send_progress, run, sent)
 
+    def _watch_waits(self) -> None:
+        if (self._watching is None or self._watching.done()) and not self._is_closed:
+            self._watching = self._spawn(self.waits.watch())
+
+    def _awaited(self) -> dict[int, tuple[str, list[tuple[str, str]]]]:
+        waiting = ((run.grant, [*run.holding.awaited.values()]) for run in self._held.values() if not run.is_ending)
+        return {grant.token: (grant.id, awaited[:_AWAITED_MAX]) for grant, awaited in waiting if awaited}
+
+    async def _is_revoked(self, report: RunReport) -> bool:
+        return bool(await self._insist(messages.ReportRuns(self._name, [report])))
+
     async def _run_alone(self, run: HeldRun) -> RunReport:
-        async with self._host.quarantine:
-            if await self._insist(messages.ReportRuns(self._name, [RunReport(run.grant.token, "begun")])):
-                return RunReport(run.grant.token, "stopped")
-            report = await self._run(run)
-            if run.holding.blocked is None:  # before the next suspect can crash the node
-                await self._insist(messages.ReportRuns(self._name, [report]))
-            return report
+        """Run a suspect. No other suspect begins during its probation, unless it waits for a task."""
+        if not self._host.quarantine.free:
+            self._on_progress(run, 0, None, "waits for its turn, because its nodes have died")
+        async with run.holding.lend():
+            await run.holding.take(self._host.quarantine)
+        run.progress = None
+        if await self._is_revoked(RunReport(run.grant.token, "begun")):
+            return RunReport(run.grant.token, "stopped")
+        report = await self._run(run)
+        if run.holding.blocked is None:  # before the next suspect can crash the node
+            await self._is_revoked(report)
+        return report
+
+    async def _settle(self, run: HeldRun) -> None:
+        await asyncio.sleep(run.grant.probation_s or self._host.settings.probation_s)
+        await self._is_revoked(RunReport(run.grant.token, "progress", is_settled=True))
+        run.holding.give_back(self._host.quarantine)
+
+    async def _confirm(self, run: HeldRun) -> None:
+        """Ask whether an old grant still holds. This node may have been frozen, and taken for dead."""
+        limit_s = _STALE_S
+        while (now := self._host.clock()) - run.valid_at > limit_s:
+            if await self._is_revoked(RunReport(run.grant.token, "progress")):
+                raise RunInterrupted(RunReport(run.grant.token, "stopped"))
+            run.valid_at = now
+            limit_s *= 2  # so that a slow cluster still begins its tasks
 
     async def _run(self, run: HeldRun) -> RunReport:
-        grant, began, is_called = run.grant, self._loop.time(), False
+        grant, began = run.grant, self._loop.time()
+        is_called = is_misfit = False
         scope = Scope(grant.trace[:16] or new_trace(), new_span(), headers=grant.headers, parent_id=grant.trace[16:])
         try:
             packed = grant.packed if grant.file is None else await self._download(grant.file)
+            is_misfit = True
             values = self._read(packed)
+            is_misfit = False
+            if self._host.clock() - run.valid_at > _STALE_S:
+                await self._confirm(run)
+            if grant.probation_s or grant.crashes:
+                run.probation = self._spawn(self._settle(run))
             scope_var.set(scope)
             holding_var.set(run.holding)
             is_called = True
@@ -454,6 +449,9 @@ class TaskRunner:
                 raise
             if run.is_ending or self._is_closed:
                 return RunReport(grant.token, "stopped")
+            if is_misfit and isinstance(error, BadRequest):  # the leader decides whether the task fails
+                _log.info("task %s %s: %s", self._name, grant.id, error.message, extra={"task": self._name})
+                return RunReport(grant.token, "failed", _encode(to_wire(error, node=self._host.node)), is_misfit=True)
             self._meter.failed(began, scope, "", error)
             return self._failure(grant, error, may_retry=is_called)
         finally:
@@ -473,7 +471,7 @@ class TaskRunner:
             values[key] = supply(kind)
         about = FunctionRun(self._kind, self._name, run.grant.id, run.grant.runs + 1)
         limits = limits_of("task", self._definition, run.holding, run.flag)
-        return self._place.run(about, self._definition.function, *self._signature.call_with(values), limits)
+        return self._place.run(about, self._function, *self._signature.call_with(values), limits)
 
     def _new_context(self, run: HeldRun) -> TaskContext:
         grant, definition = run.grant, self._definition
@@ -524,6 +522,7 @@ class TaskRunner:
             and not isinstance(error, definition.no_retry)
         ):
             pause_s = definition.pause_s(grant.errors) * (1 + _JITTER * self._host.rng.random())
+            pause_s = error.pause_s if isinstance(error, RetryAfter) else pause_s
             kind = type(error).__name__
             _log.info(
                 "task %s %s raised %s, and runs again in %.3g s", self._name, grant.id, kind, pause_s, extra=fields

@@ -13,6 +13,7 @@ from fdn.services.tasks.requests import (
     INLINE_BYTES_MAX,
     PAGE_MAX,
     AwaitTasks,
+    EnqueueTasks,
     NewTask,
     PutTaskChunk,
     ReadTaskChunk,
@@ -42,7 +43,7 @@ class TaskSender:
     def __init__(self, port: Port) -> None:
         self._port = port
         port.declare_repeated(AwaitTasks.NAME)
-        self._submissions: dict[str, list[tuple[NewTask, asyncio.Future[None]]]] = {}
+        self._submissions: dict[str, list[tuple[NewTask, asyncio.Future[str]]]] = {}
         self._waits: dict[str, _Waiters] = {}
         self._background: set[asyncio.Task[None]] = set()
 
@@ -68,27 +69,28 @@ class TaskSender:
             await self._port.sleep(_PAUSE_S * tries)
         raise AssertionError
 
-    async def submit(self, name: str, task: NewTask) -> None:
-        """Store one task."""
+    async def submit(self, name: str, task: NewTask) -> str:
+        """Store one task, and return the id of the task that stands for it."""
         if self._port.blocks or len(task.packed) > INLINE_BYTES_MAX:
-            await self.submit_all(name, [task])
-            return
-        stored = asyncio.get_running_loop().create_future()
+            return (await self.submit_all(name, [task]))[0]
+        stored: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         if name not in self._submissions:
             self._spawn(self._send_submissions(name))
         self._submissions.setdefault(name, []).append((task, stored))
-        await stored
+        return await stored
 
-    async def submit_all(self, name: str, tasks: Sequence[NewTask]) -> None:
-        """Store tasks in order, each after the upload of its large arguments."""
+    async def submit_all(self, name: str, tasks: Sequence[NewTask]) -> list[str]:
+        """Store tasks in order, each after the upload of its large arguments, and return their ids."""
         for task in tasks:
             if len(task.packed) > INLINE_BYTES_MAX:
                 task.file = file_of(task.packed)
                 for index, data in chunks_of(task.packed):
                     await self.ask(PutTaskChunk(name, task.file, index, data))
                 task.packed = outline_of(task.packed)
+        ids = []
         for start, end in _batches(tasks):
-            await self.ask(SubmitTasks(name, list(tasks[start:end])))
+            ids += await self.ask(_submission(name, list(tasks[start:end])))
+        return ids
 
     async def download(self, name: str, file: StoredFile) -> bytes:
         """Return the content of a file."""
@@ -99,7 +101,7 @@ class TaskSender:
         if self._port.blocks or timeout_s is not None:
             ends_at = self._port.wall() + (math.inf if timeout_s is None else timeout_s)
             if self._port.blocks or ends_at < self._port.wall() + 1:  # a short wait still gets one answer
-                return next(iter(await self._poll(name, [task_id], ends_at)), None)
+                return next(iter(await self.poll(name, [task_id], ends_at)), None)
         ended: asyncio.Future[TaskEnd] = asyncio.get_running_loop().create_future()
         if name not in self._waits:
             self._spawn(self._send_waits(name))
@@ -112,7 +114,7 @@ class TaskSender:
         finally:
             ended.cancel()
 
-    async def _poll(self, name: str, ids: list[str], ends_at: float, *, once: bool = False) -> list[TaskEnd]:
+    async def poll(self, name: str, ids: list[str], ends_at: float, *, once: bool = False) -> list[TaskEnd]:
         """Return the first ends among `ids`. Return none at `ends_at`, or with `once` after one long poll."""
         outage_s = 0.0
         while True:
@@ -150,18 +152,19 @@ class TaskSender:
             for _, stored in self._submissions.pop(name):
                 stored.cancel()
 
-    async def _send_batch(self, name: str, batch: "list[tuple[NewTask, asyncio.Future[None]]]") -> None:
+    async def _send_batch(self, name: str, batch: "list[tuple[NewTask, asyncio.Future[str]]]") -> None:
         failure: Exception | None = None
+        ids = [""] * len(batch)
         try:
-            await self.ask(SubmitTasks(name, [task for task, _ in batch]))
+            ids = await self.ask(_submission(name, [task for task, _ in batch]))
         except Exception as error:
             failure = error
         if len(batch) > 1 and isinstance(failure, Conflict | BadRequest | Overloaded):  # find the refused tasks
             await self._send_batch(name, batch[: len(batch) // 2])
             await self._send_batch(name, batch[len(batch) // 2 :])
             return
-        for _, stored in batch:
-            _settle(stored, failure)
+        for (_, stored), task_id in zip(batch, ids, strict=True):
+            _settle(stored, failure or task_id)
 
     async def _send_waits(self, name: str) -> None:
         if (excess := len(self._background) - _POLLS_UNPACED) > 0:  # a node limits one caller's open requests
@@ -188,7 +191,7 @@ class TaskSender:
         failure: Exception = Error("the wait for a task's result was interrupted")
         try:
             while ids := [task_id for task_id, each in waiters.items() if not all(it.done() for it in each)]:
-                for end in await self._poll(name, ids, math.inf, once=True):
+                for end in await self.poll(name, ids, math.inf, once=True):
                     for future in waiters.pop(end.id, ()):
                         _settle(future, end)
                 if len(waiters) > _IDS_UNPACED:  # each poll makes the leader read all its tasks
@@ -198,6 +201,10 @@ class TaskSender:
         finally:
             for future in itertools.chain.from_iterable(waiters.values()):
                 _settle(future, failure)
+
+
+def _submission(name: str, tasks: list[NewTask]) -> SubmitTasks:
+    return (EnqueueTasks if any(task.needs_upgrade for task in tasks) else SubmitTasks)(name, tasks)
 
 
 def _settle(future: "asyncio.Future[Any]", outcome: object) -> None:

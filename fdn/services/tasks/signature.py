@@ -1,10 +1,14 @@
 """How a task's function takes its arguments, and what it returns."""
 
+import hashlib
 import inspect
+import os
 import sys
 import typing
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
+
+import msgspec
 
 from fdn.errors import BadRequest, ConfigError
 from fdn.messages.decodability import HINT, undecodable_class
@@ -49,6 +53,21 @@ class TaskSignature:
     def takes_flow(self) -> bool:
         """Whether a parameter has the type `fdn.Flow`."""
         return _flow_class() in self.supplied.values()
+
+    def takes(self, keyword: str) -> bool:
+        """Return whether a submitter may pass an argument under this keyword."""
+        return any(it.name == keyword or it.kind is it.VAR_KEYWORD for it in self.stored.parameters.values())
+
+    def digest(self) -> str:
+        """Return a text that is equal only for signatures that take the same arguments."""
+        kinds = [msgspec.inspect.type_info(getattr(it, "type", Any)) for it in self._decoders.values()]
+        text = repr((str(self.stored), kinds))
+        is_opaque = "CustomType" in text  # such as a pydantic model, whose fields may differ
+        return (
+            os.urandom(8).hex()
+            if is_opaque
+            else hashlib.blake2b(text.encode(errors="replace"), digest_size=8).hexdigest()
+        )
 
     def read(self, packed: bytes) -> dict[str, Any]:
         """Return stored arguments by parameter, each with its annotated type.

@@ -1,5 +1,6 @@
 """Turns a call with its options into a `NewTask`, on the submitter's side."""
 
+import contextlib
 import datetime
 import logging
 import os
@@ -10,15 +11,17 @@ from typing import Any, Final, TypeAlias
 
 from fdn.errors import BadRequest
 from fdn.scopes.context import scope_var
-from fdn.services.tasks.definition import TaskDefinition, definition_of, valid_priority
+from fdn.services.tasks.arguments import complete_options
+from fdn.services.tasks.definition import TaskDefinition, definition_of, read_span, valid_priority
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, NewTask
 from fdn.services.tasks.values import pack_arguments
 from fdn.values.durations import Duration, refuse_months, to_seconds
 
-__all__ = ("StartTime", "new_task", "new_task_id", "read_call", "valid_task_id")
+__all__ = ("StartTime", "new_task", "new_task_id", "read_call", "valid_arguments", "valid_task_id")
 
 StartTime: TypeAlias = datetime.datetime | datetime.date | float | str
 _OPTIONS: Final = ("id", "after", "at", "priority")
+_SHAPES: Final = frozenset(("unique", "debounce", "expires"))  # options only where they cannot be arguments
 _ID_CHARACTERS_MAX: Final = 250
 _EPOCH_MIN: Final = 1e9
 _PAST_S: Final = 60.0  # a start that is less late is taken for "now"
@@ -36,7 +39,9 @@ def read_call(
         BadRequest: An option is invalid or ambiguous, or the arguments do not fit the function.
     """
     name, definition = definition_of(task)
-    chosen = {key: options.pop(key) for key in _OPTIONS if key in options}
+    chosen: dict[str, Any] = {key: options.pop(key) for key in _OPTIONS if key in options}
+    if options and definition is not None:
+        chosen |= {key: options.pop(key) for key in _SHAPES & options.keys() if not definition.signature.takes(key)}
     kwargs = {**options.pop("kwargs", {}), **options}
     if definition is not None and chosen:
         parameters = definition.signature.stored.parameters.values()
@@ -61,6 +66,9 @@ def new_task(
     after: Duration | None = None,
     at: StartTime | None = None,
     priority: int | None = None,
+    unique: bool | str | int | uuid.UUID = False,
+    debounce: Duration | None = None,
+    expires: Duration | datetime.datetime | None = None,
 ) -> NewTask:
     """Check and encode one submission. Its `packed` may be too large for a request.
 
@@ -71,8 +79,16 @@ def new_task(
     task.packed = pack_arguments(name, args, kwargs)
     if definition is not None and len(task.packed) <= INLINE_BYTES_MAX:
         definition.signature.read(task.packed)
+        task.is_checked = True
     elif definition is not None:
         definition.signature.bind(args, kwargs)
+        with contextlib.suppress(BadRequest):  # a large argument of another type fails in the run
+            definition.signature.read(task.packed)
+            task.is_checked = True
+    if unique is not False or debounce is not None or expires is not None:
+        _shape(task, unique, debounce, expires)
+    if definition is not None and (definition.limits.shapes_submissions or task.needs_upgrade):
+        complete_options(task, definition.policy())  # no node may have declared the name yet
     if after is not None and at is not None:
         raise BadRequest(f"after={after!r} with at={at!r}", hint="pass one of the two")
     if after is not None:
@@ -97,17 +113,42 @@ def new_task_id() -> str:
     return f"{time.time_ns() // 1_000_000:011x}{os.urandom(7).hex()}"
 
 
-def valid_task_id(task_id: object) -> str:
+def valid_arguments(args: Sequence[Any]) -> Sequence[Any]:
+    """Return `args` if it is a tuple or a list. A text would be taken apart.
+
+    Raises:
+        BadRequest: It is neither.
+    """
+    if not isinstance(args, tuple | list):
+        raise BadRequest(f"{args!r:.80} is not a tuple of arguments", hint="pass (item,) for one argument")
+    return args
+
+
+def valid_task_id(task_id: object, characters_max: int = _ID_CHARACTERS_MAX) -> str:
     """Return an id as text, without surrounding white space.
 
     Raises:
         BadRequest: The id is empty, too long, or not printable.
     """
     text = str(task_id).strip() if isinstance(task_id, str | int | uuid.UUID) else ""
-    if not text or len(text) > _ID_CHARACTERS_MAX or not text.isprintable():
-        hint = f"expected 1 to {_ID_CHARACTERS_MAX} printable characters"
+    if not text or len(text) > characters_max or not text.isprintable():
+        hint = f"expected 1 to {characters_max} printable characters"
         raise BadRequest(f"{task_id!r:.100} is not a task's id", hint=hint)
     return text
+
+
+def _shape(
+    task: NewTask, unique: object, debounce: Duration | None, expires: Duration | datetime.datetime | None
+) -> None:
+    task.unique = unique if isinstance(unique, bool) else False if unique is None else valid_task_id(unique)
+    if debounce is not None:
+        task.debounce_s = read_span("debounce", debounce, 0.0)
+    if isinstance(expires, datetime.datetime):
+        task.expires_at = min(max(1.0, expires.timestamp()), 1e10)
+    elif expires is not None:
+        task.expires_s = read_span("expires", expires, 0.001)
+        if task.expires_s >= _EPOCH_MIN:
+            raise BadRequest(f"expires={expires!r} is more than 30 years", hint="pass a point in time as a datetime")
 
 
 def _read_start(name: str, at: StartTime, now: float) -> float:

@@ -13,15 +13,35 @@ from fdn.services.tasks.records import (
     SEPARATOR,
     STAMP_DIGITS,
     FlowRow,
+    QueuePolicy,
     StepRow,
     TaskRecord,
     position_of,
     stamp_of,
 )
-from fdn.services.tasks.requests import INLINE_BYTES_MAX, STATES, ListTasks, StepInfo, TaskCounts, TaskEnd, TaskInfo
+from fdn.services.tasks.requests import (
+    INLINE_BYTES_MAX,
+    STATES,
+    ListTasks,
+    StepInfo,
+    TaskCounts,
+    TaskEnd,
+    TaskInfo,
+    TaskSchedule,
+)
+from fdn.services.tasks.timetable import StoredSchedule, timing_of
 from fdn.values.units import format_duration
 
-__all__ = ("counts_of", "end_of_task", "error_text", "info_of", "scan_tasks", "step_infos")
+__all__ = (
+    "counts_of",
+    "end_of_task",
+    "error_text",
+    "info_of",
+    "options_of",
+    "scan_tasks",
+    "schedule_info",
+    "step_infos",
+)
 
 _DETAILS_BYTES_MAX: Final = 2 * 1024 * 1024  # of the arguments and results of one history
 
@@ -88,7 +108,7 @@ def step_infos(name: str, task_id: str, head: FlowRow, steps: Iterable[StepRow])
 
 def end_of_task(record: TaskRecord) -> TaskEnd:
     """Describe the end of a finished task."""
-    error = _plain(record.error) if record.state == "failed" else None
+    error = _plain(record.error) if record.state == "failed" or record.expires_at else None
     return TaskEnd(record.id, record.state, record.result, record.result_file, error)
 
 
@@ -136,9 +156,8 @@ def counts_of(queue: TaskQueue, now: float) -> TaskCounts:
     """Count the tasks of one name."""
     ledger, policy = queue.ledger, queue.policy
     oldest = ledger.oldest("waiting", 1) if ledger.count("waiting") else []
-    pulls = [puller.pull for puller in queue.pullers.values() if puller.pull.slots]
+    pulls = queue.granter.pulls()
     by_state: dict[str, Any] = {state: ledger.count(state) for state in STATES}
-    cron = policy.cron if policy.timezone == "UTC" else f"{policy.cron} ({policy.timezone})"
     return TaskCounts(
         name=ledger.name,
         totals=dict(ledger.row.totals),
@@ -149,10 +168,47 @@ def counts_of(queue: TaskQueue, now: float) -> TaskCounts:
         per=policy.per,
         rate=policy.rate,
         keep_s=policy.keep_s,
-        schedule=f"every {format_duration(policy.every_s)}" if policy.every_s else cron,
+        schedule=_timing_text(policy),
         next_run_at=ledger.row.schedule_at,
+        paused_at=ledger.row.paused_at,
+        schedules=ledger.row.schedules,
+        options=options_of(policy),
         **by_state,
     )
+
+
+def options_of(policy: QueuePolicy) -> list[str]:
+    """Return the declared options that have no field in `TaskCounts`."""
+    options = {
+        "ordered": policy.is_ordered,
+        "fair": policy.is_fair,
+        f"key_rate={policy.key_rate}": policy.key_rate,
+        f"shared={policy.shared}": policy.shared,
+        f"unique={','.join(policy.unique or ())}".removesuffix("="): policy.unique is not None,
+        f"debounce={format_duration(policy.debounce_s or 0)}": policy.debounce_s is not None,
+        f"expires={format_duration(policy.expires_s)}": policy.expires_s,
+    }
+    return [text for text, is_set in options.items() if is_set]
+
+
+def schedule_info(name: str, schedule: StoredSchedule) -> TaskSchedule:
+    """Describe a stored schedule."""
+    args, kwargs = _plain(schedule.given.packed) or ([], {})
+    return TaskSchedule(
+        id=schedule.given.id,
+        name=name,
+        schedule=_timing_text(timing_of(schedule.given)),
+        args=args,
+        kwargs=kwargs,
+        next_run_at=schedule.due_at,
+        last_id=schedule.last_id,
+    )
+
+
+def _timing_text(policy: QueuePolicy) -> str:
+    if policy.every_s:
+        return f"every {format_duration(policy.every_s)}"
+    return policy.cron if policy.timezone == "UTC" else f"{policy.cron} ({policy.timezone})"
 
 
 def _plain(packed: bytes) -> Any:

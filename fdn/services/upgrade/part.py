@@ -61,4 +61,6 @@ class RestartPart(Part):
         limit_s = _ANSWER_S if outlook.is_blocked else settings.drain_timeout_s + 2 * settings.stop_timeout_s + _EXIT_S
         restarter.begin(limit_s, [it.endpoints["coordination"] for it in others[:_SEEDS_MAX]])
         await kernel.control.ask(kernel.identity.node, "fdn.node.leave", None, _ANSWER_S)
+        if outlook.is_blocked:  # without a goodbye, the end of the process would count against its tasks
+            kernel.control.leave("restart")
         return outlook

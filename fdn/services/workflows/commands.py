@@ -13,7 +13,7 @@ from fdn.cli.examples import examples
 from fdn.cli.gathered import echo
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import note, printable
-from fdn.errors import Conflict, Denied, NotFound
+from fdn.errors import BadRequest, Conflict, Denied, NotFound
 from fdn.services.tasks.commands import check_name, command, name_option, value_of
 
 if TYPE_CHECKING:
@@ -25,7 +25,12 @@ _Command = TypeVar("_Command", bound=Callable[..., Any])
 _PARKED: Final = "Error: parked: "
 
 
-@examples("fdn task resume order-7", "fdn task resume --all --name fulfil", "fdn task resume order-7 --force")
+@examples(
+    "fdn task resume send_mail",
+    "fdn task resume order-7",
+    "fdn task resume --all --name fulfil",
+    "fdn task resume order-7 --force",
+)
 @command.command("resume")
 @output_options
 @target_options
@@ -34,13 +39,17 @@ _PARKED: Final = "Error: parked: "
 @click.option("--force", is_flag=True, help="Run a call with changed arguments as a new step.")
 @click.option("--keep", is_flag=True, help="Give a call with changed arguments the stored result.")
 @click.option("--undo", is_flag=True, help="Run the undos, and end the workflow as cancelled.")
-@click.argument("ids", nargs=-1, metavar="[ID]...")
+@click.argument("ids", nargs=-1, metavar="NAME | [ID]...")
 @click.pass_obj
 def resume(invocation: Invocation, /, ids: Sequence[str], name: str, every: bool, **how: bool) -> None:
-    """Replay parked workflows with the present code."""
+    """End the pause of a task's name, or replay parked workflows with the present code."""
     if every == bool(ids):
-        raise click.UsageError("give the ids of the workflows to resume, or --all")
+        raise click.UsageError("give a paused name, the ids of the workflows to resume, or --all")
     with connected(invocation) as client:
+        if len(ids) == 1 and not (name or any(how.values())) and _is_name(client, ids[0]):
+            text = f"{ids[0]} is resumed" if client.tasks.resume(ids[0]) else f"{ids[0]} is not paused"
+            invocation.emit({"resumed": ids[0]}) if invocation.is_json else echo(text)
+            return
         if every:
             check_name(client, name)
             tasks = client.tasks.list(name, state="scheduled", error=_PARKED, limit=None)
@@ -57,6 +66,19 @@ def resume(invocation: Invocation, /, ids: Sequence[str], name: str, every: bool
         invocation.emit({"resumed": count})
     else:
         echo(f"{count} workflow{'s' * (count != 1)} resumed")
+
+
+def _is_name(client: "Client", word: str) -> bool:
+    """Return whether a word is a paused name, or a name that is no task's id."""
+    try:
+        if not (rows := client.tasks.counts(word)) or rows[0].paused_at:
+            return bool(rows)
+        client.tasks.get(word)
+    except (BadRequest, Denied, Conflict):
+        return False
+    except NotFound:
+        return True
+    return False
 
 
 def _message_options(function: _Command) -> _Command:

@@ -25,6 +25,17 @@ async def linger(task: fdn.TaskContext) -> None:
     await asyncio.Future()
 
 
+@app.task(processes=1, soft_timeout="50ms", retries=1)
+def doze(task: fdn.TaskContext) -> str:
+    if task.attempt == 1:
+        raise fdn.RetryAfter(0)
+    try:
+        time.sleep(60)
+    except fdn.SoftTimeout:
+        return "cleaned up"
+    return "overslept"
+
+
 async def weigh(item: str) -> int:
     await asyncio.sleep(0.02)
     return len(item)

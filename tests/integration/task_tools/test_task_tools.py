@@ -84,6 +84,23 @@ def test_cancelling_many_needs_a_confirmation(task):
     task("stats", "nobody", status=4)
 
 
+def test_commands_pause_schedule_and_group(task, tmp_path):
+    assert task("pause", "echo") == "echo is paused\n"
+    first = task("submit", "echo", "1", "--unique", "one", "--expires", "1h")
+    assert task("submit", "echo", "2", "--unique", "one", "--debounce", "0") == first
+    (tmp_path / "calls").write_text("[1, 2]\n\nword\n")
+    for _ in range(2):
+        assert task("submit-many", "echo", "pair", str(tmp_path / "calls")) == "the group pair has 2 tasks\n"
+    assert task("group", "echo", "pair", "--json")["waiting"] == 2
+    assert task("resume", "echo") == "echo is resumed\n"
+    assert (task("result", first.strip(), "--json"), task("result", "pair/0", "--json")) == (2, [1, 2])
+    task("schedule", "echo", "acme", "other=7", "--id", "acme", "--cron", "@daily")
+    assert [(it["id"], it["kwargs"]) for it in task("schedules", "--json")] == [("acme", {"other": 7})]
+    task("unschedule", "echo", "acme")
+    assert "has no schedule" in task("unschedule", "echo", "acme", status=4)
+    assert task("submit", "doze", "--wait", "--json") == "cleaned up"
+
+
 def test_node_js_submits_a_task_and_reads_its_result(cluster):
     if why_not("node"):
         pytest.skip(why_not("node"))
@@ -142,6 +159,16 @@ def test_the_page_shows_and_steers_tasks(cluster, client):
         page.visit("tasks?name=linger")
         page.confirm("Cancel", row="pages")
         assert running.status() == "cancelled"
+        client.tasks.submit_many("echo", [(1,), (2,)], group="shown")
+        page.visit("tasks?name=echo&group=shown")
+        page.shows("2 of 2")
+        page.confirm("Add schedule", id="acme", when="1h", arguments='["Acme Ltd"]')
+        page.shows("Acme Ltd", "1 stored schedule")
+        page.confirm("Delete")
+        page.confirm("Pause")
+        page.shows("paused")
+        page.confirm("Resume")
+        assert [(it.schedules, it.paused_at) for it in client.tasks.counts("echo")] == [(0, 0)]
         flow = client.submit("deliver")
         page.visit(f"task?id={flow.id}")
         page.shows("waits for signal address", "kind=parcel", 'item="cups"')

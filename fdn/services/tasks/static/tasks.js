@@ -17,6 +17,8 @@ const RUNS = { runs: { title: "Runs a second", show: number } };
 const BACKLOG = { waiting: { title: "Waiting tasks", show: number, top: 10 } };
 const FROM_STEP = "This step and all later steps run again. A finished or undone step of this name gets a new stable key.";
 const SIGNAL = "The workflow gets the signal when it waits for this name. The value is JSON, or else text.";
+const PAUSE = "No task of this name starts. Running tasks finish, and new tasks are stored.";
+const SCHEDULES_MAX = 50;
 const RESUME = { label: "Resume", verb: "retry", effect: "The workflow replays with the present code." };
 const CHANGES = [
   {
@@ -77,12 +79,59 @@ function signalButton({ task, id, finished_at, steps }) {
   return steps.length > 0 && !finished_at && action("Signal", "task.signal", { task, id }, dialog);
 }
 
-const limitsOf = ({ concurrency, per, rate, schedule, next_run_at }) =>
+const limitsOf = ({ concurrency, per, rate, options, schedule, schedules, next_run_at }) =>
   [
     concurrency && `${number(concurrency)} at once${per && ` per ${per}`}`,
     rate,
+    !concurrency && per && `per ${per}`,
+    ...options,
+    schedules && `${number(schedules)} stored schedule${schedules > 1 ? "s" : ""}`,
     schedule && `${schedule}, next ${time(next_run_at)}`,
   ].filter(Boolean);
+
+const pauseButton = (_, { name: task, paused_at }) =>
+  paused_at
+    ? action("Resume", "task.resume", { task }, { about: task, effect: "The waiting tasks start." })
+    : action("Pause", "task.pause", { task }, { about: task, effect: PAUSE });
+
+/** The stored schedules of one name. */
+function schedulesCard(task, after) {
+  const remove = (_, { name: id }) => action("Delete", "task.unschedule", { task, id }, { about: `${task} ${id}` });
+  const columns = [
+    ui.column("Id", "name"),
+    ui.column("Schedule", "schedule"),
+    ui.prose("Arguments", "arguments", (text) => ui.code(text)),
+    ui.column("Next run", "next_run_at", time),
+    ui.column("Last task", "last_id", (id) => id && ui.link("task", { name: task, id }, short(id)), "wide"),
+    ui.figure("Action", null, remove),
+  ];
+  const list = ({ schedules }) => [
+    ui.table("schedules", schedules, columns, { none: "No schedule is stored.", first: SCHEDULES_MAX }),
+    schedules.length === SCHEDULES_MAX &&
+      h("p.note", h("a", { href: changedUrl({ after: schedules.at(-1).name }) }, "Further schedules")),
+  ];
+  const fields = {
+    id: ["Id", ""],
+    when: ["Cron expression or period", ""],
+    timezone: ["Zone of a cron expression", "UTC"],
+    arguments: ["Arguments, as a JSON list", "[]"],
+  };
+  const add = action("Add schedule", "task.schedule", { task }, { about: `to ${task}`, fields });
+  return ui.card("Stored schedules", ui.live("task_schedules", { name: task, after }, list), add);
+}
+
+/** The progress of the group that the address names. */
+function groupCard(name, group) {
+  const draw = (row) =>
+    row.total
+      ? ui.facts({
+          Done: progressOf({ progress: { ...row, message: row.is_whole ? "" : "of the first tasks" } }),
+          ...Object.fromEntries(STATES.map((state) => [titled(state), row[state] ? number(row[state]) : null])),
+        })
+      : h("p.note", "No stored task belongs to this group.");
+  const hint = h("p.note", "Name the group of a ", ui.code("submit_many"), " to see its progress.");
+  return ui.card("Group", group ? ui.live("task_group", { name, group }, draw) : hint, ui.filter("Group", "group"));
+}
 
 function nameFields({ needs = {} }) {
   const troubled = Object.values(needs).filter(({ kind = "" }) => /^(task|workflow)_/.test(kind));
@@ -96,10 +145,14 @@ function nameFields({ needs = {} }) {
         : ui.quiet("0");
   return [
     ui.column("Name", "name", (name, row) => [ui.mark(level(name, row)), ui.link("tasks", { name }, name)]),
-    ui.prose("Limits and schedule", null, (_, row) => ui.quiet(limitsOf(row).join(" · "))),
+    ui.prose("Limits and schedule", null, (_, row) => [
+      row.paused_at > 0 && [ui.tag("paused"), " "],
+      ui.quiet(limitsOf(row).join(" · ")),
+    ]),
     ui.column("Nodes", "nodes", (nodes) => (nodes.length ? ui.several(nodes) : ui.quiet("none")), "wide"),
     ...STATES.map((state) => ui.figure(titled(state), state, counted(state))),
     ui.column("Oldest", "oldest_waiting_s", (age) => seconds(age || null), "figure wide"),
+    ui.figure("Action", null, pauseButton),
   ];
 }
 
@@ -172,7 +225,7 @@ const filterRow = () =>
     ui.filter("Label, as NAME=VALUE", "label", FIRST_PAGE),
   );
 
-export function tasksPage({ name, state, error, node, label, before }, overview) {
+export function tasksPage({ name, state, error, node, label, group, after, before }, overview) {
   const { from, to } = period();
   const filters = { state, error, node, label, from, to };
   const concerns = ({ kind = "", subject }) => /^(task|workflow)_/.test(kind) && (!name || subject.split("@")[0] === name);
@@ -209,6 +262,7 @@ export function tasksPage({ name, state, error, node, label, before }, overview)
       historyCard("Throughput", "task_runs", { name }, RUNS),
       historyCard("Backlog", "task_backlog", { name }, BACKLOG),
     ),
+    name && ui.columns(schedulesCard(name, after), groupCard(name, group)),
     ui.card(
       "Newest tasks",
       [h(".scroll", { key: "filters" }, filterRow()), ui.live("tasks", { name, ...filters, before }, list)],

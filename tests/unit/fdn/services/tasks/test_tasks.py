@@ -218,7 +218,7 @@ async def test_a_task_that_kills_its_nodes_fails_and_its_neighbours_succeed():
             await bad.result()
         await cluster.start("w5", app, data_dir="")
         await good.result()
-        assert (await good.info()).crashes == 2
+        assert (await good.info()).crashes == 3
 
 
 @virtual

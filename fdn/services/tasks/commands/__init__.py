@@ -28,7 +28,7 @@ from fdn.values.units import format_duration, format_size
 if TYPE_CHECKING:
     from fdn.sync import Client
 
-__all__ = ("check_name", "command", "name_option", "value_of")
+__all__ = ("check_name", "command", "name_option", "note_if_no_node", "time_text", "value_of")
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 _ERROR_WIDTH: Final = 80
@@ -38,7 +38,8 @@ _SYNONYMS: Final = {"canceled": "cancelled", "success": "succeeded", "failure": 
 _CHANGEABLE: Final = {"retry": ("failed", "cancelled", "scheduled"), "cancel": ("scheduled", "waiting", "running")}
 
 
-def _time(at: float) -> str:
+def time_text(at: float) -> str:
+    """Return a time of a table, or a dash for 0."""
     return clock(at)[:-4] if at else "-"
 
 
@@ -69,10 +70,10 @@ _TASKS: Final = (
     Column("attempts"),
     Column("priority", wide=True),
     Column("node", show=lambda name: name or "-"),
-    Column("submitted_at", "SUBMITTED", show=_time),
-    Column("due_at", "DUE", wide=True, show=_time),
-    Column("started_at", "STARTED", wide=True, show=_time),
-    Column("finished_at", "FINISHED", show=_time),
+    Column("submitted_at", "SUBMITTED", show=time_text),
+    Column("due_at", "DUE", wide=True, show=time_text),
+    Column("started_at", "STARTED", wide=True, show=time_text),
+    Column("finished_at", "FINISHED", show=time_text),
     Column("progress", show=_progress),
     Column("waits_for", "WAITS FOR", wide=True, show=lambda waits: ", ".join(waits) or "-"),
     Column("labels", wide=True, show=lambda labels: _pairs(labels) or "-"),
@@ -88,7 +89,10 @@ _COUNTS: Final = (
     Column("per", wide=True, show=lambda text: text or "-"),
     Column("rate", wide=True, show=lambda text: text or "-"),
     Column("schedule", wide=True, show=lambda text: text or "-"),
-    Column("next_run_at", "NEXT RUN", show=_time),
+    Column("schedules", wide=True, show=lambda count: str(count or "-")),
+    Column("options", wide=True, show=lambda options: " ".join(options) or "-"),
+    Column("next_run_at", "NEXT RUN", show=time_text),
+    Column("paused_at", "PAUSED", show=time_text),
 )
 
 
@@ -232,7 +236,7 @@ def show(invocation: Invocation, /, task_id: str, name: str) -> None:
         return
     facts = _facts(task)
     if steps:  # a workflow has a run after each wait
-        facts |= {"attempts": "", "started": _time(min(steps[0].started_at, task.started_at or math.inf))}
+        facts |= {"attempts": "", "started": time_text(min(steps[0].started_at, task.started_at or math.inf))}
     echo(*(f"{label + ':':<11}{text}" for label, text in facts.items() if text not in ("", "-")))
     if steps:
         echo("", *_time_line(steps, task.finished_at or time.time()))
@@ -249,7 +253,7 @@ def _time_line(steps: Sequence[StepInfo], end: float) -> list[str]:
         left = round((it.started_at - start) * scale)
         bar = "#" * max(1, round((it.finished_at - start) * scale) - left) if it.finished_at else "." * _BAR_WIDTH
         took = format_duration(round(max(0.0, (it.finished_at or end) - it.started_at), 3))
-        until = not it.finished_at and it.due_at and f"until {_time(it.due_at)}"
+        until = not it.finished_at and it.due_at and f"until {time_text(it.due_at)}"
         notes = [it.state, took, until, it.attempts > 1 and f"{it.attempts} attempts", it.child_id]
         text = ", ".join(map(str, filter(None, [*notes, it.error and _first_line(it.error)])))
         label = it.kind if it.name == it.kind else f"{it.kind} {it.name}"
@@ -278,10 +282,10 @@ def _facts(task: TaskInfo) -> dict[str, str]:
         "attempts": str(task.attempts),
         "crashes": str(task.crashes or ""),
         "node": task.node,
-        "submitted": _time(task.submitted_at),
-        "due": _time(task.due_at) if task.state == "scheduled" else "",
-        "started": _time(task.started_at),
-        "finished": _time(task.finished_at),
+        "submitted": time_text(task.submitted_at),
+        "due": time_text(task.due_at) if task.state == "scheduled" else "",
+        "started": time_text(task.started_at),
+        "finished": time_text(task.finished_at),
         "progress": _progress(plain(task.progress)),
         "result": result if task.state == "succeeded" else "",
         "error": _first_line(task.error) if task.traceback else task.error,
@@ -318,6 +322,9 @@ def result(invocation: Invocation, /, task_id: str, name: str, as_bytes: bool) -
 @click.option("--after", type=long_duration, metavar="DURATION", help="Start after this delay.")
 @click.option("--at", metavar="WHEN", help="Start at an ISO date and time, or at the next HH:MM.")
 @click.option("--priority", type=click.IntRange(-1000, 1000), help="A higher priority starts first.")
+@click.option("--unique", metavar="KEY", help="Store nothing while a task with this key is unfinished.")
+@click.option("--debounce", type=long_duration, metavar="DURATION", help="Start when equal submissions pause so long.")
+@click.option("--expires", type=long_duration, metavar="DURATION", help="Begin no run later than this after the start.")
 @click.option(
     "--file", type=click.File("rb"), help="Pass this file's bytes as the first argument; - is standard input."
 )
@@ -346,8 +353,10 @@ def submit(
     if file is not None:
         args.insert(0, file.read())
     with connected(invocation, reconnect=wait) as client:
-        task = client.submit(name, *args, id=task_id, kwargs=kwargs, **order)
-        _note_if_no_node(client, task.name)
+        task = client.tasks.submit(name, args, kwargs, id=task_id, **order)
+        if task.is_merged:
+            note(f"note: the unfinished task {task.id} stands for this submission")
+        note_if_no_node(client, task.name)
         if wait:
             if sys.stderr.isatty():
                 note(f"waiting for the task {task.id}; Ctrl-C ends only the wait")
@@ -371,7 +380,8 @@ def value_of(word: str) -> Any:
     return value
 
 
-def _note_if_no_node(client: "Client", name: str) -> None:
+def note_if_no_node(client: "Client", name: str) -> None:
+    """Tell the user that the tasks of a name will wait."""
     with contextlib.suppress(Denied):  # a key that may only submit cannot tell
         if not any(row.nodes for row in client.tasks.counts(name)):
             near = difflib.get_close_matches(name, [row.name for row in client.tasks.counts() if row.nodes], n=1)

@@ -1,0 +1,134 @@
+"""Finds runs that wait for tasks which their own limits keep from starting.
+
+A node tells the leader of each name what its runs wait for. It then follows those waits from leader to leader, as in
+the edge chasing of Chandy, Misra and Haas (1983). If no path reaches work that can go on, the run is deadlocked.
+"""
+
+import asyncio
+import collections
+import contextlib
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from fdn.errors import Error
+from fdn.runner.lending import AwaitedTask
+from fdn.services.tasks.messages import NoteWaits, ToTaskLeader, TraceWaits
+
+if TYPE_CHECKING:
+    from fdn.services.tasks.queue import TaskQueue
+    from fdn.services.tasks.shared_limits import SharedLimits
+
+__all__ = ("WaitWatch", "trace_waits")
+
+_LOOK_S: Final = 5.0
+_ASK_S: Final = 10.0
+_CHASES_MAX: Final = 4  # of one look
+_EDGES_MAX: Final = 20_000  # of one chase
+_HOLDERS: Final = ""  # in place of an id: all runs of the name
+_SHARERS: Final = "\0"  # in place of an id: all runs under the shared limit of that name
+_decode = msgspec.msgpack.Decoder(list[AwaitedTask] | None).decode
+
+
+def trace_waits(message: TraceWaits, queue: "TaskQueue | None", limits: "SharedLimits") -> list[AwaitedTask] | None:
+    """Return what some tasks of one name wait for, or None if one of them can go on."""
+    found: set[AwaitedTask] = set()
+    for task_id in message.ids:
+        if task_id == _SHARERS:
+            edges = [(name, _HOLDERS) for name in limits.holders(message.name)]
+        else:
+            edges = [] if queue is None else _edges(queue, task_id)
+        if not edges:
+            return None
+        found.update(edges)
+    return sorted(found)
+
+
+def _edges(queue: "TaskQueue", task_id: str) -> list[AwaitedTask]:
+    ledger, policy, name = queue.ledger, queue.policy, queue.ledger.name
+    if task_id == _HOLDERS:
+        return [(name, it.id) for it in ledger.held.values()]
+    if (record := ledger.get(task_id)) is None:
+        return []
+    if record.state == "running":
+        return queue.waits.get(record.holder, {}).get(record.stamp, [])
+    if record.unique and (first := queue.unique.first(record.unique)) not in ("", task_id):
+        return [(name, first)] if record.state == "scheduled" else []
+    if record.state != "waiting" or ledger.row.paused_at:
+        return []
+    if record.is_blocked and queue.granter.keys.is_full(record.key):
+        return [(name, it.id) for it in ledger.held.values() if it.key == record.key]
+    if queue.granter.is_full():
+        return [(name, _HOLDERS)]
+    return [(policy.shared, _SHARERS)] if policy.shared else []
+
+
+class WaitWatch:
+    """Watches the runs of one name on one node, while some of them wait for tasks.
+
+    Args:
+        waits: Returns the id and the awaited tasks of each run that waits, by token.
+
+    Attributes:
+        deadlocked: The id of a deadlocked run and one task that it waits for, or None.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        ask: Callable[[ToTaskLeader, float], Awaitable[bytes]],
+        waits: Callable[[], Mapping[int, tuple[str, list[AwaitedTask]]]],
+    ) -> None:
+        self._name = name
+        self._ask = ask
+        self._waits = waits
+        self._chased: set[int] = set()
+        self._suspect = 0  # the token of the run that the last look has found deadlocked
+        self.deadlocked: tuple[str, AwaitedTask] | None = None
+
+    async def watch(self) -> None:
+        """Look at the waits regularly, and return when there are none."""
+        is_noted = False
+        while True:
+            await asyncio.sleep(_LOOK_S)
+            waits = self._waits()
+            with contextlib.suppress(Error):  # no leader answers, or its version is 0.2.0
+                if waits or is_noted:
+                    is_noted = True
+                    await self._ask(NoteWaits(self._name, {token: it[1] for token, it in waits.items()}), _ASK_S)
+                await self._look(waits)
+            if not self._waits():
+                self.deadlocked = None
+                return
+
+    async def _look(self, waits: Mapping[int, tuple[str, list[AwaitedTask]]]) -> None:
+        """Chase the suspect, and some runs in turn. The leaders' answers are no snapshot, so two looks must agree."""
+        if self._chased >= waits.keys():
+            self._chased.clear()
+        tokens = [self._suspect] * (self._suspect in waits) + [it for it in waits if it not in self._chased]
+        for token in tokens[:_CHASES_MAX]:
+            self._chased.add(token)
+            task_id, awaited = waits[token]
+            if await self._is_closed(awaited):
+                self.deadlocked = (task_id, awaited[0]) if token == self._suspect else None
+                self._suspect = token
+                return
+        self._chased &= waits.keys()
+        self._suspect = 0
+        self.deadlocked = None
+
+    async def _is_closed(self, start: Iterable[AwaitedTask]) -> bool:
+        """Return whether no path from these tasks reaches work that can go on."""
+        seen, edges = set(start), set(start)
+        while edges and len(seen) < _EDGES_MAX:
+            by_name = collections.defaultdict(list)
+            for name, task_id in sorted(edges):
+                by_name[name].append(task_id)
+            edges = set()
+            for name, ids in by_name.items():
+                if (found := _decode(await self._ask(TraceWaits(name, ids), _ASK_S))) is None:
+                    return False
+                edges.update(set(found) - seen)
+            seen |= edges
+        return not edges

@@ -1,0 +1,99 @@
+"""What the runners of one node share, and the state of one run."""
+
+import asyncio
+import dataclasses
+import functools
+import math
+import random
+from collections.abc import Awaitable, Callable, Mapping
+
+from fdn.errors import (
+    Conflict,
+    Error,
+)
+from fdn.messages.spans import SpanRing
+from fdn.runner.runner import Runner
+from fdn.runner.slots import Holding, Slots
+from fdn.services.tasks import messages
+from fdn.services.tasks.context import TaskContext
+from fdn.services.tasks.messages import RunReport, TaskGrant
+from fdn.services.tasks.requests import TaskProgress
+from fdn.services.tasks.settings import TaskSettings
+
+__all__ = ("HeldRun", "RunInterrupted", "RunnerHost", "unconfirmed")
+
+
+def unconfirmed(feature: str) -> Error:
+    """Return the refusal of a feature that a node of version 0.2.0 would ignore."""
+    hint = "upgrade all nodes, and run `fdn upgrade confirm`"
+    return Conflict(f"{feature} needs the confirmed upgrade to version 0.3.0", hint=hint)
+
+
+def _loop_time() -> float:
+    return asyncio.get_running_loop().time()
+
+
+@dataclasses.dataclass(frozen=True)
+class RunnerHost:
+    """The shared state of one node's runners.
+
+    Attributes:
+        ask: Sends a message to the leader of its name, with a timeout in seconds, and returns the encoded answer.
+        supplied: The values that functions get by annotation.
+        quarantine: Admits one task at a time that is suspected of crashes, so that a crash names its cause.
+        clock: Returns monotonic seconds that include a sleep of the machine.
+        is_upgraded: Returns whether the upgrade to version 0.3.0 is confirmed.
+    """
+
+    node: str
+    node_name: str
+    generation: int
+    started_at: float
+    settings: TaskSettings
+    ask: Callable[[messages.ToTaskLeader, float], Awaitable[bytes]]
+    rng: random.Random
+    supplied: Mapping[type, object] = dataclasses.field(default_factory=dict)
+    spans: SpanRing = dataclasses.field(default_factory=SpanRing)
+    quarantine: Slots = dataclasses.field(default_factory=lambda: Slots(1, lent_max=math.inf))
+    runner: Runner = dataclasses.field(default_factory=Runner)
+    clock: Callable[[], float] = _loop_time
+    is_upgraded: Callable[[], bool] = lambda: True
+
+    @functools.cached_property
+    def slots(self) -> Slots | None:
+        """The slots of `tasks.concurrency`, which the tasks and steps of all names share; None without that limit."""
+        return (
+            Slots(self.settings.concurrency, lent_max=math.inf, is_strict=True) if self.settings.concurrency else None
+        )
+
+
+@dataclasses.dataclass(slots=True, eq=False)
+class HeldRun:
+    """A grant, from its arrival until the leader has acknowledged its last report. It was valid at `valid_at`."""
+
+    grant: TaskGrant
+    holding: Holding
+    valid_at: float
+    task: "asyncio.Task[RunReport] | None" = None
+    context: TaskContext | None = None
+    is_ending: bool = False
+    progress: TaskProgress | None = None
+    progress_timer: asyncio.TimerHandle | None = None
+    probation: "asyncio.Task[None] | None" = None
+
+    def flag(self) -> None:
+        if self.context is not None:
+            self.context.is_cancelled = True
+
+    def stop(self) -> None:
+        self.is_ending = True
+        self.flag()
+        if self.task is not None:
+            self.task.cancel()
+
+
+class RunInterrupted(Exception):
+    """Ends a run that has neither a result nor an error, such as the run of a workflow that only waits."""
+
+    def __init__(self, report: RunReport) -> None:
+        self.report = report

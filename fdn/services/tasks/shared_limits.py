@@ -1,0 +1,160 @@
+"""A rate and a concurrency that several names share, although their partitions differ. Pure.
+
+The partition of the limit's name gives out credits, and a task starts only for a credit. Both sides send totals
+through the outbox, so a repeated or late message changes nothing.
+"""
+
+import math
+from typing import Final
+
+import msgspec
+
+from fdn.services.tasks.ledger import TaskLedger
+from fdn.services.tasks.messages import AskCredits, GiveCredits, ToTaskLeader
+from fdn.services.tasks.records import QueuePolicy, ShareRow, end_of
+from fdn.services.tasks.rows import PendingRows
+
+__all__ = ("SharedLimits", "settle_share", "take_credits")
+
+_PREFIX: Final = "limit/"
+_CREDITS_MAX: Final = 256  # of one step
+_UNUSED_S: Final = 0.1  # of the rate that one name may hold as credits, which bounds a burst after an outage
+
+
+class _Sharer(msgspec.Struct, array_like=True):
+    asked: AskCredits
+    granted: int = 0
+    turn: int = 0
+
+    @property
+    def unused(self) -> int:
+        return self.granted - self.asked.share.used
+
+
+class _LimitRow(msgspec.Struct):
+    sharers: dict[str, _Sharer] = {}
+    next_start_at: float = 0.0
+    turn: int = 0
+
+    @property
+    def policy(self) -> QueuePolicy:
+        """The options of the youngest node among the names that still share the limit."""
+        asks = [it.asked for it in self.sharers.values()]
+        return max(asks, key=lambda it: (it.policy.shared == it.name, it.policy_at)).policy
+
+    @property
+    def room(self) -> int:
+        policy = self.policy
+        if policy.per or not policy.concurrency:
+            return _CREDITS_MAX
+        return policy.concurrency - sum(it.unused + it.asked.running for it in self.sharers.values())
+
+
+def settle_share(ledger: TaskLedger, wanted: int, now: float) -> None:
+    """Return the credits that a name cannot use, and tell its limit of each change."""
+    row = ledger.row
+    if row.share is not None and row.share.limit != row.policy.shared:
+        row.share.used = row.share.granted
+        _ask(ledger, row.share, 0, 0, now)
+        row.share = None
+    if row.policy.shared:
+        share = row.share = row.share or ShareRow(row.policy.shared, ledger.next_stamp(now))
+        share.used = max(share.used, share.granted - wanted)
+        if share.told != (state := (share.granted, share.used, len(ledger.held), wanted, row.policy_at)):
+            share.told = state
+            _ask(ledger, share, len(ledger.held), wanted, now)
+
+
+def take_credits(ledger: TaskLedger, message: GiveCredits) -> None:
+    """Store the credits that a name's limit has given."""
+    if (share := ledger.row.share) is not None and share.epoch == message.epoch:
+        share.granted = max(share.granted, message.granted)
+        ledger.is_changed = True
+
+
+def _ask(ledger: TaskLedger, share: ShareRow, running: int, wanted: int, now: float) -> None:
+    message = AskCredits(
+        name=share.limit,
+        sharer=ledger.name,
+        sequence=ledger.next_stamp(now),
+        share=msgspec.structs.replace(share),
+        running=running,
+        wanted=wanted,
+        policy=ledger.row.policy,
+        policy_at=ledger.row.policy_at,
+    )
+    ledger.flows.outbox.append(message)
+    ledger.is_changed = True
+
+
+class SharedLimits:
+    """The shared limits of one partition.
+
+    Attributes:
+        outbox: The messages for the names. The driver commits them with the rows.
+        step_at: When `step` has work.
+    """
+
+    def __init__(self, rows: PendingRows) -> None:
+        self._rows = rows
+        self._limits = {
+            key.removeprefix(_PREFIX): msgspec.msgpack.decode(rows.get(key) or b"", type=_LimitRow)
+            for key in rows.scan(_PREFIX, end_of(_PREFIX), 2**31)
+        }
+        self._due_at = dict.fromkeys(self._limits, 0.0)
+        self.outbox: list[ToTaskLeader] = []
+        self.step_at = 0.0 if self._limits else math.inf
+
+    def ask(self, message: AskCredits) -> None:
+        """Take the present state of one name."""
+        limit = self._limits.setdefault(message.name, _LimitRow())
+        sharer = limit.sharers.setdefault(message.sharer, _Sharer(message))
+        former, share = sharer.asked, message.share
+        if message.sequence < former.sequence:
+            return
+        has_left = message.policy.shared != message.name
+        is_reset = has_left or share.epoch != former.share.epoch or share.granted < former.share.granted
+        sharer.granted = share.granted if is_reset else max(sharer.granted, share.granted)
+        sharer.asked = message
+        self._save(message.name)
+        self._due_at[message.name] = self.step_at = 0.0
+
+    def holders(self, name: str) -> list[str]:
+        """Return the names whose runs take all of a limit's concurrency; none if it has room."""
+        limit = self._limits.get(name)
+        if limit is None or limit.room > 0 or any(it.unused for it in limit.sharers.values()):
+            return []
+        return [sharer for sharer, it in limit.sharers.items() if it.asked.running]
+
+    def step(self, now: float) -> None:
+        """Give out the credits that are due."""
+        for name in [name for name, at in self._due_at.items() if at <= now]:
+            self._due_at[name] = self._give(name, now)
+        self.step_at = min(self._due_at.values(), default=math.inf)
+
+    def _give(self, name: str, now: float) -> float:
+        """Give credits to the names in turn, and return when to go on."""
+        limit = self._limits[name]
+        policy, served = limit.policy, dict[str, _Sharer]()
+        unused_max = max(1.0, _UNUSED_S * policy.rate_starts / policy.rate_period_s) if policy.rate else math.inf
+        due_at = math.inf
+        for _ in range(min(limit.room, _CREDITS_MAX)):
+            asking = [it for it in limit.sharers.values() if it.unused < min(it.asked.wanted, unused_max)]
+            if not asking:
+                break
+            if policy.rate:
+                if now < limit.next_start_at:
+                    due_at = limit.next_start_at
+                    break
+                limit.next_start_at = policy.next_start_at(limit.next_start_at, now)
+            sharer = min(asking, key=lambda it: it.turn)
+            sharer.turn = limit.turn = limit.turn + 1
+            sharer.granted += 1
+            served[sharer.asked.sharer] = sharer
+        self.outbox += [GiveCredits(key, it.asked.share.epoch, it.granted) for key, it in served.items()]
+        if served:
+            self._save(name)
+        return due_at
+
+    def _save(self, name: str) -> None:
+        self._rows.put(_PREFIX + name, msgspec.msgpack.encode(self._limits[name]))

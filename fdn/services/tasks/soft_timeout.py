@@ -1,0 +1,99 @@
+"""`soft_timeout=`: raises `fdn.SoftTimeout` inside a running function, on the loop, a thread or a worker process."""
+
+import asyncio
+import contextlib
+import functools
+import inspect
+import signal
+import threading
+import types
+from collections.abc import Callable, Coroutine, Generator, Iterator
+from typing import Any
+
+from fdn.messages.payloads import is_async_handler
+from fdn.services.tasks.context import SoftTimeout
+
+__all__ = ("with_soft_timeout",)
+
+
+def with_soft_timeout(function: Callable[..., Any], seconds: float) -> Callable[..., Any]:
+    """Return a form of a function that gets `SoftTimeout` after `seconds`. It can travel to a worker process."""
+    return functools.partial(_call_async if is_async_handler(function) else _call, function, seconds)
+
+
+async def _call_async(function: Callable[..., Any], seconds: float, /, *args: Any, **kwargs: Any) -> Any:
+    return await _drive(function(*args, **kwargs), seconds)
+
+
+def _call(function: Callable[..., Any], seconds: float, /, *args: Any, **kwargs: Any) -> Any:
+    is_main = threading.current_thread() is threading.main_thread()  # of a worker process
+    with _alarm(seconds) if is_main else _interruption(seconds):
+        result = function(*args, **kwargs)
+    return _call_async(lambda: result, seconds) if inspect.iscoroutine(result) else result
+
+
+@types.coroutine
+def _drive(coroutine: Coroutine[Any, Any, Any], seconds: float) -> Generator[Any, Any, Any]:
+    """Run a coroutine. A cancellation wakes it after `seconds`, and arrives there as `SoftTimeout`."""
+    task = asyncio.current_task()
+    assert task is not None
+    is_due = False
+
+    def wake() -> None:
+        nonlocal is_due
+        is_due = task.cancel()
+
+    timer = task.get_loop().call_later(seconds, wake)
+    thrown: BaseException | None = None
+    try:
+        while True:
+            awaited = coroutine.send(None) if thrown is None else coroutine.throw(thrown)
+            try:
+                thrown = yield awaited
+            except BaseException as error:
+                is_own = is_due and isinstance(error, asyncio.CancelledError) and not task.uncancel()
+                thrown = SoftTimeout() if is_own else error
+                is_due = False
+    except StopIteration as end:
+        return end.value
+    finally:
+        timer.cancel()
+
+
+@contextlib.contextmanager
+def _alarm(seconds: float) -> Iterator[None]:
+    """A signal also ends a blocking system call."""
+
+    def on_alarm(*_: object) -> None:
+        raise SoftTimeout
+
+    former = signal.signal(signal.SIGALRM, on_alarm)
+    signal.setitimer(signal.ITIMER_REAL, seconds)
+    try:
+        yield
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        signal.signal(signal.SIGALRM, former)
+
+
+@contextlib.contextmanager
+def _interruption(seconds: float) -> Iterator[None]:
+    """The error arrives at the thread's next Python instruction."""
+    import ctypes
+
+    thread, lock, is_running = threading.get_ident(), threading.Lock(), True
+
+    def interrupt() -> None:
+        with lock:
+            if is_running:
+                ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread), ctypes.py_object(SoftTimeout))
+
+    timer = threading.Timer(seconds, interrupt)
+    timer.daemon = True
+    timer.start()
+    try:
+        yield
+    finally:
+        with lock:
+            is_running = False
+        timer.cancel()

@@ -1,0 +1,252 @@
+"""The handle of one task or workflow."""
+
+import uuid
+from collections.abc import Callable, Sequence
+from typing import Any, Final, Generic, TypeVar
+
+import msgspec
+
+from fdn.errors import BadRequest, Cancelled, Conflict, DeadlineExceeded, NotFound, from_wire
+from fdn.handle import Handle
+from fdn.port import Port
+from fdn.runner.lending import with_lent_slot
+from fdn.services.tasks.definition import definition_of
+from fdn.services.tasks.messages import StepPage
+from fdn.services.tasks.records import FlowExport
+from fdn.services.tasks.requests import (
+    CancelTasks,
+    GetTask,
+    ListSteps,
+    NewTask,
+    QueryWorkflow,
+    ReadHistory,
+    ResumeWorkflow,
+    RetryTasks,
+    SignalWorkflow,
+    StepInfo,
+    TaskEnd,
+    TaskInfo,
+    TaskState,
+    UpdateWorkflow,
+)
+from fdn.services.tasks.sending import TaskSender
+from fdn.services.tasks.submission import new_task, new_task_id, valid_task_id
+from fdn.services.tasks.values import pack_value
+from fdn.values.durations import Duration, to_seconds
+
+__all__ = ("TaskRun",)
+
+_R = TypeVar("_R")
+_ANSWER_S_MAX: Final = 20.0  # of one request
+
+
+class TaskRun(Handle, Generic[_R]):
+    """A stored task. `submit` returns it, and `tasks.run` makes one from an id.
+
+    Attributes:
+        id: The task's id.
+        name: The task's name.
+        is_merged: Whether `submit` has found an unfinished task with the same unique key, and returned that task.
+    """
+
+    def __init__(self, port: Port, task: Callable[..., Any] | str, id: str) -> None:
+        name, self._definition = definition_of(task)
+        self.id = id
+        self.name: str = name
+        self.is_merged: bool = False
+        self._port = port
+        self._sender = TaskSender.of(port)
+
+    def __repr__(self) -> str:
+        return f"<TaskRun {self.name} {self.id}>"
+
+    async def result(self, timeout: Duration | None = None) -> _R:
+        """Wait until the task has ended, and return its result. The wait outlasts failovers.
+
+        Args:
+            timeout: The longest wait. None sets no limit. The task goes on after a timeout.
+
+        Raises:
+            RemoteError: The task has failed. An `fdn.Error` that the task raised arrives as itself.
+            Cancelled: The task was cancelled, or has expired.
+            DeadlineExceeded: The task has not ended within `timeout`.
+            NotFound: No such task is stored.
+        """
+        timeout_s = to_seconds("timeout", timeout)
+        end = await with_lent_slot(self._sender.wait(self.name, self.id, timeout_s), (self.name, self.id))
+        if end is None:
+            raise DeadlineExceeded(
+                f"task {self.name} {self.id} has not ended within {timeout_s:g} s",
+                hint=f"the task goes on; `fdn task show {self.id}` shows its state",
+            )
+        return await self._result_of(end)
+
+    async def _result_of(self, end: TaskEnd) -> _R:
+        if end.state == "failed" or (end.error is not None and "expired" in from_wire(end.error).facts):
+            raise from_wire(end.error)
+        if end.state == "cancelled":
+            raise Cancelled(f"task {self.name} {self.id} was cancelled", hint="retry() runs it again")
+        if end.state != "succeeded":
+            raise NotFound(f"no task {self.name} has the id {self.id!r}", hint="a finished task is kept for keep=")
+        packed = end.packed if end.file is None else await self._sender.download(self.name, end.file)
+        result: _R = _plain(packed) if self._definition is None else self._definition.signature.read_result(packed)
+        return result
+
+    async def status(self) -> TaskState:
+        """Return `scheduled`, `waiting`, `running`, `succeeded`, `failed` or `cancelled`."""
+        return (await self.info()).state
+
+    async def info(self) -> TaskInfo:
+        """Return the task's state, progress, attempts and error.
+
+        Raises:
+            NotFound: No such task is stored.
+        """
+        return await self._sender.ask(GetTask(self.id, self.name))
+
+    async def cancel(self) -> bool:
+        """Cancel the task, and stop its run. Return False if the task had ended."""
+        return await self._steer(CancelTasks)
+
+    async def retry(self, *, step: str = "") -> bool:
+        """Run a failed, cancelled or scheduled task now, with all its retries. Return False in any other state.
+
+        A workflow repeats its failed step and its undone steps. With `step`, it repeats that step and later ones.
+        """
+        return await (self._sender.ask(ResumeWorkflow(self.name, self.id, step)) if step else self._steer(RetryTasks))
+
+    async def resume(self, *, force: bool = False, keep: bool = False, undo: bool = False) -> bool:
+        """Replay a parked workflow, as `retry` does.
+
+        Args:
+            force: Run a call that differs from its history as a new step.
+            keep: Give a call that differs from its history the stored result.
+            undo: Run the workflow's undos, and end it as cancelled.
+        """
+        if force + keep + undo > 1:
+            raise BadRequest("force=, keep= and undo= exclude each other", hint="pass one of them")
+        return await self._sender.ask(ResumeWorkflow(self.name, self.id, force=force, keep=keep, undo=undo))
+
+    async def signal(
+        self,
+        name: str,
+        value: Any = None,
+        *,
+        id: str | int | uuid.UUID | None = None,
+        start: Sequence[Any] | None = None,
+    ) -> None:
+        """Store a signal for the workflow's `flow.signal`. A signal with a known `id` changes nothing.
+
+        `start` holds the arguments with which the workflow is submitted, in the same commit, if it does not exist.
+
+        Raises:
+            Conflict: The workflow has ended.
+            NotFound: No such workflow is stored.
+        """
+        signal_id, packed = new_task_id() if id is None else valid_task_id(id), pack_value(f"the signal {name}", value)
+        await self._sender.ask(SignalWorkflow(self.name, self.id, name, signal_id, packed, self._start(start)))
+
+    async def update(
+        self,
+        name: str,
+        value: Any = None,
+        *,
+        id: str | int | uuid.UUID | None = None,
+        start: Sequence[Any] | None = None,
+        returns: Any = Any,
+        timeout: Duration | None = None,
+    ) -> Any:
+        """Send a value to the workflow's `flow.answer`, and return the handler's result or raise its refusal.
+
+        Args:
+            name: The update's name.
+            value: The handler's argument.
+            id: An update with a known id changes nothing, and gets the first answer.
+            start: The arguments with which the workflow is submitted if it does not exist.
+            returns: The type of the result.
+            timeout: The longest wait. The default is the timeout of calls.
+
+        Raises:
+            RemoteError: The handler has refused the update. An `fdn.Error` arrives as itself.
+            Conflict: The workflow has ended without an answer.
+            DeadlineExceeded: No answer has arrived within `timeout`. The update stays stored.
+            NotFound: No such workflow is stored.
+        """
+        update_id, packed = new_task_id() if id is None else valid_task_id(id), pack_value(f"the update {name}", value)
+        request = UpdateWorkflow(self.name, self.id, name, update_id, packed, self._start(start))
+        hint = f"the update stays stored; repeat it with id={update_id!r} to get its answer"
+        return await with_lent_slot(self._answer(request, f"the update {name}", returns, timeout, hint))
+
+    async def query(self, name: str, *, returns: Any = Any, timeout: Duration | None = None) -> Any:
+        """Return a value that the workflow shows with `flow.expose`, also after the workflow's end.
+
+        Args:
+            name: The value's name.
+            returns: The type of the value.
+            timeout: The longest wait for a workflow that has not exposed it yet. The default is the timeout of calls.
+
+        Raises:
+            NotFound: No such workflow is stored, or it waits or has ended without exposing this name.
+            DeadlineExceeded: The workflow has not exposed the name within `timeout`.
+        """
+        request, hint = QueryWorkflow(self.name, self.id, name), f"`fdn task show {self.id}` shows its state"
+        return await with_lent_slot(self._answer(request, f"the query {name}", returns, timeout, hint))
+
+    async def export(self) -> bytes:
+        """Return the workflow's arguments and history, which `fdn.testing.replay` plays through other code.
+
+        Raises:
+            NotFound: No such workflow is stored.
+            Conflict: The leader of the workflow's partition has version 0.2.0.
+        """
+        pages = list[StepPage]()
+        while not pages or not pages[-1].is_last:
+            request = ReadHistory(self.name, self.id, pages[-1].steps[-1].key if pages else "")
+            pages.append(msgspec.msgpack.decode(await self._sender.ask(request), type=StepPage))
+        if not (first := pages[0]).packed:
+            raise Conflict(f"the leader of {self.name} exports no history", hint="upgrade all nodes to version 0.3.0")
+        packed = first.packed if first.file is None else await self._sender.download(self.name, first.file)
+        steps = [step for page in pages for step in page.steps]
+        return msgspec.msgpack.encode(FlowExport(self.name, self.id, packed, first.head, steps))
+
+    async def steps(self) -> list[StepInfo]:
+        """Return the history of a workflow, ordered by start time."""
+        return await self._sender.ask(ListSteps(self.name, self.id))
+
+    def _start(self, args: Sequence[Any] | None) -> NewTask | None:
+        if args is not None and not isinstance(args, tuple | list):
+            raise BadRequest(f"start={args!r:.80} is not a tuple of arguments", hint="pass start=(user,) or start=()")
+        return None if args is None else new_task(self.name, self._definition, args, {}, self._port.wall, id=self.id)
+
+    async def _answer(
+        self, request: QueryWorkflow | UpdateWorkflow, what: str, returns: Any, timeout: Duration | None, hint: str
+    ) -> Any:
+        from fdn.messages.payloads import MISFITS, decoder_of
+
+        timeout_s = self._port.timeout_s if timeout is None else to_seconds("timeout", timeout, required=True)
+        ends_at = self._port.wall() + timeout_s
+        while True:
+            request.wait_s = max(0.0, min(_ANSWER_S_MAX, ends_at - self._port.wall()))
+            if (answer := await self._sender.ask(request, request.wait_s + self._port.timeout_s)).packed:
+                break
+            if request.wait_s < _ANSWER_S_MAX:
+                text = f"workflow {self.name} {self.id} has not answered {what} within {timeout_s:g} s"
+                raise DeadlineExceeded(text, hint=hint)
+        if answer.state == "failed":
+            raise from_wire(_plain(answer.packed))
+        try:
+            return _plain(answer.packed) if returns is Any else decoder_of(returns).decode(answer.packed)
+        except MISFITS as error:
+            raise BadRequest(f"the answer to {what} does not fit returns=: {error}") from None
+
+    async def _steer(self, kind: type[CancelTasks | RetryTasks]) -> bool:
+        if await self._sender.ask(kind(self.name, [self.id])):
+            return True
+        await self.info()
+        return False
+
+
+def _plain(packed: bytes) -> Any:
+    from fdn.messages.payloads import PLAIN  # here, so that a script that only submits need not import it
+
+    return PLAIN.decode(packed)

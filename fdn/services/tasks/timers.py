@@ -1,0 +1,41 @@
+"""An index of subjects by time, in the rows of one task name. Pure."""
+
+import math
+
+from fdn.services.tasks.records import STAMP_DIGITS, position_of, stamp_of
+from fdn.services.tasks.rows import PendingRows
+
+__all__ = ("TimeIndex",)
+
+
+class TimeIndex:
+    """Subjects, ordered by their stamps.
+
+    Attributes:
+        earliest: A time that no entry precedes.
+    """
+
+    def __init__(self, rows: PendingRows, prefix: str) -> None:
+        self._rows = rows
+        self._prefix = prefix
+        self.earliest = 0.0
+
+    def mark(self, at: float, subject: str, is_set: bool) -> None:
+        """Add an absent entry, or remove a present one."""
+        self._rows.mark(self._prefix, position_of(stamp_of(at), subject), is_set)
+        if is_set:
+            self.earliest = min(self.earliest, at)
+
+    def first(self, limit: int) -> list[tuple[float, str]]:
+        """Return the time and the subject of the earliest entries."""
+        positions = self._rows.positions(self._prefix, limit)
+        return [(int(it[:STAMP_DIGITS], 16) / 1e6, it[STAMP_DIGITS:]) for it in positions]
+
+    def due(self, now: float, limit: int) -> list[tuple[float, str]]:
+        """Return the earliest entries up to `now`. The caller removes each of them."""
+        found = self.first(1)
+        if found and found[0][0] <= now:
+            found = self.first(limit + 1)
+        due = [it for it in found[:limit] if it[0] <= now]
+        self.earliest = found[len(due)][0] if found[len(due) :] else math.inf
+        return due

@@ -1,0 +1,142 @@
+"""The schedules of one name: the declared one, and those that are stored as data. Pure.
+
+A schedule's runs never overlap. While its last task has begun and not ended, the schedule is held up.
+"""
+
+import math
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from fdn.errors import Overloaded
+from fdn.services.tasks.arguments import NO_ARGUMENTS
+from fdn.services.tasks.ledger import SCHEDULE_TIMER, TaskLedger
+from fdn.services.tasks.records import QueuePolicy, TaskRecord
+from fdn.services.tasks.requests import ENDED, NewSchedule, NewTask
+from fdn.services.tasks.schedules import first_due, next_due, run_id
+from fdn.services.tasks.settings import TaskSettings
+
+__all__ = ("StoredSchedule", "Timetable", "timing_of")
+
+_ROWS: Final = "schedule"
+
+
+class StoredSchedule(msgspec.Struct):
+    """A schedule that a program has added.
+
+    Attributes:
+        last_id: The id of the schedule's last task.
+        is_held_up: Whether the schedule is due, and waits for the end of that task.
+    """
+
+    given: NewSchedule
+    due_at: float
+    last_id: str = ""
+    is_held_up: bool = False
+
+
+def timing_of(schedule: NewSchedule) -> QueuePolicy:
+    """Return a schedule's times in the form of a declared schedule."""
+    return QueuePolicy(cron=schedule.cron, timezone=schedule.timezone, every_s=schedule.every_s)
+
+
+class Timetable:
+    """Submits the tasks of one name's schedules.
+
+    Args:
+        submit: Stores a task at a time, with the id of its stored schedule.
+    """
+
+    def __init__(self, ledger: TaskLedger, settings: TaskSettings, submit: Callable[[NewTask, float, str], None]):
+        self._ledger = ledger
+        self._settings = settings
+        self._submit = submit
+
+    # -- the declared schedule
+
+    def declared_at(self) -> float:
+        """Return when `run_declared` has work."""
+        row = self._ledger.row
+        return row.schedule_at if row.schedule_at and not self._is_busy(row.scheduled_id) else math.inf
+
+    def run_declared(self, now: float) -> None:
+        """Add one task for all runs that are due. A task of the schedule that still waits stands for them."""
+        ledger, row = self._ledger, self._ledger.row
+        if self._is_busy(row.scheduled_id):
+            return
+        if self._has_ended(row.scheduled_id):
+            row.scheduled_id = run_id(ledger.name, row.schedule_at)
+            self._submit(NewTask(row.scheduled_id, packed=NO_ARGUMENTS), now, "")
+        row.schedule_at = next_due(row.policy, row.schedule_at, now)
+        ledger.is_changed = True
+
+    # -- stored schedules
+
+    def get(self, schedule_id: str) -> StoredSchedule | None:
+        """Return a stored schedule, or None."""
+        stored = self._ledger.get_row(_ROWS, schedule_id)
+        return None if stored is None else msgspec.msgpack.decode(stored, type=StoredSchedule)
+
+    def page(self, after: str, limit: int) -> list[StoredSchedule]:
+        """Return the stored schedules whose ids follow `after`."""
+        return [it for it in map(self.get, self._ledger.row_ids(_ROWS, after, limit)) if it is not None]
+
+    def put(self, given: NewSchedule, now: float) -> None:
+        """Add or replace a schedule. With unchanged times, it keeps its due time.
+
+        Raises:
+            Overloaded: The name has too many schedules.
+        """
+        former, limit = self.get(given.id), self._settings.schedules_max
+        if former is None and self._ledger.row.schedules >= limit:
+            hint = "remove schedules, or raise the setting"
+            raise Overloaded(f"task {self._ledger.name} has tasks.schedules_max={limit} schedules", hint=hint)
+        is_unchanged = former is not None and timing_of(former.given) == timing_of(given)
+        due_at = former.due_at if former and is_unchanged else first_due(timing_of(given), now)
+        self.remove(given.id)
+        self._index(StoredSchedule(given, due_at, former.last_id if former else ""), True)
+
+    def remove(self, schedule_id: str) -> bool:
+        """Delete a schedule, and return whether there was one. Its last task stays."""
+        if (schedule := self.get(schedule_id)) is not None:
+            self._index(schedule, False)
+        return schedule is not None
+
+    def run(self, schedule_id: str, now: float) -> None:
+        """Serve a stored schedule that is due."""
+        if (schedule := self.get(schedule_id)) is None:
+            return
+        self._index(schedule, False)
+        schedule.is_held_up = self._is_busy(schedule.last_id)
+        if not schedule.is_held_up:
+            if self._has_ended(schedule.last_id):
+                schedule.last_id = run_id(schedule_id, schedule.due_at)
+                task = NewTask(schedule.last_id, packed=schedule.given.packed, is_checked=schedule.given.is_checked)
+                self._submit(task, now, schedule_id)
+            schedule.due_at = next_due(timing_of(schedule.given), schedule.due_at, now)
+        self._index(schedule, True)
+
+    def on_end(self, record: TaskRecord) -> None:
+        """Let the schedule go on that waits for a task."""
+        if (schedule := self.get(record.schedule)) is not None and schedule.is_held_up:
+            self._index(schedule, False)
+            schedule.is_held_up = False
+            self._index(schedule, True)
+
+    def _index(self, schedule: StoredSchedule, is_set: bool) -> None:
+        ledger, schedule_id = self._ledger, schedule.given.id
+        ledger.put_row(_ROWS, schedule_id, msgspec.msgpack.encode(schedule) if is_set else None)
+        if schedule.is_held_up:
+            ledger.held_up.mark(schedule.due_at, schedule_id, is_set)
+        else:
+            ledger.timers.mark(schedule.due_at, SCHEDULE_TIMER + schedule_id, is_set)
+        ledger.row.schedules += 1 if is_set else -1
+        ledger.is_changed = True
+
+    def _is_busy(self, last_id: str) -> bool:
+        last = self._ledger.get(last_id)
+        return last is not None and (bool(last.holder) or last.state == "scheduled")
+
+    def _has_ended(self, last_id: str) -> bool:
+        return (last := self._ledger.get(last_id)) is None or last.state in ENDED

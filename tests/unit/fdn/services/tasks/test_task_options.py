@@ -1,0 +1,359 @@
+"""The everyday options of tasks, in virtual time: pauses, unique keys, expiry, limits of keys, groups and schedules."""
+
+import asyncio
+import collections
+import datetime
+import itertools
+import time
+from typing import Any
+
+import pytest
+
+import fdn
+from fdn.runtime.membership.identity import NodeIdentity
+from fdn.services.partitions.tenant import partition_of
+from fdn.testing import Cluster, virtual
+
+
+def now() -> float:
+    return asyncio.get_running_loop().time()
+
+
+def rows_of(node: fdn.Node) -> list[str]:
+    leaders = node._parts.get("partitions").led("tasks").values()
+    return sorted(key for leader in leaders for key, _ in leader._table.scan("a", "z", 1000))
+
+
+@virtual
+async def test_a_paused_name_starts_nothing_over_a_restart_and_says_so():
+    app = fdn.App()
+
+    @app.task
+    async def mail(seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    async with Cluster(1, app=app, parts={"tasks": {"backlog_s": 20}}) as cluster:
+        tasks = cluster.client().tasks
+        begun = await tasks.submit(mail, [3])
+        await asyncio.sleep(1)
+        assert [await tasks.pause(mail), await tasks.pause("mail")] == [True, False]
+        with pytest.raises(fdn.NotFound):
+            await tasks.pause("mial")
+        held = await tasks.submit(mail, kwargs={"seconds": 0})
+        await begun.result()
+        assert [(it.id, it.level) for it in await cluster[0].problems.ls()] == [("task_paused:mail", "notice")]
+        cluster.kill(0)
+        node = await cluster.start(0)
+        await asyncio.sleep(30)
+        assert [it.level for it in await node.problems.ls() if it.kind.startswith("task")] == ["warning"]
+        assert await held.status() == "waiting"
+        assert await node.tasks.resume(mail)
+        await held.result(1)
+
+
+@virtual
+async def test_one_unfinished_task_stands_for_all_with_its_unique_key():
+    app, runs = fdn.App(), list[Any]()
+
+    @app.task(unique=True, keep="1m")
+    async def index(page: int, fields: dict[str, int] | None = None, data: bytes = b"") -> None:
+        runs.append(page)
+        await asyncio.sleep(1)
+        assert page != 9
+
+    @app.task(unique="user", keep="1m")
+    async def digest(user: str, expires: int = 0) -> int:
+        await asyncio.sleep(1)
+        return expires
+
+    async with Cluster(1) as cluster:
+        node, large = cluster[0], bytes(50_000)
+        early = [await node.submit(index, 1), await node.submit(index, page=1, fields=None)]  # no node declares it yet
+        await cluster.start("worker", app, data_dir="")
+        await asyncio.sleep(0.5)
+        calls = [(1,), (2, {"a": 1, "b": 2}), (2, {"b": 2, "a": 1}), (3, None, large), (3, None, large)]
+        ids = await node.tasks.submit_many("index", calls)
+        assert [it.is_merged for it in early] == [False, True]
+        assert [ids[0], ids[2], ids[4]] == [early[1].id, ids[1], ids[3]]
+        await node.tasks.group(index, ids).results()
+        assert not (await node.submit(index, 1)).is_merged
+        keyed = [await node.submit(index, page, unique="all") for page in (4, 5)]
+        await keyed[1].result()
+        assert runs == [1, 2, 3, 1, 4]
+        assert [await it.result() for it in [await node.submit(digest, "ann", expires=it) for it in (7, 8)]] == [7, 7]
+        for _ in range(2):
+            with pytest.raises(fdn.RemoteError):
+                await (await node.submit(index, 9)).result()
+        assert await node.tasks.retry_all(index) == 2
+        await asyncio.sleep(0.5)
+        assert [(it.running, it.scheduled) for it in await node.tasks.counts(index)] == [(1, 1)]
+        await cluster.skip("2h")
+        assert rows_of(node) == ["n/digest", "n/index"]
+
+
+@virtual
+async def test_a_debounced_task_takes_the_last_arguments_and_loses_no_submission():
+    app, runs = fdn.App(), list[tuple[int, int]]()
+
+    @app.task(unique="page", debounce="2s")
+    async def index(page: str, version: int) -> None:
+        runs.append((version, round(now() - began)))
+        await asyncio.sleep(5)
+
+    async with Cluster(1, app=app) as cluster:
+        await (await cluster[0].submit("index", "warm", 0, after="1d")).cancel()
+        began = now()
+        for version, pause_s in enumerate((1, 1, 3, 1, 14)):
+            await cluster[0].submit(index, "home", version)
+            await asyncio.sleep(pause_s)
+        assert runs == [(2, 4), (4, 9)]  # the second run follows the first
+        for version in range(25):
+            await cluster[0].submit(index, "home", version)
+            await asyncio.sleep(0.99)
+        assert runs[2:] == [(20, 40)]  # at ten times the pause
+
+
+@virtual
+async def test_no_run_begins_after_the_expiry_and_a_task_chooses_its_pause():
+    app, starts = fdn.App(), list[float]()
+
+    @app.task(retries=5, expires="1m")
+    async def fetch(pause: str) -> None:
+        starts.append(now())
+        raise fdn.RetryAfter(pause)
+
+    async with Cluster(1) as cluster:
+        node = cluster[0]
+        soon = cluster.now + datetime.timedelta(seconds=5)
+        for run in [await node.submit(fetch, "1", expires=it) for it in ("3s", soon)]:
+            with pytest.raises(fdn.Cancelled, match="has expired"):
+                await run.result(10)
+        await cluster.start("worker", app, data_dir="")
+        await asyncio.sleep(1)
+        with pytest.raises(fdn.Cancelled, match="has expired"):
+            await (await node.submit("fetch", "25", after="1m")).result()
+        assert [round(later - start) for start, later in itertools.pairwise(starts)] == [25, 25]
+        assert (await node.tasks.counts())[0].totals["expired"] == 3
+        assert await run.retry()
+        with pytest.raises(fdn.RemoteError, match="asks for a retry in 1 s"):
+            await run.result()
+    assert fdn.RetryAfter("Wed, 21 Oct 2015 07:28:00 GMT").pause_s == 0
+
+
+def blocks() -> str:
+    try:
+        while True:
+            time.sleep(0.01)
+    except fdn.SoftTimeout:
+        return "cleaned up"
+
+
+async def waits() -> str:
+    try:
+        await asyncio.sleep(60)
+    except fdn.SoftTimeout:
+        await asyncio.sleep(0.01)
+    return "cleaned up"
+
+
+@virtual
+async def test_a_soft_timeout_lets_a_function_clean_up():
+    app = fdn.App()
+    for function in (blocks, waits):
+        app.task(soft_timeout="50ms", timeout="20s")(function)
+    app.task(name="careless", soft_timeout="50ms")(lambda: asyncio.sleep(60))
+    async with Cluster(1, app=app) as cluster:
+        assert [await (await cluster[0].submit(it)).result() for it in (blocks, waits)] == ["cleaned up"] * 2
+        with pytest.raises(fdn.SoftTimeout):
+            await (await cluster[0].submit("careless")).result()
+
+
+@pytest.mark.parametrize("is_declared_first", [True, False])
+@virtual
+async def test_keys_take_turns_keep_their_order_and_have_their_own_rate(is_declared_first: bool):
+    app, starts = fdn.App(), collections.defaultdict[str, list[Any]](list)
+
+    @app.task(per="user", fair=True, slots=1, keep="1m")
+    async def fair(user: str) -> None:
+        starts["fair"].append(user)
+        await asyncio.sleep(0.1)
+
+    @app.task(per="user", ordered=True, retries=2, keep="1m")
+    async def book(user: str, number: int, task: fdn.TaskContext) -> None:
+        starts[f"book {user}"].append(number)
+        assert number != 1 or task.attempt > 2
+
+    @app.task(per="user", key_rate="2/s", keep="1m")
+    async def paced(user: str) -> None:
+        starts[user].append(now())
+
+    async with Cluster(1, app=app if is_declared_first else ()) as cluster:
+        tasks = cluster[0].tasks
+        await asyncio.sleep(3)
+        await tasks.submit_many(fair, [("a",)] * 5 + [("b",)] * 2 + [("c",)])
+        await tasks.submit_many(book, [(user, number) for number in range(4) for user in "ab"])
+        await tasks.submit(book, ("a", 4), priority=9)
+        await tasks.submit_many(paced, [("ann",)] * 6 + [("bob",)] * 6)
+        if not is_declared_first:
+            await cluster.start("worker", app, data_dir="")
+        await asyncio.sleep(15)
+        assert "".join(starts["fair"]) == "abcabaaa"
+        assert (starts["book a"], starts["book b"]) == ([0, 1, 1, 1, 2, 3, 4], [0, 1, 1, 1, 2, 3])
+        gaps = [later - start for user in ("ann", "bob") for start, later in itertools.pairwise(starts[user])]
+        assert [round(it, 1) for it in gaps] == [0.5] * 10
+        assert abs(starts["ann"][-1] - starts["bob"][-1]) < 0.1
+        await cluster.skip("2m")
+        assert rows_of(cluster[0]) == ["n/book", "n/fair", "n/paced"]
+
+
+@virtual
+async def test_names_in_different_partitions_share_a_limit_over_a_failover():
+    app, starts, running, peaks = fdn.App(), list[tuple[float, str]](), list[str](), list[int]()
+
+    async def call(task: fdn.TaskContext) -> None:
+        starts.append((now(), task.name))
+
+    async def hold(task: fdn.TaskContext) -> None:
+        running.append(task.id)
+        peaks.append(len(running))
+        await asyncio.sleep(0.5)
+        running.remove(task.id)
+
+    for name in ("mail", "sms"):
+        app.task(name=name, rate="5/s", shared="gateway")(call)
+        app.task(name=f"{name}.hold", concurrency=3, shared="database")(hold)
+    assert partition_of("mail") != partition_of("sms")
+    async with Cluster(3, expect=3) as cluster:
+        tasks = (await cluster.start("worker", app, data_dir="")).tasks
+        groups = [tasks.group(name, await tasks.submit_many(name, [()] * 20)) for name in app.tasks]
+        await asyncio.sleep(3)
+        cluster.kill(
+            next(it for it in cluster.nodes if partition_of("gateway") in it._parts.get("partitions").led("tasks"))
+        )
+        await asyncio.gather(*(it.results(30) for it in groups))
+    times = [at for at, _ in starts]
+    assert min(later - start for start, later in zip(times, times[7:], strict=False)) >= 1
+    assert 2 <= times[11] - times[1] < 2.2
+    assert collections.Counter(name for _, name in starts[2:12]) == {"mail": 5, "sms": 5}
+    assert max(peaks) == 3
+
+
+@virtual
+async def test_a_group_can_be_submitted_again_and_tells_its_progress():
+    app, is_broken = fdn.App(), [True]
+
+    @app.task
+    async def square(number: int) -> int:
+        assert not is_broken or number != 7
+        return number * number
+
+    @fdn.task_stub(name="square")
+    def stub(number: int) -> int: ...
+
+    async with Cluster(1, app=app) as cluster:
+        tasks = cluster.client().tasks
+        await tasks.submit_many(stub, [(it,) for it in range(5)], group="squares")
+        ids = await tasks.submit_many(stub, ((it,) for it in range(510)), group="squares")
+        group = tasks.group(stub, "squares")
+        with pytest.raises(fdn.RemoteError):
+            await group.results()
+        assert await group.progress() == fdn.GroupProgress(total=510, done=510, succeeded=509, failed=1)
+        is_broken.clear()
+        assert await group.retry() == 1
+        assert await group.results() == [it * it for it in range(510)]
+        assert (await tasks.counts())[0].totals["submitted"] == len(ids)
+        later = tasks.group(stub, await tasks.submit_many(stub, [(1,), (2,)], ids=["a", 2], after="1h"))
+        with pytest.raises(fdn.DeadlineExceeded):
+            await later.results(1)
+        assert await later.cancel() == 2
+        with pytest.raises(fdn.NotFound):
+            await tasks.group(stub, "square").progress()
+        with pytest.raises(fdn.BadRequest, match="1 ids for 2 calls"):
+            await tasks.submit_many(stub, [(1,), (2,)], ids=["b"])
+        with pytest.raises(fdn.BadRequest, match="Expected `int`"):
+            await tasks.submit(stub, ["one"])
+
+
+@virtual
+async def test_schedules_are_added_and_removed_at_run_time():
+    app, runs = fdn.App(), list[str]()
+
+    @app.task(keep="1m")
+    async def report(customer: str, seconds: float = 0) -> None:
+        runs.append(f"{customer} {cluster.now:%H:%M}")
+        await asyncio.sleep(seconds)
+
+    async with Cluster(1, app=app, parts={"tasks": {"schedules_max": 2}}) as cluster:
+        tasks = cluster[0].tasks
+        await tasks.schedule(report, ["acme"], id="acme", cron="30 4 * * *", timezone="Europe/Berlin")
+        for _ in range(2):
+            await tasks.schedule("report", ["zeta"], id="zeta", every="2h")
+            await cluster.skip("1h")
+        with pytest.raises(fdn.Overloaded, match="schedules_max"):
+            await tasks.schedule(report, ["third"], id=3, every="1h")
+        for wrong in ({}, {"cron": "61 * * * *"}, {"cron": "* * * * *", "every": 5}):
+            with pytest.raises(fdn.BadRequest):
+                await tasks.schedule(report, ["acme"], id="acme", **wrong)
+        await asyncio.sleep(1)
+        cluster.kill(0)
+        tasks = (await cluster.start(0)).tasks
+        assert [(it.id, it.args) for it in await tasks.schedules(report)] == [("acme", ["acme"]), ("zeta", ["zeta"])]
+        assert [await tasks.unschedule(report, "zeta") for _ in range(2)] == [True, False]
+        await cluster.skip("3h")
+        assert runs == ["zeta 02:00", "acme 03:30"]
+        await tasks.schedule(report, ["slow", 70], id="acme", every="10s")
+        await asyncio.sleep(65)
+        assert "task_schedule_late:report" in [it.id for it in await cluster[0].problems.ls()]
+        await tasks.schedule(report, ["quick"], id="acme", every="10s")
+        await asyncio.sleep(18)
+        assert [it.split()[0] for it in runs[2:]] == ["slow", "quick"]
+        await cluster[0].stop()
+        node = await cluster.start(0, fdn.App())
+        await node.tasks.cancel_all()
+        await node.tasks.forget("report")
+        assert rows_of(node) == []
+
+
+@virtual
+async def test_the_new_options_wait_for_the_confirmed_upgrade(monkeypatch: pytest.MonkeyPatch):
+    app = fdn.App()
+    plain = app.task(name="plain")(lambda: 1)
+    app.task(name="fair", per="user", fair=True)(lambda user: user)
+    async with Cluster(1) as cluster:
+        node, tasks = cluster[0], cluster[0].tasks
+        run = await node.submit("fair", "ann")
+        with monkeypatch.context() as patch:
+            patch.setattr(NodeIdentity, "may_write", lambda _, version: version < "0.3.0")
+            await cluster.start("worker", app, data_dir="")
+            assert await (await node.submit(plain)).result() == 1
+            for refused in (
+                tasks.pause(plain),
+                tasks.schedule(plain, id="a", every=5),
+                node.submit(plain, unique=True),
+                node.submit(plain, debounce=0),
+                node.submit(plain, expires=5),
+            ):
+                with pytest.raises(fdn.Conflict, match="needs the confirmed upgrade"):
+                    await refused
+            await asyncio.sleep(10)
+            assert "task_node_refused:fair@worker" in [it.id for it in await node.problems.ls()]
+            assert {key.partition("/")[0] for key in rows_of(node)} == {*"inqr"}
+        assert await run.result(5) == "ann"
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        ({"fair": True}, "need per="),
+        ({"per": "user", "rate": "5/s"}, "key_rate="),
+        ({"per": "user", "ordered": True, "concurrency": 2}, "one task of a key"),
+        ({"per": "user", "key_rate": 0}, "key_rate=0"),
+        ({"shared": "gateway"}, "shared= needs"),
+        ({"unique": "usr"}, "unique='usr', and no such parameter"),
+        ({"expires": "6M"}, "expires="),
+        ({"soft_timeout": 5, "timeout": 5}, "shorter"),
+    ],
+)
+def test_a_wrong_option_fails_at_the_decorator(options: dict[str, Any], text: str):
+    with pytest.raises(fdn.ConfigError, match=text):
+        fdn.App().task(name="work", **options)(lambda user: None)
