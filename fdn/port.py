@@ -40,11 +40,11 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder().decode
 
 
-class Request(msgspec.Struct, Generic[A], omit_defaults=True, forbid_unknown_fields=True):
+class Request(msgspec.Struct, Generic[A], omit_defaults=True):
     """A system request whose answer has the type `A`. Declare each subclass with `request`.
 
     A field that has its default is not sent. Give every new field a default, so that older nodes still answer.
-    An unknown field is refused, so that no option is dropped in silence.
+    A member's unknown field is ignored. A client's is refused, so that no misspelt option is dropped in silence.
     """
 
     NAME: ClassVar[str]
@@ -70,13 +70,22 @@ class Request(msgspec.Struct, Generic[A], omit_defaults=True, forbid_unknown_fie
         Raises:
             BadRequest: The payload does not fit.
         """
-        if isinstance(payload, dict) and "timeout_s" in payload and "timeout_s" not in cls.__struct_encode_fields__:
-            payload = {key: it for key, it in payload.items() if key != "timeout_s"}  # commands add it to any request
         try:
             read: Self = msgspec.convert(payload or {}, cls)
         except msgspec.ValidationError as error:
             hint = f"{cls.NAME} takes a map of {', '.join(cls.__struct_encode_fields__) or 'no fields'}"
             raise BadRequest(f"the request cannot be read: {error}", hint=hint) from error
+        return read
+
+    @classmethod
+    def from_client(cls, payload: Any) -> Self:
+        """Read a client's request.
+
+        Raises:
+            BadRequest: The payload does not fit, or has an unknown field at any depth.
+        """
+        read = cls.from_payload(payload)
+        _refuse_unknown(cls.NAME, payload, read, spared="timeout_s")  # commands add it to any request
         return read
 
     def read_answer(self, answer: Any) -> A:
@@ -91,6 +100,21 @@ class Request(msgspec.Struct, Generic[A], omit_defaults=True, forbid_unknown_fie
             hint = "compare the versions of fdn on both sides"
             raise Error(f"the answer to {self.NAME} cannot be read: {error}", hint=hint) from error
         return typed
+
+
+def _refuse_unknown(name: str, given: Any, read: Any, spared: str = "") -> None:
+    """Raise `BadRequest` for a key of the plain value `given` that its conversion to `read` has dropped."""
+    if isinstance(read, msgspec.Struct) and isinstance(given, dict):
+        known = read.__struct_encode_fields__
+        for key, value in given.items():
+            if key not in known and key != spared:
+                hint = f"expected {', '.join(known) or 'no fields'}"
+                raise BadRequest(f"{name} has the unknown field `{str(key)[:100]}`", hint=hint)
+            if key != spared and type(value) in (dict, list):
+                _refuse_unknown(name, value, getattr(read, read.__struct_fields__[known.index(key)]))
+    elif isinstance(read, list | tuple) and read and isinstance(read[0], msgspec.Struct):
+        for each_given, each_read in zip(given, read, strict=True):
+            _refuse_unknown(name, each_given, each_read)
 
 
 def request(

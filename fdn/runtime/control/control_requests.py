@@ -52,7 +52,7 @@ class ControlRequests:
 
     Attributes:
         answers: What is answered, by name.
-        find_answer: Looks up a name that `answers` lacks.
+        find_answer: Looks up a name that `answers` lacks, for a client or for a member.
         hooks: Callbacks by request, which get the caller's id before the request is answered.
         is_closed: Whether `close` was called.
         object_to: Why a session may not ask this with that payload, None if it may. Without it every request is
@@ -72,7 +72,7 @@ class ControlRequests:
         self._of_owner: collections.Counter[bytes | str] = collections.Counter()  # of those, by `Session.owner`
         self.is_closed = False
         self.answers: dict[str, Answer] = {}
-        self.find_answer: Callable[[str], Answer | None] = lambda name: None
+        self.find_answer: Callable[[str, bool], Answer | None] = lambda name, is_client: None
         self.hooks: dict[str, Callable[[str], None]] = {}
         self.object_to: Callable[[Session, str, Any], Denied | None] | None = None
         self.object_to_answer: Callable[[Session, str, Any], Denied | None] = lambda session, request, payload: None
@@ -126,7 +126,7 @@ class ControlRequests:
         Raises:
             NotFound: There is no such request.
         """
-        answer = self.answers.get(target) or self.find_answer(target)
+        answer = self.answers.get(target) or self.find_answer(target, False)
         if answer is None:
             raise NotFound(f"there is no request {target!r}")
         result = answer(payload)
@@ -173,7 +173,7 @@ class ControlRequests:
             future.set_exception(error)
 
     def _on_call(self, session: Session, envelope: Envelope) -> None:
-        answer = self.answers.get(envelope.to) or self.find_answer(envelope.to)
+        answer = self.answers.get(envelope.to) or self.find_answer(envelope.to, session.is_client)
         if answer is None:
             hint = "services are called on the data channel" if not envelope.to.startswith("fdn.") else ""
             self._fail(

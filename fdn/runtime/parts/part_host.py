@@ -71,12 +71,13 @@ class PartHost:
             for request in each.requests
         }
 
-    def find_answer(self, request: str) -> Answer | None:
+    def find_answer(self, request: str, is_client: bool) -> Answer | None:
         """Return the handler of a typed request."""
         if (found := typed_request(request)) is None:
             return None
         part, kind = found
-        return lambda payload: self._read_and_respond(part.name, kind, payload)
+        read = kind.from_client if is_client else kind.from_payload
+        return lambda payload: self._read_and_respond(part.name, read, payload)
 
     def closers(self) -> list[Callable[[], Awaitable[object]]]:
         """Return one closer for each part, so that a part which hangs does not keep the others open."""
@@ -270,8 +271,8 @@ class PartHost:
         part = self._started.get(name) or await self.load(name)
         return await part.answer(request, payload)
 
-    async def _read_and_respond(self, name: str, kind: "type[Request[_T]]", payload: Any) -> _T:
-        return await self.respond(name, kind.from_payload(payload))
+    async def _read_and_respond(self, name: str, read: "Callable[[Any], Request[_T]]", payload: Any) -> _T:
+        return await self.respond(name, read(payload))
 
     async def _load(self, name: str, kind: type[Part] | None) -> Part:
         if name not in self._closed:

@@ -88,9 +88,9 @@ class ClientWorkersPart(Part):
         self._check(peer, call.to, payload)
         tasks = await kernel.load(TasksPart)
         if call.to == SubmitTasks.NAME:
-            answer: Any = await tasks.respond(SubmitTasks.from_payload(payload), None)
+            answer: Any = await tasks.respond(SubmitTasks.from_client(payload), None)
         else:
-            answer = await whole_task(tasks, GetTask.from_payload(payload))
+            answer = await whole_task(tasks, GetTask.from_client(payload))
             self._check(peer, call.to, payload)  # the rules may have changed during a long wait
         packed = msgspec.msgpack.encode(answer)
         if (large := pieces_of(packed, kernel.settings)) is None:

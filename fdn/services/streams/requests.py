@@ -90,6 +90,10 @@ class _Declaration(_OfStream[StreamInfo]):
             payload = {"name": payload.get("name"), "settings": settings}
         return super().from_payload(payload)
 
+    @classmethod
+    def from_client(cls, payload: Any) -> Self:
+        return cls.from_payload(payload)
+
 
 # Consensus checks a node's right to change the streams' rows, so a node's own handle needs no further rule.
 @request("fdn.stream.create", ADMIN, trusts_own_node=True)

@@ -34,7 +34,7 @@ _WaitSeconds: TypeAlias = Annotated[float, msgspec.Meta(ge=0, le=60)]
 _READ: Final = Permission("read", "fdn.child/{name}")
 
 
-class ChildSpec(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+class ChildSpec(msgspec.Struct, frozen=True, omit_defaults=True):
     """A child, or a supervisor if `function` is empty. `arguments` is the MessagePack of `[args, kwargs]`."""
 
     name: _Name

@@ -31,12 +31,19 @@ def test_a_misfit_names_its_request():
         ListStreams().read_answer([{"name": "orders"}])
 
 
-def test_every_request_refuses_an_unknown_field_but_the_timeout_that_commands_add():
-    for kind in (kind for requests in TYPED for kind in requests.kinds.values()):
-        assert msgspec.inspect.type_info(kind).forbid_unknown_fields, kind
-    with pytest.raises(fdn.BadRequest, match="unknown field `limits`"):
-        ListStreams.from_payload({"limits": 5})
-    assert ListStreams.from_payload({"timeout_s": 2.0}) == ListStreams()
+@virtual
+async def test_an_unknown_field_is_refused_from_a_client_and_ignored_from_a_member():
+    async with Cluster(2) as cluster:
+        client = cluster.client()
+        for name, payload in [
+            ("fdn.stream.ls", {"later": 5}),
+            ("fdn.task.submit", {"name": "mail", "tasks": [{}], "later": 5}),
+            ("fdn.task.submit", {"name": "mail", "tasks": [{}, {"later": 5}]}),
+        ]:
+            with pytest.raises(fdn.BadRequest, match="unknown field `later`"):
+                await client.call(name, payload, channel="coordination")
+            await cluster[0].ask(cluster[1].id, name, payload, timeout=60)
+        assert await client.call("fdn.stream.ls", {"timeout_s": 2.0}, channel="coordination") == []  # as commands do
 
 
 def test_the_class_of_a_request_gives_its_permission():
@@ -64,6 +71,7 @@ async def test_a_node_answers_every_declared_request():
         fields |= {"ids": [], "tasks": [], "signal": "s", "signal_id": "1", "index": 0, "data": b"x", "act": "stop"}
         fields |= {"file": {"id": "a" * 16, "size": 1, "digest": b""}, "tree": {"name": "t"}}
         fields |= {"module": "m", "digest": "d", "words": [], "modules": []}
+        fields |= {"is_paused": False, "schedule": {"id": "s"}, "update": "u", "update_id": "1", "query": "q"}
         of_prefix = {"task": {"id": "1"}, "child": {"after": 0}, "foresight": {"match": []}}
         of_prefix["backup"] = {"id": "1", "offset": 0, "error": "", "file": "", "manifest": {"id": "1"}, "only": ["x"]}
         for name, kind in (each for requests in TYPED for each in requests.kinds.items()):
