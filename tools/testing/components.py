@@ -17,8 +17,10 @@ __all__ = (
     "JEROMQ",
     "KMOCK",
     "NODE_FOLDER",
+    "OPENAPI_CLIENT",
     "PROGRAMS",
     "SCRIPTS",
+    "TYPESCRIPT_FOLDER",
     "WAGTAIL",
     "ensure",
     "missing_c",
@@ -26,11 +28,13 @@ __all__ = (
     "missing_node",
     "missing_program",
     "missing_script",
+    "missing_typescript",
     "own_path",
     "program",
 )
 
 NODE_FOLDER: Final = Path("tests", "interop", "node")
+TYPESCRIPT_FOLDER: Final = Path("tools", "clients", "typescript")
 JEROMQ: Final = Path("/usr/share/java/jeromq.jar")
 _PROBE: Final = "#include <zmq.h>\nint main(void) { return zmq_errno(); }\n"
 _DEBIAN_PACKAGES: Final = {"cc": "gcc", "make": "make", "zmq.h": "libzmq3-dev"}
@@ -38,7 +42,12 @@ _SBIN: Final = "/usr/sbin:/usr/local/sbin"  # not on every user's path
 _OWN: Final = Path(".venv", "components")  # what only tests use, and no package manager of the system has
 KMOCK: Final = _OWN / "kmock"  # not in .venv itself: it brings a pytest plugin that wants another one
 WAGTAIL: Final = _OWN / "wagtail"  # with a Django of its own
-_LIBRARIES: Final = {"kmock": "kmock==0.8", "wagtail": "wagtail==8.1.1"}
+OPENAPI_CLIENT: Final = _OWN / "openapi_python_client"  # with a ruff of its own
+_LIBRARIES: Final = {
+    "openapi_python_client": "openapi-python-client==0.29.1",
+    "kmock": "kmock==0.8",
+    "wagtail": "wagtail==8.1.1",
+}
 
 
 class Program(NamedTuple):
@@ -108,21 +117,26 @@ SCRIPTS: Final = {
 }
 
 
-def missing_node(root: Path) -> str:
+def missing_node(root: Path, place: Path = NODE_FOLDER) -> str:
     """What the Node.js program lacks; nothing when it can run."""
     if shutil.which("node") is None:
         return "Node.js is not installed"
-    folder = root / NODE_FOLDER
+    folder = root / place
     package = json.loads((folder / "package.json").read_text(encoding="utf-8"))
     for name, wanted in (package["dependencies"] | package.get("devDependencies", {})).items():
         try:
             held = json.loads((folder / "node_modules" / name / "package.json").read_text(encoding="utf-8"))["version"]
         except OSError:
-            return f"{name} {wanted} of {NODE_FOLDER}/package.json is not installed (npm ci, in that folder)"
+            return f"{name} {wanted} of {place}/package.json is not installed (npm ci, in that folder)"
         if held != wanted:
-            return f"{name} is {held}, {NODE_FOLDER}/package.json wants {wanted} (npm ci, in that folder)"
+            return f"{name} is {held}, {place}/package.json wants {wanted} (npm ci, in that folder)"
     good, output = _run(["node", "-e", "require('zeromq')"], folder)
-    return "" if good else f"zeromq of {NODE_FOLDER} cannot be loaded: {_last_line(output)}"
+    return "" if good else f"zeromq of {place} cannot be loaded: {_last_line(output)}"
+
+
+def missing_typescript(root: Path) -> str:
+    """Return what the TypeScript package lacks for its build, or an empty text."""
+    return missing_node(root, TYPESCRIPT_FOLDER)
 
 
 def missing_c(root: Path) -> str:
@@ -151,7 +165,7 @@ def missing_program(name: str, root: Path) -> str:
 
 
 def missing_library(name: str, root: Path) -> str:
-    """Return why `kmock` or `wagtail` cannot be imported from its own folder, or an empty text."""
+    """Return why a library such as `kmock` cannot be imported from its own folder, or an empty text."""
     return "" if (root / _OWN / name / name).is_dir() else f"not installed: {name} (PyPI, in {_OWN / name})"
 
 
@@ -170,7 +184,8 @@ def ensure(root: Path, *, install_system: bool | None = None) -> str:
     Args:
         install_system: Whether Debian packages may be installed outside the checkout. None asks at the terminal.
     """
-    node, c = missing_node(root), _lacking_for_c(root)
+    node = [place for place in (NODE_FOLDER, TYPESCRIPT_FOLDER) if missing_node(root, place)]
+    c = _lacking_for_c(root)
     programs = {name: PROGRAMS[name] for name in PROGRAMS if missing_program(name, root)}
     scripts = [name for name in SCRIPTS if missing_script(name, root)]
     packages = sorted(
@@ -183,9 +198,9 @@ def ensure(root: Path, *, install_system: bool | None = None) -> str:
     if packages and _may_install(packages, install_system):
         _install_debian(root, packages)
     states = dict.fromkeys(("Node.js with zeromq", "C with libzmq"), "found")
-    if node:
-        _install_node(root)
-        states["Node.js with zeromq"] = _outcome(missing_node(root))
+    for place in node:
+        _install_node(root, place)
+        states["Node.js with zeromq"] = _outcome(missing_node(root) or missing_typescript(root))
     if c:
         states["C with libzmq"] = _outcome(missing_c(root))
     states |= _ensure_programs(root, programs)
@@ -228,12 +243,12 @@ def _outcome(missing: str) -> str:
     return f"MISSING, its tests are skipped: {missing}" if missing else "installed"
 
 
-def _install_node(root: Path) -> None:
+def _install_node(root: Path, place: Path) -> None:
     if shutil.which("npm") is None:
         return
     # The addon comes ready made inside its package, so nothing of a package has to be run.
     options = ["--ignore-scripts", "--no-audit", "--no-fund", "--prefer-offline", "--fetch-retries=1"]
-    run_quietly("npm packages of tests/interop/node", ["npm", "ci", *options], root / NODE_FOLDER)
+    run_quietly(f"npm packages of {place}", ["npm", "ci", *options], root / place)
 
 
 def _install_debian(root: Path, packages: list[str]) -> None:

@@ -1,0 +1,332 @@
+// The client's public face.
+
+import { EventEmitter } from "node:events";
+import type { Api, Arguments, Handler, PayloadOf, Signature } from "./api.js";
+import { Connection } from "./connection.js";
+import { FdnError, isTransient } from "./errors.js";
+import { type ConsumeOptions, type DurableEvent, Inbox, type SubscribeOptions, type Subscription } from "./events.js";
+import { type Keys, readKeys } from "./keys.js";
+import { Kv } from "./kv.js";
+import { acquire, type Lock, type LockOptions } from "./locks.js";
+import { checkedTarget, type MessageOptions, metaOf, type SendOptions } from "./options.js";
+import { type Context, type Handle, Served } from "./serving.js";
+import { BACKLOG_MAX, encodeBody } from "./streams.js";
+import { newTaskId, type SubmitOptions, TaskRun, Tasks } from "./tasks.js";
+import { type Duration, deadlineOf, type Limits, milliseconds, within } from "./time.js";
+import { type Channel, Kind, Meta } from "./wire.js";
+import { consumer, type TaskContext, type WorkOptions, worker } from "./workers.js";
+
+export interface ConnectOptions {
+  /** The addresses of nodes, such as `tcp://10.0.0.1:7400`. The default is `FDN_JOIN`, or else the local node. */
+  nodes?: string | readonly string[];
+  /** The cluster's name. The default is `FDN_CLUSTER`, or else `fdn`. */
+  cluster?: string;
+  /** The beginning of this client's id, unless its key has a name. */
+  name?: string;
+  /** A file from `fdn keys issue`, with the file `authorized` beside it. The default is `FDN_KEY_FILE`. */
+  keyFile?: string;
+  /** The keys themselves, in place of `keyFile`. */
+  keys?: Keys;
+  /** The default time limit of a call. The default is 5 s. */
+  timeout?: Duration;
+  /** Whether a failover may also use the members that `nodes` does not list. The default is true. */
+  discover?: boolean;
+}
+
+export interface ServeOptions extends Limits {
+  /** The number of calls at once. The default is 64. */
+  concurrency?: number;
+  version?: string;
+  capabilities?: readonly string[];
+}
+
+export interface PublishOptions extends SendOptions {
+  /** Wait until a durable stream has stored the event. */
+  durable?: boolean;
+  /** Store the event once within the stream's `dedup_window`. It implies `durable`. */
+  id?: string;
+}
+
+export interface ActorCallOptions extends MessageOptions {
+  /** A repeated call with this id gets the first reply, and changes nothing. */
+  id?: string;
+}
+
+/** The methods of one actor. Each takes its arguments by name. */
+export type Actor<Methods extends Record<string, Signature>> = {
+  [Name in keyof Methods]: (
+    ...args: Arguments<Methods[Name]["input"], ActorCallOptions>
+  ) => Promise<Methods[Name]["result"]>;
+};
+
+export interface ClientEvents {
+  /** The client has reached a node, after the first. */
+  connect: [node: { id: string; name: string }];
+  /** The client has lost its node, and dials the next. */
+  disconnect: [error: FdnError];
+  /** Something has failed that no promise can report. Without a listener, it becomes a process warning. */
+  warning: [error: FdnError];
+}
+
+/** Connects to the first node that answers. Pass the `Api` from `fdn schema` to have the requests checked. */
+export async function connect<A extends Api = Api>(options: ConnectOptions | string = {}): Promise<Client<A>> {
+  return Client.connect<A>(typeof options === "string" ? { nodes: options } : options);
+}
+
+/** A client of a cluster. After losing its node it moves to another, with its subscriptions, services and workers. */
+export class Client<A extends Api = Api> implements AsyncDisposable {
+  readonly kv: Kv;
+  readonly #connection: Connection;
+  readonly #tasks: Tasks;
+  readonly #emitter = new EventEmitter();
+  readonly #locks = new Set<Lock>();
+  readonly #served = new Set<Served>();
+  #closing: Promise<void> | undefined;
+
+  private constructor(options: ConnectOptions) {
+    const { env } = process;
+    const { nodes = env.FDN_JOIN || "tcp://127.0.0.1:7400", keyFile = env.FDN_KEY_FILE } = options;
+    const seeds = typeof nodes === "string" ? nodes.split(/[\s,]+/).filter(Boolean) : nodes;
+    const settings = {
+      seeds: seeds.map((it) => (it.includes("://") ? it : `tcp://${it}`)),
+      cluster: options.cluster ?? (env.FDN_CLUSTER || "fdn"),
+      name: options.name ?? "node",
+      timeoutMs: milliseconds(options.timeout ?? "5s"),
+      discovers: options.discover ?? true,
+      keys: () => options.keys ?? (keyFile ? readKeys(keyFile) : undefined),
+    };
+    // A listener runs later, so that its exception cannot break the connection's state.
+    const emit = (event: string, value: unknown) => queueMicrotask(() => this.#emitter.emit(event, value));
+    this.#connection = new Connection(settings, {
+      onConnect: ({ node, name }) => emit("connect", { id: node, name }),
+      onDisconnect: (error) => emit("disconnect", error),
+      onWarning: (error) =>
+        this.#emitter.listenerCount("warning") ? emit("warning", error) : process.emitWarning(error),
+    });
+    this.#tasks = new Tasks(this.#connection);
+    this.kv = new Kv(this.#connection);
+  }
+
+  static async connect<A extends Api = Api>(options: ConnectOptions = {}): Promise<Client<A>> {
+    const client = new Client<A>(options);
+    await client.#connection.start();
+    return client;
+  }
+
+  get id(): string {
+    return this.#connection.id;
+  }
+
+  /** The connected node, or undefined during a failover. */
+  get node(): { id: string; name: string } | undefined {
+    const identity = this.#connection.session?.identity;
+    return identity && { id: identity.node, name: identity.name };
+  }
+
+  on<Name extends keyof ClientEvents>(event: Name, listener: (...args: ClientEvents[Name]) => void): this {
+    this.#emitter.on(event, listener as (...args: unknown[]) => void);
+    return this;
+  }
+
+  off<Name extends keyof ClientEvents>(event: Name, listener: (...args: ClientEvents[Name]) => void): this {
+    this.#emitter.off(event, listener as (...args: unknown[]) => void);
+    return this;
+  }
+
+  /** Calls a service once. A method with one parameter takes its value, and one with several takes an object. */
+  async call<Name extends keyof A["services"] & string>(
+    name: Name,
+    ...[input, options = {}]: Arguments<A["services"][Name]["input"], SendOptions>
+  ): Promise<A["services"][Name]["result"]> {
+    return this.#connection.request(this.#request("data", name, input, options));
+  }
+
+  /** Sends a system request to the connected node once, such as `fdn.node.members`. */
+  async system(name: string, input?: unknown, limits: Limits = {}): Promise<unknown> {
+    return this.#connection.request(this.#request("coordination", name, input, limits));
+  }
+
+  /** Reads a streamed reply, by default without a time limit. Leaving the loop cancels the handler. */
+  async *stream<Name extends keyof A["streams"] & string>(
+    name: Name,
+    ...[input, options = {}]: Arguments<A["streams"][Name]["input"], SendOptions>
+  ): AsyncGenerator<A["streams"][Name]["result"]> {
+    const request = this.#request("data", name, input, { timeout: Number.POSITIVE_INFINITY, ...options });
+    const { answer, close } = await this.#connection.open({ ...request, readsStream: true });
+    try {
+      for (let item = await answer.next(); item; item = await answer.next()) yield item.value() as never;
+    } finally {
+      close();
+    }
+  }
+
+  /** Sends a one-way message, at most once. It waits only while the connection is full. */
+  async cast<Name extends keyof A["services"] & string>(
+    name: Name,
+    ...[input, options = {}]: Arguments<A["services"][Name]["input"], SendOptions>
+  ): Promise<void> {
+    await this.#post(Kind.CAST, "data", name, input, options);
+  }
+
+  /** Serves a name to the whole cluster. An async generator streams its reply. */
+  async serve<Name extends string>(
+    name: Name,
+    handler: Handler<A["services"], Name, Context>,
+    options: ServeOptions = {},
+  ): Promise<Handle> {
+    const { version, capabilities, concurrency = 64 } = options;
+    if (name.startsWith("fdn."))
+      throw new FdnError("config", `${name} cannot be served`, { hint: "use work or consume" });
+    const served = new Served(
+      this.#connection,
+      checkedTarget(name),
+      { version, capabilities, concurrency },
+      concurrency,
+      async (job) => {
+        if (job.request) throw new FdnError("bad_request", `${name} takes no request stream`);
+        const result = await (handler as (input: unknown, context: Context) => unknown)(
+          job.envelope.value(),
+          job.context,
+        );
+        if (Symbol.asyncIterator in Object(result)) await job.stream(result as AsyncIterable<unknown>);
+        else await job.succeed(encodeBody(result), false);
+      },
+    );
+    return this.#start(served, options);
+  }
+
+  /** Publishes an event: at most once, or with `durable` or `id` exactly once into a stream, through any failover. */
+  async publish<Subject extends string>(
+    subject: Subject,
+    ...[payload, options = {}]: Arguments<PayloadOf<A, Subject>, PublishOptions>
+  ): Promise<void> {
+    if (!/^(?!fdn(\.|$))[^\s\p{Cc}.*>]+(\.[^\s\p{Cc}.*>]+)*$/u.test(subject)) {
+      throw new FdnError("bad_request", `${subject} is not a subject`, {
+        hint: "join words with dots, without wildcards",
+      });
+    }
+    if (!options.durable && options.id === undefined)
+      return this.#post(Kind.EVENT, "events", subject, payload, options);
+    const request = this.#request("events", subject, payload, options);
+    request.meta.set(Meta.DEDUP_ID, checkedTarget(options.id ?? newTaskId()));
+    await this.#connection.insist({ ...request, kind: Kind.EVENT }, options);
+  }
+
+  /** Subscribes to a pattern, in which `*` stands for one word and `>` for the rest. */
+  async subscribe<Pattern extends string>(
+    pattern: Pattern,
+    options: SubscribeOptions = {},
+  ): Promise<Subscription<PayloadOf<A, Pattern>>> {
+    const inbox = new Inbox<PayloadOf<A, Pattern>>(this.#connection, checkedTarget(pattern), options);
+    inbox.unconfirmed = ((await inbox.start(options)) ?? []) as string[];
+    return inbox;
+  }
+
+  /** Handles the events of a durable stream at least once. Returning acknowledges an event, and throwing fails it. */
+  async consume<Pattern extends string>(
+    pattern: Pattern,
+    handler: (event: DurableEvent<PayloadOf<A, Pattern>>) => unknown,
+    options: ConsumeOptions,
+  ): Promise<Handle> {
+    return this.#start(consumer(this.#connection, pattern, handler, options), options);
+  }
+
+  /** Stores a task or a workflow, through any failover. The input holds the arguments by name. */
+  async submit<Name extends keyof A["tasks"] & string>(
+    name: Name,
+    ...[input, options = {}]: Arguments<A["tasks"][Name]["input"], SubmitOptions>
+  ): Promise<TaskRun<A["tasks"][Name]["result"]>> {
+    return this.task(name, await this.#tasks.submit(name, input, options));
+  }
+
+  /** Returns the handle of a stored task or workflow. */
+  task<Name extends keyof A["tasks"] & string>(name: Name, id: string): TaskRun<A["tasks"][Name]["result"]> {
+    return new TaskRun(this.#tasks, name, id);
+  }
+
+  /** Runs the tasks of a name, at least once each. The handler gets the arguments by name. */
+  async work<Name extends string>(
+    name: Name,
+    handler: Handler<A["tasks"], Name, TaskContext>,
+    options: WorkOptions = {},
+  ): Promise<Handle> {
+    return this.#start(worker(this.#connection, checkedTarget(name), handler, options), { signal: options.signal });
+  }
+
+  /** Returns the methods of one actor. A call is repeated through a failover, and takes effect once. */
+  actor<Name extends keyof A["actors"] & string>(name: Name, key: string | number): Actor<A["actors"][Name]> {
+    const invoke = async (method: string, args?: unknown, options: ActorCallOptions = {}) => {
+      let hasFailed = false;
+      const isLost = (error: unknown) => {
+        const { code, details } = error as FdnError;
+        // After a failure, the class may be missing only until its node has restarted.
+        hasFailed = isTransient(error) || code === "cancelled" || (hasFailed && code === "not_found");
+        return hasFailed && !details.from_actor && !this.#connection.isClosed;
+      };
+      const request = this.#request("data", `${name}.${method}`, { key, args, id: options.id ?? newTaskId() }, options);
+      return this.#connection.insist(request, options, Number.POSITIVE_INFINITY, isLost);
+    };
+    return new Proxy({} as Actor<A["actors"][Name]>, {
+      get: (_, method) =>
+        typeof method === "string" && method !== "then" ? invoke.bind(undefined, method) : undefined,
+    });
+  }
+
+  /** Waits for a lock, by default without a time limit. */
+  lock(name: string, options: LockOptions = {}): Promise<Lock> {
+    return acquire(this.#connection, name, options, this.#locks);
+  }
+
+  /**
+   * Takes no further work, waits up to `grace` for the running handlers, frees the locks and disconnects.
+   * Unfinished tasks and events go to other workers, and count neither as errors nor as crashes.
+   */
+  close({ grace = "10s" }: { grace?: Duration } = {}): Promise<void> {
+    this.#closing ??= this.#close(deadlineOf(grace));
+    return this.#closing;
+  }
+
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.close();
+  }
+
+  async #close(deadline: number): Promise<void> {
+    const stopped = Promise.all([...new Set([...this.#served, ...this.#connection.offers])].map((it) => it.stop()));
+    await within("closing", stopped, deadline).catch(() => {});
+    await Promise.all([...this.#locks].map((it) => it.release()));
+    await this.#connection.close();
+  }
+
+  async #start(served: Served, limits: Limits): Promise<Handle> {
+    await served.start(limits);
+    const forget = () => this.#served.delete(served);
+    this.#served.add(served);
+    served.closed.then(forget, forget);
+    return served;
+  }
+
+  #request(channel: Channel, to: string, input: unknown, options: SendOptions) {
+    return {
+      channel,
+      to: checkedTarget(to),
+      body: encodeBody(input),
+      meta: metaOf(options),
+      deadline: deadlineOf(options.timeout ?? this.#connection.timeoutMs),
+      signal: options.signal,
+    };
+  }
+
+  async #post(kind: number, channel: Channel, name: string, input: unknown, options: SendOptions): Promise<void> {
+    const { to, body, meta, deadline, signal } = this.#request(channel, name, input, options);
+    while (true) {
+      const link = (this.#connection.session ?? (await this.#connection.ready(deadline, signal))).link(channel);
+      if (!link.isClosed && link.backlog < BACKLOG_MAX) return link.send({ kind, to, meta, body });
+      await within(
+        to,
+        link.changes.until(() => link.backlog < BACKLOG_MAX),
+        deadline,
+        signal,
+      );
+    }
+  }
+}

@@ -1,0 +1,131 @@
+// The key-value store: sections 4.4, 4.17 and 9.1.
+
+import type { Connection } from "./connection.js";
+import { FdnError } from "./errors.js";
+import type { Lock } from "./locks.js";
+import { type Duration, type Limits, seconds } from "./time.js";
+import { encode } from "./values.js";
+
+const POLL_S = 20;
+
+export interface Row {
+  key: string;
+  value: Uint8Array;
+  /** The value, read as UTF-8. */
+  text: string;
+  /** The revision of the last change. */
+  modified: number;
+  /** The number of changes since the key was created. */
+  version: number;
+}
+
+export interface Change {
+  key: string;
+  revision: number;
+  /** The row after the change, or undefined after a deletion. */
+  now: Row | undefined;
+  before: Row | undefined;
+}
+
+export interface WriteOptions extends Limits {
+  /** Fail with `conflict` unless the key has this `version`. A missing key has version 0. */
+  ifVersion?: number;
+  /** Fail with `conflict` unless this lock is still held. */
+  lock?: Lock;
+  /** The time after which the key is deleted. */
+  ttl?: Duration;
+}
+
+export interface WatchOptions {
+  /** Watch all keys that begin with `key`. */
+  prefix?: boolean;
+  /** The first revision wanted. The default is the next one. */
+  since?: number;
+  signal?: AbortSignal;
+}
+
+type WireRow = Omit<Row, "text">;
+type WireChange = { key: string; revision: number; now: WireRow | null; before: WireRow | null };
+
+const rowOf = (row: WireRow): Row => ({ ...row, text: Buffer.from(row.value).toString() });
+const isRetryable = (error: unknown): boolean => error instanceof FdnError && error.retryable;
+
+/** Linearizable keys. A write is repeated only if it surely has not happened. */
+export class Kv {
+  readonly #connection: Connection;
+
+  constructor(connection: Connection) {
+    this.#connection = connection;
+  }
+
+  async get(key: string, limits?: Limits): Promise<Row | undefined> {
+    return (await this.#connection.ask<{ rows: WireRow[] }>("fdn.kv.get", { key }, limits)).rows.map(rowOf)[0];
+  }
+
+  /** Yields the rows whose keys begin with `prefix`, in order. */
+  async *list(prefix: string, limits?: Limits): AsyncGenerator<Row> {
+    for (let start = "", isCut = true; isCut; ) {
+      const fields = { key: prefix, prefix: true, start };
+      const { rows, count } = await this.#connection.ask<{ rows: WireRow[]; count: number }>(
+        "fdn.kv.get",
+        fields,
+        limits,
+      );
+      yield* rows.map(rowOf);
+      isCut = rows.length > 0 && rows.length < count;
+      start = `${rows.at(-1)?.key}\0`;
+    }
+  }
+
+  async put(key: string, value: string | Uint8Array, options: WriteOptions = {}): Promise<void> {
+    await this.#write({ op: "put", key, value }, options);
+  }
+
+  /** Adds to a decimal counter, and resolves to its new value. */
+  async add(key: string, amount = 1, options: WriteOptions = {}): Promise<number> {
+    return Number((await this.#write({ op: "add", key, amount }, options))[0]?.text);
+  }
+
+  /** Resolves to whether the key existed. */
+  async delete(key: string, options: WriteOptions = {}): Promise<boolean> {
+    return (await this.#write({ op: "delete", key }, options)).length > 0;
+  }
+
+  /** Yields each change, through any failover. Rejects with `conflict` if the store has forgotten some. */
+  async *watch(key: string, { prefix = false, since = 0, signal }: WatchOptions = {}): AsyncGenerator<Change> {
+    type Answer = { changes: WireChange[]; next: number; compacted: number };
+    for (let next = since; ; ) {
+      const fields = { key, prefix, since: next, wait_s: next && POLL_S };
+      const answer = await this.#connection.ask<Answer>("fdn.kv.watch", fields, {
+        signal,
+        timeout: Number.POSITIVE_INFINITY,
+      });
+      if (answer.compacted) {
+        throw new FdnError("conflict", `the changes of ${key} since revision ${next} are forgotten`, {
+          hint: "read the key, and watch again",
+        });
+      }
+      for (const { now, before, ...change } of answer.changes) {
+        yield { ...change, now: now ? rowOf(now) : undefined, before: before ? rowOf(before) : undefined };
+      }
+      next = answer.next;
+    }
+  }
+
+  async #write(
+    operation: { op: string; key: string; [field: string]: unknown },
+    options: WriteOptions,
+  ): Promise<Row[]> {
+    const { ifVersion, lock, ttl } = options;
+    const { key } = operation;
+    const fields = new Map<string, unknown>([["then", [operation]]]); // as an object, it would look like a promise
+    if (ifVersion !== undefined) fields.set("when", [{ key, version: ifVersion }]);
+    if (lock) fields.set("guards", [{ kind: "lock", name: lock.name, token: lock.token }]);
+    if (ttl !== undefined) fields.set("ttl_s", seconds(ttl));
+    const request = { to: "fdn.kv.txn", channel: "coordination", body: encode(fields) } as const;
+    const answer = await this.#connection.insist(request, options, Number.POSITIVE_INFINITY, isRetryable);
+    const { succeeded, rows } = answer as { succeeded: boolean; rows: WireRow[][] };
+    if (!succeeded) throw new FdnError("conflict", `the key ${key} does not have version ${ifVersion}`);
+    return (rows[0] ?? []).map(rowOf);
+  }
+}

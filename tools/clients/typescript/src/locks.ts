@@ -1,0 +1,99 @@
+// Locks with fencing tokens: sections 4.4 and 9.1.
+
+import type { Connection } from "./connection.js";
+import { FdnError } from "./errors.js";
+import { type Duration, deadlineOf, type Limits, milliseconds, sleep } from "./time.js";
+
+const POLL_S = 20;
+const FOREVER = Number.POSITIVE_INFINITY;
+
+export interface LockOptions extends Limits {
+  /** The time after which the cluster frees the lock of a silent holder. The default is 15 s. */
+  ttl?: Duration;
+}
+
+/** A held lock. It outlasts a change of node. */
+export interface Lock extends AsyncDisposable {
+  readonly name: string;
+  /** Grows with each holder. Give it to the protected resource, which refuses lower tokens. */
+  readonly token: number;
+  /** Aborts when the lock is lost or released. */
+  readonly signal: AbortSignal;
+  release(): Promise<void>;
+}
+
+type Claim = { claim: number; token: number };
+
+/** Waits for a lock. `held` has the lock until it is released or lost. */
+export async function acquire(
+  connection: Connection,
+  name: string,
+  options: LockOptions,
+  held: Set<Lock>,
+): Promise<Lock> {
+  const ttlMs = milliseconds(options.ttl ?? "15s");
+  const deadline = deadlineOf(options.timeout ?? FOREVER);
+  const limits = (): Limits => ({ timeout: Math.max(0, deadline - performance.now()), signal: options.signal });
+  const line = { kind: "lock", name };
+  const lost = new AbortController();
+  const openedAt = performance.now();
+  const session = await connection.ask<number>(
+    "fdn.session.open",
+    { owner: connection.id, ttl_s: ttlMs / 1000 },
+    limits(),
+  );
+  const lose = (why: string) => lost.abort(new FdnError("conflict", `lock ${name} is lost: ${why}`));
+  const release = async (): Promise<void> => {
+    lost.abort(new FdnError("cancelled", `lock ${name} is released`));
+    // If this fails, the session expires by itself.
+    await connection.ask("fdn.session.close", { session }, { timeout: connection.timeoutMs }).catch(() => {});
+  };
+  void renew(connection, session, ttlMs, openedAt, lost.signal).then(lose, (error) => lose(error.message));
+  let claim: Claim | null;
+  try {
+    claim = await connection.ask<Claim>("fdn.line.enter", { ...line, session, sequence: 1 }, limits());
+    while (claim && !claim.token && !lost.signal.aborted) {
+      const wait: Record<string, unknown> = { ...line, claim: claim.claim, until: "held", wait_s: POLL_S };
+      claim = await connection.ask<Claim | null>("fdn.line.wait", wait, limits());
+    }
+    lost.signal.throwIfAborted();
+    if (!claim) throw new FdnError("conflict", `the claim on lock ${name} was removed`);
+  } catch (error) {
+    await release();
+    throw error;
+  }
+  const lock: Lock = { name, token: claim.token, signal: lost.signal, release, [Symbol.asyncDispose]: release };
+  held.add(lock);
+  lost.signal.addEventListener("abort", () => held.delete(lock));
+  void gone(connection, { ...line, claim: claim.claim }, lost.signal).then(lose, (error) => lose(error.message));
+  return lock;
+}
+
+/** Keeps a session alive, and resolves to the reason of its end. Time counts from before each confirmed request. */
+async function renew(
+  connection: Connection,
+  session: number,
+  ttlMs: number,
+  openedAt: number,
+  signal: AbortSignal,
+): Promise<string> {
+  for (let confirmedAt = openedAt; ; ) {
+    await sleep(Math.max(0, confirmedAt + ttlMs / 3 - performance.now()), signal);
+    const askedAt = performance.now();
+    const timeout = confirmedAt + ttlMs - askedAt;
+    if (timeout <= 0 || !(await connection.ask("fdn.session.renew", { session }, { timeout, signal }))) {
+      return "its session has expired";
+    }
+    confirmedAt = askedAt;
+  }
+}
+
+/** Resolves when the claim has ended, as when an operator frees the lock. */
+async function gone(connection: Connection, claim: Record<string, unknown>, signal: AbortSignal): Promise<string> {
+  while (
+    await connection.ask("fdn.line.wait", { ...claim, until: "gone", wait_s: POLL_S }, { timeout: FOREVER, signal })
+  ) {
+    // The claim is still held.
+  }
+  return "its claim was removed";
+}

@@ -1,0 +1,71 @@
+// Durations, deadlines and waiting.
+
+import { aborted, FdnError } from "./errors.js";
+
+/** Milliseconds, or text such as `"30s"`. */
+export type Duration = number | `${number}${"ms" | "s" | "m" | "h" | "d"}`;
+
+/** Ends a request early. */
+export interface Limits {
+  timeout?: Duration;
+  signal?: AbortSignal;
+}
+
+const UNITS_MS: Record<string, number> = { ms: 1, s: 1000, m: 60_000, h: 3_600_000, d: 86_400_000 };
+const TIMER_MS_MAX = 2 ** 31 - 1;
+
+export function milliseconds(duration: Duration): number {
+  const [, count, unit = ""] = /^([\d.]+)([a-z]+)$/.exec(String(duration)) ?? [];
+  const value = typeof duration === "number" ? duration : Number(count) * (UNITS_MS[unit] ?? Number.NaN);
+  if (value >= 0) return value;
+  throw new FdnError("bad_request", `${duration} is not a duration`, {
+    hint: 'pass milliseconds, or text such as "30s"',
+  });
+}
+
+export const seconds = (duration: Duration): number => milliseconds(duration) / 1000;
+export const deadlineOf = (timeout: Duration): number => performance.now() + milliseconds(timeout);
+
+/** Calls `end` at the deadline or at the abort, whichever is first. Returns the function that stops watching. */
+export function watch(what: string, deadline: number, signal: AbortSignal | undefined, end: (error: FdnError) => void) {
+  const leftMs = deadline - performance.now();
+  const late = () => end(new FdnError("deadline_exceeded", `${what} has not ended in time`));
+  const timer = leftMs < TIMER_MS_MAX ? setTimeout(late, Math.max(leftMs, 0)) : undefined;
+  const onAbort = () => end(aborted(signal as AbortSignal));
+  if (signal?.aborted) queueMicrotask(onAbort);
+  signal?.addEventListener("abort", onAbort);
+  return (): void => {
+    clearTimeout(timer);
+    signal?.removeEventListener("abort", onAbort);
+  };
+}
+
+/** Waits for a promise within limits. The promise's own work goes on. */
+export function within<T>(what: string, promise: Promise<T>, deadline: number, signal?: AbortSignal): Promise<T> {
+  return new Promise<T>((resolve, reject) => {
+    const stop = watch(what, deadline, signal, (error) => {
+      stop();
+      reject(error);
+    });
+    promise.then(resolve, reject).finally(stop);
+  });
+}
+
+/** Resolves after `ms`, and rejects at the abort. */
+export async function sleep(ms: number, signal?: AbortSignal): Promise<void> {
+  await within("a pause", new Promise(() => {}), deadlineOf(ms), signal).catch(() => {});
+  if (signal?.aborted) throw aborted(signal);
+}
+
+/** Wakes the tasks that wait for some change. */
+export class Changes {
+  #waiters: (() => void)[] = [];
+
+  async until(condition: () => unknown): Promise<void> {
+    while (!condition()) await new Promise<void>((resolve) => this.#waiters.push(resolve));
+  }
+
+  notify(): void {
+    for (const wake of this.#waiters.splice(0)) wake();
+  }
+}

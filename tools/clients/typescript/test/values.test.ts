@@ -1,0 +1,71 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { decode, encode, NdArray } from "../src/values.js";
+import { decodeBatch, encodeBatch, encodeEnvelope, Kind } from "../src/wire.js";
+
+const hex = (value: unknown) => Buffer.from(encode(value)).toString("hex");
+
+test("a value arrives as itself", () => {
+  for (const value of [
+    null,
+    -1.5,
+    Date.now(),
+    2n ** 64n - 1n,
+    -(2n ** 63n),
+    "Zoë 🙂",
+    new Date("1960-02-03T04:05:06.789Z"),
+    Uint8Array.of(0, 255),
+    Float32Array.of(0.5, 2, 3).subarray(1),
+    BigInt64Array.of(-1n),
+    new NdArray("|i1", [2, 1], Uint8Array.of(1, 2)),
+    {
+      "\0n1": [{}],
+      text: new Map<unknown, unknown>([
+        [1, { at: new Date(0) }],
+        ["a", [2n ** 60n]],
+      ]),
+    },
+    new Map(Array.from({ length: 20 }, (_, key) => [key, key])),
+  ]) {
+    assert.deepEqual(decode(encode(value)), value);
+  }
+});
+
+test("a whole number is never written as a float", () => {
+  assert.equal(hex(2 ** 40), "cf0000010000000000");
+  assert.equal(hex(-(2 ** 40)), "d3ffffff0000000000");
+});
+
+test("any other value is refused", () => {
+  const circle: unknown[] = [];
+  circle.push(circle);
+  const others = [new Set([1]), new URL("http://a"), new ArrayBuffer(1), /a/, () => 1, Symbol(), new Error("a")];
+  for (const value of [...others, new Date(Number.NaN), 2n ** 64n, "\ud800", circle, new Map([[{}, 1]])]) {
+    assert.throws(() => encode({ value }), { code: "bad_request" });
+  }
+});
+
+test("an unreadable body fails only its own envelope", () => {
+  const bodies = [Buffer.from("81a95f5f70726f746f5f5f01", "hex"), encode("good")];
+  const parts = bodies.flatMap((body) => encodeEnvelope({ kind: Kind.REPLY, id: 2n ** 64n - 1n, body }, 0));
+  const [bad, good] = decodeBatch(encodeBatch(2, parts), []);
+  assert.throws(() => bad?.value(), { code: "bad_request" });
+  assert.deepEqual([good?.id, good?.value()], [2n ** 64n - 1n, "good"]);
+});
+
+test("a damaged batch throws nothing but bad_request", () => {
+  const body = encode({ list: [1.5, "text", new Date(0), Float64Array.of(1)], bytes: new Uint8Array(300) });
+  const frame = encodeBatch(1, encodeEnvelope({ kind: Kind.CALL, to: "a.b", meta: new Map([[6, [0]]]), body }, 5));
+  for (let at = 0; at < 90; at++) {
+    assert.deepEqual(decodeBatch(frame.subarray(0, at), []), []);
+    for (const octet of [0x00, 0x8f, 0xc1, 0xc6, 0xc9, 0xd5, 0xdd, 0xdf]) {
+      for (const envelope of decodeBatch(Buffer.from(frame).fill(octet, at, at + 1), [body])) {
+        try {
+          envelope.value();
+        } catch (error) {
+          assert.equal((error as { code?: string }).code, "bad_request");
+        }
+      }
+    }
+  }
+});

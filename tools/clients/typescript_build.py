@@ -1,0 +1,22 @@
+"""Compiles the TypeScript package into a scratch folder, where programs import it as `fdn-client`."""
+
+import shutil
+import subprocess
+from pathlib import Path
+from typing import Final
+
+from tools.testing.components import TYPESCRIPT_FOLDER
+
+__all__ = ("PACKAGE", "TSC", "build")
+
+PACKAGE: Final = Path(__file__).parents[2] / TYPESCRIPT_FOLDER
+TSC: Final = PACKAGE / "node_modules" / ".bin" / "tsc"
+
+
+def build(folder: Path, *programs: Path) -> list[Path]:
+    """Install the package in `folder`, copy the programs there, and return their new paths."""
+    installed = folder / "node_modules" / "fdn-client"
+    subprocess.run([TSC, "-p", PACKAGE, "--outDir", installed / "dist"], check=True, timeout=300)
+    shutil.copy(PACKAGE / "package.json", installed)
+    (installed / "node_modules").symlink_to(PACKAGE / "node_modules")
+    return [Path(shutil.copy(program, folder)) for program in programs]
