@@ -26,16 +26,18 @@ class Book:
 
     Attributes:
         can_store: Whether a result that a step returns now is sure to reach the history.
-        dead: The killed nodes. They have no effects.
+        dead: The names of the killed nodes. They have no effects.
         round: The number of retries.
+        done: The last key of each effect, by label.
         findings: Each begins with its kind.
     """
 
     note: Callable[..., None]
     can_store: Callable[[], bool]
-    dead: list[fdn.Node]
+    dead: set[str]
     round: int = 0
     findings: list[str] = dataclasses.field(default_factory=list)
+    done: dict[str, str] = dataclasses.field(default_factory=dict)
     live: dict[str, _Effect] = dataclasses.field(default_factory=dict)
     undone: dict[str, bool] = dataclasses.field(default_factory=dict)  # by key: whether the undo was stored
     signals: dict[str, set[int]] = dataclasses.field(default_factory=lambda: collections.defaultdict(set))
@@ -43,6 +45,7 @@ class Book:
     def do(self, what: str, key: str, detail: Any = 0, *, has_undo: bool = False, has_ended: bool = True) -> None:
         """Note an effect. It may come again only with its key, and only after a retry or an unstored attempt."""
         self.note(what, key[:6], detail)
+        self.done[what] = key
         if key in self.undone:
             self.findings.append(f"stale_keys: {what} has the key of an effect that was undone")
         if (former := self.live.get(what)) is not None:
@@ -74,27 +77,27 @@ class Book:
 BOOKS: Final[dict[str, Book]] = {}  # by workflow; a step has only its arguments to find its book
 
 
-async def _book(run: str, node: fdn.Node, seconds: float = 0) -> Book:
+async def _book(run: str, node: fdn.Context, seconds: float = 0) -> Book:
     await asyncio.sleep(seconds)
-    if node in BOOKS[run].dead:
+    if node.node in BOOKS[run].dead:
         await asyncio.Event().wait()
     return BOOKS[run]
 
 
-async def charge(run: str, what: str, detail: Any, has_undo: bool, node: fdn.Node, task: fdn.TaskContext) -> str:
+async def charge(run: str, what: str, detail: Any, has_undo: bool, node: fdn.Context, task: fdn.TaskContext) -> str:
     """Have an effect at the end of the step, which takes up to a second."""
     book = await _book(run, node, sum(what.encode()) % 3 / 2)
     book.do(what, task.id, getattr(detail, "count", detail), has_undo=has_undo and book.can_store())
     return task.id
 
 
-async def hold(run: str, what: str, node: fdn.Node, task: fdn.TaskContext) -> None:
+async def hold(run: str, what: str, node: fdn.Context, task: fdn.TaskContext) -> None:
     """Have an effect at the start of a long step, which needs `undo_before`."""
     (await _book(run, node)).do(what, task.id, has_undo=True, has_ended=False)
     await asyncio.sleep(1.5)
 
 
-async def decline(run: str, what: str, node: fdn.Node, task: fdn.TaskContext) -> None:
+async def decline(run: str, what: str, node: fdn.Context, task: fdn.TaskContext) -> None:
     """Have an effect whose answer gets lost, until the workflow is retried."""
     book = await _book(run, node)
     book.do(what, task.id, has_ended=False)
@@ -102,7 +105,7 @@ async def decline(run: str, what: str, node: fdn.Node, task: fdn.TaskContext) ->
         raise TimeoutError
 
 
-async def got(run: str, name: str, value: int, node: fdn.Node, task: fdn.TaskContext) -> None:
+async def got(run: str, name: str, value: int, node: fdn.Context, task: fdn.TaskContext) -> None:
     """Pass on a received signal."""
     book = await _book(run, node)
     book.do(f"{name}={value}", task.id)
@@ -120,7 +123,7 @@ async def mark(box: list[int]) -> None:
     box.append(1)
 
 
-async def refund(key: str, node: fdn.Node) -> None:
+async def refund(key: str, node: fdn.Context) -> None:
     """Undo an effect. `undo_before` may bring a key without one."""
     await asyncio.sleep(0.5)
     for run, book in BOOKS.items():
@@ -139,7 +142,7 @@ class Payments:
     """Has a function with a common name."""
 
     @staticmethod
-    async def create(run: str, what: str, node: fdn.Node, task: fdn.TaskContext) -> None:
+    async def create(run: str, what: str, node: fdn.Context, task: fdn.TaskContext) -> None:
         (await _book(run, node)).do(f"pay {what}", task.id)
 
 
@@ -147,5 +150,5 @@ class Screenings:
     """Has another function with that name."""
 
     @staticmethod
-    async def create(run: str, what: str, node: fdn.Node, task: fdn.TaskContext) -> None:
+    async def create(run: str, what: str, node: fdn.Context, task: fdn.TaskContext) -> None:
         (await _book(run, node)).do(f"screen {what}", task.id)

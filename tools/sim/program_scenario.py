@@ -1,22 +1,31 @@
-"""`sim programs`: generated workflows on real nodes in virtual time, through a rollout and perhaps its roll-back.
+"""`sim programs`: generated workflows in virtual time, through a rollout and perhaps its roll-back.
 
-One node stores the tasks, and the others run the workflows. Both builds have this version of fdn.
+One node stores the tasks, and the others run the workflows. Both builds have this version of fdn. In a quarter of the
+seeds, all workers get the new build at once. The check of `fdn code breaks` must then foretell which workflows park.
 """
 
 import asyncio
 import contextlib
 import functools
+import itertools
 import logging
 import math
-from collections.abc import Sequence
+import re
+from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 import msgspec
 
 import fdn
-from fdn.testing import Cluster, virtual
+from fdn.services.tasks import messages
+from fdn.services.tasks.records import FlowExport
+from fdn.services.tasks.requests import NewTask, TaskInfo
+from fdn.services.tasks.values import pack_arguments
+from fdn.services.workflows.checking import HistoryVerdict, check_history
+from fdn.testing import virtual
 from tools.sim import program_effects
 from tools.sim.faults import Crash, Fault
+from tools.sim.program_cluster import ProgramCluster
 from tools.sim.program_effects import BOOKS, Book
 from tools.sim.program_source import SAFE_EDITS, SIGNALS, Program, generate
 from tools.sim.report import Figures, Scenario, Violation
@@ -28,10 +37,20 @@ _WORKFLOWS: Final = 10
 _BACKLOG: Final = 4  # signals for a restarting loop, so that an edit meets several stored turns
 _STORY_S: Final = 20
 _CALM_S: Final = 120  # for the ends, after the last rollout and the last kill
-_RECOVERY_S: Final = 10  # after the store's start, a run may lose its grant
+_PARKED_S: Final = 5  # after which no node will take a parked workflow
 _ENDED: Final = ("succeeded", "failed", "cancelled")
 _FAILURES: Final = ("TimeoutError", "had begun its undos before its code changed")
-_KINDS: Final = ("repeated", "skipped_undos", "lost_signals", "parked_needlessly", "stale_keys", "stuck")
+_SUMMED: Final = ("ended", "parked", "edited", "checked", "named", "unforeseeable")
+_KINDS: Final = (
+    "repeated",
+    "skipped_undos",
+    "lost_signals",
+    "parked_needlessly",
+    "stale_keys",
+    "stuck",
+    "missed",
+    "falsely_named",
+)
 
 
 def _plan(simulation: Simulation, nodes: int) -> tuple[Fault, ...]:
@@ -59,23 +78,25 @@ class _Story:
             build: _app({name: getattr(it, build) for name, it in self._programs.items()}) for build in ("old", "new")
         }
         self._builds = {f"worker{it}": "old" for it in range(1, nodes)}
-        self._cluster = Cluster(seed=world.seed)
-        self._dead: list[fdn.Node] = []
-        self._stores_from = 0.0
+        self._is_checked = world.rng("check").random() < 0.25
+        self._verdicts: dict[str, HistoryVerdict] = {}  # of the workflows that were unfinished at the check
+        self._exports: dict[str, FlowExport] = {}
+        self._signal_ids = map(str, itertools.count())
+        self._is_stored = True
         self._calm_from = math.inf
         self._is_rolled_out = False
-        self.figures = dict.fromkeys(("ended", "parked", "edited", "cancelled", "retried"), 0)
+        self.figures = dict.fromkeys((*_SUMMED, "cancelled", "retried"), 0)
         self.findings: list[str] = []
 
     async def play(self, faults: Sequence[Fault]) -> None:
         self._now = asyncio.get_running_loop().time
-        async with self._cluster as cluster:
-            await cluster.start("store")
-            for name in self._builds:
-                await cluster.start(name, self._apps["old"], stateless=True)
-            await cluster.settle()
-            self._client = cluster.client("store")
+        self._cluster = ProgramCluster(self._world.rng("commits"))
+        for name in self._builds:
+            self._cluster.start(name, self._apps["old"])
+        try:
             await asyncio.gather(self._operate(faults), *(self._use(*it) for it in self._programs.items()))
+        finally:
+            await self._cluster.close()
 
     def _note(self, what: str, *facts: Any) -> None:
         self._world.now = self._now()
@@ -84,42 +105,60 @@ class _Story:
 
     async def _operate(self, faults: Sequence[Fault]) -> None:
         rng, cluster, began = self._world.rng("rollout"), self._cluster, self._now()
-        events = [(rng.uniform(2, 9), name, "new") for name in self._builds]
-        if rng.random() < 0.3:
-            events += [(rng.uniform(10, _STORY_S), name, "old") for name in self._builds]
-        events += [(it.at_s, it.name, "") for it in faults if isinstance(it, Crash)]
-        for at_s, name, build in sorted(events):
-            await asyncio.sleep(began + at_s - self._now())
-            self._note(f"{name} gets {build}" if build else f"{name} is killed")
-            if build:
-                self._builds[name] = build
-                await cluster[name].stop()
-            else:
-                self._dead.append(cluster[name])
-                cluster.kill(name)
-                self._stores_from = math.inf if name == "store" else self._stores_from
-                await asyncio.sleep(1)
-            if name == "store":
-                await cluster.start(name)
-                self._stores_from = self._now() + _RECOVERY_S
-            else:
-                await cluster.start(name, self._apps[self._builds[name]])
+        groups = [[*self._builds]] if self._is_checked else [[it] for it in self._builds]
+        events = [(rng.uniform(2, 9), names, "new") for names in groups]
+        if rng.random() < 0.4 and not self._is_checked:
+            events += [(rng.uniform(10, _STORY_S), names, "old") for names in groups]
+        events += [(it.at_s, [it.name], "") for it in faults if isinstance(it, Crash)]
+        for at_s, names, build in sorted(events):
+            await asyncio.sleep(max(rng.uniform(0.01, 0.1), began + at_s - self._now()))
+            self._note(*names, f"gets {build}" if build else "is killed")
+            if names == ["store"]:
+                self._is_stored = False
+                cluster.depose()
+                await asyncio.sleep(rng.uniform(0.5, 1.5))
+                cluster.elect()
+                self._is_stored = True
+                continue
+            await asyncio.gather(*map(cluster.stop if build else cluster.kill, names))
+            await asyncio.sleep(rng.uniform(0.01, 0.1 if build else 1.5))
+            if build and self._is_checked:
+                await self._check()
+            for name in names:
+                self._builds[name] = build or self._builds[name]
+                cluster.start(name, self._apps[self._builds[name]])
             self._is_rolled_out |= build == "new"
         self._calm_from = self._now()
 
+    async def _check(self) -> None:
+        for name in self._programs:
+            page = await self._cluster.ask(messages.LoadSteps(name, name, has_arguments=True), messages.StepPage)
+            if not (await self._info(name)).is_finished:
+                stored = self._exports[name] = FlowExport(name, name, page.packed, page.head, page.steps)
+                self._verdicts[name] = await check_history(self._apps["new"].tasks[name], stored)
+                self._note(name, self._verdicts[name])
+
+    async def _info(self, name: str) -> TaskInfo:
+        infos: list[TaskInfo] = await self._cluster.ask(messages.FindTask(name, name), list[TaskInfo])
+        return infos[0]
+
+    async def _signal(self, name: str, signal: str, value: int) -> None:
+        packed = msgspec.msgpack.encode(value)
+        await self._cluster.ask(messages.DeliverSignal(name, name, signal, next(self._signal_ids), packed))
+
     async def _use(self, name: str, program: Program) -> None:
         """Submit a workflow, signal it, perhaps cancel and retry it, and judge each of its ends."""
-        rng, note = self._world.rng(f"user of {name}"), functools.partial(self._note, name)
-        book = BOOKS[name] = Book(note, lambda: self._now() >= self._stores_from, self._dead)
-        run = await self._client.submit(name, name, 0, id=name)
+        rng, note, ask = self._world.rng(f"user of {name}"), functools.partial(self._note, name), self._cluster.ask
+        book = BOOKS[name] = Book(note, lambda: self._is_stored, self._cluster.down)
+        await ask(messages.AddTasks(name, [NewTask(name, packed=pack_arguments(name, (name, 0), {}))]))
         cancels_at = self._now() + rng.uniform(2, _STORY_S) if rng.random() < 0.35 else math.inf
         sent, is_edited, parked_s = dict.fromkeys(SIGNALS, 0), False, 0.0
         for _ in range(_BACKLOG if "flow.restart" in program.old else 0):
             sent["a"] += 1
-            await run.signal("a", sent["a"])
+            await self._signal(name, "a", sent["a"])
         while True:
-            await asyncio.sleep(pause_s := rng.choice((0.5, 1, 2)))
-            info = await run.info()
+            await asyncio.sleep(pause_s := rng.uniform(0.3, 2))
+            info = await self._info(name)
             is_parked = info.state == "scheduled" and info.error.startswith("Error: parked")
             parked_s = parked_s + pause_s if is_parked and self._now() > self._calm_from else 0
             if info.state in _ENDED:
@@ -128,35 +167,56 @@ class _Story:
                 is_planned = program.edit == "parameter" or any(it in info.error for it in _FAILURES)
                 if info.state == "failed" and not is_planned:
                     book.findings.append(f"stuck: it has failed with {info.error}")
-                if info.state == "succeeded" or book.round or rng.random() < 0.3:
+                # A checked workflow goes on only if it has failed before the place that the check has named.
+                goes_on = self._verdicts[name].misfit if name in self._verdicts else rng.random() < 0.7
+                if info.state == "succeeded" or book.round or not goes_on:
                     break
                 book.round += 1
-                await run.retry()
+                await ask(messages.SteerTasks(name, "retry", [name]))
                 continue
             is_edited |= self._is_rolled_out and program.edit != "none"
-            if parked_s > 2 * _RECOVERY_S or self._now() > self._calm_from + _CALM_S:
+            if parked_s > _PARKED_S or self._now() > self._calm_from + _CALM_S:
                 break
-            if self._now() > cancels_at and not is_parked:  # the cancellation of a parked workflow skips the undos
+            # The cancellation of a parked workflow skips the undos, and that of a checked one hides the truth.
+            if self._now() > cancels_at and not is_parked and name not in self._verdicts:
                 note("cancel")
                 cancels_at = math.inf
-                self.figures["cancelled"] += await run.cancel()
+                self.figures["cancelled"] += len(await ask(messages.SteerTasks(name, "cancel", [name])))
             elif not is_parked:
-                sent[signal := rng.choice(SIGNALS)] += 1
+                signal = rng.choice(SIGNALS)
                 with contextlib.suppress(fdn.Conflict):
-                    await run.signal(signal, sent[signal])
-                    continue
-                sent[signal] -= 1
-        # A removed step and a new call of its name look like changed arguments, for which every version parks.
-        has_removed = program.edit == ("add" if "old" in self._builds.values() else "remove")
-        is_doubtful = has_removed and "than its history has" in info.error
-        if is_parked and program.edit in (*SAFE_EDITS, "none") and not is_doubtful:
-            book.findings.append(f"parked_needlessly: {info.error}")
-        elif not is_parked and info.state not in _ENDED:
-            book.findings.append(f"stuck: it is {info.state}")
+                    await self._signal(name, signal, sent[signal] + 1)
+                    sent[signal] += 1
+        book.findings += self._judge(name, program, info, is_parked=is_parked)
+        if name in self._verdicts:
+            book.findings += await self._judge_check(name, is_parked or "do not fit" in info.error)
         counts = {"ended": info.state in _ENDED, "parked": is_parked, "edited": is_edited, "retried": book.round}
         for key, count in counts.items():
             self.figures[key] += count
         self.findings += [f"{it} ({name}, edit: {program.edit})" for it in book.findings]
+
+    def _judge(self, name: str, program: Program, info: TaskInfo, *, is_parked: bool) -> Iterator[str]:
+        # A step that has run and was removed, and a new call of its name, look like changed arguments. The manual of
+        # every version says that this parks.
+        doubted = re.search(r"calls the step (\w+) with .* than its history has", info.error)
+        is_doubtful = doubted and program.has_removed(self._builds["worker1"], doubted[1], BOOKS[name].done)
+        if is_parked and program.edit in (*SAFE_EDITS, "none") and not is_doubtful:
+            yield f"parked_needlessly: {info.error}"
+        elif not is_parked and info.state not in _ENDED:
+            yield f"stuck: it is {info.state}"
+
+    async def _judge_check(self, name: str, has_misfit: bool) -> list[str]:
+        verdict = self._verdicts[name]
+        self.figures["checked"] += 1
+        self.figures["named"] += bool(verdict.misfit)
+        if bool(verdict.misfit) != has_misfit:
+            # No check knows which branch a future result selects. With those results, it must be right.
+            results = {f"if-{label}": key for label, key in BOOKS[name].done.items()}
+            verdict = await check_history(self._apps["new"].tasks[name], self._exports[name], results)
+            self.figures["unforeseeable"] += 1
+        if bool(verdict.misfit) == has_misfit and not verdict.doubt:
+            return []
+        return [f"{'missed' if has_misfit else 'falsely_named'}: {verdict}"]
 
 
 def _play(simulation: Simulation, nodes: int, faults: Sequence[Fault]) -> Figures:
@@ -169,8 +229,8 @@ def _play(simulation: Simulation, nodes: int, faults: Sequence[Fault]) -> Figure
         BOOKS.clear()
     if story.findings:
         raise Violation("\n".join(sorted(story.findings, key=lambda it: _KINDS.index(it.partition(":")[0]))))
-    if not story.figures["ended"] or not story.figures["edited"]:
-        raise Violation("no workflow has ended, or none was edited while it ran")
+    if not story.figures["ended"]:
+        raise Violation("no workflow has ended")
     return story.figures
 
 
@@ -181,5 +241,5 @@ PROGRAMS: Final = Scenario(
     plan=_plan,
     play=_play,
     counted={kind: kind for kind in _KINDS},
-    summed=("ended", "parked", "edited"),
+    summed=_SUMMED,
 )

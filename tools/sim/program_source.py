@@ -3,6 +3,8 @@
 import dataclasses
 import itertools
 import random
+import re
+from collections.abc import Collection
 from typing import Final
 
 __all__ = ("SAFE_EDITS", "SIGNALS", "Program", "generate")
@@ -20,6 +22,15 @@ class Program:
     edit: str
     old: str
     new: str
+
+    def has_removed(self, build: str, name: str, done: Collection[str]) -> bool:
+        """Return whether a build lacks a step of a name that the other build has, and whose label is among `done`."""
+        present, other = (self.old, self.new) if build == "old" else (self.new, self.old)
+        labels = {word.partition("-")[0] for what in done for word in what.split()}
+        for line in set(other.splitlines()) - set(present.splitlines()):
+            if re.search(rf"flow\.step\((\w+\.)?{name},", line) and labels.issuperset(re.findall(r"f'(s\d+)", line)):
+                return True
+        return False
 
 
 def generate(rng: random.Random) -> Program:
@@ -61,6 +72,7 @@ class _Writer:
             *self._steps("-{value}"),
             *self._steps("-{value}"),
             *[("new", "await flow.step(mark, [value])")] * 4 * (self._edit == "add"),  # `flow.steps` grows faster
+            *[("new", "if done == 11: unknown")] * (self._edit == "bug"),
             *_both("if (done := done + 1) == 12: return await flow.step(tally, run, done)"),
         ]
         head = f"while flow.steps < {self._rng.randint(12, 30)}:"
@@ -124,7 +136,8 @@ class _Writer:
                 return [("", f"for {name} in range(2):"), *_indented(body)]
         one, two = (_indented(self.block(depth - 1, turn, may_lose=may_lose or kind == "race")) for _ in range(2))
         if kind == "if":
-            test = f"if await flow.step(charge, run, {self._label(turn)}, 0, False) < '8':"
+            label = self._label(turn)
+            test = f"if str(await flow.step(charge, run, {label}, 0, False, name='if-' + {label})) < '8':"
             return [("", test), *one, ("", "else:"), *two]
         branches = [("", f"async def {name}a():"), *one, ("", f"async def {name}b():"), *two]
         if kind == "gather":
