@@ -311,7 +311,7 @@ PARTS: Final = [
         requests=Requests("fdn.child.", "fdn.services.supervision.requests"),
         handle={"spawn": "fdn.services.supervision.api:spawn", "children": "fdn.services.supervision.api:Children"},
         drains_before="calls",
-        exports=("fdn.services.supervision.commands",),
+        exports=("fdn.services.supervision.commands", "fdn.services.supervision.requests"),
     ),
     PartOf(
         "tasks",
@@ -335,7 +335,7 @@ PARTS: Final = [
         subcommands={"task": "fdn.services.workflows.commands"},
         decorators={"workflow": "fdn.services.workflows.decorator:workflow"},
         declared=lambda app: [it for it in app.tasks.values() if it.is_workflow],
-        exports=("fdn.services.workflows.flow",),  # for the types of `submit`
+        exports=("fdn.services.workflows.checking", "fdn.services.workflows.flow"),  # `Flow` for the types of `submit`
     ),
     PartOf("client_workers", "fdn.services.client_workers.part:ClientWorkersPart"),
     PartOf(

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from fdn.testing.node_process import NodeProcess, eventually, first_line
     from fdn.testing.processes import ProcessCluster
     from fdn.testing.relay import Fault, Traffic
+    from fdn.testing.replays import replay
 
 __all__ = (
     "Cluster",
@@ -23,6 +24,7 @@ __all__ = (
     "Traffic",
     "eventually",
     "first_line",
+    "replay",
     "until",
     "virtual",
 )
@@ -36,6 +38,7 @@ _HOMES: Final = {
     "Traffic": "relay",
     "eventually": "node_process",
     "first_line": "node_process",
+    "replay": "replays",
     "until": "clock",
     "virtual": "clock",
 }

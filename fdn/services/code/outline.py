@@ -16,6 +16,7 @@ __all__ = ("VERBS", "CallSite", "CodeDefinition", "ModuleOutline", "outline_of",
 
 VERBS: Final = ("call", "cast", "stream", "publish", "submit", "proxy", "actor")  # of a node or client
 _Function: TypeAlias = ast.FunctionDef | ast.AsyncFunctionDef
+_PASSING: Final = ast.Call | ast.keyword | ast.List | ast.Tuple | ast.ListComp | ast.GeneratorExp | ast.Lambda
 _SIGNATURE_MAX: Final = 300
 
 
@@ -57,6 +58,7 @@ class CallSite(msgspec.Struct, frozen=True, array_like=True, gc=False):
         positional: The number of positional arguments, or -1 if the call unpacks arguments.
         keywords: The names of the keyword arguments.
         payload: What a verb sends, as far as the source spells it out.
+        use: `awaited`, `passed` to a call or into a collection, or `plain`. Empty from version 0.2.0.
     """
 
     callee: str
@@ -67,6 +69,7 @@ class CallSite(msgspec.Struct, frozen=True, array_like=True, gc=False):
     positional: int = -1
     keywords: tuple[str, ...] = ()
     payload: WireShape = ANY
+    use: str = ""
 
 
 class ModuleOutline(msgspec.Struct, omit_defaults=True):
@@ -147,6 +150,7 @@ class _Reader:
         self._outline, self._package = outline, package
         self._modules: set[str] = set()  # names that `import` has bound
         self._attributes: dict[str, tuple[ast.expr, _Scope]] = {}  # calls that were assigned to an attribute
+        self._uses: dict[ast.AST, str] = {}  # of the calls that are not plain
 
     def read(self, tree: ast.Module) -> None:
         """Collect all bindings first, because a function may use a name that is bound further down."""
@@ -165,6 +169,9 @@ class _Reader:
                 body = set(node.body)
                 waiting += [(it, inner if it in body else scope) for it in reversed([*ast.iter_child_nodes(node)])]
                 continue
+            if isinstance(node, _PASSING | ast.Await):
+                use = "awaited" if isinstance(node, ast.Await) else "passed"
+                self._uses.update(dict.fromkeys(ast.iter_child_nodes(node), use))
             if isinstance(node, ast.Call):
                 calls.append((node, scope))
             elif isinstance(node, ast.Import | ast.ImportFrom):
@@ -249,8 +256,9 @@ class _Reader:
         callee = self._dotted(function, scope)
         keywords = tuple(each.arg or "" for each in call.keywords)
         positional = -1 if "" in keywords or any(isinstance(it, ast.Starred) for it in call.args) else len(call.args)
+        use = self._uses.get(call, "plain")
         if not isinstance(function, ast.Attribute):
-            return [CallSite(callee, caller, line, "", False, positional, keywords)] if callee else []
+            return [CallSite(callee, caller, line, "", False, positional, keywords, use=use)] if callee else []
         receiver, method = self._value(function.value, scope), function.attr
         match receiver:
             case ast.Call(ast.Attribute(attr="proxy" | "actor" as verb), [first, *rest]):
@@ -267,7 +275,7 @@ class _Reader:
             and callee.split(".")[-2][:1].isupper()
         ):
             positional = -1  # possibly `Base.method(self)`
-        sites = [CallSite(callee or f".{method}", caller, line, "", is_open, positional, keywords)]
+        sites = [CallSite(callee or f".{method}", caller, line, "", is_open, positional, keywords, use=use)]
         if method in VERBS[:5] and call.args and is_open:
             first = call.args[0]
             if target := self._target(first, scope) or (self._dotted(first, scope) if method == "submit" else ""):

@@ -20,9 +20,12 @@ class OwnApps:
     def __init__(self, kernel: "Kernel") -> None:
         self._kernel, apps = kernel, kernel.node._apps
         self._declared = [contract for app in apps for contract, _ in contracts_of(app, kernel.injected)]
-        self.packages = {it.definition.partition(".")[0] for it in self._declared} - {"fdn"}
+        children = ((app.name, it) for app in apps for it in app.children)
+        self._children = [Contract("child", it.name, definition_of(it.function), app) for app, it in children]
+        defined = [it.definition for it in (*self._declared, *self._children)]
+        self.packages = {it.partition(".")[0] for it in defined} - {"fdn"}
         modules = {it.name for it in LOADED.application(self.packages)}
-        with_main = any(it.definition.startswith(f"{module_name('__main__')}.") for it in self._declared)
+        with_main = any(it.startswith(f"{module_name('__main__')}.") for it in defined)
         self._places = [(app.name, _places(app, modules, with_main)) for app in apps]
 
     def describe(self) -> NodeApps:
@@ -38,7 +41,7 @@ class OwnApps:
             if target not in known and method.relay is None
         ]
         seen = [it for it in dict.fromkeys(self._seen()) if not it.target.startswith(("fdn.", "federation."))]
-        return NodeApps(self._kernel.identity.name, self._places, [*self._declared, *served], seen)
+        return NodeApps(self._kernel.identity.name, self._places, [*self._declared, *served], seen, self._children)
 
     def _seen(self) -> Iterator[SeenCall]:
         kernel = self._kernel

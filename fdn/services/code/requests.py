@@ -155,12 +155,16 @@ class NodeModules(msgspec.Struct, frozen=True):
 
 
 class NodeApps(msgspec.Struct, frozen=True):
-    """The handlers of one member, and its callers. `apps` has each app's name and its `MODULE:ATTRIBUTE`s."""
+    """The handlers of one member, and its callers. `apps` has each app's name and its `MODULE:ATTRIBUTE`s.
+
+    `children` names the functions of `@app.child`. Version 0.2.0 leaves it empty.
+    """
 
     node: str
     apps: list[tuple[str, list[str]]]
     contracts: list[Contract]
     seen: list[SeenCall]
+    children: list[Contract] = []
 
 
 class CodeQuery(Request[A], kw_only=True):

@@ -279,7 +279,11 @@ class TaskLeader:
                 return page
             case messages.RecordSteps():
                 record = queue.ledger.held.get(message.token)
-                if record is None or record.holder != sender or record.state != "running":
+                if record is None or record.holder != sender:
+                    return None
+                if record.state != "running":
+                    if flows.record_late(record.id, message, now) and record.state == "cancelled":
+                        queue.retry(record.id, now, messages.RewindFlow(name, record.id, "", False, undo=True))
                     return None
                 for step in message.steps:
                     if step.kind == "child":

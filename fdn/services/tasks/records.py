@@ -274,7 +274,7 @@ class FlowRow(msgspec.Struct, omit_defaults=True):
         rewound: The last sequence number before a retry removed an outcome that older entries may depend on.
         kept: A changed call may take the result of an entry up to this sequence number.
         undoing_from: The last sequence number before the children were cancelled for the undos; 0 until then.
-        origins: What the stable keys of the steps that a retry repeats are made of, by `StepRow.identity`.
+        origins: The `StepRow.identity` of each step that a retry repeats, by what its stable key is made of.
         began_at: When the time limit began; 0 without a limit.
         awaited: What the workflow waited for when it last looked, in words.
         exposed: The answers to queries, by name.
@@ -343,6 +343,7 @@ class StepRow(msgspec.Struct, array_like=True, gc=False):
         origin: Replaces the round and `key` in the stable key.
         arguments: The MessagePack of the small arguments by parameter, for display.
         update_id: The update that this entry answers, or empty.
+        races: The tags of the races around the entry, with a race's own tag last.
     """
 
     key: str
@@ -367,6 +368,7 @@ class StepRow(msgspec.Struct, array_like=True, gc=False):
     origin: str = ""
     arguments: bytes = b""
     update_id: str = ""
+    races: str = ""
 
     @property
     def title(self) -> tuple[str, str]:

@@ -15,7 +15,6 @@ A space stands for `SEPARATOR`. A plain task has none of these rows, except the 
 The rows belong to the store of tasks, because every node may lead it, also a node that runs no workflow.
 """
 
-import collections
 import math
 from collections.abc import Iterable
 from typing import Final
@@ -162,6 +161,14 @@ class FlowHistories:
         head.causes = message.causes or head.causes
         self.save(task_id, head)
         return stored
+
+    def record_late(self, task_id: str, message: messages.RecordSteps, now: float) -> bool:
+        """Store the steps with an undo that have finished in a cancelled run. Return whether one was new."""
+        done = (it for it in message.steps if it.has_undo and it.attempts and it.state == "succeeded")
+        late = [it for it in done if (known := self._step(task_id, it.key)) is None or known.state == "waiting"]
+        if late:
+            self.record(task_id, messages.RecordSteps(self._name, message.token, late, build=message.build), now)
+        return bool(late)
 
     def signal(self, message: messages.DeliverSignal, now: float) -> None:
         """Store a signal, unless its id is known.
@@ -396,14 +403,11 @@ def _keep_origins(head: FlowRow, steps: list[StepRow], removed: list[StepRow], r
     An entry's key counts equal calls and races, which may come in another order after a retry.
     """
     calls = [it for it in steps if it.kind == "step" and not it.key.startswith((BEFORE, FORMER))]
-    counts = collections.Counter(it.identity for it in calls)
     gone = {it.key for it in removed} - renewed
-    origins = head.origins | {
-        it.identity: head.origin_of(it) for it in calls if it.key in gone and counts[it.identity] == 1
-    }
-    spent = {head.origin_of(it) for it in steps if it.key in renewed}
-    ended = [origins.pop(identity) for identity, origin in [*origins.items()] if origin in spent]
-    head.origins = dict([*origins.items()][-_ORIGINS_MAX:])
+    in_place = {it.identity for it in calls if it.key not in gone}  # the equal calls of these keep their order
+    origins = head.origins | {head.origin_of(it): it.identity for it in calls if it.identity not in in_place}
+    ended = origins.keys() & {head.origin_of(it) for it in steps if it.key in renewed}
+    head.origins = dict([it for it in origins.items() if it[0] not in ended][-_ORIGINS_MAX:])
     return {it.split("\n")[1] for it in ended}
 
 

@@ -12,6 +12,7 @@ from collections.abc import Iterable
 
 from fdn.messages.payloads import PLAIN
 from fdn.services.tasks.records import BEFORE, FORMER, MARKER, FlowRow, StepRow
+from fdn.services.workflows.branches import RaceOwners
 from fdn.services.workflows.calls import Call, former_digests, function_of, is_replaced, is_same
 
 __all__ = ("FlowCursor",)
@@ -36,8 +37,11 @@ class FlowCursor:
         self.unmatched = {key: it for key, it in self.steps.items() if not key.startswith(("undo/", FORMER))}
         self.calls: dict[str, Call] = {}
         self.counted = 0
+        self.races = RaceOwners(self.steps.values())
         self._unclaimed = dict(head.origins)
-        self._owners = {origin: identity.rpartition("\n")[2] for identity, origin in head.origins.items()}
+        for key, step in self.unmatched.items() if head.origins else ():
+            if not key.startswith(BEFORE):
+                self._unclaimed.pop(head.origin_of(step), None)
         self._first_free: collections.Counter[str] = collections.Counter()
         # An operator has accepted the older entries, or a retry has removed an outcome that led to them.
         self._excused = max(head.accepted, head.rewound)
@@ -48,21 +52,25 @@ class FlowCursor:
     def begin(self) -> None:
         """Prepare the present task for a pass."""
         _lagging.set(None)
+        self.races.begin()
 
     def enter(self, call: Call) -> None:
-        """Give a call the key of the first occurrence that neither an earlier call nor another function has."""
+        """Give a call the key of the first occurrence that no earlier call, other function or other branch has."""
         row, group = call.row, f"{call.stem}{call.digest}:"
         while f"{group}{self._first_free[group] + 1}" in self.calls:
             self._first_free[group] += 1
+        self.races.note_branch()
+        race = row.races.rpartition("/")[2] if row.kind == "race" else ""
         for occurrence in itertools.count(self._first_free[group] + 1):
             row.key = f"{group}{occurrence}"
-            if row.key not in self.calls and _fits(self.steps.get(row.key, row), row):
+            is_free = row.key not in self.calls and _fits(self.steps.get(row.key, row), row)
+            if is_free and not (race and self.races.is_foreign(row.key, race, self.calls)):
                 break
         self.calls[row.key] = call
         call.position = self._passed if (own := _lagging.get()) is None else own
         self.counted += 1
-        if self._owners and row.kind == "step":
-            row.origin = self._unclaimed.pop(row.identity, "") or self._own_origin(call)
+        if self.head.origins and row.kind == "step" and row.key not in self.steps:
+            row.origin = self._claim_origin(call)
 
     def match(self, call: Call, key: str) -> StepRow | None:
         """Return the entry with a key, which from now on is the call's key."""
@@ -70,6 +78,7 @@ class FlowCursor:
         self.unmatched.pop(key, None)
         if (known := self.steps.get(key)) is not None:
             self.place(call, known.place)
+            call.row.origin = known.origin
         return known
 
     def place(self, call: Call, place: str) -> None:
@@ -105,8 +114,9 @@ class FlowCursor:
 
     def predecessor(self, call: Call) -> StepRow | None:
         """Return an unmatched entry that is this call in another spelling, or whose result an operator has kept."""
-        namesakes = self.namesakes(call)
-        if namesakes:
+        if call.row.kind == "race":  # its branches already run under its own key
+            return None
+        if namesakes := self.namesakes(call):
             digests = {call.digest, call.row.alias, *former_digests(call.row.name, call.arguments)} - {""}
             for it in namesakes:
                 is_equal = it.key.startswith(call.stem) and not digests.isdisjoint((_digest_of(it), it.alias))
@@ -157,9 +167,13 @@ class FlowCursor:
         races = ((self.steps.get("/".join(parts[:at])), parts[at]) for at in range(1, len(parts), 2))
         return any(race and race.kind == "race" and str(PLAIN.decode(race.packed)) != place for race, place in races)
 
-    def _own_origin(self, call: Call) -> str:
-        """Return a new origin if a call's usual one was another call's before a retry, and else an empty text."""
-        owner = self._owners.get(usual := self.head.origin_of(call.row))
+    def _claim_origin(self, call: Call) -> str:
+        """Return the origin that a call had before a retry, a new one if its usual one was another call's, or none."""
+        usual, identity = self.head.origin_of(call.row), call.row.identity
+        if former := [origin for origin, it in self._unclaimed.items() if it == identity]:
+            del self._unclaimed[claimed := usual if usual in former else former[0]]
+            return claimed
+        owner = self.head.origins[usual].rpartition("\n")[2] if usual in self.head.origins else None
         is_taken = owner is not None and (owner == call.row.function or is_replaced(owner, call.function))
         return f"{usual}\n{call.row.function}" if is_taken else ""
 
@@ -184,7 +198,7 @@ class FlowCursor:
         """Whether another call with equal name and arguments has taken an entry that may belong to this call."""
         for key, twin in self.calls.items():
             stored = self.steps.get(twin.row.key)
-            if stored is not None and key.startswith(f"{call.stem}{call.digest}:"):
+            if stored is not None and key.rpartition(":")[0] == call.stem + call.digest:
                 is_told = stored.function == twin.row.function != call.row.function
                 if not is_told and not is_same(twin.function, call.function):
                     return True

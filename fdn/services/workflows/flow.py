@@ -6,7 +6,7 @@ import functools
 import inspect
 import time
 from collections.abc import Callable, Coroutine, Mapping
-from typing import Any, Final, Literal, NoReturn, TypeVar, overload
+from typing import Any, Final, Literal, NamedTuple, NoReturn, TypeVar, overload
 
 import msgspec
 
@@ -33,9 +33,19 @@ __all__ = ("Flow",)
 
 _R = TypeVar("_R")
 _WAIT_S_MAX: Final = 3e9
-# The prefix of the keys in a branch of a race, and whether the history says that the branch has lost.
-_branch: contextvars.ContextVar[tuple[str, bool]] = contextvars.ContextVar("fdn_flow_branch", default=("", False))
 _decode_update = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw]).decode
+
+
+class _Branch(NamedTuple):
+    """A branch of a race: the prefix of its keys, the tags of its races, and whether it has lost in the history."""
+
+    prefix: str = ""
+    races: str = ""
+    has_lost: bool = False
+
+
+_NO_BRANCH: Final = _Branch()
+_branch: contextvars.ContextVar[_Branch] = contextvars.ContextVar("fdn_flow_branch", default=_NO_BRANCH)
 
 
 class Flow:
@@ -50,7 +60,7 @@ class Flow:
     """
 
     def __init__(
-        self, replay: Pass, workflow: TaskDefinition, workers: StepWorkers, supply: Callable[[type], object]
+        self, replay: Pass, workflow: TaskDefinition, workers: StepWorkers | None, supply: Callable[[type], object]
     ) -> None:
         self.id, self.name = replay.id, replay.name
         self._replay, self._workflow, self._workers, self._supply = replay, workflow, workers, supply
@@ -226,13 +236,14 @@ class Flow:
         """
         if not branches or not all(map(inspect.iscoroutine, branches)):
             raise BadRequest("flow.race takes coroutines", hint='such as flow.race(flow.signal("a"), flow.sleep("1d"))')
-        call = self._next("race", "race", None)
+        call = self._next("race", "race", None, race=self._history.races.tag(branches))
         row, known = call.row, self._replay.find(call)
         winner: int | None = None if known is None else PLAIN.decode(known.packed)
         ended, tasks = asyncio.Queue[int](), list[asyncio.Task[Any]]()
         for place, branch in enumerate(branches):
             context = contextvars.copy_context()
-            context.run(_branch.set, (f"{row.key}/{place}/", winner not in (None, place) or _branch.get()[1]))
+            has_lost = winner not in (None, place) or _branch.get().has_lost
+            context.run(_branch.set, _Branch(f"{row.key}/{place}/", row.races, has_lost))
             tasks.append(task := asyncio.get_running_loop().create_task(branch, context=context))
             task.add_done_callback(functools.partial(_note_end, ended, place))
         try:
@@ -240,6 +251,8 @@ class Flow:
                 await self._replay.park("the winner of a race is missing", "restore its branches", is_misfit=True)
             while (first := await ended.get()) != winner and winner is not None:
                 pass
+            if known is None:
+                await self._replay.linger(row.key)
             for task in tasks:  # each replay stops the losers where the first run did
                 task.cancel()
             row.state, row.packed = "succeeded", pack_value("the winner", first)
@@ -276,7 +289,9 @@ class Flow:
 
     # -- how
 
-    def _next(self, kind: Any, name: str, arguments: Any, function: Any = None, *, is_named: bool = False) -> Call:
+    def _next(
+        self, kind: Any, name: str, arguments: Any, function: Any = None, *, is_named: bool = False, race: str = ""
+    ) -> Call:
         """Return a new call, whose key is made of the kind, the name, the arguments and the occurrence."""
         self._replay.check()
         digest, alias = digests_of(name, arguments)
@@ -285,7 +300,9 @@ class Flow:
         row = StepRow("", kind, name, alias="" if alias == digest else alias, is_named=is_named)
         if function is not None and not is_named:
             row.function = tag_of(function)
-        call = Call(row, f"{_branch.get()[0]}{kind}:{name}:", digest, arguments, function)
+        branch = _branch.get()
+        row.races = f"{branch.races}/{race}".strip("/") if race else branch.races
+        call = Call(row, f"{branch.prefix}{kind}:{name}:", digest, arguments, function)
         self._history.enter(call)
         return call
 
@@ -309,15 +326,15 @@ class Flow:
         row = StepRow(BEFORE + step.row.key, "step", f"before-{step.row.name}", "succeeded", is_named=True)
         row.packed = pack_value("the stable key", self._stable_key(step.row))
         call = Call(row, BEFORE + step.stem, step.digest, step.arguments, position=step.position, returns_nothing=True)
-        row.alias, row.origin = step.row.alias, step.row.origin
+        row.alias, row.origin, row.races = step.row.alias, step.row.origin, step.row.races
         self._register(call, function, PLAIN.decode, policy)
         await self._noted(call, self._replay.find(call))
 
     async def _admit(self, call: Call) -> StepRow | None:
-        return await (self._replay.stall() if _branch.get()[1] else self._replay.admit(call))
+        return await (self._replay.stall() if _branch.get().has_lost else self._replay.admit(call))
 
     async def _wait(self, call: Call) -> StepRow:
-        return await (self._replay.stall() if _branch.get()[1] else self._replay.wait(call))
+        return await (self._replay.stall() if _branch.get().has_lost else self._replay.wait(call))
 
     async def _noted(self, call: Call, known: StepRow | None) -> StepRow:
         """Return the entry of a call that has no function, after storing it if it is new."""
@@ -372,7 +389,7 @@ class Flow:
             result = await self._call(row, step, own_copies(values))
         except Exception as error:
             row.state, row.packed = "failed", pack_error(error, raises)
-            if isinstance(error, BadRequest) and error.facts.get("bad_result"):  # the function has succeeded
+            if step.pool.processes and isinstance(error, BadRequest) and error.facts.get("bad_result"):  # it has run
                 if undo is not None:
                     trouble = f"the result of the step {row.name} cannot leave its worker, so its undo cannot run"
             elif row.attempts <= step.retries and not isinstance(error, step.no_retry):
@@ -393,6 +410,7 @@ class Flow:
         context = TaskContext(self._stable_key(row), step.name, row.attempts)
         for key, kind in signature.supplied.items():
             values[key] = context if kind is TaskContext else self._supply(kind)
+        assert self._workers is not None  # only a rehearsal has none
         owner = owner_var.get()
         owner_var.set(None)
         try:

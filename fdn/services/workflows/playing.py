@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from fdn.failures import message_of
 from fdn.services.tasks.definition import TaskDefinition
-from fdn.services.tasks.records import StepRow
+from fdn.services.tasks.records import FORMER, StepRow
 from fdn.services.tasks.requests import NewTask
 from fdn.services.workflows.calls import Call
 from fdn.services.workflows.cursor import FlowCursor
@@ -18,7 +18,7 @@ from fdn.services.workflows.shown import ShownState
 if TYPE_CHECKING:
     from fdn.services.workflows.flow import Flow
 
-__all__ = ("Body", "Pass", "Undo", "is_broken_code", "is_cause")
+__all__ = ("Body", "Pass", "Undo", "is_broken_code", "is_cause", "undo_key")
 
 _IDLE_TURNS: Final = 12  # of the loop; a result needs a few to pass through nested `gather` calls
 Body = Callable[["Pass"], Coroutine[Any, Any, Any]]  # calls the workflow's function, with arguments of its own
@@ -102,6 +102,9 @@ class Pass:
         place = math.inf if (step.kind, step.state, step.is_read) == ("child", "failed", None) else step.sequence
         await self._take_turn(place, step.sequence)
 
+    async def linger(self, race: str) -> None:
+        """Return when the losers of an undecided race may be cancelled."""
+
     async def stall(self) -> NoReturn:
         """Wait for the unloading."""
         await self._future()
@@ -171,6 +174,11 @@ class Pass:
                 return
             if not (turn := heapq.heappop(self._turns)[-1]).done():
                 turn.set_result(None)
+
+
+def undo_key(step: StepRow) -> str:
+    """Return the key of the call that registers an entry's undo."""
+    return step.key.split("/", 2)[2] if step.key.startswith(FORMER) else step.key
 
 
 def is_cause(cause: BaseException, error: BaseException | None) -> bool:

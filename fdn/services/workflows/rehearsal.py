@@ -1,14 +1,16 @@
 """A pass through a workflow's code without effects. It shows what changed code would do with a history."""
 
 import math
+import types
+from collections.abc import Mapping
 from typing import Final
 
 import msgspec
 
-from fdn.services.tasks.records import MARKER, StepRow
-from fdn.services.workflows.calls import Call
+from fdn.services.tasks.records import BEFORE, MARKER, StepRow, owed_undos
+from fdn.services.workflows.calls import Call, function_of
 from fdn.services.workflows.cursor import FlowCursor
-from fdn.services.workflows.playing import Body, Pass
+from fdn.services.workflows.playing import Body, Pass, is_broken_code, undo_key
 
 __all__ = ("Rehearsal",)
 
@@ -19,17 +21,24 @@ _FALSE: Final = msgspec.msgpack.encode(False)
 class Rehearsal(Pass):
     """Gives each new call and each open wait a stand-in: a stored result of the same name, or None.
 
+    Args:
+        real: The pass whose history is played.
+        results: The true results of new steps, by name.
+
     Attributes:
+        doubt: Why the rehearsal has ended before the history's end, if a stand-in may be the cause.
         adopted: The keys of the entries that calls have taken under another key, by the call's own key.
         new: The calls without an entry, by key.
     """
 
-    def __init__(self, real: Pass) -> None:
+    def __init__(self, real: Pass, results: Mapping[str, bytes] = types.MappingProxyType({})) -> None:
         history = real.history
         super().__init__(real.name, real.id, real.build, FlowCursor(history.head, history.steps.values(), real.build))
         self.adopted: dict[str, str] = {}
         self.new: dict[str, Call] = {}
         self._results = {(it.kind, it.name): it.packed for it in history.steps.values() if it.state == "succeeded"}
+        self._given = results
+        self.doubt = ""
         self._unreached = set(history.unmatched)  # by the real pass
         self._heirs: dict[str, str] = {}  # the reverse of `adopted`
         self._inserted: set[str] = set()
@@ -37,6 +46,7 @@ class Rehearsal(Pass):
         self._certain: list[Call] = []  # the new calls before the first stand-in that may differ from the truth
         self._is_certain = True
         self._trouble = ""
+        self._is_broken = False  # whether `_trouble` holds with any stand-ins
 
     async def run(self, body: Body) -> None:
         """Play the code until it has matched the whole history, or goes no further."""
@@ -47,8 +57,15 @@ class Rehearsal(Pass):
             if error is not None or self._parking:
                 self._inserted.update(self._pending if self.history.unmatched else ())
                 self._trouble = self._parking or self._bug(error)
+                self._is_broken = error is None or (is_broken_code(error) and not isinstance(error, UnboundLocalError))
             elif task.done() or self._restart is not None:
                 self._trouble = self.history.cut_short(restarts=self._restart is not None)
+            elif not self._futures and self.history.unmatched:
+                self.doubt = "the code awaits something other than an operation of fdn.Flow"
+            if self._trouble and self.new:
+                self.doubt = (
+                    f"with a stand-in for the result of {next(iter(self.new.values())).row.name}, {self._trouble}"
+                )
         finally:
             await self._unload(task)
 
@@ -65,6 +82,19 @@ class Rehearsal(Pass):
         found = (self.misfit(it) for it in self._certain if it.row.key in self.new)
         return next(filter(None, found), self._trouble if self._is_certain else "")
 
+    def any_misfit(self) -> str:
+        """Return why the code will not fit its history, now or after its new steps."""
+        trouble = self._trouble if self._is_certain or self._is_broken else ""
+        return next(filter(None, map(self.misfit, self.new.values())), trouble)
+
+    def missing_undo(self) -> str:
+        """Return why a failure or a cancellation would not find an undo."""
+        registered = {it.row.key for it in self.undos}
+        for step in owed_undos(self.history.steps.values()):
+            if undo_key(step) not in registered and function_of(step.undo) is None and not self.doubt:
+                return f"the code does not reach the step {step.name}, which needs its undo"
+        return ""
+
     def find(self, call: Call) -> StepRow | None:
         history, key = self.history, call.row.key
         if key in self._heirs:  # the entry's own call has come after all
@@ -76,11 +106,11 @@ class Rehearsal(Pass):
         elif key not in history.steps and (predecessor := history.predecessor(call)) is not None:
             self.adopted[key], self._heirs[predecessor.key] = predecessor.key, key
         known = history.match(call, self.adopted.get(key, key))
-        if known is None:
+        if known is None and not self._has_begun(call):
             self.new[key] = call
             self._pending.append(key)
             self._certain += [call] * self._is_certain
-        elif known.key in self._unreached:
+        elif known is not None and known.key in self._unreached:
             self._inserted.update(self._pending)
             self._pending.clear()
         return known
@@ -88,6 +118,8 @@ class Rehearsal(Pass):
     async def admit(self, call: Call) -> StepRow | None:
         if not (self.history.unmatched or self._heirs) or len(self.new) >= _STAND_INS_MAX:
             await self.stall()
+        if self._has_begun(call):
+            return msgspec.structs.replace(self._stand_in(call), sequence=self.history.head.sequence + 1)
         self.history.place(call, "inserted")
         if call.row.kind != "race":
             await self.turn(msgspec.structs.replace(call.row, sequence=-len(self.new)))
@@ -99,8 +131,22 @@ class Rehearsal(Pass):
         await self._take_turn(math.inf, self.history.steps[call.row.key].sequence)
         return msgspec.structs.replace(self._stand_in(call), sequence=self.history.head.sequence + 1)
 
+    async def linger(self, race: str) -> None:
+        """A stand-in wins at once, although the true step would leave the losers time to follow their entries."""
+        if any(it.removeprefix(BEFORE).startswith(f"{race}/") for it in self.history.unmatched):
+            await self._take_turn(math.inf, self.history.head.sequence + 1)
+
+    def _has_begun(self, call: Call) -> bool:
+        """Whether a call without an entry is a race whose branches lie on the history's path, like an open wait."""
+        steps = self.history.steps.values() if call.row.kind == "race" else ()
+        return any(
+            it.key.removeprefix(BEFORE).startswith(f"{call.row.key}/") and it.place != "inserted" for it in steps
+        )
+
     def _stand_in(self, call: Call) -> StepRow:
         row = call.row
+        if row.kind != "race" and row.name in self._given:
+            return msgspec.structs.replace(row, state="succeeded", packed=self._given[row.name])
         self._is_certain &= call.returns_nothing and "/" not in row.key
         packed = _FALSE if row.key.startswith(MARKER) else self._results.get((row.kind, row.name), b"")
         return msgspec.structs.replace(row, state="succeeded", packed=packed)

@@ -12,13 +12,13 @@ from fdn.errors import DeadlineExceeded, Error, to_wire
 from fdn.services.tasks import messages
 from fdn.services.tasks.messages import RunReport, StepPage, TaskGrant
 from fdn.services.tasks.misfits import parking
-from fdn.services.tasks.records import FORMER, FlowRow, StepRow, owed_undos
+from fdn.services.tasks.records import FlowRow, StepRow, owed_undos
 from fdn.services.tasks.requests import STEP_BYTES_MAX, NewTask
 from fdn.services.tasks.runner import RunInterrupted
 from fdn.services.tasks.settings import TaskSettings
 from fdn.services.workflows.calls import Call, function_of
 from fdn.services.workflows.cursor import FlowCursor
-from fdn.services.workflows.playing import Body, Pass, Undo, is_cause
+from fdn.services.workflows.playing import Body, Pass, Undo, is_cause, undo_key
 from fdn.services.workflows.rehearsal import Rehearsal
 from fdn.services.workflows.steps import define_step
 from fdn.services.workflows.timers import has_timer, owner_var
@@ -57,6 +57,7 @@ class Replay(Pass):
         self._ask = ask
         self._starts: list[tuple[Call, asyncio.Future[None]]] = []
         self._writes: list[tuple[StepRow, NewTask | None, asyncio.Future[None]]] = []
+        self._unstored: dict[str, StepRow] = {}  # the finished steps with an undo, until the leader has them
         self._waits: dict[str, asyncio.Future[None]] = {}
         self._adopted: dict[str, str] = {}  # see `Rehearsal`
         self._cleared: dict[str, bool] = {}  # the new calls that a rehearsal has found harmless: whether inserted
@@ -85,6 +86,8 @@ class Replay(Pass):
         return known
 
     async def write(self, step: StepRow, child: NewTask | None = None) -> StepRow:
+        if step.has_undo and step.attempts and step.state == "succeeded":
+            self._unstored[step.key] = step
         self._writes.append((step, child, future := self._future()))
         await future
         return self.history.steps[step.key]
@@ -138,6 +141,10 @@ class Replay(Pass):
             if self._limit is not None:
                 self._limit.cancel()
             await self._unload(*tasks)
+            if self._unstored:  # a cancellation has overtaken their results
+                await self._ask(
+                    messages.RecordSteps(self.name, self._token, [*self._unstored.values()], build=self.build)
+                )
 
     # -- ends
 
@@ -202,8 +209,7 @@ class Replay(Pass):
         undos = {call.row.key: undo for call, undo in registered.items() if call.row.key in steps}
         children = [it for it in steps.values() if it.kind == "child" and it.is_open]
         for step in (*owed_undos(steps.values()), *(it for it in children if it.has_undo)):
-            key = step.key.split("/", 2)[2] if step.key.startswith(FORMER) else step.key
-            if key in undos:
+            if (key := undo_key(step)) in undos:
                 undos[step.key] = undos[key]
             elif (function := function_of(step.undo)) is not None:
                 undos[step.key] = Undo(define_step(function, ""), None)
@@ -281,7 +287,7 @@ class Replay(Pass):
         return not self._is_undoing or self.history.steps[key].kind in ("undo", "child")
 
     def _timer_warning(self) -> bytes:
-        if not has_timer(self):
+        if not has_timer(self, self.history.races.tasks()):
             return b""
         text = "a timer of asyncio, such as wait_for, timeout or sleep, cannot fire while the workflow waits"
         hint = "use flow.signal(timeout=), flow.sleep or flow.race"
@@ -349,6 +355,7 @@ class Replay(Pass):
         for (step, _, _), row in zip(batch, stored, strict=True):
             steps[step.key] = msgspec.structs.replace(step, sequence=row.sequence)
             self._size += len(step.packed)
+            self._unstored.pop(step.key, None)
             if step.kind == "race":
                 self._drop_losers(step.key)
         self._resume([(steps[step.key], future) for step, _, future in batch if step.key in steps])

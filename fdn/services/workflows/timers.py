@@ -2,6 +2,10 @@
 
 import asyncio
 import contextvars
+import gc
+import inspect
+from collections.abc import Iterable
+from typing import Any
 
 __all__ = ("has_timer", "owner_var")
 
@@ -9,7 +13,22 @@ __all__ = ("has_timer", "owner_var")
 owner_var: contextvars.ContextVar[object] = contextvars.ContextVar("fdn_flow_owner", default=None)
 
 
-def has_timer(owner: object) -> bool:
-    """Return whether a timer of this pass is pending. A loop that does not show its timers has none."""
-    timers = getattr(asyncio.get_running_loop(), "_scheduled", ())
+def has_timer(owner: object, tasks: "Iterable[asyncio.Task[Any]]") -> bool:
+    """Return whether a timer of this pass is pending. uvloop hides its timers, so the tasks must tell."""
+    if (timers := getattr(asyncio.get_running_loop(), "_scheduled", None)) is None:
+        return any(_is_timed(it.get_coro()) for it in tasks)
     return any(it._context.get(owner_var) is owner and not it.cancelled() for it in timers)
+
+
+def _is_timed(coroutine: Any) -> bool:
+    """Whether a suspended coroutine is inside `wait_for`, `sleep` or `timeout`."""
+    if not inspect.iscoroutine(coroutine) or coroutine.cr_frame is None:
+        return False
+    if coroutine.cr_code in (asyncio.wait_for.__code__, asyncio.sleep.__code__):
+        return True
+    held = (it.__self__ if inspect.ismethod(it) else it for it in gc.get_referents(coroutine))
+    return any(map(_is_armed, held)) or _is_timed(coroutine.cr_await)
+
+
+def _is_armed(held: object) -> bool:
+    return type(held) is asyncio.Timeout and held.when() is not None and "[active]" in repr(held)

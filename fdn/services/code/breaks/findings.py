@@ -11,7 +11,8 @@ class BuildBreak(msgspec.Struct, frozen=True):
     """One thing that a new build could not serve.
 
     Attributes:
-        kind: `service`, `subscription`, `task`, `actor`, `python`, `stored events`, `waiting tasks` or `actor states`.
+        kind: `service`, `subscription`, `task`, `actor`, `python`, `stored events`, `waiting tasks`, `histories`,
+            `schedules`, `actor states`, `alarms` or `children`.
         name: The target, pattern, task, actor or Python name.
         reasons: What does not fit.
         callers: The callers that the change affects.
@@ -35,6 +36,7 @@ class BuildReport(msgspec.Struct):
         unused: Incompatible changes without a known caller.
         allowed: The findings that `--allow` has selected.
         incomplete: Why the comparison could not see everything. These also stop a rollout.
+        unchecked: The stored work that could not be judged. It stops a rollout only with `--strict`.
         notes: What was left out on purpose.
         checked: The number of handlers, modules and stored values that were compared.
     """
@@ -45,3 +47,4 @@ class BuildReport(msgspec.Struct):
     incomplete: list[str] = []
     notes: list[str] = []
     checked: dict[str, int] = {}
+    unchecked: list[str] = []

@@ -1,7 +1,8 @@
 """Compares the Python interface of running modules with a new build's, with griffe, and names the calls that fail."""
 
+import builtins
 import inspect
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
@@ -23,14 +24,32 @@ _KINDS: Final = {
 }
 
 
-def interface_changes(module: str, old_stub: str, new_stub: str) -> list[InterfaceChange]:
-    """Return the removed definitions and the incompatible parameters of a module."""
+def interface_changes(
+    module: str, old_stub: str, new_stub: str, modules: Collection[str] = ()
+) -> list[InterfaceChange]:
+    """Return the removed definitions and imports of a module, and its incompatible functions.
+
+    `modules` are those of the new build. A submodule stays reachable without its import.
+    """
     old, new = (
         griffe.visit(module, Path(f"{module}.py"), stub, modules_collection=griffe.ModulesCollection())
         for stub in (old_stub, new_stub)
     )
     changes = griffe.find_breaking_changes(old, new)
-    return [it for it in changes if it.kind is griffe.BreakageKind.OBJECT_REMOVED or it.kind.name.startswith("PARAM")]
+    found = [it for it in changes if it.kind is griffe.BreakageKind.OBJECT_REMOVED or it.kind.name.startswith("PARAM")]
+    if not any(name == "__getattr__" or name.endswith("*") for name in new.members):
+        gone = (name for name in old.members if name not in new.members and not hasattr(builtins, name))
+        lost: list[Any] = [old.members[it] for it in gone]
+        found += [griffe.ObjectRemovedBreakage(it, it, None) for it in lost if it.is_alias and it.path not in modules]
+    return [*found, *_async_changes(old, new)]
+
+
+def _async_changes(old: Any, new: Any) -> Iterator[InterfaceChange]:
+    for name, before in old.members.items():
+        if (after := new.members.get(name)) is not None and not before.is_alias and not after.is_alias:
+            if before.is_function and after.is_function and ("async" in before.labels) != ("async" in after.labels):
+                yield griffe.ReturnChangedTypeBreakage(after, None, "async" in after.labels)
+            yield from _async_changes(before, after) if before.is_class else ()
 
 
 def function_breaks(changes: Iterable[InterfaceChange], lookup: CodeLookup) -> Iterator[BuildBreak]:
@@ -47,12 +66,16 @@ def function_breaks(changes: Iterable[InterfaceChange], lookup: CodeLookup) -> I
 def _reason(change: InterfaceChange) -> str:
     if change.kind is griffe.BreakageKind.OBJECT_REMOVED:
         return "the new build does not have it"
+    if change.kind is griffe.BreakageKind.RETURN_CHANGED_TYPE:
+        return "it is an async def" if change.new_value else "it is a plain def instead of an async def"
     return f"{change.kind.value.lower()}: {(change.old_value or change.new_value).name}"
 
 
 def _fails(site: CallSite, change: InterfaceChange) -> bool:
     if change.kind is griffe.BreakageKind.OBJECT_REMOVED:
         return True
+    if change.kind is griffe.BreakageKind.RETURN_CHANGED_TYPE:
+        return site.use == ("plain" if change.new_value else "awaited")
     if site.positional < 0:
         return False
     function: Any = change.obj

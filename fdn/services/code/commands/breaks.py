@@ -23,7 +23,11 @@ __all__ = ("breaks",)
     "--app", "apps", multiple=True, metavar="MODULE:APP", help="An app of the build (default: those that run)."
 )
 @click.option("--allow", multiple=True, metavar="NAME", help="Accept the findings about NAME; `*` is a wildcard.")
-@click.option("--strict", is_flag=True, help="Also fail for an incompatible change that has no known caller.")
+@click.option(
+    "--strict",
+    is_flag=True,
+    help="Also fail for an incompatible change that has no known caller, and for unchecked stored work.",
+)
 @click.option(
     "--stored-max",
     type=click.IntRange(0),
@@ -37,8 +41,9 @@ def breaks(
 ) -> int:
     """Name the callers and the stored values that a new build could not serve.
 
-    NEW_BUILD is a folder, a wheel, a Python file, or MODULE:APP. The command imports it, and runs no handler. Exit
-    status 9 when something would break, or could not be checked.
+    NEW_BUILD is a folder, a wheel, a Python file, or MODULE:APP. The command imports it, and replays the unfinished
+    workflows without their steps. It runs no other handler. Exit status 9 when something would break, or could not be
+    read.
     """
     from fdn.services.code.breaks.build import opened_build
     from fdn.services.code.commands.comparison import compare, judged
@@ -60,8 +65,10 @@ def _print(report: BuildReport) -> None:
     ):
         for finding in findings:
             echo(f"{verdict} {finding.kind} {finding.name}", *(f"  {line}" for line in _details(finding)))
-    echo(*(f"NOT CHECKED: {line}" for line in report.incomplete), *(f"note: {line}" for line in report.notes))
+    lacks = (*report.incomplete, *report.unchecked)
+    echo(*(f"NOT CHECKED: {line}" for line in lacks), *(f"note: {line}" for line in report.notes))
     outcome = f"breaks: {len(report.breaks)}" if report.breaks else "incomplete" if report.incomplete else "compatible"
+    outcome += " as far as checked" * (outcome == "compatible" and bool(report.unchecked))
     echo(f"{outcome} (checked {', '.join(f'{what}: {count}' for what, count in report.checked.items())})")
 
 

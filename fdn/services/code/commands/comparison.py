@@ -55,7 +55,8 @@ def compare(client: "Client", build: NewBuild, stored_max: int) -> BuildReport:
             staying = [row for row in found.rows if _package(row[0].name) not in packages]
             report.breaks += function_breaks(changes, CodeLookup([*staying, *_outlines(build, packages)]))
         if stored_max:
-            StoredCheck(client, running, new, report, stored_max).run()
+            check = StoredCheck(client, running, new, report, stored_max)
+            check.run()
     served = {
         it.owner for each in members for it in each.contracts if not it.app and _package(it.definition) in packages
     }
@@ -76,7 +77,10 @@ def judged(report: BuildReport, allow: Sequence[str], *, strict: bool) -> BuildR
         else:
             (report.breaks if strict or finding.callers or finding.count else report.unused).append(finding)
     report.notes += [f"--allow {name} matches no finding" for name in unmatched]
-    report.incomplete = [*dict.fromkeys(report.incomplete)]
+    if strict:
+        report.incomplete, report.unchecked = report.incomplete + report.unchecked, []
+    for lines in (report.incomplete, report.unchecked, report.notes):
+        lines[:] = dict.fromkeys(lines)
     return report
 
 
@@ -88,14 +92,14 @@ def _new_apps(build: NewBuild, members: Collection[NodeApps]) -> list[App]:
     """Load the apps that the command names, or else the build's versions of the running apps."""
     if build.apps:
         return [*dict.fromkeys(map(load_app, build.apps))]
-    running = {_package(it.definition) for member in members for it in member.contracts}
+    running = {_package(it.definition) for member in members for it in (*member.contracts, *member.children)}
     if _package(build.only_module) in running:
         build.only_module = ""  # the file stands for its package
     if build.only_module and (apps := load_apps(build.only_module)):
         return apps
     places = set()
     for member in members:
-        replaced = {it.app for it in member.contracts if _package(it.definition) in build.packages}
+        replaced = {it.app for it in (*member.contracts, *member.children) if _package(it.definition) in build.packages}
         for app, known in (each for each in member.apps if each[0] in replaced):
             if not (place := next((it for it in known if it.partition(":")[0] in build.paths), "")):
                 where = f"the build has no {known[0]}" if known else "no global variable holds it"
@@ -138,7 +142,8 @@ def _changed_modules(client: "Client", build: NewBuild, report: BuildReport) -> 
                 continue
             old = ask_code(client, GetSource(version.module, version.digest, as_stub=True))
             report.incomplete += lacks_of(msgspec.structs.replace(old, warnings=[]))
-            changes += [change for stub in old.rows for change in interface_changes(version.module, stub.text, new)]
+            for stub in old.rows:
+                changes += interface_changes(version.module, stub.text, new, build.paths)
     return changes, {_package(it.module) for it in versions}
 
 

@@ -1,5 +1,6 @@
-"""Reads what the cluster has stored, and decodes it as the handlers of a new build would."""
+"""Reads what the cluster has stored, and decodes or replays it as the handlers of a new build would."""
 
+import asyncio
 import contextlib
 import functools
 import re
@@ -9,17 +10,18 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from fdn.cli.connection import ask
-from fdn.errors import Error
+from fdn.errors import BadRequest, Conflict, Error, NotFound
 from fdn.messages.encoding import encode_inline
 from fdn.messages.payloads import decode, signature_of
 from fdn.services.actors.requests import ReadActorStates
 from fdn.services.code.breaks.findings import BuildBreak, BuildReport
 from fdn.services.code.breaks.handlers import payload_misfits
+from fdn.services.code.commands.asking import some_names
 from fdn.services.code.contracts import Contract
 from fdn.services.code.lookup import reaches
 from fdn.services.code.shapes import misfits, shape_of_value
 from fdn.services.streams.consumers.requests import FindStreams, ListGroups
-from fdn.services.tasks.requests import INLINE_BYTES_MAX, ListTasks, TaskInfo
+from fdn.services.tasks.requests import INLINE_BYTES_MAX, CountTasks, ListTasks, TaskInfo
 
 if TYPE_CHECKING:
     from fdn.sync import Client
@@ -57,23 +59,65 @@ class StoredCheck:
         self._events()
         tasks = {it.name: (it, task) for it, task in self._new if it.kind == "task"}
         for name in sorted({*tasks, *(it.name for it in self._running if it.kind == "task")}):
-            self._tally("waiting tasks", name, self._decoded_tasks(name, tasks.get(name)))
+            fitting: list[TaskInfo] = []
+            self._tally("waiting tasks", name, self._decoded_tasks(name, tasks.get(name), fitting))
+            self._tally("histories", name, self._played(tasks[name][1], fitting) if fitting else (), shows_none=False)
+            self._tally(
+                "schedules", name, self._scheduled(name, tasks[name][1] if name in tasks else None), shows_none=False
+            )
         actors = {it.owner: actor for it, actor in self._new if it.kind == "actor"}
         for name in sorted({*actors, *(it.owner for it in self._running if it.kind == "actor")}):
             self._tally("actor states", name, self._decoded_states(name, actors.get(name)))
 
-    def _decoded_tasks(self, name: str, declared: tuple[Contract, Any] | None) -> Iterator[_Verdict]:
-        """A task that changes its state meanwhile may be listed twice."""
+    def _decoded_tasks(
+        self, name: str, declared: tuple[Contract, Any] | None, fitting: list[TaskInfo]
+    ) -> Iterator[_Verdict]:
+        """Judge each task's arguments, and add the workflows whose arguments fit to `fitting`."""
         query, known = ListTasks(name, ["scheduled", "waiting", "running"], limit=200, is_full=True), set[str]()
         while True:
             page = ask(self._client, query)
             for task in page.tasks:
-                if task.id not in known:
+                if task.id not in known:  # a task that changes its state meanwhile may be listed twice
                     known.add(task.id)
-                    yield task.id, _GONE if declared is None else _task_refusal(task, *declared)
+                    yield task.id, (reason := _GONE if declared is None else _task_refusal(task, *declared))
+                    if declared is not None and declared[1].is_workflow and not reason:
+                        fitting.append(msgspec.structs.replace(task, args=[], kwargs={}))
             if not page.next:
                 return
             query.before = page.next
+
+    def _played(self, workflow: Any, tasks: Iterable[TaskInfo]) -> Iterator[_Verdict]:
+        from fdn.services.workflows.checking import check_history, read_export
+
+        doubts: dict[str, list[str]] = {}
+        with asyncio.Runner() as runner:
+            for task in tasks:
+                try:
+                    stored = read_export(self._client.tasks.run(task.name, task.id).export())
+                except (BadRequest, Conflict, NotFound) as error:
+                    doubts.setdefault(f"the history cannot be read: {error.message}", []).append(task.id)
+                    continue
+                verdict = runner.run(check_history(workflow, stored))
+                if verdict.misfit and task.error.startswith("Error: parked"):
+                    doubts.setdefault("parked already, and the new build does not fit either", []).append(task.id)
+                elif verdict.doubt:
+                    doubts.setdefault(verdict.doubt, []).append(task.id)
+                else:
+                    yield task.id, verdict.misfit
+        for place, (doubt, ids) in enumerate(doubts.items()):
+            if place == _SHOWN_MAX:
+                ids, doubt = [it for each in [*doubts.values()][place:] for it in each], "other reasons"
+            if place <= _SHOWN_MAX:
+                self._report.unchecked.append(f"the histories of {workflow.name} ({some_names(ids)}): {doubt}")
+
+    def _scheduled(self, name: str, declared: Any) -> Iterator[_Verdict]:
+        """A declaration replaces the stored schedule. Without one, the schedule goes on."""
+        for counts in ask(self._client, CountTasks(name)):
+            if counts.schedule:
+                yield counts.schedule, "" if declared else f"{_GONE}; `fdn task forget` deletes the schedule"
+            for it in self._client.tasks.schedules(name) if counts.schedules else ():
+                packed = encode_inline((it.args, it.kwargs))
+                yield it.id, _refusal(functools.partial(declared.signature.read, packed)) if declared else _GONE
 
     def _decoded_states(self, name: str, declared: Any) -> Iterator[_Verdict]:
         start: tuple[int, str] | None = (0, "")
@@ -111,7 +155,7 @@ class StoredCheck:
                     reason *= not all(payload_misfits(shape, it) for it in olds)  # the running build refuses it too
                 yield f"{event.stream} #{event.sequence}", reason
 
-    def _tally(self, kind: str, name: str, verdicts: Iterable[_Verdict]) -> None:
+    def _tally(self, kind: str, name: str, verdicts: Iterable[_Verdict], *, shows_none: bool = True) -> None:
         reasons, examples, read, count = dict[str, None](), list[str](), 0, 0
         with self._noting_failure(kind, name):
             for label, reason in verdicts:
@@ -123,16 +167,19 @@ class StoredCheck:
                     examples.append(label)
                 if reason and len(reasons) < _SHOWN_MAX:
                     reasons[reason] = None
-        self._report.checked[kind] = self._report.checked.get(kind, 0) + read
+        if read or shows_none:
+            self._report.checked[kind] = self._report.checked.get(kind, 0) + read
         if count:
             self._report.breaks.append(BuildBreak(kind, name, [*reasons], count=count, examples=examples))
 
     @contextlib.contextmanager
-    def _noting_failure(self, kind: str, name: str) -> Iterator[None]:
+    def _noting_failure(self, kind: str, name: str, refusals: type[Error] | tuple[()] = ()) -> Iterator[None]:
+        """Note why values cannot be read. `refusals` leave them unchecked, and other errors stop a rollout."""
         try:
             yield
         except Error as error:
-            self._report.incomplete.append(f"the {kind} of {name} cannot be read: {error.message}")
+            lacks = self._report.unchecked if isinstance(error, refusals) else self._report.incomplete
+            lacks.append(f"the {kind} of {name} cannot be read: {error.message}")
 
 
 def _task_refusal(task: TaskInfo, contract: Contract, declared: Any) -> str:

@@ -156,3 +156,20 @@ def test_a_changed_function_names_the_calls_that_do_not_fit(new: str, lines: lis
     caller = "from shop.prices import net\nnet(1)\nnet(1, 2)\nnet(a=1, b=2)"
     lookup = CodeLookup([(outline_of("front", "0", caller, is_package=False), ())])
     assert [it.line for each in function_breaks(changes, lookup) for it in each.callers] == lines
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "lines"),
+    [
+        ("from shop.prices import net", "", [2, 3, 4]),
+        ("from shop.prices import net", "from shop.prices import *", []),
+        ("from shop.prices import net, gross", "def net(): ...", []),
+        ("def net(): ...", "async def net(): ...", [2]),
+        ("async def net(): ...", "def net(): ...", [3]),
+    ],
+)
+def test_a_lost_import_and_a_swap_of_def_and_async_def_name_their_calls(old: str, new: str, lines: list[int]):
+    caller = "import shop\nshop.net()\nasync def f(): await shop.net()\nrun(shop.net())"
+    lookup = CodeLookup([(outline_of("front", "0", caller, is_package=False), ())])
+    found = function_breaks(interface_changes("shop", stub_of(old), stub_of(new)), lookup)
+    assert [it.line for each in found for it in each.callers] == lines

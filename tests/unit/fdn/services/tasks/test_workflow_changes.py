@@ -3,15 +3,19 @@
 import asyncio
 import contextlib
 import dataclasses
+import threading
 from collections.abc import AsyncIterator
+from pathlib import Path
 from typing import Any
 
 import msgspec
+import pydantic
 import pytest
 
 import fdn
 from fdn.runtime.membership.identity import NodeIdentity
-from fdn.testing import Cluster, virtual
+from fdn.services.workflows import timers
+from fdn.testing import Cluster, replay, virtual
 
 effects: list[Any] = []
 
@@ -71,6 +75,18 @@ class TaggedLine(Line):
     tags: list[str] = dataclasses.field(default_factory=list)
 
 
+class Cart(pydantic.BaseModel):
+    items: set[str]
+
+
+class NotedCart(Cart):
+    note: str = ""
+
+
+async def pay(amount: Any) -> str:
+    return await charge(amount)
+
+
 def app_of(lines: str) -> fdn.App:
     """Make a build. A line such as `charge, 1` is a step, and the workflow ends with the signal `go`."""
     body = [it if " " in it.split(",")[0] else f"await flow.step({it})" for it in lines.split("; ") if it]
@@ -99,7 +115,15 @@ LOSER = (
     "async def slow(): {}await flow.step(do, 'a');await flow.sleep(9); "
     "await flow.race(slow(), flow.sleep(1)); {}await flow.signal('go')"
 )
+BRANCHES = (
+    "async def a(): {}effects.append(0) if (await flow.race(flow.signal('x'), flow.sleep(1)))[0] == 0 else 0; "
+    "async def b(): await flow.sleep(0.5);await flow.race(flow.step(do, 'b'), flow.sleep(9)); "
+    "await asyncio.gather(a(), b())"
+)
 SAFE = {
+    "races in another order": (BRANCHES.format(""), BRANCHES.format("await flow.step(do, 'a');"), ["b", "a"]),
+    "pydantic field": ("charge, Cart(items={*'abc'})", "charge, NotedCart(items={*'cba'})", ["charge"]),
+    "renamed with name=": ("charge, 1", "pay, 1, name='charge'", ["charge"]),
     "added to a loser": (LOSER.format("", ""), LOSER.format("await flow.step(do, 'b');", "do, 'c'; "), ["a", "c"]),
     "added": ("charge, 1", "screen; charge, 1", ["charge", "screen"]),
     "removed": ("screen; charge, 1", "charge, 1", ["screen", "charge"]),
@@ -123,12 +147,15 @@ async def test_a_safe_edit_repeats_nothing_and_parks_nothing(edit, is_confirmed,
     monkeypatch.setattr(NodeIdentity, "may_write", lambda _, version: is_confirmed or version < "0.3.0")
     old, new, expected = SAFE[edit]
     async with rollout(old, new) as (_, run):
+        replay(app_of(new), await run.export())
         await run.signal("go")
         await run.result(10)
         assert effects == expected
 
 
 MISFITS = {
+    "pydantic value": ("charge, Cart(items={'a'})", "charge, Cart(items={'b'})"),
+    "renamed": ("async def bill(amount): await charge(1); bill, 1", "pay, 1"),
     "arguments": ("charge, 1, undo=refund", "charge, 2, undo=refund"),
     "arguments behind an added wait": ("charge, 1", "await flow.sleep(1); charge, 2"),
     "another function": ("Payments.create, 'a'", "Screenings.create, 'a'"),
@@ -143,6 +170,8 @@ MISFITS = {
 async def test_a_misfit_parks_without_an_effect_and_goes_on_when_a_fitting_build_starts(edit):
     old, new = MISFITS[edit]
     async with rollout(old, new) as (cluster, run):
+        with pytest.raises(AssertionError, match="does not fit"):
+            replay(app_of(new), await run.export())
         await run.signal("go")
         await cluster.advance(3)
         assert (await run.info()).error.startswith("Error: parked")
@@ -309,12 +338,16 @@ RACES = (
 
 
 @pytest.mark.parametrize(
-    ("old", "new"),
-    [("keyed, 'a'", "Audits.keyed, 'a'; keyed, 'a'"), (RACES.format(0.1, 0.2), RACES.format(0.2, 0.1))],
-    ids=["namesake", "races"],
+    ("old", "new", "count"),
+    [
+        ("keyed, 'a'", "Audits.keyed, 'a'; keyed, 'a'", 2),
+        ("keyed, 'a'; keyed, 'a'", "Audits.keyed, 'a'; keyed, 'a'; keyed, 'a'", 3),
+        (RACES.format(0.1, 0.2), RACES.format(0.2, 0.1), 2),
+    ],
+    ids=["namesake", "equal calls", "races"],
 )
 @virtual
-async def test_a_retried_step_keeps_its_key_when_calls_come_in_another_order(old, new):
+async def test_a_retried_step_keeps_its_key_when_calls_come_in_another_order(old, new, count):
     failing = "charge, 1, undo=refund; {}; raise ValueError('go')"
     async with rollout(failing.format(old), failing.format(new)) as (cluster, run):
         for _ in range(2):
@@ -322,4 +355,71 @@ async def test_a_retried_step_keeps_its_key_when_calls_come_in_another_order(old
             await cluster.advance(2)
         keys = [it for it in effects if isinstance(it, tuple)]
         assert len(keys) >= 5
-        assert len({*keys}) == len({what for what, _ in keys}) == len({key for _, key in keys}) == 2
+        assert len({*keys}) == len({key for _, key in keys}) == count
+
+
+@virtual
+async def test_a_replay_in_a_test_names_what_it_cannot_judge_and_a_renamed_signal(tmp_path):
+    async with rollout("charge, 1", "charge, 1") as (_, run):
+        (path := tmp_path / "order.history").write_bytes(await run.export())
+    screened = app_of("assert (await flow.step(screen))[0]; charge, 1")
+    with pytest.raises(AssertionError, match="not checked: with a stand-in for the result of screen"):
+        replay(screened, path)
+    replay(screened.tasks["order"].function, str(path), results={"screen": [True]})
+    with pytest.raises(AssertionError, match="waits for the signal start, and not for go"):
+        replay(app_of("charge, 1; await flow.signal('start') # 'go'"), path)
+    with pytest.raises(fdn.BadRequest):
+        replay(screened, b"other")
+    assert effects == ["charge"]
+
+
+async def stubborn() -> str:
+    with contextlib.suppress(asyncio.CancelledError):
+        await asyncio.Future()
+    return "late"
+
+
+@pytest.mark.parametrize("before", ["", "charge, 1, undo=refund; "])
+@virtual
+async def test_a_step_that_finishes_as_its_workflow_is_cancelled_is_undone(before):
+    async with Cluster(1, app=app_of(f"{before}stubborn, undo=refund")) as cluster:
+        run = await cluster[0].submit("order")
+        await cluster.advance(2)
+        await run.cancel()
+        await cluster.advance(2)
+        info = await run.info()
+    assert (info.state, info.error) == ("cancelled", "")
+    assert effects == (["charge", "refund late", "refund payment"] if before else ["refund late"])
+
+
+def lock(path: str) -> Any:
+    Path(path).write_text(Path(path).read_text() + "x")
+    return threading.Lock()
+
+
+@virtual
+async def test_a_result_that_cannot_leave_its_worker_does_not_repeat_the_step(tmp_path):
+    (path := tmp_path / "calls").touch()
+    async with Cluster(1, app=app_of(f"lock, {str(path)!r}, processes=1, retries=2")) as cluster:
+        with pytest.raises(fdn.BadRequest, match="cannot leave"):
+            await (await cluster[0].submit("order")).result()
+    assert path.read_text() == "x"
+
+
+@pytest.mark.parametrize("hides_timers", [False, True])
+@pytest.mark.parametrize(
+    ("line", "is_named"),
+    [
+        ("await asyncio.wait_for(flow.signal('go'), 9)", True),
+        ("async with asyncio.timeout(9): await flow.signal('go')", True),
+        ("async with asyncio.timeout(9) as limit: await flow.step(screen)", False),
+    ],
+)
+@virtual
+async def test_a_timer_around_a_wait_is_named_on_any_loop(line, is_named, hides_timers, monkeypatch):
+    if hides_timers:
+        monkeypatch.setattr(timers, "getattr", lambda *_: None, raising=False)
+    async with Cluster(1, app=app_of(line)) as cluster:
+        run = await cluster[0].submit("order")
+        await cluster.advance(2)
+        assert ("timer of asyncio" in (await run.info()).error) == is_named

@@ -1,0 +1,76 @@
+"""Tells the races of parallel branches apart. Their keys only count them, and an edit may change their order."""
+
+import asyncio
+import hashlib
+import inspect
+from collections.abc import Container, Iterable
+from typing import Any, Final
+
+from fdn.services.tasks.records import BEFORE, StepRow
+
+__all__ = ("RaceOwners",)
+
+_BODY: Final = "body"
+_SCALARS: Final = frozenset({str, int, float, bool})
+
+
+class RaceOwners:
+    """The tags of one history's races. A tag is `OWNER:CONTENT`: digests of the calling branch and of the contenders.
+
+    Each entry stores the tags of the races around it, because a race has no entry until it is decided.
+    """
+
+    def __init__(self, steps: Iterable[StepRow]) -> None:
+        self._stored: dict[str, str] = {}  # by the race's key
+        self._owners: dict[asyncio.Task[Any] | None, str] = {}
+        for step in steps:
+            if step.races:
+                parts = step.key.removeprefix(BEFORE).split("/")
+                for depth, tag in enumerate(step.races.split("/")):
+                    self._stored.setdefault("/".join(parts[: 2 * depth + 1]), tag)
+
+    def begin(self) -> None:
+        """Note that the present task runs the workflow's function."""
+        self._owners[asyncio.current_task()] = _BODY
+
+    def note_branch(self) -> None:
+        """Note the present task at its first operation, while its arguments are unchanged."""
+        if (task := asyncio.current_task()) not in self._owners and task is not None:
+            coroutine: Any = task.get_coro()
+            is_operation = getattr(coroutine, "__qualname__", "").startswith("Flow.")
+            self._owners[task] = _BODY if is_operation else _digest([coroutine])
+
+    def tasks(self) -> "list[asyncio.Task[Any]]":
+        """Return the tasks that have called an operation."""
+        return [it for it in self._owners if it is not None]
+
+    def tag(self, contenders: Iterable[Any]) -> str:
+        """Return the tag of a race that the present task begins."""
+        self.note_branch()
+        return f"{self._owners[asyncio.current_task()]}:{_digest(contenders)}"
+
+    def is_foreign(self, key: str, tag: str, taken: Container[str]) -> bool:
+        """Return whether a stored race belongs to another branch of this pass. If that is unclear, the order holds."""
+        owner, _, content = self._stored.get(key, tag).partition(":")
+        if tag.startswith(owner) or owner not in self._owners.values():
+            return False
+        if not tag.endswith(content):
+            return True
+        group, own = key.rpartition(":")[0], tag.partition(":")[0]
+        free = (it for it, stored in self._stored.items() if stored.startswith(own) and it not in taken)
+        return owner != _BODY and any(it.rpartition(":")[0] == group for it in free)
+
+
+def _digest(coroutines: Iterable[Any]) -> str:
+    """Return a digest of the functions' names, and of those arguments that are equal in each replay."""
+
+    def words(value: Any) -> Any:
+        if type(value) is tuple:
+            return [it for it in value if type(it) in _SCALARS]
+        return value if type(value) in _SCALARS else value.__name__ if inspect.isroutine(value) else None
+
+    found = []
+    for frame in filter(None, (getattr(it, "cr_frame", None) for it in coroutines)):
+        names, rest, _, values = inspect.getargvalues(frame)
+        found.append([frame.f_code.co_name, *(words(values.get(it)) for it in (*names, rest or ""))])
+    return hashlib.blake2b(repr(found).encode(errors="replace"), digest_size=4).hexdigest()

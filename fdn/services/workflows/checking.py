@@ -1,0 +1,132 @@
+"""Plays a stored history through a workflow's code without effects, for `fdn code breaks` and `fdn.testing.replay`."""
+
+import builtins
+import dataclasses
+import dis
+import functools
+import inspect
+import math
+import re
+import sys
+import types
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import msgspec
+
+from fdn.errors import BadRequest
+from fdn.scopes.context import Context
+from fdn.services.tasks.context import TaskContext
+from fdn.services.tasks.definition import TaskDefinition, definition_of
+from fdn.services.tasks.records import FlowExport
+from fdn.services.tasks.values import pack_value
+from fdn.services.workflows.cursor import FlowCursor
+from fdn.services.workflows.flow import Flow
+from fdn.services.workflows.playing import Pass
+from fdn.services.workflows.rehearsal import Rehearsal
+
+__all__ = ("HistoryVerdict", "check_history", "read_export", "workflow_of")
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class HistoryVerdict:
+    """Whether code fits a history. Both texts are empty if it does.
+
+    Attributes:
+        misfit: Why the workflow would be parked, or would miss a signal.
+        doubt: Why the replay could not reach the end of the history.
+    """
+
+    misfit: str = ""
+    doubt: str = ""
+
+
+class _AbsentNode:
+    """Stands for a node, which a check does not have."""
+
+    is_used = False
+
+    def __getattr__(self, name: str) -> Any:
+        self.is_used = True
+        raise AttributeError(name)
+
+
+def workflow_of(function: Callable[..., Any]) -> TaskDefinition | None:
+    """Return the declaration of a decorated function."""
+    return definition_of(function)[1]
+
+
+def read_export(data: bytes) -> FlowExport:
+    """Decode the result of `TaskRun.export`.
+
+    Raises:
+        BadRequest: `data` has another form.
+    """
+    try:
+        return msgspec.msgpack.decode(data, type=FlowExport)
+    except ValueError as error:
+        raise BadRequest(f"the history cannot be read: {error}", hint="`fdn task export` writes one") from None
+
+
+async def check_history(
+    workflow: TaskDefinition, stored: FlowExport, results: Mapping[str, Any] = types.MappingProxyType({})
+) -> HistoryVerdict:
+    """Judge a history as a replay would. `results` holds the results of new steps, by name."""
+    signature, node = workflow.signature, _AbsentNode()
+    try:
+        signature.read(stored.packed)
+    except BadRequest as error:
+        return HistoryVerdict(error.message)
+    context = Context(node="", node_id="", caller="", target=stored.name, trace_id="", span_id="", deadline_at=math.inf)
+
+    async def play(replay: Pass) -> Any:
+        flow = replay.flow = Flow(replay, workflow, None, lambda kind: node)
+        supplied = {Flow: flow, TaskContext: TaskContext(stored.id, stored.name), Context: context}
+        values = signature.read(stored.packed) | {key: supplied.get(it, node) for key, it in signature.supplied.items()}
+        args, kwargs = signature.call_with(values)
+        return await workflow.function(*args, **kwargs)
+
+    given = {name: pack_value(f"the result of step {name}", it) for name, it in results.items()}
+    rehearsal = Rehearsal(Pass(stored.name, stored.id, "check", FlowCursor(stored.head, stored.steps, "check")), given)
+    await rehearsal.run(play)
+    if node.is_used:
+        return HistoryVerdict(doubt="the workflow's own code uses the node")
+    misfit = rehearsal.missing_undo()
+    if stored.head.is_cancelling or any(it.kind == "undo" for it in stored.steps):  # only the undos will run
+        return HistoryVerdict(misfit)
+    misfit = rehearsal.any_misfit() or _unheard_signal(rehearsal) or _unknown_name(workflow.function) or misfit
+    return HistoryVerdict(misfit, "" if misfit else rehearsal.doubt)
+
+
+def _unheard_signal(rehearsal: Rehearsal) -> str:
+    """Return why the code seems to have renamed a signal. Such a workflow is not parked, and waits in vain."""
+    history = rehearsal.history
+    stored = {it.name for it in history.steps.values() if it.kind == "signal"}
+    called = {it.row.name for it in history.calls.values() if it.row.kind == "signal"}
+    if (gone := stored - called) and (new := called - stored) and not rehearsal.doubt:
+        return f"the code waits for the signal {min(new)}, and not for {min(gone)} of its history"
+    return ""
+
+
+@functools.lru_cache(maxsize=64)
+def _unknown_name(workflow: Callable[..., Any]) -> str:
+    """Return why a part of the function that no history has reached yet would raise `NameError`."""
+    function = inspect.unwrap(workflow)
+    for name in _global_names(function.__code__):
+        if name not in function.__globals__ and not hasattr(builtins, name) and not _is_assigned_later(function, name):
+            return f"the workflow's code uses the name {name}, which its module does not define"
+    return ""
+
+
+def _global_names(code: types.CodeType) -> Iterator[str]:
+    yield from (it.argval for it in dis.get_instructions(code) if it.opname == "LOAD_GLOBAL")
+    for inner in code.co_consts:
+        if isinstance(inner, types.CodeType):
+            yield from _global_names(inner)
+
+
+def _is_assigned_later(function: Callable[..., Any], name: str) -> bool:
+    try:
+        return bool(re.search(rf"\bglobal\b.*\b{name}\b", inspect.getsource(sys.modules[function.__module__])))
+    except (KeyError, OSError, TypeError):
+        return False

@@ -1,0 +1,85 @@
+"""`fdn code breaks` against the stored work of a real node."""
+
+import json
+
+import pytest
+
+from fdn.cli.root import run
+from fdn.testing import ProcessCluster, eventually
+
+pytestmark = pytest.mark.slow
+
+SHOP = """
+import asyncio
+import msgspec
+import fdn
+
+app = fdn.App("shop")
+
+async def pack(item: str) -> int:
+    return 1
+
+@app.workflow
+async def fulfil(flow: fdn.Flow) -> str:
+    await flow.step(pack, "tea")
+    return await flow.signal("picked_up")
+
+@app.task(cron="0 4 * * *")
+async def report(customer: str = '') -> None: ...
+
+class Wallet(msgspec.Struct):
+    cents: int = 0
+
+@app.actor
+class Account:
+    state: Wallet
+
+    async def open(self, me: fdn.ActorContext) -> None:
+        self.state = Wallet(500)
+        me.alarm(self.remind, after="1d")
+
+    async def remind(self) -> None: ...
+
+@app.child
+async def watch(port: int) -> None:
+    await asyncio.Future()
+"""
+EDITS = {
+    ("import asyncio", "import asyncio, os"): [],
+    ('    await flow.step(pack, "tea")', '    await flow.step(pack, "tea"); await flow.step(pack, "cups")'): [],
+    ("    cents: int = 0", "    cents: int = 0; note: str = ''"): [],
+    ("-> int", "-> str"): ["histories fulfil"],
+    ('"tea"', '"cups"'): ["histories fulfil"],
+    ("pack", "wrap"): ["histories fulfil"],
+    ("picked_up", "collected"): ["histories fulfil"],
+    ('@app.task(cron="0 4 * * *")', ""): ["schedules report"],
+    ("customer: str = ''", "customer: int = 0"): ["schedules report"],
+}
+
+
+def test_each_edit_names_the_stored_work_that_it_breaks(tmp_path, monkeypatch, capfd):
+    def check(old, new, *options):
+        (tmp_path / "stored_shop.py").write_text(SHOP.replace(old, new))
+        capfd.readouterr()
+        status = run(("code", "breaks", str(tmp_path), "--json", *options))
+        return status, json.loads(capfd.readouterr().out)
+
+    with ProcessCluster() as cluster:
+        (cluster.folder / "stored_shop.py").write_text(SHOP)
+        node = cluster.start(app="stored_shop:app")
+        for name, value in (cluster.environment | {"FDN_JOIN": node.endpoint, "FDN_CLUSTER": "test"}).items():
+            monkeypatch.setenv(name, value)
+        with node.client() as client:
+            order = client.submit("fulfil")
+            client.actor("Account", "ann").open()
+            client.tasks.schedule("report", "ann", id="ann", cron="0 5 * * *")
+            client.spawn("watch", 80)
+            eventually("the workflow waits", lambda: order.info().waits_for)
+        for edit, expected in EDITS.items():
+            status, report = check(*edit)
+            found = [f"{it['kind']} {it['name']}" for it in report["breaks"]]
+            assert (found, status, report["unchecked"]) == (expected, 9 * bool(expected), []), edit
+        doubtful = ("await flow.step(pack", "(await flow.step(str, 7)).upper(); await flow.step(pack")
+        status, report = check(*doubtful)
+        assert (status, order.id in report["unchecked"][0]) == (0, True)
+        assert check(*doubtful, "--strict")[0] == 9
