@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from fdn.consensus.storage.database import open_database, transaction
+from fdn.consensus.storage.database import is_mostly_free, open_database, rebuild, transaction
 from fdn.consensus.storage.errors import StorageFailed
 from fdn.consensus.storage.mark import ProgressMark, Trust
 
@@ -126,6 +126,8 @@ class CopyStorage:
         mark = self._mark = ProgressMark(self._path)
         for statement in _SCHEMA:
             database.execute(f"CREATE {statement}")
+        if is_mostly_free(database):
+            rebuild(database)
         self._commits = int(dict(database.execute("SELECT * FROM facts")).get("commits", 0))
         self.trust = mark.check("", (self._commits, 0))
         checks = {(space, key): crc for space, key, crc in database.execute("SELECT * FROM checks")}

@@ -8,7 +8,16 @@ from typing import Final
 
 from fdn.consensus.storage.files import make_private, private_opener, sync
 
-__all__ = ("IN_MEMORY", "VERSION_MIN", "is_damage", "open_database", "open_reader", "transaction")
+__all__ = (
+    "IN_MEMORY",
+    "VERSION_MIN",
+    "is_damage",
+    "is_mostly_free",
+    "open_database",
+    "open_reader",
+    "rebuild",
+    "transaction",
+)
 
 VERSION_MIN: Final = (3, 31)
 IN_MEMORY: Final = Path(":memory:")
@@ -19,6 +28,7 @@ _DURABLE: Final = (
     "checkpoint_fullfsync=ON",
     "cell_size_check=ON",
 )
+_SPARE_BYTES: Final = 256 * 1024
 _DAMAGE: Final = (sqlite3.SQLITE_ERROR, sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CONSTRAINT)
 
 
@@ -77,6 +87,20 @@ def transaction(database: sqlite3.Connection) -> Iterator[None]:
     except BaseException:
         database.rollback()
         raise
+
+
+def is_mostly_free(database: sqlite3.Connection) -> bool:
+    """Return whether the file's free pages take clearly more space than its content."""
+    free, pages, page_bytes = (
+        int(database.execute(f"PRAGMA {name}").fetchone()[0]) for name in ("freelist_count", "page_count", "page_size")
+    )
+    return (2 * free - pages) * page_bytes > _SPARE_BYTES
+
+
+def rebuild(database: sqlite3.Connection) -> None:
+    """Write a small database anew, which returns its free pages to the file system. A full disk leaves it as it is."""
+    with contextlib.suppress(sqlite3.OperationalError):
+        database.executescript("VACUUM; PRAGMA wal_checkpoint(TRUNCATE)")
 
 
 def is_damage(error: BaseException) -> bool:

@@ -25,7 +25,7 @@ from fdn.consensus.raft.interface import Compact, Durable, Persist, Restore, Sto
 from fdn.consensus.raft.log import Log
 from fdn.consensus.raft.messages import Entry, EntryKind, Snapshot
 from fdn.consensus.storage.chain import START, link, seal
-from fdn.consensus.storage.database import is_damage, open_database
+from fdn.consensus.storage.database import is_damage, is_mostly_free, open_database, rebuild
 from fdn.consensus.storage.directory import LockedDirectory
 from fdn.consensus.storage.errors import LogCorrupted, StorageError, StorageFailed, StorageForeign
 from fdn.consensus.storage.interface import Opened, Write
@@ -97,6 +97,7 @@ class SqliteStorage:
         self._last = Mark()  # where the log has come to
         self._marked = Mark()
         self._has_old_snapshots = False
+        self._is_oversized = False  # the last compaction found the file far larger than the full log
         self._failure = ""
         self._has_room = False
         self._wal_bytes = 0  # written to the write-ahead log since it began anew, about
@@ -131,6 +132,7 @@ class SqliteStorage:
                         facts = msgspec.structs.replace(facts, term=write.term, voted_for=write.voted_for)
                         facts, last = self._append(database, facts, last, write.entries)
                     case Compact(snapshot=snapshot):
+                        self._is_oversized = is_mostly_free(database)
                         facts = self._compact(database, facts, snapshot)
                         self._has_old_snapshots = True
                     case Restore(snapshot=snapshot):
@@ -181,6 +183,10 @@ class SqliteStorage:
             if self._has_old_snapshots:
                 self._has_old_snapshots = False
                 self._files.keep_only(self._facts.snapshot)
+            if self._is_oversized:
+                rebuild(database)
+                self._is_oversized = self._has_room = False
+                self._wal_bytes = 0
             if not self._has_room and self._wal_bytes > _ROOM_AFTER_BYTES:
                 self._make_room()
             if self._wal_bytes > _WAL_ROOM_BYTES:

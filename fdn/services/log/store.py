@@ -31,7 +31,8 @@ _READ_BATCHES_MAX: Final = 4096
 _REMOVE_BYTES_MAX: Final = 256 * 1024 * 1024  # of one log in one sweep, during which appends wait
 _SCRUB_READS: Final = 8  # in one call
 _PAGE_BYTES: Final = 4096
-_SPARE_PAGES: Final = 4096  # free pages that stay in the file
+_SPARE_PAGES: Final = 32  # free pages that stay in the file, besides an eighth of it
+_SHRINK_PAGES_MAX: Final = 4096  # in one call
 _PRAGMAS: Final = (f"page_size={_PAGE_BYTES}", "secure_delete=OFF", "journal_size_limit=16777216")
 _SETUP: Final = """
 BEGIN;
@@ -234,10 +235,11 @@ class StreamStore:
         """Sync the mark, and return some free pages to the file system. Returns whether more can be returned."""
         if self._mark is not None:
             self._mark.sync()
-        spare = self._number("PRAGMA freelist_count") - _SPARE_PAGES - self._number("PRAGMA page_count") // 4
+        spare = self._number("PRAGMA freelist_count") - _SPARE_PAGES - self._number("PRAGMA page_count") // 8
         if spare > 0:
-            self._db.executescript(f"PRAGMA incremental_vacuum({_SPARE_PAGES}); PRAGMA wal_checkpoint")
-        return spare > 0
+            pages = min(spare + _SPARE_PAGES, _SHRINK_PAGES_MAX)
+            self._db.executescript(f"PRAGMA incremental_vacuum({pages}); PRAGMA wal_checkpoint")
+        return spare > _SHRINK_PAGES_MAX
 
     def checkpoint(self) -> None:
         """Move the write-ahead log into the file, so that the next write reuses the log's space."""

@@ -387,3 +387,18 @@ def test_what_was_acknowledged_survives_sigkill(tmp_path: Path):
         assert len(log(found.opened)) >= acknowledged
         assert found.opened.loss == ""
         found.storage.close()
+
+
+def test_the_file_shrinks_once_a_burst_of_large_entries_is_over(disk: Disk):
+    def size_after_compaction(first, data):
+        entries = tuple(Entry(LogIndex(first + n), Term(1), EntryKind.COMMAND, data) for n in range(100))
+        disk.storage.write([Persist(1, Term(1), None, entries)])
+        snapshot = disk.storage.save_snapshot(LogIndex(first + 89), Term(1), FOUNDING.configuration, [b"state"])
+        disk.storage.write([Compact(snapshot)])
+        disk.storage.keep_up()
+        disk.storage.tidy()
+        return max(it.stat().st_size for it in disk.path.iterdir() if it.is_file() and "-wal" not in it.name)
+
+    assert size_after_compaction(1, bytes(50_000)) > 5_000_000
+    assert size_after_compaction(101, b"small") < 100_000
+    assert log(disk.reopen()) == [(index, 1) for index in range(191, 201)]

@@ -122,3 +122,13 @@ def test_the_writes_of_an_earlier_version_are_no_damage(store):
         with opened(store.path) as again:
             assert (again.trust, again.scrub(True), again.load("u")[2]["group"]) == (0, False, b"\x01")
             assert again.fetch("u", 0)[1] == [*BATCHES, EventBatch(7, 2, 60, 7.0, 600)]
+
+
+def test_the_file_gives_back_the_space_of_removed_batches(store):
+    large = [EventBatch(it, 2, 10 * it, float(it), 100_000 * it, bytes(100_000)) for it in range(7, 37)]
+    store.write([LogWrite("u", large)])
+    store.checkpoint()
+    assert store.path.stat().st_size > 3_000_000
+    store.sweep([(ROW.changed(policy=StreamPolicy(events_max=10)), 36)], 40.0)
+    assert not store.shrink()
+    assert store.path.stat().st_size < 700_000
