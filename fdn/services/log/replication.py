@@ -151,7 +151,7 @@ class StreamCopy:
     @property
     def may_append(self) -> bool:
         """Whether the leader's previous batch is committed, and its own disk keeps up."""
-        is_paused = self.is_held or self._awaits_copies
+        is_paused = self.is_held or (self._awaits_copies and self.commit > self.row.sealed)  # after the first batch
         return self.commit == self.last and self.last - self.synced < _TAIL_MAX and not is_paused
 
     @property
@@ -538,7 +538,7 @@ class StreamCopy:
         """Move the stream to the wanted copies: name them, fill them, then let them replace the present ones."""
         row = self.row
         wanted = wanted_copies(row, self._health)
-        self._pause_for_growth(len(row.copies) < COPIES_DEFAULT <= len(wanted) and self.commit > row.sealed, now)
+        self._pause_for_growth(len(row.copies) < COPIES_DEFAULT <= len(wanted), now)
         target = () if set(wanted) == set(row.copies) else wanted
         if not target and not row.moving_to:
             return False

@@ -200,3 +200,19 @@ async def test_a_node_that_returns_from_isolation_makes_no_healthy_member_look_d
         for task in watching:
             task.cancel()
         assert dead == {"n1"}
+
+
+@pytest.mark.parametrize("victim", range(3))
+@virtual
+async def test_the_first_task_of_a_cluster_survives_any_node(victim: int) -> None:
+    """A node that declares a task creates the partitions at its start, before the other nodes have joined."""
+    app = App("mail")
+
+    @app.task
+    async def send() -> str:
+        return "sent"
+
+    async with Cluster(3, app=app) as cluster:
+        run = await cluster[victim - 1].submit(send)
+        cluster.kill(victim)
+        assert await run.result(timeout=30) == "sent"
