@@ -36,7 +36,6 @@ class Stage:
             "PYTHONUNBUFFERED": "1",
             "PYTEST_PLUGINS": "fdn.testing.plugin",  # as it is where fdn is installed
             "XDG_CONFIG_HOME": str(folder / "config"),
-            "FDN_JOIN": f"127.0.0.1:{base_port}",  # so that no command looks at 7400
         }
 
     def here(self, text: str) -> str:
@@ -48,12 +47,16 @@ class Stage:
         path.write_text(self.here(text), encoding="utf-8")
         return path
 
+    def append(self, name: str, text: str) -> None:
+        with (self.folder / name).open("a", encoding="utf-8") as file:
+            file.write(f"\n\n{self.here(text)}")
+
     def run(self, command: str) -> str:
         """Return a command's output. It must end with 0, or fail if it ends with `|| true`."""
         done = subprocess.run(
             self._command(command.removesuffix(" || true")),
             cwd=self.folder,
-            env=self._env,
+            env=self._environment(command),
             capture_output=True,
             text=True,
             timeout=60,
@@ -68,7 +71,7 @@ class Stage:
         process = subprocess.Popen(
             self._command(command),
             cwd=self.folder,
-            env=self._env,
+            env=self._environment(command),
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             text=True,
@@ -102,6 +105,11 @@ class Stage:
             for stream in (process.stdout, process.stderr):
                 if stream is not None:
                     stream.close()
+
+    def _environment(self, command: str) -> dict[str, str]:
+        """A command's default address moves with the ports. Nodes and programs get only what their page gives them."""
+        has_default = re.match(r"fdn (?!run|node run)", command) and not (self.folder / "fdn.toml").exists()
+        return self._env | {"FDN_JOIN": f"127.0.0.1:{self.base_port}"} if has_default else self._env
 
     def _command(self, command: str) -> list[str]:
         program, *arguments = shlex.split(self.here(command), comments=True)

@@ -3,6 +3,7 @@
 A mark is an HTML comment on the line before the fence:
 
     <!-- file: NAME -->   written to a file of that name, for what follows in the same document
+    <!-- append: NAME -->  added to the end of that file
     <!-- program -->      a complete Python program: run, and must end with 0
     <!-- program: beside NAME -->  the same, while that program of `tests/docs/beside/` runs
     <!-- output -->       what the program before it prints; `...` stands for anything
@@ -24,7 +25,7 @@ ROOT: Final = Path(__file__).parents[2]
 DOCUMENTS: Final = [ROOT / "README.md", ROOT / "CHANGELOG.md", *sorted((ROOT / "docs").rglob("*.md"))]
 
 _FENCE: Final = re.compile(
-    r"^(?:<!-- (?P<mark>file|program|output|background|run)(?:: (?:beside )?(?P<name>\S+))? -->\n)?"
+    r"^(?:<!-- (?P<mark>file|append|program|output|background|run)(?:: (?:beside )?(?P<name>\S+))? -->\n)?"
     r"^```(?P<language>\w*)\n(?P<text>.*?)^```$",
     re.MULTILINE | re.DOTALL,
 )

@@ -11,7 +11,11 @@ from fdn.bench.browser import Browser, find_chromium
 from tests.docs.snippets import DOCUMENTS, ROOT
 from tools.docs import site
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.filterwarnings("ignore:::myst_parser")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.timeout(300),
+    pytest.mark.filterwarnings("ignore:::myst_parser"),  # it uses parts of Sphinx that are deprecated
+]
 
 SEARCHES = {
     "cron": "run-something-regularly",

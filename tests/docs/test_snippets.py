@@ -23,6 +23,8 @@ def test_document_runs(document: Path, stage: Stage):
         match block.mark:
             case "file":
                 stage.write(block.name, block.text)
+            case "append":
+                stage.append(block.name, block.text)
             case "program":
                 if block.name:
                     stage.write(block.name, (BESIDE / block.name).read_text(encoding="utf-8"))
@@ -44,7 +46,9 @@ def test_no_python_is_left_out(document: Path):
     for block in blocks(document):
         if block.language == "python":
             ast.parse(block.text)
-            assert block.mark in ("file", "program"), f"{name_of(document)}:{block.line} is not run by any test"
+            assert block.mark in ("file", "append", "program"), (
+                f"{name_of(document)}:{block.line} is not run by any test"
+            )
 
 
 def test_dots_stand_for_anything():
