@@ -77,7 +77,6 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Machine:
     shutil.copytree(folder, tmp_path / components.TYPESCRIPT_FOLDER)
     (tmp_path / components.OPENAPI_CLIENT / "openapi_python_client").mkdir(parents=True)
     fresh.put_kmock()
-    (tmp_path / components.WAGTAIL / "wagtail").mkdir(parents=True)
     return fresh
 
 
@@ -86,7 +85,7 @@ def test_what_is_there_is_not_installed(machine: Machine) -> None:
     assert said.startswith(
         "components: Node.js with zeromq found; C with libzmq found; dnsmasq found; dig found; etcd found"
     )
-    assert said.count("found") == 5 + len(SCRIPTS) + len(components.PROGRAMS)
+    assert said.count("found") == 4 + len(SCRIPTS) + len(components.PROGRAMS)
     assert machine.installs == []
 
 

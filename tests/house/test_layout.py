@@ -20,7 +20,8 @@ def module_name(path: Path) -> str:
 
 
 def test_every_module_has_a_docstring_and_a_whole_all():
-    for module in (importlib.import_module(module_name(path)) for path in PUBLIC):
+    models = Path("fdn/django/outbox/models.py")  # Django imports a model only inside a project
+    for module in (importlib.import_module(module_name(path)) for path in PUBLIC if path != models):
         assert module.__doc__, f"{module.__name__} has no docstring"
         names = module.__dict__.get("__all__")
         assert isinstance(names, tuple), f"{module.__name__}.__all__ must be a tuple, is {names!r}"
@@ -53,10 +54,11 @@ def test_a_class_name_has_one_meaning():
         "Compacted Kind LinkDown LinkUp RemoteProtocolError RouteChanged"  # layers that may not import each other
     )
     wire_tags = "Ack Compare Gossip Refused"
+    required_by_django = "Migration"
     homes = collections.defaultdict(list)
     for path in FILES:
         for node in ast.parse((ROOT / path).read_text(encoding="utf-8")).body:
             if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
                 homes[node.name].append(str(path))
-    allowed = f"{same_meaning} {wire_tags}".split()
+    allowed = f"{same_meaning} {wire_tags} {required_by_django}".split()
     assert not {name: paths for name, paths in homes.items() if len(paths) > 1 and name not in allowed}

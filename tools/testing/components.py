@@ -23,6 +23,7 @@ __all__ = (
     "TYPESCRIPT_FOLDER",
     "WAGTAIL",
     "ensure",
+    "ensure_library",
     "missing_c",
     "missing_library",
     "missing_node",
@@ -41,7 +42,7 @@ _DEBIAN_PACKAGES: Final = {"cc": "gcc", "make": "make", "zmq.h": "libzmq3-dev"}
 _SBIN: Final = "/usr/sbin:/usr/local/sbin"  # not on every user's path
 _OWN: Final = Path(".venv", "components")  # what only tests use, and no package manager of the system has
 KMOCK: Final = _OWN / "kmock"  # not in .venv itself: it brings a pytest plugin that wants another one
-WAGTAIL: Final = _OWN / "wagtail"  # with a Django of its own
+WAGTAIL: Final = _OWN / "wagtail"  # with a Django of its own; its long test installs it
 OPENAPI_CLIENT: Final = _OWN / "openapi_python_client"  # with a ruff of its own
 _LIBRARIES: Final = {
     "openapi_python_client": "openapi-python-client==0.29.1",
@@ -169,6 +170,14 @@ def missing_library(name: str, root: Path) -> str:
     return "" if (root / _OWN / name / name).is_dir() else f"not installed: {name} (PyPI, in {_OWN / name})"
 
 
+def ensure_library(name: str, root: Path) -> str:
+    """Install a library into its own folder if it is missing. Return why it is still missing, or an empty text."""
+    if missing_library(name, root):
+        install = [sys.executable, "-m", "pip", "install", "--no-compile", "--target", str(root / _OWN / name)]
+        run_quietly(name, [*install, _LIBRARIES[name]], root)
+    return missing_library(name, root)
+
+
 def missing_script(name: str, root: Path) -> str:
     """What the program of one of `SCRIPTS` lacks; nothing when it can run."""
     script = SCRIPTS[name]
@@ -230,12 +239,8 @@ def _ensure_programs(root: Path, lacking: dict[str, Program]) -> dict[str, str]:
             make = ["micromamba", "create", "--yes", "--prefix", str(root / _OWN / name), "--channel", "conda-forge"]
             run_quietly(f"{package} of conda-forge", [*make, package], root)
     states = {name: _outcome(missing_program(name, root)) if name in lacking else "found" for name in PROGRAMS}
-    for name, wanted in _LIBRARIES.items():
-        states[name] = "found"
-        if missing_library(name, root):
-            install = [sys.executable, "-m", "pip", "install", "--no-compile", "--target", str(root / _OWN / name)]
-            run_quietly(name, [*install, wanted], root)
-            states[name] = _outcome(missing_library(name, root))
+    for name in (it for it in _LIBRARIES if it != WAGTAIL.name):
+        states[name] = _outcome(ensure_library(name, root)) if missing_library(name, root) else "found"
     return states
 
 

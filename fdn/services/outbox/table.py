@@ -21,7 +21,7 @@ import msgspec
 from fdn.services.tasks.requests import NewTask
 from fdn.services.tasks.submission import read_call
 
-__all__ = ("TABLE", "OutboxRow", "OutboxTable", "RowCount", "new_row", "read_task")
+__all__ = ("TABLE", "OutboxRow", "OutboxTable", "RowCount", "columns_of", "new_row", "read_task")
 
 TABLE: Final = "fdn_outbox"
 _BATCH_BYTES_MAX: Final = 512 * 1024
@@ -31,20 +31,24 @@ read_task: Final = msgspec.msgpack.Decoder(NewTask).decode
 
 
 def new_row(
-    task: Callable[..., Any] | str, args: Sequence[Any], options: Mapping[str, Any], token: str = ""
+    task: Callable[..., Any] | str, args: Sequence[Any], options: Mapping[str, Any]
 ) -> tuple[str, dict[str, Any]]:
     """Return the id and the columns of a submission. `args` and `options` are those of `submit`.
 
     Raises:
         BadRequest: An option is invalid, or the arguments do not fit the function.
     """
+    name, new = read_call(task, args, dict(options), time.time)
+    return new.id, columns_of(name, new, secrets.token_hex(16))
+
+
+def columns_of(name: str, new: NewTask, token: str) -> dict[str, Any]:
+    """Return the row of a submission."""
     now = time.time()
-    name, new = read_call(task, args, dict(options), lambda: now)
     if new.after_s:  # the delay runs while the row waits
         new.at = now + new.after_s
         new.after_s = 0.0
-    packed = msgspec.msgpack.encode(new)
-    return new.id, {"token": token or secrets.token_hex(16), "name": name, "task": packed, "created_at": now}
+    return {"token": token, "name": name, "task": msgspec.msgpack.encode(new), "created_at": now}
 
 
 class RowCount(NamedTuple):

@@ -1,0 +1,167 @@
+"""The web process's side: it stores Django's tasks in the cluster or in the outbox, and reads their results."""
+
+import os
+import secrets
+import threading
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+import msgspec
+from django.core.exceptions import ImproperlyConfigured
+from django.db import DEFAULT_DB_ALIAS, connection, transaction
+from django.utils import timezone
+
+import fdn
+import fdn.sync
+from fdn.django import outbox
+from fdn.django.project import declared, find_task, listed, name_of, queue_of, split_name
+from fdn.django.results import BaseBackend, change, error_of, errors, new_result, signals, submitted, tasks
+from fdn.django.running import define
+from fdn.services.outbox.table import columns_of, read_task
+from fdn.services.tasks.definition import TaskDefinition
+from fdn.services.tasks.submission import new_task
+
+__all__ = ("TaskBackend", "client")
+
+_OPTIONS: Final = (
+    "JOIN",
+    "CLUSTER",
+    "KEY_FILE",
+    "ENQUEUE_ON_COMMIT",
+    "OUTBOX",
+    "MODULES",
+    "WORKER_QUEUES",
+    "TASK_DEFAULTS",
+    "TASK_OPTIONS",
+)
+_STATUSES: Final = {"running": "RUNNING", "succeeded": "SUCCESSFUL", "failed": "FAILED", "cancelled": "FAILED"}
+
+# By process and options: Django makes a backend for each thread, and a client does not survive a fork.
+_clients: dict[tuple[int, str], "fdn.sync.Client"] = {}
+_clients_lock: Final = threading.Lock()
+
+
+def client(backend: str = "default") -> "fdn.sync.Client":
+    """Return this process's client of the cluster that an entry of `TASKS` names. Do not close it."""
+    return _client_of(tasks.task_backends[backend].options)
+
+
+class TaskBackend(BaseBackend):  # type: ignore[misc]
+    """Stores Django's tasks in an fdn cluster. `docs/how-to/django-tasks.md` describes the `OPTIONS`.
+
+    Attributes:
+        outbox: The alias of the database whose outbox takes the tasks, or empty.
+    """
+
+    supports_defer = supports_async_task = supports_get_result = supports_priority = True
+
+    def __init__(self, alias: str, params: Mapping[str, Any]) -> None:
+        super().__init__(alias, params)
+        if unknown := [name for name in self.options if name not in _OPTIONS]:
+            raise ImproperlyConfigured(
+                f"TASKS[{alias!r}] has the option {unknown[0]!r}; expected {', '.join(_OPTIONS)}"
+            )
+        database = self.options.get("OUTBOX")
+        self.outbox: str = DEFAULT_DB_ALIAS if database is True else database or ""
+        self._definitions: dict[str, TaskDefinition] = {}
+
+    def validate_task(self, task: Any) -> None:
+        """Check a task, and remember it. Django calls this method for each `@task`."""
+        super().validate_task(task)
+        declared.setdefault(task.module_path, task)
+
+    def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        """Store a task. Inside `atomic`, the task is stored when the transaction commits."""
+        self.validate_task(task)
+        result = new_result(task, secrets.token_hex(16), "READY", args, kwargs)
+        name, definition = self._destination(result)
+        if (at := task.run_after) is not None and timezone.is_naive(at):
+            at = timezone.make_aware(at, timezone.get_default_timezone())
+        options: dict[str, Any] = {"id": result.id, "at": at, "priority": int(task.priority) or None}
+
+        def announce() -> None:
+            change(result, enqueued_at=timezone.now())
+            signals.task_enqueued.send(type(self), task_result=result)
+
+        def store() -> None:
+            function = name if definition is None else definition.function
+            change(result, id=self._client.tasks.submit(function, result.args, result.kwargs, **options).id)
+            announce()
+
+        if self.outbox:
+            new = new_task(name, definition, result.args, result.kwargs, time.time, **options)
+            outbox.rows(self.outbox).create(**columns_of(name, new, result.id))
+            if transaction.get_connection(self.outbox).in_atomic_block:
+                transaction.on_commit(announce, self.outbox)
+            else:
+                announce()
+        elif self.options.get("ENQUEUE_ON_COMMIT", True) and connection.in_atomic_block:
+            transaction.on_commit(store)
+        else:
+            store()
+        return result
+
+    def get_result(self, result_id: str) -> Any:
+        """Return the `TaskResult` of an id, or raise `TaskResultDoesNotExist`."""
+        # The outbox comes first, because a row is deleted only after the cluster has its task.
+        if self.outbox and (row := outbox.rows(self.outbox).filter(token=str(result_id)).first()) is not None:
+            return self._result_of_row(row)
+        try:
+            info = self._client.tasks.get(str(result_id))
+        except (fdn.NotFound, fdn.BadRequest):
+            raise errors.TaskResultDoesNotExist(result_id) from None
+        task = self._task_of(info.name, info.id, info.priority, info.start_at)
+        times = {"enqueued_at": info.submitted_at, "started_at": info.started_at, "finished_at": info.finished_at}
+        result = new_result(task, info.id, _STATUSES.get(info.state, "READY"), info.args, info.kwargs, **times)
+        result.worker_ids.extend([info.node] * info.attempts)
+        if info.state == "succeeded":
+            is_large = info.result is None and info.result_bytes > 1
+            value = self._client.tasks.run(info.name, info.id).result() if is_large else info.result
+            change(result, _return_value=value)
+        elif info.state == "cancelled":
+            result.errors.append(error_of("Cancelled", info.traceback or info.error))
+        elif info.error:
+            result.errors.append(error_of(info.error, info.traceback))
+        return result
+
+    def _destination(self, result: Any) -> tuple[str, TaskDefinition | None]:
+        """Return a call's name, and its definition if the call fits. As in Django, a misfit fails only in the run."""
+        path = result.task.module_path
+        name = name_of(path, queue := queue_of(path, result.task.queue_name))
+        try:
+            if name not in self._definitions:
+                self._definitions[name] = define(path, self.alias, queue)
+            self._definitions[name].signature.bind(result.args, result.kwargs)
+        except (fdn.BadRequest, fdn.ConfigError):
+            return name, None
+        return name, self._definitions[name]
+
+    def _result_of_row(self, row: Any) -> Any:
+        new = read_task(row.task)
+        task = self._task_of(row.name, new.id, new.priority or 0, new.at)
+        args, kwargs = msgspec.msgpack.decode(new.packed)
+        result = new_result(task, new.id, "FAILED" if row.error else "READY", args, kwargs, enqueued_at=row.created_at)
+        if row.error:
+            result.errors.append(error_of(row.error))
+        return result
+
+    def _task_of(self, name: str, result_id: str, priority: int, start_at: float) -> Any:
+        path, queue = split_name(name)
+        if (task := find_task(path)) is None:
+            raise errors.TaskResultDoesNotExist(f"{result_id} belongs to {path}, which is no task of this project")
+        return submitted(task, self.alias, queue, priority, start_at)
+
+    @property
+    def _client(self) -> "fdn.sync.Client":
+        return _client_of(self.options)
+
+
+def _client_of(options: Mapping[str, Any]) -> "fdn.sync.Client":
+    join, cluster, key_file = given = [options.get(name) for name in ("JOIN", "CLUSTER", "KEY_FILE")]
+    key = (os.getpid(), repr(given))
+    with _clients_lock:
+        if key not in _clients:
+            chosen = {name: value for name, value in (("cluster", cluster), ("key_file", key_file)) if value}
+            _clients[key] = fdn.sync.Client(*listed(join or ()), **chosen)
+        return _clients[key]

@@ -1,0 +1,74 @@
+"""The transactional outbox for Django: a task is stored if, and only if, its transaction commits.
+
+Add `"fdn.django.outbox"` to `INSTALLED_APPS`, and migrate. `docs/how-to/outbox.md` describes its use.
+"""
+
+import functools
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+from django.apps import apps as installed  # `apps` is a module of this package
+from django.core.exceptions import ImproperlyConfigured
+from django.db import DEFAULT_DB_ALIAS, connections
+
+from fdn.services.outbox.table import OutboxTable, new_row
+
+if TYPE_CHECKING:
+    from fdn.app import App
+
+__all__ = ("relay", "rows", "submit")
+
+
+def submit(task: Callable[..., Any] | str, /, *args: Any, using: str = DEFAULT_DB_ALIAS, **options: Any) -> str:
+    """Insert a task in the current transaction, and return its id. Nothing connects to the cluster.
+
+    Args:
+        task: A function with `@app.task` or `@app.workflow`, or its name.
+        *args: The function's positional arguments.
+        using: The alias of the database.
+        **options: The function's keyword arguments, and the options of `node.submit`.
+
+    Raises:
+        BadRequest: An option is invalid, or the arguments do not fit the function.
+    """
+    task_id, columns = new_row(task, args, options)
+    rows(using).create(**columns)
+    return task_id
+
+
+def relay(app: "App", using: str = DEFAULT_DB_ALIAS, *, name: str = "") -> None:
+    """Let each node with `app` hand the rows to the cluster. `fdn.django.worker` does so for the option `OUTBOX`.
+
+    Args:
+        app: The app of the nodes.
+        using: The alias of the database.
+        name: The name of the outbox, by default that of the database. Give each outbox of a cluster its own.
+
+    Raises:
+        ConfigError: A node already runs with the app.
+    """
+    app._check_unused("the relay of an outbox")
+    name = name or str(connections.settings[using]["NAME"])
+    app.outboxes.append(OutboxTable(name, functools.partial(_execute, using)))
+
+
+def rows(using: str = DEFAULT_DB_ALIAS) -> Any:
+    """Return the `QuerySet` of a database's outbox. A row that the cluster has refused has an `error`."""
+    if not installed.is_installed(__name__):
+        raise ImproperlyConfigured(f'the outbox needs "{__name__}" in INSTALLED_APPS, and a migration')
+    return installed.get_model("fdn_outbox", "OutboxTask").objects.using(using)
+
+
+def _execute(using: str, statement: str, values: Sequence[Any]) -> Sequence[Sequence[Any]]:
+    connection = connections[using]
+    try:
+        with connection.cursor() as cursor:
+            cursor.execute(statement, values or None)
+            found: Sequence[Sequence[Any]] = cursor.fetchall() if cursor.description else []
+        if not connection.get_autocommit():
+            connection.commit()
+    except Exception:
+        connection.close()  # the next statement connects anew
+        raise
+    connection.queries_log.clear()  # it grows under `DEBUG`
+    return found

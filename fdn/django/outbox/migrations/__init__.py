@@ -1,0 +1,3 @@
+"""The migrations of the outbox's table."""
+
+__all__ = ()

@@ -1,0 +1,139 @@
+"""One of Django's tasks as a task of fdn: its definition, and its run between Django's signals."""
+
+import contextvars
+import dataclasses
+import inspect
+import time
+import traceback
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final
+
+from asgiref.sync import async_to_sync, iscoroutinefunction
+from django.utils import timezone
+
+import fdn
+import fdn.django
+from fdn.django.project import find_task, home_of, name_of, options_of, own_backends, queue_of
+from fdn.django.results import CLASS_NOTE, as_json, base, change, new_result, signals, submitted, tasks
+from fdn.errors import BadRequest
+from fdn.messages.payloads import PLAIN
+from fdn.services.tasks.definition import TaskDefinition, define_task, read_span
+from fdn.services.tasks.signature import TaskSignature
+from fdn.services.tasks.soft_timeout import with_soft_timeout
+
+__all__ = ("current_task", "define")
+
+_SCHEDULE: Final = ("cron", "every", "timezone")
+_SUPPLIED: Final = ("_fdn_task", "_fdn_context")
+_current: Final = contextvars.ContextVar[fdn.TaskContext]("fdn_django_task")
+
+
+def current_task() -> fdn.TaskContext:
+    """Return fdn's context of the running task. Under another backend, its `progress` does nothing."""
+    return _current.get(None) or fdn.TaskContext()
+
+
+def define(path: str, backend: str, queue: str, *, may_share: bool = True) -> TaskDefinition:
+    """Return the definition of a task in one queue. Only the task's own queue has the schedule.
+
+    With `may_share`, all queues of the task share its `rate` and its `concurrency`.
+
+    Raises:
+        ConfigError: An option is invalid.
+    """
+    task, options = find_task(path), options_of(path)
+    if unknown := sorted(options.keys() - inspect.signature(define_task).parameters.keys()):
+        raise fdn.ConfigError(f"{path} has the option {unknown[0]!r}", hint="expected an option of @app.task")
+    if queue != home_of(path)[1]:
+        options = {key: value for key, value in options.items() if key not in _SCHEDULE}
+    queues = {it for each in own_backends() for it in each.queues or (None, queue)}
+    is_spread = len(queues) > 1 and queue_of(path, "") == ""
+    if may_share and is_spread and (options.get("rate") or options.get("concurrency")):
+        options["shared"] = options.get("shared") or name_of(path, "default")
+    function = _runner(path, backend, queue)
+    vars(function)["__signature__"] = _named_parameters(task)
+    definition = define_task(function, **options | {"name": name_of(path, queue)})
+    if iscoroutinefunction(task.func):  # `_call` applies the soft timeout
+        definition = dataclasses.replace(definition, soft_timeout_s=0.0).marked()
+    vars(definition)["signature"] = _PlainSignature(definition.name, function, task)
+    return definition
+
+
+class _PlainSignature(TaskSignature):
+    """Names the parameters for options such as `per`, and passes the arguments on as the submitter gave them."""
+
+    def __init__(self, name: str, function: Callable[..., Any], task: Any) -> None:
+        super().__init__(name, function)
+        self._outer = inspect.signature(task.func, follow_wrapped=False)  # a decorator may supply arguments itself
+        self._context = [None] * task.takes_context
+
+    def read(self, packed: bytes) -> dict[str, Any]:
+        args, kwargs = PLAIN.decode(packed)
+        self.bind(args, kwargs)
+        return {"args": args, "kwargs": kwargs}
+
+    def bind(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+        try:
+            return self._outer.bind(*self._context, *args, **kwargs).arguments
+        except TypeError as error:
+            hint = f"it takes {self.stored}"
+            raise BadRequest(f"the arguments do not fit task {self._name}: {error}", hint=hint) from None
+
+    def call_with(self, values: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        return tuple(values["args"]), values["kwargs"] | {key: values[key] for key in _SUPPLIED}
+
+
+def _named_parameters(task: Any) -> inspect.Signature:
+    """Return the signature of a task's runner. Django converts no argument, so it has no annotations."""
+    own = [
+        it.replace(annotation=it.empty, default=it.default if _is_plain(it.default) else None)
+        for it in list(inspect.signature(task.func).parameters.values())[task.takes_context :]
+    ]
+    supplied = [inspect.Parameter(key, inspect.Parameter.KEYWORD_ONLY) for key in _SUPPLIED]
+    return inspect.Signature(sorted(own + supplied, key=lambda it: it.kind))
+
+
+def _is_plain(default: Any) -> bool:
+    return default is inspect.Parameter.empty or type(default) in (str, int, float, bool)
+
+
+def _runner(path: str, backend: str, queue: str) -> Callable[..., Any]:
+    """Return the function of an fdn task. It holds only names, so that a worker process can run it too."""
+
+    def run(*args: Any, _fdn_task: fdn.TaskContext, _fdn_context: fdn.Context, **kwargs: Any) -> Any:
+        task = submitted(find_task(path), backend, queue, _fdn_task.priority, _fdn_task.start_at)
+        times = {"enqueued_at": _fdn_task.submitted_at, "started_at": time.time()}
+        result = new_result(task, _fdn_task.id, "RUNNING", args, kwargs, **times)
+        result.worker_ids.extend([_fdn_context.node] * _fdn_task.attempt)
+        return _run(result, _fdn_task)
+
+    return run
+
+
+def _call(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+    """Call a task's function. The thread of an `async def` only waits, so its coroutine must get the soft timeout."""
+    if iscoroutinefunction(task.func) and (limit := options_of(task.module_path).get("soft_timeout")):
+        return async_to_sync(with_soft_timeout(task.func, read_span("soft_timeout", limit, 0.0)))(*args, **kwargs)
+    return task.call(*args, **kwargs)
+
+
+def _run(result: Any, own: fdn.TaskContext) -> Any:
+    """Call the task between Django's signals. An attempt that will be retried has not finished."""
+    statuses = tasks.TaskResultStatus
+    sender = fdn.django.TaskBackend
+    context = [tasks.TaskContext(task_result=result)] if result.task.takes_context else []
+    _current.set(own)
+    signals.task_started.send(sender, task_result=result)
+    try:
+        value = as_json(_call(result.task, [*context, *result.args], result.kwargs))
+    except (Exception, SystemExit) as error:
+        path = f"{type(error).__module__}.{type(error).__qualname__}"
+        if isinstance(error, own._final):
+            result.errors.append(base.TaskError(exception_class_path=path, traceback=traceback.format_exc()))
+            change(result, status=statuses.FAILED, finished_at=timezone.now())
+            signals.task_finished.send_robust(sender, task_result=result)
+        error.add_note(CLASS_NOTE + path)
+        raise
+    change(result, status=statuses.SUCCESSFUL, finished_at=timezone.now(), _return_value=value)
+    signals.task_finished.send_robust(sender, task_result=result)
+    return value

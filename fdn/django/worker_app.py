@@ -1,0 +1,97 @@
+"""The app that runs a Django project's tasks, and relays its outboxes."""
+
+import contextlib
+from collections.abc import AsyncIterator, Iterable
+from typing import Any, Final
+
+import fdn
+from fdn.django import outbox
+from fdn.django.project import declared, home_of, import_tasks, listed, own_backends, queue_of, split_name
+from fdn.django.running import define
+from fdn.services.tasks.part import TasksPart
+from fdn.services.tasks.runner import TaskRunner
+
+__all__ = ("worker",)
+
+_NEW_QUEUES_S: Final = 2.0  # between two looks for queues that no setting names
+
+
+def worker() -> fdn.App:
+    """Return an app that runs the tasks of the project in `DJANGO_SETTINGS_MODULE`.
+
+    It imports the module `tasks` of each installed app, and each of the option `MODULES`. No other code can be run.
+
+    Raises:
+        ConfigError: The project has no task for fdn, or the options name a task or queue that it lacks.
+    """
+    import_tasks()
+    backends, app = own_backends(), fdn.App("django")
+    databases = sorted({it.outbox for it in backends} - {""})
+    if not backends or not (declared or databases):
+        hint = 'set BACKEND to "fdn.django.TaskBackend" in TASKS, and put the tasks into APP/tasks.py or MODULES'
+        raise fdn.ConfigError("the Django project has no task for fdn", hint=hint)
+    for backend in backends:
+        _check(backend)
+    places = [
+        (path, backend.alias, queue)
+        for backend in backends
+        for path in list(declared)
+        for queue in _queues_of(backend, path)
+        if _backend_of(path, queue) is backend and queue_of(path, queue) == queue
+    ]
+    for place in places:
+        definition = define(*place)
+        if app.tasks.setdefault(definition.name, definition) is not definition:
+            raise fdn.ConfigError(f"two tasks have the name {definition.name!r}", hint="correct name=")
+    if any(it.limits.shared for it in app.tasks.values()):
+        _share_once_upgraded(app, places)
+    for database in databases:
+        outbox.rows(database)  # it raises if the outbox is not installed
+        outbox.relay(app, database)
+    if open_backends := {it.alias for it in backends if not it.queues and not it.options.get("WORKER_QUEUES")}:
+        _follow_queues(app, open_backends)
+    return app
+
+
+def _check(backend: Any) -> None:
+    if unknown := [path for path in backend.options.get("TASK_OPTIONS", {}) if path not in declared]:
+        raise fdn.ConfigError(f"TASK_OPTIONS names {unknown[0]}, which is no task", hint=f"there are {list(declared)}")
+    chosen = listed(backend.options.get("WORKER_QUEUES", ()))
+    if backend.queues and (unknown := [queue for queue in chosen if queue not in backend.queues]):
+        raise fdn.ConfigError(f"WORKER_QUEUES names {unknown[0]!r}, which is not in QUEUES", hint="add it there")
+
+
+def _queues_of(backend: Any, path: str) -> Iterable[str]:
+    """Return the queues of a backend in which this worker runs a task from its start on."""
+    return sorted(set(listed(backend.options.get("WORKER_QUEUES", ())) or backend.queues or [home_of(path)[1]]))
+
+
+def _backend_of(path: str, queue: str) -> Any:
+    """Return the backend that decides about a task in a queue, or None. The task's own backend comes first."""
+    return next((it for it in (home_of(path)[0], *own_backends()) if not it.queues or queue in it.queues), None)
+
+
+def _share_once_upgraded(app: fdn.App, places: list[tuple[str, str, str]]) -> None:
+    """A task with a shared limit would not run beside version 0.2.0. There, each queue keeps a limit of its own."""
+
+    @app.lifespan
+    async def choose_limits(node: fdn.Node) -> AsyncIterator[None]:
+        if not (await node._parts.load(TasksPart))._takes_new_options():
+            app.tasks |= {it.name: it for it in (define(*place, may_share=False) for place in places)}
+        yield
+
+
+def _follow_queues(app: fdn.App, aliases: set[str]) -> None:
+    """With empty `QUEUES`, Django allows every queue. Let each node declare the queues in which tasks wait."""
+
+    @app.every(_NEW_QUEUES_S, at_once=True)
+    async def follow_django_queues(node: fdn.Node) -> None:
+        part, counts = await node._parts.load(TasksPart), []
+        with contextlib.suppress(fdn.Unreachable, fdn.DeadlineExceeded, fdn.NoQuorum):  # other problems name an outage
+            counts = await node.tasks.counts()
+        for it in counts:
+            path, queue = split_name(it.name)
+            if (it.waiting or it.scheduled) and path in declared and not part.declares(it.name):
+                backend = _backend_of(path, queue)
+                if backend is not None and backend.alias in aliases:
+                    part.add(define(path, backend.alias, queue, may_share=part._takes_new_options()), TaskRunner)

@@ -1,0 +1,150 @@
+"""The outbox's relay on a virtual clock, with SQLAlchemy and SQLite."""
+
+import asyncio
+
+import pytest
+import sqlalchemy as sql
+from sqlalchemy.orm import Session
+
+import fdn
+from fdn.services.outbox.settings import OutboxSettings
+from fdn.services.tasks.part import TasksPart
+from fdn.services.tasks.settings import TaskSettings
+from fdn.sqlalchemy import TaskOutbox
+from fdn.testing import Cluster, virtual
+
+
+class Shop:
+    """A database, a worker's app, and an app that only relays."""
+
+    def __init__(self, folder):
+        self.engine = sql.create_engine(f"sqlite:///{folder}/shop.db", poolclass=sql.NullPool)
+        self.outbox = TaskOutbox(sql.MetaData())
+        self.outbox.table.create(self.engine)
+        self.worker, self.relay, self.runs = fdn.App("worker"), fdn.App("relay"), []
+        self.outbox.relay(self.relay, self.engine, name="shop")
+
+        @self.worker.task(keep="1s", concurrency=1)
+        async def mail(text: str, context: fdn.Context) -> None:
+            self.runs.append(context.headers.get("tenant", "") + text)
+
+        self.mail = mail
+
+    def commit(self, *texts, task="mail", **options):
+        with self.engine.begin() as connection:
+            return [self.outbox.submit(connection, task, text, **options) for text in texts]
+
+    def execute(self, statement):
+        with self.engine.begin() as connection:
+            result = connection.exec_driver_sql(statement)
+            return result.all() if result.returns_rows else None
+
+    def left(self):
+        return self.execute("SELECT COUNT(*) FROM fdn_outbox")[0][0]
+
+
+@pytest.fixture
+def shop(tmp_path):
+    return Shop(tmp_path)
+
+
+def clock_of(cluster, monkeypatch):
+    monkeypatch.setattr("fdn.services.outbox.table.time", type("Clock", (), {"time": lambda: cluster.now.timestamp()}))
+
+
+async def problems_of(node):
+    await node.problems.ls()
+    await asyncio.sleep(3)
+    return {it.id: it for it in await node.problems.ls() if it.kind.startswith("outbox")}
+
+
+@virtual
+async def test_committed_rows_run_in_order_with_their_headers_and_delay(shop, monkeypatch):
+    async with Cluster(3, app=[shop.worker, shop.relay], parts={"outbox": OutboxSettings(batch_max=7)}) as cluster:
+        clock_of(cluster, monkeypatch)
+        with Session(shop.engine) as session:
+            shop.outbox.submit(session, shop.mail, "rolled back")
+            with pytest.raises(fdn.BadRequest, match="do not fit"):
+                shop.outbox.submit(session, shop.mail, 7)
+        texts = [*map(str, range(30)), "large" * 200_000]
+        shop.commit(*texts, task=shop.mail)
+        with fdn.headers({"tenant": "acme:"}):
+            (later,) = shop.commit("later", after="20s")
+        await asyncio.sleep(10)
+        assert (shop.runs, shop.left(), (await cluster[0].tasks.get(later)).state) == (texts, 0, "scheduled")
+        await asyncio.sleep(12)
+        assert shop.runs == [*texts, "acme:later"]
+
+
+@virtual
+async def test_a_row_that_outlives_the_record_of_its_task_is_not_stored_again(shop):
+    shop.execute("CREATE TRIGGER stays BEFORE DELETE ON fdn_outbox BEGIN SELECT RAISE(FAIL, 'no'); END")
+    (first,) = shop.commit("first")
+    async with Cluster(1, app=[shop.worker]) as cluster:
+        await cluster.start("relay", shop.relay, stateless=True)
+        await asyncio.sleep(5)
+        cluster.kill("relay")
+        await asyncio.sleep(30)
+        with pytest.raises(fdn.NotFound):
+            await cluster[0].tasks.get(first)
+        assert (shop.runs, shop.left()) == (["first"], 1)
+        shop.execute("DROP TRIGGER stays")
+        shop.commit("second")
+        await cluster.start("successor", shop.relay, stateless=True)
+        await asyncio.sleep(5)
+        assert (shop.runs, shop.left()) == (["first", "second"], 0)
+
+
+@virtual
+async def test_a_relay_that_froze_with_rows_in_hand_stores_none_of_them(shop, monkeypatch):
+    thawed, frozen, add_once = asyncio.Event(), [], TasksPart.add_once
+
+    async def freeze_first(part, batch):
+        if not frozen:
+            frozen.append(batch)
+            await thawed.wait()
+        return await add_once(part, batch)
+
+    monkeypatch.setattr(TasksPart, "add_once", freeze_first)
+    async with Cluster(2, app=[shop.worker, shop.relay]):
+        for text in ("first", "second"):
+            shop.commit(text)
+            await asyncio.sleep(5)
+        thawed.set()
+        await asyncio.sleep(5)
+        assert (shop.runs, shop.left(), len(frozen)) == (["first", "second"], 0, 1)
+
+
+@virtual
+async def test_a_refused_row_holds_up_no_other_and_is_a_problem_until_it_is_mended(shop):
+    async with Cluster(
+        1, app=[shop.worker, shop.relay], parts={"tasks": TaskSettings(value_bytes_max=1024)}
+    ) as cluster:
+        await cluster[0].submit("mail", "other", id="taken", after="1h")
+        shop.commit("a", "damaged", "x" * 2000, "b")
+        shop.commit("c", id="taken")
+        shop.execute("UPDATE fdn_outbox SET task = x'c1' WHERE seq = 2")
+        problem = (await problems_of(cluster[0]))["outbox_refused:shop/mail"]
+        assert (shop.runs, problem.numbers) == (["a", "b"], {"refused_rows": 3})
+        await cluster[0].tasks.cancel("taken")
+        await asyncio.sleep(3)
+        shop.execute("DELETE FROM fdn_outbox WHERE seq < 5")
+        shop.execute("UPDATE fdn_outbox SET error = ''")
+        assert (await problems_of(cluster[0]), shop.runs) == ({}, ["a", "b", "c"])
+
+
+@virtual
+async def test_a_backlog_and_an_unreadable_table_are_problems_while_they_last(shop, monkeypatch):
+    parts = {"tasks": TaskSettings(unfinished_max=3), "outbox": OutboxSettings(backlog_s=2)}
+    async with Cluster(1, app=[shop.worker, shop.relay], parts=parts) as cluster:
+        clock_of(cluster, monkeypatch)
+        shop.commit(*"abcde", task="unserved")
+        shop.commit("mail")
+        problem = (await problems_of(cluster[0]))["outbox_backlog:shop/unserved"]
+        assert (shop.runs, problem.numbers["waiting_rows"]) == (["mail"], 2)
+        assert "tasks.unfinished_max" in problem.reason
+        shop.execute("ALTER TABLE fdn_outbox RENAME TO away")
+        assert "no such table" in (await problems_of(cluster[0]))["outbox_unreadable:shop@n1"].reason
+        shop.execute("ALTER TABLE away RENAME TO fdn_outbox")
+        await cluster[0].tasks.cancel_all("unserved")
+        assert (await problems_of(cluster[0]), shop.left()) == ({}, 0)
