@@ -89,6 +89,11 @@ RUNS = {
         ones("placed redelivered queue_placed queue_sigkill") | zeros("lost queue_lost"),
         {"redelivered": 0, "queue_placed": 0, "lost": 1, "queue_lost": 1},
     ),
+    "soaks.outbox": (
+        zeros("lost phantom doubled rows_left stored_beyond_committed")
+        | ones("committed_with_django committed_with_sqlalchemy rolled_back"),
+        {"lost": 1, "phantom": 1, "doubled": 1, "committed_with_django": 0, "rolled_back": 0},
+    ),
     "soaks.power_cuts": (ones("rounds writes") | {"lost": 0}, {"rounds": 0, "writes": 0, "lost": 1}),
     "soaks.propagation": (
         {"real": {"nodes": 3} | {step: {"worst_ms": 9} for step in ("new", "health", "drain")}},

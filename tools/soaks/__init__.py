@@ -24,6 +24,7 @@ SOAKS: Final = {
     "metrics": "metrics",
     "nodes": "nodes",
     "orders": "orders",
+    "outbox": "outbox",
     "power-cuts": "power_cuts",
     "propagation": "propagation",
     "restore": "restore",
