@@ -17,10 +17,12 @@ from typing import Any, Final
 import msgspec
 
 from fdn.errors import DeadlineExceeded, Unreachable
+from fdn.problems import Problem
 from fdn.services.partitions.tenant import OutboxEntry
 from fdn.services.tasks.definition import TaskDefinition
 from fdn.services.tasks.leader import TaskLeader
 from fdn.services.tasks.messages import ToTaskLeader
+from fdn.services.tasks.problems import deadlock_problem, queue_problems
 from fdn.services.tasks.runner import RunnerHost, TaskRunner
 from fdn.services.tasks.settings import TaskSettings
 from fdn.services.workflows.runner import WorkflowRunner
@@ -110,7 +112,9 @@ class TaskCluster:
         world: World,
         tasks_of: Callable[[TaskNode], Sequence[TaskDefinition]],
         on_commit: Callable[[_Changes], None],
+        settings: TaskSettings = _SETTINGS,
     ) -> None:
+        self._settings = settings
         self._world, self._tasks_of, self._on_commit = world, tasks_of, on_commit
         self._loop, self._rng = asyncio.get_running_loop(), world.rng("network")
         self.committed: dict[str, bytes] = {}
@@ -124,7 +128,7 @@ class TaskCluster:
         """Begin a leadership, unless there is one."""
         if self._led is None:
             table = ModelTable(self.committed, lambda: self._rng.uniform(0.001, 0.03), self._commit)
-            self._led = table, TaskLeader(table, _SETTINGS, self._loop.time, lambda node: 0)
+            self._led = table, TaskLeader(table, self._settings, self._loop.time, lambda node: 0)
             self._led[1].on_members(frozenset(self._alive))
             self._deliver(self.committed)
 
@@ -139,7 +143,7 @@ class TaskCluster:
         """Start a node, or start it again."""
         node = self.nodes[name] = TaskNode(name, self.nodes[name].generation + 1 if name in self.nodes else 1)
         ask, rng = functools.partial(self.ask, node), self._world.rng(f"{name}/{node.generation}")
-        host = RunnerHost(name, name, node.generation, self._loop.time(), _SETTINGS, ask, rng)
+        host = RunnerHost(name, name, node.generation, self._loop.time(), self._settings, ask, rng)
         node.runners = [(WorkflowRunner if it.is_workflow else TaskRunner)(it, host) for it in self._tasks_of(node)]
         self.declare(name, is_alive=True)
         for runner in node.runners:
@@ -157,6 +161,17 @@ class TaskCluster:
         (self._alive.add if is_alive else self._alive.discard)(name)
         if self._led is not None:
             self._led[1].on_members(frozenset(self._alive))
+
+    def problems(self) -> list[Problem]:
+        """Return the problems that the leader and the running nodes report."""
+        found, now = list[Problem](), self._loop.time()
+        if self._led is not None:
+            for queue in (leader := self._led[1]).queues.values():
+                found += queue_problems(queue, self._settings, now, now - leader.began_at)
+        for node in self.nodes.values():
+            waits = [it.waits for it in node.runners if node.is_up]
+            found += [deadlock_problem(it.name, *it.deadlocked) for it in waits if it.deadlocked]
+        return found
 
     async def close(self) -> None:
         """Stop everything."""

@@ -71,6 +71,7 @@ class WaitWatch:
         waits: Returns the id and the awaited tasks of each run that waits, by token.
 
     Attributes:
+        name: The name of the tasks.
         deadlocked: The id of a deadlocked run and one task that it waits for, or None.
     """
 
@@ -80,7 +81,7 @@ class WaitWatch:
         ask: Callable[[ToTaskLeader, float], Awaitable[bytes]],
         waits: Callable[[], Mapping[int, tuple[str, list[AwaitedTask]]]],
     ) -> None:
-        self._name = name
+        self.name = name
         self._ask = ask
         self._waits = waits
         self._chased: set[int] = set()
@@ -96,7 +97,7 @@ class WaitWatch:
             with contextlib.suppress(Error):  # no leader answers, or its version is 0.2.0
                 if waits or is_noted:
                     is_noted = True
-                    await self._ask(NoteWaits(self._name, {token: it[1] for token, it in waits.items()}), _ASK_S)
+                    await self._ask(NoteWaits(self.name, {token: it[1] for token, it in waits.items()}), _ASK_S)
                 await self._look(waits)
             if not self._waits():
                 self.deadlocked = None
