@@ -4,6 +4,7 @@ The control plane makes them; the data plane, the user and the command line read
 """
 
 import enum
+import functools
 import sys
 import types
 from collections.abc import Mapping
@@ -194,6 +195,7 @@ class View(msgspec.Struct, frozen=True):
 EMPTY_VIEW = View(types.MappingProxyType({}), types.MappingProxyType({}))
 
 
+@functools.lru_cache(maxsize=64)  # each stored task asks whether the upgrade is confirmed
 def rank(version: str) -> tuple[int, ...]:
     """Return a key that sorts versions. An empty version sorts first."""
     return tuple(int(number) for number in version.split(".") if number.isdecimal() and len(number) < 9)

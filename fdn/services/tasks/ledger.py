@@ -79,8 +79,9 @@ class TaskLedger:
 
     def next_stamp(self, now: float) -> int:
         """Return a stamp above all earlier ones."""
-        self.row.stamp = max(self.row.stamp + 1, stamp_of(now))
-        return self.row.stamp
+        row, stamp = self.row, round(now * 1e6)  # `stamp_of`, without its two calls for each change of a task
+        row.stamp = stamp if stamp > row.stamp else row.stamp + 1
+        return row.stamp
 
     def get(self, task_id: str) -> TaskRecord | None:
         """Return a task's record, or None."""

@@ -1,5 +1,6 @@
 """Collects the changes of many requests, so that one write commits them all. Pure."""
 
+import collections
 from collections.abc import Iterable
 from typing import Protocol
 
@@ -26,7 +27,8 @@ class PendingRows:
     def __init__(self, table: ReadableRows) -> None:
         self._table = table
         self._changes: dict[str, bytes | None] = {}
-        self._marks: dict[str, dict[str, bool]] = {}  # by index: whether a key is new, or was deleted from the table
+        # By index: whether a key is new, or was deleted from the table.
+        self._marks = collections.defaultdict[str, dict[str, bool]](dict)
         self.size = 0
 
     def get(self, key: str) -> bytes | None:
@@ -45,7 +47,7 @@ class PendingRows:
 
     def mark(self, index: str, position: str, is_set: bool) -> None:
         """Add an absent position to an index, or remove a present one. Doing both before `take` writes nothing."""
-        marks = self._marks.setdefault(index, {})
+        marks = self._marks[index]
         key = index + position
         if marks.pop(key, None) is None:
             marks[key] = is_set
@@ -64,7 +66,8 @@ class PendingRows:
         for marks in self._marks.values():
             for key, is_set in marks.items():
                 changes[key] = b"" if is_set else None
-        self._changes, self._marks, self.size = {}, {}, 0
+        self._changes, self.size = {}, 0
+        self._marks.clear()
         return changes
 
 
