@@ -47,7 +47,7 @@ class TaskLeader:
         generation_of: Returns the current boot of a member, or 0 if that is unknown.
         allows: Returns whether a member may do an act to a subject. None in a cluster without keys.
         is_upgraded: Returns whether the upgrade to version 0.3.0 is confirmed.
-        has_left: Returns whether a member has said goodbye, which no death does.
+        stopped_at: Returns when a member last said goodbye or was ordered to restart, or minus infinity.
 
     Attributes:
         queues: The queue of each name.
@@ -62,10 +62,10 @@ class TaskLeader:
         generation_of: Callable[[str], int],
         allows: Callable[[str, str, str], bool] | None = None,
         is_upgraded: Callable[[], bool] = lambda: True,
-        has_left: Callable[[str], bool] = lambda node: False,
+        stopped_at: Callable[[str], float] = lambda node: -math.inf,
     ) -> None:
         self._is_upgraded = is_upgraded
-        self._has_left = has_left
+        self._stopped_at = stopped_at
         self._table, self._settings, self._wall = table, settings, wall
         self._generation_of, self._allows = generation_of, allows
         self._loop, self._context = asyncio.get_running_loop(), contextvars.Context()
@@ -112,7 +112,10 @@ class TaskLeader:
         self._alive = alive
         for name, queue in self.queues.items():
             self._touched[name] = None
-            queue.on_members(self._is_alive, self._has_left, self._wall())
+            gone = [it for it in queue.ledger.held.values() if not self._is_alive(it.holder, it.generation)]
+            granted_at = {it.holder: it.started_at for it in sorted(gone, key=lambda it: it.started_at)}
+            left = {node for node, at in granted_at.items() if self._stopped_at(node) >= at}
+            queue.on_members(self._is_alive, left.__contains__, self._wall())
         self._wake()
 
     def on_restarts(self) -> None:

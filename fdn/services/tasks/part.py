@@ -14,6 +14,7 @@ from fdn.errors import BadRequest, ConfigError, Conflict, NotFound
 from fdn.parts import PartOf
 from fdn.problems import Problem
 from fdn.runtime.control.responding import answers
+from fdn.runtime.diagnostics.journal import ORDERED_TO_RESTART
 from fdn.runtime.membership.view import View, rank
 from fdn.runtime.parts.part import Part
 from fdn.scopes.context import HEADERS_BYTES_MAX, unpack_headers
@@ -136,7 +137,7 @@ class TasksPart(Part):
             return kernel.allows is None or kernel.allows(node, act, subject)
 
         return TaskLeader(
-            table, self._settings, kernel.wall, self._generation_of, allows, self._is_upgraded, self._has_left
+            table, self._settings, kernel.wall, self._generation_of, allows, self._is_upgraded, self._stopped_at
         )
 
     # -- self-tuning
@@ -389,9 +390,14 @@ class TasksPart(Part):
         if not self._takes_new_options():
             raise unconfirmed(feature)
 
-    def _has_left(self, node: str) -> bool:
-        member = self.kernel.view().members.get(node)
-        return member is not None and member.status == "left"
+    def _stopped_at(self, node: str) -> float:
+        """Return when a member last stopped in order. A new leader may only begin after that member's return."""
+        if (member := self.kernel.view().members.get(node)) is None:
+            return -math.inf
+        if member.status == "left":
+            return math.inf
+        texts = [f"{member.name} {it}" for it in ("left", "restarts", ORDERED_TO_RESTART)]
+        return max((it.at for it in self.kernel.journal.recent(["member"], 0.0) if it.text in texts), default=-math.inf)
 
     def _generation_of(self, node: str) -> int:
         member = self.kernel.view().members.get(node)

@@ -40,6 +40,28 @@ async def test_dying_nodes_isolate_and_fail_no_healthy_task(deaths: int, lasts_s
         await group.results(5)
 
 
+@pytest.mark.parametrize(("entry", "crashes"), [("restarts", 0), ("is ordered to restart", 0), ("joined", 1)])
+@virtual
+async def test_an_ordered_restart_is_no_crash_of_the_work(entry: str, crashes: int):
+    app, begun = fdn.App(), list[str]()
+
+    @app.task
+    async def month_end(node: fdn.Node) -> None:
+        begun.append(node.name)
+        await asyncio.sleep(3600)
+
+    async with Cluster(1) as cluster:
+        run = await cluster[0].submit(month_end)
+        await cluster.start("worker", app, data_dir="")
+        await until(lambda: begun)
+        cluster[0]._parts.get("tasks").kernel.journal.write("member", "worker", f"worker {entry}")
+        for count in (2, 3):  # the order does not excuse the second death
+            cluster.kill("worker")
+            await cluster.start("worker")
+            await until(lambda: len(begun) == count, timeout_s=20)  # noqa: B023
+            assert (await run.info()).crashes == crashes + count - 2
+
+
 @virtual
 async def test_a_task_that_kills_its_nodes_late_still_fails():
     app, killed = fdn.App(), list[str]()
