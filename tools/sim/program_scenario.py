@@ -11,7 +11,7 @@ import itertools
 import logging
 import math
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Any, Final
 
 import msgspec
@@ -27,7 +27,7 @@ from tools.sim import program_effects
 from tools.sim.faults import Crash, Fault
 from tools.sim.program_cluster import ProgramCluster
 from tools.sim.program_effects import BOOKS, Book
-from tools.sim.program_source import SAFE_EDITS, SIGNALS, Program, generate
+from tools.sim.program_source import SAFE_EDITS, SIGNALS, Program, generate, has_call
 from tools.sim.report import Figures, Scenario, Violation
 from tools.sim.simulation import Simulation
 
@@ -40,7 +40,7 @@ _CALM_S: Final = 120  # for the ends, after the last rollout and the last kill
 _PARKED_S: Final = 5  # after which no node will take a parked workflow
 _ENDED: Final = ("succeeded", "failed", "cancelled")
 _FAILURES: Final = ("TimeoutError", "had begun its undos before its code changed")
-_SUMMED: Final = ("ended", "parked", "edited", "checked", "named", "unforeseeable")
+_SUMMED: Final = ("ended", "parked", "ambiguous", "edited", "checked", "named", "unforeseeable")
 _KINDS: Final = (
     "repeated",
     "skipped_undos",
@@ -187,7 +187,7 @@ class _Story:
                 with contextlib.suppress(fdn.Conflict):
                     await self._signal(name, signal, sent[signal] + 1)
                     sent[signal] += 1
-        book.findings += self._judge(name, program, info, is_parked=is_parked)
+        book.findings += await self._judge(name, program, info, is_parked=is_parked)
         if name in self._verdicts:
             book.findings += await self._judge_check(name, is_parked or "do not fit" in info.error)
         counts = {"ended": info.state in _ENDED, "parked": is_parked, "edited": is_edited, "retried": book.round}
@@ -195,15 +195,25 @@ class _Story:
             self.figures[key] += count
         self.findings += [f"{it} ({name}, edit: {program.edit})" for it in book.findings]
 
-    def _judge(self, name: str, program: Program, info: TaskInfo, *, is_parked: bool) -> Iterator[str]:
-        # A step that has run and was removed, and a new call of its name, look like changed arguments. The manual of
-        # every version says that this parks.
-        doubted = re.search(r"calls the step (\w+) with .* than its history has", info.error)
-        is_doubtful = doubted and program.has_removed(self._builds["worker1"], doubted[1], BOOKS[name].done)
-        if is_parked and program.edit in (*SAFE_EDITS, "none") and not is_doubtful:
-            yield f"parked_needlessly: {info.error}"
-        elif not is_parked and info.state not in _ENDED:
-            yield f"stuck: it is {info.state}"
+    async def _judge(self, name: str, program: Program, info: TaskInfo, *, is_parked: bool) -> list[str]:
+        if not is_parked:
+            return [] if info.state in _ENDED else [f"stuck: it is {info.state}"]
+        if program.edit not in (*SAFE_EDITS, "none"):
+            return []
+        if not await self._is_ambiguous(name, getattr(program, self._builds["worker1"]), info.error):
+            return [f"parked_needlessly: {info.error}"]
+        self.figures["ambiguous"] += 1
+        return []
+
+    async def _is_ambiguous(self, name: str, source: str, error: str) -> bool:
+        """Whether the history has a step that the code lacks, and the code has parked at a new call of that name.
+
+        Changed arguments look exactly like that, and the manual of every version says that they park.
+        """
+        doubted = re.search(r"calls the step (\w+) with .* than its history has", error)
+        page = await self._cluster.ask(messages.LoadSteps(name, name), messages.StepPage)
+        steps = (it for it in page.steps if doubted and it.name == doubted[1] and it.arguments)
+        return any(not has_call(source, it.function, msgspec.msgpack.decode(it.arguments).get("what")) for it in steps)
 
     async def _judge_check(self, name: str, has_misfit: bool) -> list[str]:
         verdict = self._verdicts[name]

@@ -4,10 +4,9 @@ import dataclasses
 import itertools
 import random
 import re
-from collections.abc import Collection
 from typing import Final
 
-__all__ = ("SAFE_EDITS", "SIGNALS", "Program", "generate")
+__all__ = ("SAFE_EDITS", "SIGNALS", "Program", "generate", "has_call")
 
 SIGNALS: Final = ("a", "b")
 SAFE_EDITS: Final = ("add", "remove", "reorder", "field")
@@ -23,14 +22,11 @@ class Program:
     old: str
     new: str
 
-    def has_removed(self, build: str, name: str, done: Collection[str]) -> bool:
-        """Return whether a build lacks a step of a name that the other build has, and whose label is among `done`."""
-        present, other = (self.old, self.new) if build == "old" else (self.new, self.old)
-        labels = {word.partition("-")[0] for what in done for word in what.split()}
-        for line in set(other.splitlines()) - set(present.splitlines()):
-            if re.search(rf"flow\.step\((\w+\.)?{name},", line) and labels.issuperset(re.findall(r"f'(s\d+)", line)):
-                return True
-        return False
+
+def has_call(source: str, function: str, label: str | None) -> bool:
+    """Return whether a build has the call that has stored a step. Only calls with a label are ever removed."""
+    pattern = rf"{function.partition(':')[2]}, run, f'{label.partition('-')[0]}\b" if label else ""
+    return bool(re.search(pattern, source))
 
 
 def generate(rng: random.Random) -> Program:

@@ -73,10 +73,13 @@ async def check_history(
 ) -> HistoryVerdict:
     """Judge a history as a replay would. `results` holds the results of new steps, by name."""
     signature, node = workflow.signature, _AbsentNode()
+    head = stored.head
+    only_undoes = head.is_cancelling or head.undoing_from or any(it.kind == "undo" for it in stored.steps)
     try:
         signature.read(stored.packed)
     except BadRequest as error:
-        return HistoryVerdict(error.message)
+        if not only_undoes:
+            return HistoryVerdict(error.message)
     context = Context(node="", node_id="", caller="", target=stored.name, trace_id="", span_id="", deadline_at=math.inf)
 
     async def play(replay: Pass) -> Any:
@@ -87,12 +90,12 @@ async def check_history(
         return await workflow.function(*args, **kwargs)
 
     given = {name: pack_value(f"the result of step {name}", it) for name, it in results.items()}
-    rehearsal = Rehearsal(Pass(stored.name, stored.id, "check", FlowCursor(stored.head, stored.steps, "check")), given)
+    rehearsal = Rehearsal(Pass(stored.name, stored.id, "check", FlowCursor(head, stored.steps, "check")), given)
     await rehearsal.run(play)
     if node.is_used:
         return HistoryVerdict(doubt="the workflow's own code uses the node")
     misfit = rehearsal.missing_undo()
-    if stored.head.is_cancelling or any(it.kind == "undo" for it in stored.steps):  # only the undos will run
+    if only_undoes:
         return HistoryVerdict(misfit)
     misfit = rehearsal.any_misfit() or _unheard_signal(rehearsal) or _unknown_name(workflow.function) or misfit
     return HistoryVerdict(misfit, "" if misfit else rehearsal.doubt)
