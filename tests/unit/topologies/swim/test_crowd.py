@@ -128,7 +128,8 @@ def test_views_are_compared_soon_after_many_deaths():
     compared = []
     for now in range(1, 80):
         for status in (Status.SUSPECT, Status.DEAD) if now == 60 else ():
-            swim.handle(Told(tuple(msgspec.structs.replace(claim(name), status=status) for name in names[1:9])), now)
+            verdicts = (msgspec.structs.replace(claim(name), status=status, by="n0") for name in names[1:9])
+            swim.handle(Told(tuple(verdicts)), now)
         for effect in swim.handle(Tick(), now):
             if isinstance(effect, Send) and isinstance(effect.message, Ping):
                 swim.handle(Received(effect.peer, Ack(effect.message.seq)), now)

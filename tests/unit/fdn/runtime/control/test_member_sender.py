@@ -24,7 +24,9 @@ from tests.unit.fdn.runtime.harness import Peer
 async def test_who_is_said_to_be_gone_hears_of_it_wherever_the_lie_puts_it(status: Any, endpoints: Any):
     network = MemoryNetwork()
     one, two = await pair(network)
-    await accuse(Peer(network, GOSSIP, name="liar"), one, two, incarnation=(7, 0), status=status, endpoints=endpoints)
+    # The liar is suspect itself, so a verdict in its own name would only raise a suspicion.
+    lie = {"incarnation": (7, 0), "status": status, "endpoints": endpoints, "by": "another"}
+    await accuse(Peer(network, GOSSIP, name="liar"), one, two, **lie)
     await until(lambda: one.status(two) == status.value)
     await until(lambda: one.sees(two) and one.last.offers.get(two.node) == OFFERS, timeout_s=1.0)
     assert one.last.members[two.node].endpoints == two.identity.endpoints
