@@ -4,6 +4,7 @@ A verb runs inside `.venv`. Started by any other Python, the door first sees to 
 then becomes that interpreter (`exec`: signals, exit status and the terminal are then the verb's own).
 """
 
+import argparse
 import dataclasses
 import importlib
 import os
@@ -52,8 +53,11 @@ def test(root: Path, arguments: Sequence[str]) -> int:
     """Run `checks.test`, and install the programs that tests talk to."""
     answers = {"--install-system": True, "--yes": True, "--no-install-system": False}
     allowed = next((answers[word] for word in reversed(arguments) if word in answers), None)
-    rest = [word for word in arguments if word not in answers]
-    return checks.test(root, rest, lambda: print(components.ensure(root, install_system=allowed), flush=True))
+    parser = argparse.ArgumentParser("python3 -m tools test", add_help=False, allow_abbrev=False)
+    parser.add_argument("--python")
+    options, rest = parser.parse_known_args([word for word in arguments if word not in answers])
+    python = str(environment.ensure(root, _DEV, os.path.expanduser(options.python))) if options.python else ""
+    return checks.test(root, rest, lambda: print(components.ensure(root, install_system=allowed), flush=True), python)
 
 
 def docs(root: Path, arguments: Sequence[str]) -> int:
@@ -132,6 +136,7 @@ _TEST_OPTIONS: Final = """
   --long                  also the studies and the whole benchmarks
   --coverage              report the lines that ran, by package, subprocesses included
   -n0                     run the tests in one process, as for --pdb
+  --python PROGRAM        run the tests with another interpreter, in its own environment inside .venv
   --no-check              skip format, lint, types and import contracts
   --record-durations      write the seconds of each slow file to tests/durations.txt
   --install-system, --yes install missing Debian packages without asking (as root)

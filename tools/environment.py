@@ -13,7 +13,9 @@ import hashlib
 import json
 import os
 import platform
+import re
 import shutil
+import subprocess
 import sys
 from collections.abc import Collection, Iterator
 from pathlib import Path
@@ -103,8 +105,8 @@ def is_complete(root: Path, extras: Collection[str]) -> bool:
     return plan(Stamp.read(venv), Stamp.wanted(root, extras), exists=venv.exists(), works=works) is Plan.KEEP
 
 
-def ensure(root: Path, extras: Collection[str]) -> Path:
-    """See to it that `.venv` holds fdn with these extras.
+def ensure(root: Path, extras: Collection[str], interpreter: str = "") -> Path:
+    """See to it that `.venv` holds fdn with these extras. Another `interpreter` gets a folder inside `.venv`.
 
     Returns:
         Its interpreter.
@@ -113,10 +115,13 @@ def ensure(root: Path, extras: Collection[str]) -> Path:
         StepFailedError: It could not be made, or is the user's own and broken.
     """
     venv = root / ".venv"
+    wanted = Stamp.wanted(root, extras)
+    if interpreter:
+        wanted = dataclasses.replace(wanted, python=_version_of(interpreter))
+        venv /= f"python-{wanted.python}"
     python = venv / "bin" / "python"
     with _alone(root):
         held = Stamp.read(venv)
-        wanted = Stamp.wanted(root, extras)
         match plan(held, wanted, exists=venv.exists(), works=python.exists()):
             case Plan.KEEP:
                 return python
@@ -126,7 +131,7 @@ def ensure(root: Path, extras: Collection[str]) -> Path:
                 )
             case Plan.MAKE:
                 wanted = dataclasses.replace(wanted, ours=True)
-                _make(root, venv, wanted)
+                _make(root, venv, wanted, interpreter)
             case Plan.INSTALL:
                 wanted = dataclasses.replace(
                     wanted,
@@ -139,15 +144,26 @@ def ensure(root: Path, extras: Collection[str]) -> Path:
     return python
 
 
-def _make(root: Path, venv: Path, wanted: Stamp) -> None:
+def _version_of(interpreter: str) -> str:
+    hint = "pass the path of Python 3.11 or newer; `micromamba create -p DIR -c conda-forge python=3.14` installs one"
+    try:
+        said = subprocess.run([interpreter, "--version"], capture_output=True, text=True, check=False).stdout
+    except OSError as error:
+        raise StepFailedError(f"--python {interpreter}: {error.strerror}; {hint}") from None
+    found = re.match(r"Python (3\.(\d+)\S*)", said)
+    if found is None or int(found[2]) < 11:
+        raise StepFailedError(f"--python {interpreter} is {said.strip()[:80] or 'no Python 3'}; {hint}")
+    return found[1]
+
+
+def _make(root: Path, venv: Path, wanted: Stamp, interpreter: str) -> None:
     if venv.exists():
         shutil.rmtree(venv)
     venv.mkdir()
     dataclasses.replace(wanted, ready=False).write(venv)  # first of all: from now on a broken-off making shows
     # Inside the .venv just deleted, sys.executable is gone; the one it was made from is not.
-    base = getattr(sys, "_base_executable", None) or sys.executable
-    version = platform.python_version()
-    _must(f"making .venv (Python {version})", [base, "-m", "venv", str(venv)], root)
+    base = interpreter or getattr(sys, "_base_executable", None) or sys.executable
+    _must(f"making {venv.relative_to(root)} (Python {wanted.python})", [base, "-m", "venv", str(venv)], root)
 
 
 def _install(root: Path, python: Path, wanted: Stamp) -> None:
@@ -155,7 +171,8 @@ def _install(root: Path, python: Path, wanted: Stamp) -> None:
     command = [str(python), "-m", "pip", "install", "--disable-pip-version-check", "--no-compile"]
     _must(f"installing fdn{extras} and its libraries", [*command, "--editable", f".{extras}"], root)
     # pip would compile on one core. Like pip, go on if a file does not compile.
-    run_quietly("compiling the libraries", [str(python), "-m", "compileall", "-q", "-j0", ".venv/lib"], root)
+    libraries = str(python.parents[1].relative_to(root) / "lib")
+    run_quietly("compiling the libraries", [str(python), "-m", "compileall", "-q", "-j0", libraries], root)
 
 
 def _must(title: str, command: list[str], root: Path) -> None:

@@ -152,6 +152,15 @@ def test_environment_is_made_once(checkout: Path, commands: Commands):
         assert commands.seen == ["venv", "pip", "compileall"]
 
 
+def test_another_interpreter_gets_its_own_environment(checkout: Path, commands: Commands):
+    environment.ensure(checkout, ())
+    commands.venv = checkout / f".venv/python-{sys.version.split()[0]}"
+    assert environment.ensure(checkout, (), sys.executable) == commands.venv / "bin/python"
+    assert environment.is_complete(checkout, ())
+    with pytest.raises(environment.StepFailedError, match="conda-forge"):
+        environment.ensure(checkout, (), str(checkout / "absent"))
+
+
 def test_extras_are_added_and_kept(checkout: Path, commands: Commands):
     environment.ensure(checkout, ())
     environment.ensure(checkout, {"dev"})

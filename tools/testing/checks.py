@@ -61,10 +61,11 @@ def check(root: Path, arguments: Sequence[str] = (), meanwhile: Callable[[], Non
     return 1 if failed or missing else 0
 
 
-def test(root: Path, arguments: Sequence[str], install: Callable[[], None]) -> int:
+def test(root: Path, arguments: Sequence[str], install: Callable[[], None], python: str = "") -> int:  # noqa: PT028
     """Check while `install` runs. Then become pytest, so that its closing line is the last and its exit status ours.
 
     Arguments go to pytest, except `--no-check`, `--quick` and `--coverage`. `-n0` runs the tests in one process.
+    `python` is the interpreter of the tests, if it is not this one.
     """
     if "--no-check" in arguments:
         install()
@@ -77,8 +78,8 @@ def test(root: Path, arguments: Sequence[str], install: Callable[[], None]) -> i
     rest = [word for word in arguments if word not in ("--no-check", "--quick", "--coverage")]
     options = [*_in_parallel(workers), *rest, *files]
     if "--coverage" in arguments:
-        return coverage_report.measure(root, [sys.executable, "-m", "pytest", *options])
-    return become_pytest(root, options)
+        return coverage_report.measure(root, [python or sys.executable, "-m", "pytest", *options])
+    return become_pytest(root, options, python)
 
 
 def long_tests(root: Path, arguments: Sequence[str]) -> int:
@@ -91,8 +92,8 @@ def _in_parallel(workers: int) -> tuple[str, ...]:
     return "--numprocesses", str(workers), "--dist", "loadgroup", "--no-loadscope-reorder"
 
 
-def become_pytest(root: Path, arguments: Sequence[str]) -> NoReturn:
+def become_pytest(root: Path, arguments: Sequence[str], python: str = "") -> NoReturn:
     """Replace this process by pytest, started in `root`."""
     os.chdir(root)
     sys.stdout.flush()
-    os.execv(sys.executable, [sys.executable, "-m", "pytest", *arguments])
+    os.execv(python or sys.executable, [python or sys.executable, "-m", "pytest", *arguments])
