@@ -1,6 +1,7 @@
 """`fdn deploy`: files that run the nodes of an app elsewhere, and files that monitor them."""
 
 import os
+import re
 from collections.abc import Callable
 from importlib import resources
 from pathlib import Path
@@ -23,7 +24,9 @@ _Option = Callable[[Any], Any]
 def _size(written: str) -> int:
     text = written.strip()
     try:
-        return parse_size(text + "B" * text.lower().endswith("i"))  # Kubernetes writes 512Mi
+        if found := re.fullmatch(r"([\d.]+)\s*([kmgt])i?b?", text.lower()):  # as each platform's users write it
+            return round(parse_number(found[1]) * (1024 << 10 * "kmgt".index(found[2])))
+        return parse_size(text)
     except ValueError as error:
         raise click.BadParameter(str(error)) from None
 
@@ -66,11 +69,12 @@ _SHARED: Final[tuple[_Option, ...]] = (
     click.option(
         "--workers", type=click.IntRange(0, 1000), default=0, help="Stateless nodes, which alone run the app."
     ),
-    click.option("--memory", type=_size, default="0", metavar="SIZE", help="Limit of a node with the app, as 1GiB."),
+    click.option("--memory", type=_size, default="0", metavar="SIZE", help="Limit of a node with the app; 1G is 1GiB."),
     click.option("--cpu", type=_cores, default="0", metavar="CORES", help="Limit of a node with the app, as 0.5."),
     click.option("--state-memory", type=_size, default="1GiB", metavar="SIZE", help="Limit of a state node (1GiB)."),
     click.option("--metrics", is_flag=True, help="Serve /metrics to the network, without a key."),
     click.option("--dashboard", is_flag=True, help="Serve the dashboard, behind tokens."),
+    click.option("--backups", is_flag=True, help="Write a daily backup to /var/backups/fdn."),
     click.pass_obj,
 )
 _IMAGES: Final[tuple[_Option, ...]] = (

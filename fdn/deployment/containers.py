@@ -2,7 +2,15 @@
 
 from typing import Final
 
-from fdn.deployment.description import DASHBOARD_PORT, GRACE_S, HTTP_PORT, TOKENS_FILE, Deployment, NodeGroup
+from fdn.deployment.description import (
+    DASHBOARD_PORT,
+    GRACE_S,
+    HTTP_PORT,
+    TOKENS_FILE,
+    Deployment,
+    NodeGroup,
+    exact_size,
+)
 from fdn.deployment.templates import filled, flow_list
 
 __all__ = ("compose_file_of",)
@@ -28,10 +36,11 @@ x-$node: &$node
     start_period: 3m
   shm_size: 256m
   ulimits: {nofile: 65536}
-?memory   mem_limit: ${memory}m
+?memory   mem_limit: $limit
 ?cpu   cpus: $cpu
 x-$settings: &$settings
 $variables
+  XDG_CACHE_HOME: /var/cache/fdn  # model weights
   FDN_BIND: tcp://0.0.0.0:7400
   FDN_INSECURE: "true"
   FDN_JOIN: $join
@@ -44,8 +53,11 @@ _NODE: Final = """\
     <<: *node
     hostname: $node
     environment: {<<: *settings, FDN_NODE_NAME: $node, FDN_ADVERTISE: $node}
-?!dashboard     volumes: ["$node:/var/lib/fdn"]
-?dashboard     volumes: ["$node:/var/lib/fdn", "./dashboard-tokens:$tokens:ro"]
+    volumes:
+      - $node:/var/lib/fdn
+      - cache:/var/cache/fdn
+      - backups:/var/backups/fdn
+?dashboard       - ./dashboard-tokens:$tokens:ro
 ?is_published     ports: ["127.0.0.1:$port:$port"]
 """
 
@@ -53,6 +65,7 @@ _WORKERS: Final = """\
   $name:
     <<: *worker
     environment: *worker-settings
+    volumes: ["cache:/var/cache/fdn"]
     deploy: {replicas: $count}
 """
 
@@ -69,7 +82,7 @@ def compose_file_of(it: Deployment) -> str:
             *(filled(_NODE, node=name, is_published=it.dashboard and name == names[0], **shared) for name in names),
             *(filled(_WORKERS, name=group.name, count=group.count) for group in it.groups[1:]),
             "volumes:\n",
-            *(f"  {name}:\n" for name in names),
+            *(f"  {name}:\n" for name in (*names, "cache", "backups")),
         )
     )
 
@@ -86,7 +99,8 @@ def _anchors(group: NodeGroup, join: str) -> str:
         image=group.image,
         command=flow_list(command),
         variables="\n".join(f'  {key}: "{value}"' for key, value in group.variables.items()),
-        memory=group.memory >> 20,
+        memory=group.memory,
+        limit=exact_size(group.memory, "m"),
         cpu=group.cpu,
         metrics="FDN_METRICS__PUBLIC" in group.variables,
         join=join,

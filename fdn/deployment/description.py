@@ -6,7 +6,7 @@ from typing import Final, Literal
 from fdn._dataclass import dataclass
 from fdn.errors import BadRequest
 
-__all__ = ("DASHBOARD_PORT", "GRACE_S", "HTTP_PORT", "TOKENS_FILE", "Deployment", "NodeGroup", "name_of")
+__all__ = ("DASHBOARD_PORT", "GRACE_S", "HTTP_PORT", "TOKENS_FILE", "Deployment", "NodeGroup", "exact_size", "name_of")
 
 HTTP_PORT: Final = 7480
 DASHBOARD_PORT: Final = 7390
@@ -60,6 +60,7 @@ class Deployment:
         dashboard: Whether the nodes that hold state serve the dashboard.
         autoscale: The service whose needed instances set the number of workers.
         workers_max: The autoscaler's ceiling; 0 takes three times `workers`.
+        backups: Whether the nodes that hold state write a daily backup to `/var/backups/fdn`.
 
     Raises:
         BadRequest: A value is invalid.
@@ -78,6 +79,7 @@ class Deployment:
     dashboard: bool = False
     autoscale: str = ""
     workers_max: int = 0
+    backups: bool = False
 
     def __post_init__(self) -> None:
         name_of(self.app)
@@ -117,6 +119,7 @@ class Deployment:
         common = {"FDN_ENVIRONMENT": "prod", "FDN_CLUSTER": self.name, "FDN_SUPERVISED": "1"}
         common |= {"FDN_METRICS__PUBLIC": "true"} if self.metrics else {}
         own = common | {"FDN_DATA_DIR": "/var/lib/fdn", "FDN_EXPECT": str(self.nodes)}
+        own |= {"FDN_BACKUP__DIR": "/var/backups/fdn"} if self.backups else {}
         if self.dashboard:
             own |= {"FDN_DASHBOARD__LISTEN": f"*:{DASHBOARD_PORT}", "FDN_DASHBOARD__TOKENS_FILE": TOKENS_FILE}
         limits = self.memory, self.cpu
@@ -129,6 +132,11 @@ class Deployment:
             NodeGroup("state", self.name, self.nodes, image, bare, self.state_memory, 0.0, self.dashboard, own),
             NodeGroup("worker", f"{self.name}-worker", self.workers, self.image, command, *limits, False, common),
         ]
+
+
+def exact_size(size: int, mebibytes: str) -> str:
+    """Return a size with a platform's suffix for MiB, or in bytes if it is no whole number of MiB."""
+    return str(size) if size % 2**20 else f"{size >> 20}{mebibytes}"
 
 
 def name_of(app: str) -> str:

@@ -5,7 +5,7 @@ Workers form a StatefulSet too, because each pod's name selects its key.
 
 from typing import Final
 
-from fdn.deployment.description import DASHBOARD_PORT, GRACE_S, HTTP_PORT, Deployment, NodeGroup
+from fdn.deployment.description import DASHBOARD_PORT, GRACE_S, HTTP_PORT, Deployment, NodeGroup, exact_size
 from fdn.deployment.templates import filled, flow_list
 
 __all__ = ("NEEDED_INSTANCES", "manifests_of")
@@ -108,11 +108,13 @@ $variables
             - {name: FDN_DISCOVERY__SOURCES, value: "dns://$cluster:7400"}
             - {name: FDN_HTTP, value: "*:$http"}
             - {name: FDN_OPEN_CATALOG, value: "true"}
+            - {name: XDG_CACHE_HOME, value: /var/cache/fdn}  # model weights
 ?!metrics             # - {name: FDN_METRICS__PUBLIC, value: "true"}  # lets every pod read /metrics
           ports:
             - {name: fdn, containerPort: 7400}
             - {name: http, containerPort: $http}
 ?dashboard             - {name: dashboard, containerPort: $dashboard_port}
+?memory           # At the limit, Kubernetes kills the whole container. `memory=` ends one worker before that.
           resources: $resources
           startupProbe:
             httpGet: {path: /readyz, port: http}
@@ -127,7 +129,9 @@ $variables
           volumeMounts:
             - {name: keys, mountPath: /etc/fdn}
             - {name: shm, mountPath: /dev/shm}
+            - {name: cache, mountPath: /var/cache/fdn}
 ?!is_worker             - {name: data, mountPath: /var/lib/fdn}
+?backups             - {name: backups, mountPath: /var/backups/fdn}
       volumes:
         - name: secret
           secret: {secretName: $name-keys}
@@ -137,6 +141,8 @@ $variables
           emptyDir: {medium: Memory}
         - name: shm
           emptyDir: {medium: Memory}
+        - name: cache
+          emptyDir: {}
 ?!is_worker   volumeClaimTemplates:
 ?!is_worker     - metadata:
 ?!is_worker         name: data
@@ -144,6 +150,13 @@ $variables
 ?!is_worker         accessModes: [ReadWriteOnce]
 ?!is_worker         resources:
 ?!is_worker           requests: {storage: 1Gi}
+?backups     - metadata:
+?backups         name: backups
+?backups       spec:
+?backups         accessModes: [ReadWriteOnce]
+?backups         resources:
+?backups           requests: {storage: 10Gi}
+?lacks_backups   # `fdn deploy k8s --backups` adds a volume for daily backups.
 """
 
 _DASHBOARD: Final = """\
@@ -204,6 +217,9 @@ def _group(it: Deployment, group: NodeGroup) -> str:
         variables="\n".join(f'{"":12}- {{name: {key}, value: "{value}"}}' for key, value in group.variables.items()),
         resources=_resources(group),
         is_worker=group.role == "worker",
+        memory=group.memory and group.role != "state",
+        backups=it.backups and group.role != "worker",
+        lacks_backups=not it.backups and group.role != "worker",
         is_scaled=group.role == "worker" and it.autoscale,
         metrics="FDN_METRICS__PUBLIC" in group.variables,
         dashboard=group.has_dashboard,
@@ -215,6 +231,7 @@ def _group(it: Deployment, group: NodeGroup) -> str:
 
 def _resources(group: NodeGroup) -> str:
     millicores = round(group.cpu * 1000)
-    limits = [f"cpu: {millicores}m"] * bool(millicores) + [f"memory: {group.memory >> 20}Mi"] * bool(group.memory)
-    requests = f"requests: {{cpu: {min(100, millicores or 100)}m, memory: {(group.memory or _MEMORY_REQUEST) >> 20}Mi}}"
+    memory = f"memory: {exact_size(group.memory or _MEMORY_REQUEST, 'Mi')}"
+    limits = [f"cpu: {millicores}m"] * bool(millicores) + [memory] * bool(group.memory)
+    requests = f"requests: {{cpu: {min(100, millicores or 100)}m, {memory}}}"
     return f"{{{requests}, limits: {{{', '.join(limits)}}}}}" if limits else f"{{{requests}}}"

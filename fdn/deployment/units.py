@@ -5,7 +5,7 @@ import re
 from pathlib import Path
 from typing import Final
 
-from fdn.deployment.description import GRACE_S, HTTP_PORT, Deployment
+from fdn.deployment.description import GRACE_S, HTTP_PORT, Deployment, exact_size
 from fdn.deployment.templates import filled
 from fdn.errors import BadRequest
 from fdn.hosting.installation import code_folders
@@ -26,10 +26,15 @@ StartLimitIntervalSec=0
 [Service]
 User=fdn
 ?directory WorkingDirectory=$directory
+?has_state # The place for `backup.dir`.
+?has_state ExecStartPre=-+/bin/sh -c "test -d /var/backups/fdn || install -d -o fdn -m 700 /var/backups/fdn"
 ExecStart=$command
 Environment=$variables
 StateDirectory=$state
 StateDirectoryMode=0700
+# The place for model weights.
+CacheDirectory=$state
+Environment=XDG_CACHE_HOME=/var/cache/$state
 Restart=on-failure
 RestartSec=1
 # The node sends keep-alives, so systemd restarts a frozen process.
@@ -40,7 +45,9 @@ KillMode=mixed
 # drain_timeout_s, stop_timeout_s, and a little
 TimeoutStopSec=$grace
 LimitNOFILE=65536
-?memory MemoryMax=${memory}M
+# If the kernel kills a worker process for its memory, the node goes on.
+OOMPolicy=continue
+?memory MemoryMax=$limit
 ?cpu CPUQuota=$cpu%
 NoNewPrivileges=yes
 ProtectSystem=full
@@ -87,7 +94,9 @@ def unit_of(it: Deployment, program: str, directory: str = "", role: str = "") -
         variables=" ".join(map("=".join, variables.items())),
         state=state,
         grace=GRACE_S,
-        memory=group.memory >> 20,
+        has_state=group.role != "worker",
+        memory=group.memory,
+        limit=exact_size(group.memory, "M"),
         cpu=round(group.cpu * 100),
         binds="".join(f"\nBindReadOnlyPaths={_quoted(str(folder))}" for folder in home_folders(program, directory)),
     )

@@ -17,7 +17,7 @@ from tools.testing import components
 
 ROOT = Path(__file__).parents[3]
 APP = "shop.app:app"
-FULL = {"workers": 4, "memory": 2**29, "cpu": 0.5, "metrics": True, "dashboard": True}
+FULL = {"workers": 4, "memory": 2**29, "cpu": 0.5, "metrics": True, "dashboard": True, "backups": True}
 
 
 def settings(env: dict[str, str]) -> Settings:

@@ -38,6 +38,23 @@ def test_one_description_serves_every_platform(tmp_path, capsys):
     assert 'unknown key "wokers"' in capsys.readouterr().err
 
 
+@pytest.mark.parametrize(
+    ("written", "mebibytes"),
+    [("512m", 512), ("512M", 512), ("1G", 1024), ("2GB", 2048), ("1.5 g", 1536), ("100000000", 0)],
+)
+def test_each_file_states_the_exact_memory_and_has_places_for_weights_and_backups(written, mebibytes, capsys):
+    for words, key, suffix in (
+        (["k8s", "--image", "a"], "limits: {memory: ", "Mi}"),
+        (["compose", "--image", "a"], "mem_limit: ", "m\n"),
+        (["systemd"], "OOMPolicy=continue\nMemoryMax=", "M\n"),
+    ):
+        assert run(["deploy", *words, "--memory", written, "--backups"]) == 0
+        out = capsys.readouterr().out
+        assert (f"{key}{mebibytes}{suffix}" if mebibytes else key + written) in out
+        assert "XDG_CACHE_HOME" in out
+        assert out.count("/var/backups/fdn") >= 2  # the setting, and the place
+
+
 def test_an_image_has_to_be_named(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["deploy", "k8s"]) == 2
     assert "--image" in capsys.readouterr().err
