@@ -4,6 +4,8 @@ As in 1.x, the store is a table in this process, and needs no disk. Each stored 
 `foundation.stored.TYPE`, so a subscriber or a durable stream can take over from the table.
 """
 
+import copy
+import dataclasses
 import functools
 import logging
 import operator
@@ -62,6 +64,7 @@ __all__ = (
 
 _log = logging.getLogger(__name__)
 _UNAVAILABLE: Final = 3000
+_DEPTH_MAX: Final = 8
 _BY_TIME: Final = operator.attrgetter("timestamp")
 
 
@@ -133,7 +136,7 @@ def store_batch(events: Sequence[EventStruct]) -> Result[list[int]]:
     for event in events:
         if isinstance(checked := _checked(event, event_rules.validate), Err):
             return checked
-    session.state(_EventTable).add(events)
+    session.state(_EventTable).add(_copies(events))
     telemetry.emit_counter(["foundation", "event_store", "events_stored"], len(events))
     for event in events:
         try:
@@ -152,13 +155,13 @@ def get(event_id: int) -> Result[EventStruct]:
         raise TypeError(f"the event id is {event_id!r}; expected a positive integer")
     if (event := current().state(_EventTable).events.get(event_id)) is None:
         return failure("not_found", 3001, f"event {event_id} is not stored", "low", "data.retrieval", event_id=event_id)
-    return Ok(event)
+    return Ok(_copies([event])[0])
 
 
 @served(_UNAVAILABLE)
 def query(filters: Mapping[str, Any] | None = None, /, **more: Any) -> Result[list[EventStruct]]:
     """Select by `event_type` and `time_range`, sort by `order_by`, then apply `offset` and `limit`."""
-    return Ok(event_rules.select(current().state(_EventTable).all(), dict(filters or {}, **more)))
+    return Ok(_copies(event_rules.select(current().state(_EventTable).all(), dict(filters or {}, **more))))
 
 
 @served(_UNAVAILABLE)
@@ -166,7 +169,7 @@ def get_by_correlation(correlation_id: str) -> Result[list[EventStruct]]:
     """Return the events with this correlation id, oldest first. Events of several nodes are sorted by `wall_time`."""
     events = [event for event in current().state(_EventTable).all() if event.correlation_id == correlation_id]
     is_spread = len({event.node for event in events}) > 1 and all(event.wall_time for event in events)
-    return Ok(sorted(events, key=(lambda event: event.wall_time.timestamp()) if is_spread else _BY_TIME))
+    return Ok(sorted(_copies(events), key=(lambda event: event.wall_time.timestamp()) if is_spread else _BY_TIME))
 
 
 get_correlation_chain = get_by_correlation
@@ -181,7 +184,7 @@ def get_time_range(start: int, end: int) -> Result[list[EventStruct]]:
 def get_recent(limit: int = 100) -> Result[list[EventStruct]]:
     """Return the newest `limit` events, oldest first."""
     events = sorted(current().state(_EventTable).all(), key=_BY_TIME)
-    return Ok(events[max(0, len(events) - limit) :])
+    return Ok(_copies(events[max(0, len(events) - limit) :]))
 
 
 @served(_UNAVAILABLE)
@@ -288,6 +291,23 @@ def _follow(pattern: str, deliver: Callable[[EventStruct], object]) -> Any:
     subscription = current().node.subscribe(pattern, handle)
     current().on_end(subscription.close)
     return subscription
+
+
+def _copies(events: Sequence[EventStruct]) -> list[EventStruct]:
+    """Return events that share no data with these, so that no caller can change a stored event."""
+    return [dataclasses.replace(event, data=_copied(event.data, _DEPTH_MAX)) for event in events]
+
+
+def _copied(value: Any, depth: int) -> Any:
+    """Copy deeply. An object that cannot be copied, such as a lock, is shared."""
+    try:
+        return copy.deepcopy(value)
+    except Exception:
+        if depth and type(value) is dict:
+            return {key: _copied(it, depth - 1) for key, it in value.items()}
+        if depth and type(value) in (list, tuple, set):
+            return type(value)(_copied(it, depth - 1) for it in value)
+        return value
 
 
 def _checked(event: object, validate: Callable[[EventStruct], Result[None]]) -> Result[None]:

@@ -12,7 +12,7 @@ from fdn.foundation.pids import Pid, is_alive, spawn
 from fdn.foundation.process_registry import cleanup_test_namespace, list_services, via_tuple
 from fdn.foundation.process_registry import wait_for as wait_for_service
 from fdn.foundation.results import OK, Err, Ok, Result, failure
-from fdn.foundation.session import current, served
+from fdn.foundation.session import SERVICES, available, current, served
 from fdn.registry.instance import Instance
 
 __all__ = (
@@ -48,6 +48,8 @@ def register(namespace: Hashable, service: Hashable, pid: Any) -> Result[None]:
 
 def lookup(namespace: Hashable, service: Hashable) -> Result[Any]:
     """Return the living pid of a name, or the error `service_not_found`."""
+    if service in SERVICES:
+        available()  # the first use starts them
     began = time.monotonic_ns()
     result = process_registry.lookup(namespace, service)
     _emit("lookup", {"duration": time.monotonic_ns() - began}, namespace, service, result)

@@ -13,14 +13,18 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, ParamSpec, TypeVar
 
 from fdn import errors
+from fdn.foundation import process_registry
+from fdn.foundation.pids import Pid
 from fdn.foundation.results import Err, catalogued, failure
 from fdn.foundation.values import monotonic_timestamp
 from fdn.sync.node import Node
 
-__all__ = ("FoundationSession", "available", "current", "running", "served", "start", "stop", "translated")
+__all__ = ("SERVICES", "FoundationSession", "available", "current", "running", "served", "start", "stop", "translated")
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+SERVICES: Final = ("config_server", "event_store", "telemetry_service")  # their names in the namespace `production`
 
 _ERROR_TYPES: Final[Mapping[type, str]] = {
     errors.BadRequest: "invalid_input",
@@ -78,6 +82,17 @@ class FoundationSession:
         self.cleanup.callback(_quietly, close)
 
 
+class _ServicePid(Pid):
+    """Stands for a 1.x service in the registry. It has no thread, and lives as long as its session."""
+
+    def __init__(self, session: FoundationSession) -> None:
+        super().__init__(None)
+        self._session = session
+
+    def is_alive(self) -> bool:
+        return running() is self._session
+
+
 _lock: Final = threading.RLock()
 _session: FoundationSession | None = None
 _is_shut_down = False
@@ -96,6 +111,8 @@ def start(
             node = node or cleanup.enter_context(Node(**settings))
             node._check()
             _session = FoundationSession(node, options or {}, test_mode, cleanup)
+            for name in SERVICES:
+                process_registry.register("production", name, _ServicePid(_session))
         _is_shut_down = False
         return _session
 

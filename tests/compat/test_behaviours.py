@@ -464,7 +464,23 @@ def test_name_cannot_be_stolen(space, pid):
 
 def test_namespaces_are_isolated(space, pid):
     ProcessRegistry.register(space, "a", pid)
-    assert [ProcessRegistry.count_services(each) for each in (space, ("test", 0), "production")] == [1, 0, 0]
+    assert [ProcessRegistry.count_services(each) for each in (space, ("test", 0), "production")] == [1, 0, 3]
+
+
+def test_the_three_services_are_registered_while_they_run():
+    names = ["config_server", "event_store", "telemetry_service"]
+    assert all(ServiceRegistry.health_check("production", name) for name in names)
+    Foundation.shutdown()
+    assert not any(ServiceRegistry.lookup("production", name) for name in names)
+
+
+def test_no_caller_can_change_a_stored_event():
+    order = {"items": ["new"], "lock": threading.Lock()}
+    stored = Events.store(Events.new_event("order", order, correlation_id="c")).unwrap()
+    lists = Events.query(), Events.get_recent(), Events.get_by_correlation("c")
+    for data in (order, Events.get(stored).unwrap().data, *(it.unwrap()[-1].data for it in lists)):
+        data["items"].append("changed")
+    assert Events.get(stored).unwrap().data["items"] == ["new"]
 
 
 def test_dead_holder_is_replaced(space, pid):
