@@ -6,8 +6,7 @@ An annotation that names something not yet defined is left to the node's start.
 import contextlib
 import functools
 import inspect
-import typing
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 from fdn.declarations import Declared, DeclaredSubscription, DeclaredTimer
@@ -19,6 +18,7 @@ from fdn.messages.payloads import signature_of
 from fdn.parts import PARTS, resolve
 from fdn.runner.surroundings import node_classes
 from fdn.scopes.context import Context
+from fdn.values import annotations
 
 __all__ = ("check_service", "check_subscription", "check_timer")
 
@@ -26,7 +26,7 @@ __all__ = ("check_service", "check_subscription", "check_timer")
 def check_service(service: Declared) -> None:
     """Raise `ConfigError` if no node could serve `service`."""
     target = _stand_in(service.target) if inspect.isclass(service.target) else service.target
-    with _unless_undefined():
+    with annotations.unless_undefined():
         Service(
             service.name,
             given(target, _givens(target.__init__ if inspect.isclass(target) else target)),
@@ -47,7 +47,7 @@ def check_subscription(wish: DeclaredSubscription) -> None:
     for name in ("concurrency", "queue_max"):
         if options[name] is not None and options[name] < 1:
             raise ConfigError(f"{name}={options[name]}", hint="expected at least 1")
-    with _unless_undefined():
+    with annotations.unless_undefined():
         signature = signature_of(f"of {wish.pattern}", given(wish.handler, _givens(wish.handler)))
         if wish.ordered_by is not None and not wish.durability:
             key_function(wish.ordered_by, signature, wish.pattern)
@@ -56,7 +56,7 @@ def check_subscription(wish: DeclaredSubscription) -> None:
 def check_timer(timer: DeclaredTimer) -> None:
     """Raise `ConfigError` if no node could run `timer`."""
     _check_runs(f"timer {timer.name}", timer.handler)
-    with _unless_undefined():
+    with annotations.unless_undefined():
         kinds = _givens(timer.handler) or {type("Node", (), {}): None}  # the hint names the class in any case
         wants(f"timer {timer.name}", timer.handler, {*kinds, Context})
 
@@ -82,16 +82,5 @@ def _stand_in(kind: Any) -> type:
 def _givens(function: Callable[..., Any]) -> dict[type, object]:
     """Return the types that a node injects. An annotation that names `fdn.Node` imports it; declaring does not."""
     with contextlib.suppress(TypeError, NameError):
-        typing.get_type_hints(function)
+        annotations.hints_of(function, include_extras=False)
     return dict.fromkeys(node_classes())
-
-
-@contextlib.contextmanager
-def _unless_undefined() -> Iterator[None]:
-    try:
-        yield
-    except (NameError, AttributeError):  # the second: a name in a module that is still being imported
-        pass
-    except ConfigError as error:
-        if not isinstance(error.__cause__, NameError):
-            raise

@@ -396,7 +396,7 @@ def from_wire(body: object) -> Error:
         error.node = node
     else:
         error = RemoteError(
-            message or "the peer sent an error without a message",
+            message or ("(no text)" if facts.get("type") else "the peer sent an error without a message"),
             remote_type=str(facts.pop("type", "") or wire_code),
             remote_traceback=_text(fields, "traceback", TRACEBACK_BYTES_MAX),
             node=node,

@@ -37,6 +37,7 @@ from fdn.messages.decodability import HINT, undecodable_class
 from fdn.messages.payloads import decoder_of
 from fdn.scopes.context import Context
 from fdn.settings.policy import Policy
+from fdn.values import annotations
 
 __all__ = ("ProxyTarget", "make_proxy")
 
@@ -183,12 +184,12 @@ class _Method:
         self._iterators = (Iterator, Iterable, Generator) if blocking else ()
         self._name = name
         try:
-            hints = typing.get_type_hints(function, include_extras=True)
+            hints = annotations.hints_of(function, needs_return=True)
         except (TypeError, NameError) as error:
             raise _cannot(
                 name, f"its annotations cannot be read: {error}", "import the types that the annotations name"
             ) from error
-        _, *parameters = inspect.signature(function).parameters.values()
+        _, *parameters = annotations.signature(function).parameters.values()
         self.is_async = not blocking and (inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function))
         result = hints.get("return", Any)
         self.is_stream = _is_one_of(result, _STREAMS + self._iterators)

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from fdn.client.serving import ClientJob
 from fdn.errors import BadRequest, ConfigError
+from fdn.values import annotations
 
 __all__ = ("ClientContext", "Handler")
 
@@ -63,8 +64,8 @@ class Handler:
 
     def __init__(self, name: str, function: Callable[..., Any]) -> None:
         try:
-            parameters = inspect.signature(function).parameters
-            hints = typing.get_type_hints(_annotated(function))
+            parameters = annotations.signature(function).parameters
+            hints = annotations.hints_of(_annotated(function), include_extras=False)
         except (TypeError, ValueError, NameError) as error:
             raise ConfigError(f"handler {name} cannot be served: {error}", hint="serve a function") from error
         streams = [each for each in parameters if _is_stream(hints.get(each))]
@@ -72,7 +73,7 @@ class Handler:
         taken = [each for key, each in parameters.items() if key not in streams and key not in contexts]
         if len(streams) > 1 or any(each.kind in _VARIADIC for each in taken):
             raise ConfigError(
-                f"handler {name}{inspect.signature(function)} cannot be served",
+                f"handler {name}{annotations.signature(function)} cannot be served",
                 hint="expected named parameters, and one stream at most",
             )
         self.function = function

@@ -8,6 +8,7 @@ from typing import Any
 
 from fdn.errors import ConfigError
 from fdn.runner.surroundings import node_classes
+from fdn.values import annotations
 
 __all__ = ("NodeGivens", "given", "wants")
 
@@ -58,8 +59,8 @@ def wants(what: str, handler: Callable[..., Any], kinds: typing.Collection[type]
         ConfigError: It takes a parameter that wants none of them, and has no default.
     """
     try:
-        hints = typing.get_type_hints(handler)
-        parameters = inspect.signature(handler).parameters
+        hints = annotations.hints_of(handler, include_extras=False)
+        parameters = annotations.signature(handler).parameters
     except (TypeError, NameError, ValueError) as error:
         raise ConfigError(
             f"{what} cannot be read: {error}", hint="import the types that its annotations name"
@@ -78,12 +79,12 @@ def _made(target: type, givens: Mapping[type, object]) -> Any:
     if not inspect.isfunction(init):
         return target
     try:
-        hints = typing.get_type_hints(init)
+        hints = annotations.hints_of(init, include_extras=False)
     except (TypeError, NameError) as error:
         raise ConfigError(
             f"{target.__name__}.__init__ cannot be read: {error}", hint="import the types that its annotations name"
         ) from error
-    _, *parameters = inspect.signature(init).parameters.values()
+    _, *parameters = annotations.signature(init).parameters.values()
     wanted = {
         parameter.name: givens[hints[parameter.name]] for parameter in parameters if hints.get(parameter.name) in givens
     }
@@ -104,8 +105,8 @@ def _made(target: type, givens: Mapping[type, object]) -> Any:
 
 def _bound(function: Callable[..., Any], givens: Mapping[type, object]) -> Callable[..., Any]:
     try:
-        hints = typing.get_type_hints(function, include_extras=True)
-        signature = inspect.signature(function)
+        hints = annotations.hints_of(function)
+        signature = annotations.signature(function)
     except (TypeError, NameError, ValueError):
         return function  # the code that serves it reports the error in its own words
     wanted = {name: givens[hints[name]] for name in signature.parameters if hints.get(name) in givens}

@@ -19,6 +19,7 @@ from fdn.messages.models import decodable, load_model
 from fdn.scopes.context import Context
 from fdn.transports.parcel import ATTACHED_BYTES_MIN, Body, Parcel
 from fdn.transports.wire.envelope import NIL, Envelope
+from fdn.values import annotations
 
 __all__ = (
     "MISFITS",
@@ -262,11 +263,11 @@ def signature_of(name: str, function: Callable[..., Any], *, strict: bool = True
         ConfigError: It takes `*args` or `**kwargs`, or an annotation names a type that cannot be decoded.
     """
     try:
-        hints = typing.get_type_hints(function, include_extras=True)  # with their `msgspec.Meta`
-        if not hints and not hasattr(function, "__annotations__"):  # Python 3.14 finds none on a partial or an object
+        hints = annotations.hints_of(function)  # with their `msgspec.Meta`
+        if not (hints or inspect.isroutine(function) or hasattr(function, "__annotations__")):  # as on Python 3.14
             parameters = inspect.signature(function, eval_str=True).parameters.values()
             hints = {each.name: each.annotation for each in parameters if each.annotation is not each.empty}
-        signature = Signature(name, inspect.signature(function).parameters, hints)
+        signature = Signature(name, annotations.signature(function).parameters, hints)
     except (TypeError, NameError) as error:
         raise ConfigError(
             f"handler {name} cannot be served: {error}", hint="annotate it with types that MessagePack can hold"

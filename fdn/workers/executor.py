@@ -7,7 +7,7 @@ import contextlib
 import functools
 import logging
 import threading
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from fdn.errors import Cancelled, Error
@@ -96,10 +96,10 @@ class NodeExecutor(concurrent.futures.Executor):
             with self._settled:
                 self._settled.wait_for(self._has_called_back)
 
-    def abort(self) -> None:
-        """Cancel all calls, and kill the workers that run them."""
+    def abort(self, futures: Collection[concurrent.futures.Future[Any]] | None = None) -> None:
+        """Cancel these calls, or all calls, and kill the workers that run them."""
         with self._lock:
-            tasks = dict(self._tasks)
+            tasks = {future: task for future, task in self._tasks.items() if futures is None or future in futures}
         for future, task in tasks.items():
             if not future.cancel() and task is not None:
                 with contextlib.suppress(RuntimeError):  # the loop is closed

@@ -5,7 +5,6 @@ import functools
 import inspect
 import time
 import types
-import typing
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
@@ -15,6 +14,7 @@ from fdn.messages.payloads import is_async_handler
 from fdn.runner.limits import RunLimits
 from fdn.runner.place import Place
 from fdn.runner.runner import Runner
+from fdn.values import annotations
 from fdn.workers.limits import PoolLimits
 
 __all__ = ("ChunkOutcome", "PooledTarget")
@@ -73,7 +73,11 @@ class PooledTarget:
         self._about = about
         self.name, self.limits = name, limits
         if inspect.isclass(target):
-            hints = typing.get_type_hints(target.__init__) if inspect.isfunction(target.__init__) else {}
+            hints = (
+                annotations.hints_of(target.__init__, include_extras=False)
+                if inspect.isfunction(target.__init__)
+                else {}
+            )
             make: Any = functools.partial(target, **{key: injected[it] for key, it in hints.items() if it in injected})
         else:
             make = functools.partial(_identity, target)

@@ -17,10 +17,12 @@ class JoblibBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mis
 
     default_n_jobs = -1
     supports_retrieve_callback = True
+    supports_inner_max_num_threads = True  # a worker's libraries have one thread, unless a variable gives them more
 
     def __init__(self, executor: NodeExecutor) -> None:
         super().__init__(nesting_level=0)
         self._executor = executor
+        self._owners: dict[concurrent.futures.Future[Any], Any] = {}  # the `Parallel` of each unfinished batch
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
         """Return the number of batches to run at once. A negative number counts down from all workers."""
@@ -42,6 +44,8 @@ class JoblibBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mis
         except Exception as error:
             future = concurrent.futures.Future()
             future.set_exception(error)
+        self._owners[future] = getattr(callback, "parallel", None)
+        future.add_done_callback(self._owners.pop)
         if callback is not None:  # it reads the user's iterator, which may block or submit
             future.add_done_callback(lambda done: EXECUTOR.submit(callback, done))
         return future
@@ -53,8 +57,8 @@ class JoblibBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mis
         return out.result()
 
     def abort_everything(self, ensure_ready: bool = True) -> None:
-        """Cancel all batches."""
-        self._executor.abort()
+        """Cancel the batches of the `Parallel` that has failed. Other calls may share this backend."""
+        self._executor.abort({future for future, it in self._owners.copy().items() if getattr(it, "_aborting", True)})
 
     def terminate(self) -> None:
         """Forget the batch size. The workers stay for the next call."""

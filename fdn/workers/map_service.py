@@ -4,10 +4,11 @@ A request is `{name, calls}`, and each call is `[arguments, keywords]`. The func
 decode a call's payload. A request without calls asks for the number of the function's workers.
 """
 
+import collections
 import functools
 import inspect
 import typing
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
 import msgspec
@@ -17,19 +18,26 @@ from fdn.messages.models import decodable
 from fdn.messages.payloads import decode, decoder_of
 from fdn.runtime.diagnostics.redaction import redacted
 from fdn.scopes.context import Context
+from fdn.values import annotations
 from fdn.workers.handlers import PooledTarget
 from fdn.workers.limits import cores
 
 __all__ = ("MapService", "MappedFunction")
 
 _UNSET: Final = msgspec.UNSET
+_VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 
 
 class _Named(msgspec.Struct):
     name: str
 
 
+class _Shapes(msgspec.Struct):
+    calls: list[tuple[list[msgspec.Raw], dict[str, msgspec.Raw]]]
+
+
 _read_name: Final = decoder_of(_Named)
+_read_shapes: Final = decoder_of(_Shapes)
 
 
 class MappedFunction:
@@ -45,24 +53,26 @@ class MappedFunction:
     def __init__(self, target: PooledTarget, method: str, subject: str, supplied: Mapping[Any, object]) -> None:
         self.target, self.method, self.subject = target, method, subject
         function = target.functions[method]
-        hints = typing.get_type_hints(function, include_extras=True) if inspect.isroutine(function) else {}
-        self._signature = inspect.signature(function)
+        hints = annotations.hints_of(function) if inspect.isroutine(function) else {}
+        self._signature = annotations.signature(function)
         self._supplied: dict[str, object] = {}
         self._fields = []
+        self._rest: dict[Any, tuple[str, Any]] = {}  # the name and type of `*args` and `**kwargs`, by kind
         for name, parameter in self._signature.parameters.items():
             hint = hints.get(name, Any)
             kinds = typing.get_args(hint) if type(None) in typing.get_args(hint) else (hint,)
             if kind := next((it for it in (*supplied, Context) if it in kinds), None):
                 self._supplied[name] = supplied.get(kind, Context)
-            elif parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
+            elif parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
+                self._rest[parameter.kind] = name, decodable(hint)
+            else:
                 self._fields.append((name, decodable(hint), _UNSET))
         self._positional_only = [key for key, it in self._signature.parameters.items() if it.kind is it.POSITIONAL_ONLY]
 
     @functools.cached_property
     def _decoder(self) -> Any:
-        by_place = msgspec.defstruct("arguments", self._fields, array_like=True, forbid_unknown_fields=True)
-        by_name = msgspec.defstruct("keywords", self._fields, forbid_unknown_fields=True)
-        return decoder_of(msgspec.defstruct("chunk", [("calls", list[tuple[by_place, by_name]])]))  # type: ignore[valid-type]
+        kinds = {name: kind for name, kind, _ in self._fields}
+        return _chunk_decoder(list(kinds.values()), kinds)
 
     def read(self, body: Any, context: Context) -> list[tuple[list[Any], dict[str, Any]]]:
         """Return the positional and keyword arguments of each call of a request.
@@ -70,20 +80,58 @@ class MappedFunction:
         Raises:
             BadRequest: An argument does not fit its annotation.
         """
+        supplied = {name: context if it is Context else it for name, it in self._supplied.items()}
         try:
+            if self._rest:
+                return self._read_variadic(body, supplied)
             chunk = decode(body, self._decoder)
         except (BadRequest, TypeError) as error:
             cause = str(error.__cause__ or error).partition(" - at `$.calls")[0]
             hint = f"it takes {self._signature}"
             raise BadRequest(f"the arguments do not fit {self.subject}: {cause}", hint=hint) from None
         names, values_of = [field[0] for field in self._fields], msgspec.structs.astuple
-        supplied = {name: context if it is Context else it for name, it in self._supplied.items()}
         calls = []
         for call in chunk.calls:
             given = (pair for part in call for pair in zip(names, values_of(part), strict=True))
             keywords = {name: value for name, value in given if value is not _UNSET} | supplied
             calls.append(([keywords.pop(name) for name in self._positional_only if name in keywords], keywords))
         return calls
+
+    def _read_variadic(self, body: Any, supplied: dict[str, object]) -> list[tuple[list[Any], dict[str, Any]]]:
+        """Read the calls of a function with `*args` or `**kwargs`. A first pass counts and names their arguments."""
+        given = self._signature.replace(
+            parameters=[it for it in self._signature.parameters.values() if it.name not in supplied]
+        )
+        kinds = {name: kind for name, kind, *_ in (*self._fields, *self._rest.values())}
+        places = [kinds[it.name] for it in given.parameters.values() if it.kind <= it.POSITIONAL_OR_KEYWORD]
+        further, named = (self._rest.get(it, ("", Any))[1] for it in _VARIADIC)
+        shapes = decode(body, _read_shapes).calls
+        places += [further] * (max((len(args) for args, _ in shapes), default=0) - len(places))
+        names = sorted({name for _, keywords in shapes for name in keywords})
+        own = {name: kind for name, kind, _ in self._fields}
+        calls = []
+        for args, keywords in decode(body, _chunk_decoder(places, {it: own.get(it, named) for it in names})).calls:
+            by_name = zip(names, msgspec.structs.astuple(keywords), strict=True)
+            bound = given.bind(
+                *(it for it in msgspec.structs.astuple(args) if it is not _UNSET),
+                **{name: it for name, it in by_name if it is not _UNSET},
+            )
+            bound.apply_defaults()
+            whole = inspect.BoundArguments(self._signature, collections.OrderedDict(bound.arguments | supplied))
+            calls.append((list(whole.args), whole.kwargs))
+        return calls
+
+
+def _chunk_decoder(places: list[Any], named: dict[str, Any]) -> Any:
+    """Return the decoder of calls whose arguments have these types, by place and by name. Each may be absent."""
+
+    def fields(kinds: Iterable[Any]) -> list[tuple[str, Any, Any]]:
+        return [(f"f{at}", kind, _UNSET) for at, kind in enumerate(kinds)]
+
+    by_place = msgspec.defstruct("arguments", fields(places), array_like=True, forbid_unknown_fields=True)
+    names = {f"f{at}": name for at, name in enumerate(named)}
+    by_name = msgspec.defstruct("keywords", fields(named.values()), rename=names, forbid_unknown_fields=True)
+    return decoder_of(msgspec.defstruct("chunk", [("calls", list[tuple[by_place, by_name]])]))  # type: ignore[valid-type]
 
 
 class MapService:

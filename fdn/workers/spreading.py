@@ -7,10 +7,8 @@ import asyncio
 import builtins
 import contextlib
 import functools
-import inspect
 import logging
 import math
-import typing
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -30,6 +28,7 @@ from fdn.errors import (
     from_wire,
 )
 from fdn.messages.payloads import decode, decoder_for, encode
+from fdn.values import annotations
 
 if TYPE_CHECKING:
     from fdn.node import Node
@@ -274,7 +273,7 @@ class FunctionRoute:
 def _return_type(function: Callable[..., Any] | None) -> Any:
     """Return the annotated type of the result. A type that cannot be decoded gives plain values."""
     try:
-        kind = typing.get_type_hints(function, include_extras=True).get("return", Any)
+        kind = annotations.hints_of(function).get("return", Any)
         decoder_for(kind)
     except (TypeError, NameError, BadRequest):
         return Any
@@ -291,8 +290,8 @@ def _reply_type(returns: Any) -> Any:
 def _payload_names(function: Callable[..., Any]) -> list[str]:
     from fdn import Context, Node
 
-    hints = typing.get_type_hints(function)
-    return [name for name in inspect.signature(function).parameters if hints.get(name) not in (Context, Node)]
+    hints = annotations.hints_of(function, include_extras=False)
+    return [name for name in annotations.signature(function).parameters if hints.get(name) not in (Context, Node)]
 
 
 def _error(body: Any) -> Error:

@@ -1,9 +1,8 @@
 """An actor class as `@app.actor` declares it: its options, its methods, and the encoding of its state."""
 
 import inspect
-import typing
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -15,11 +14,13 @@ from fdn.runner.surroundings import node_classes, wraps_async
 from fdn.scopes.context import Context
 from fdn.services.actors.context import ActorContext
 from fdn.services.actors.messages import pack
+from fdn.values import annotations
 from fdn.values.durations import Duration, to_seconds
 
 __all__ = ("ActorClass", "ActorMethod", "declare")
 
 _Encoded = bytes | msgspec.Raw
+_ANNOTATED: Final = ("state_type", "injected", "methods", "constructor", "nodes")
 
 
 class ActorMethod:
@@ -35,7 +36,7 @@ class ActorMethod:
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise ConfigError(f"{target} is a generator", hint="return a list, or begin the method's name with _")
         self.target, hints = target, _hints_of(function)
-        parameters = [*inspect.signature(function).parameters.values()][1:]
+        parameters = [*annotations.signature(function).parameters.values()][1:]
         for each in parameters:
             if each.kind not in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY):
                 raise ConfigError(f"{target} takes {each}", hint="use named parameters, without / and without *args")
@@ -131,15 +132,30 @@ class ActorClass:
             self.match = match_of(match) if match else None
         except BadRequest as error:
             raise ConfigError(f"actor {name!r}: {error.message}", hint=error.hint) from None
+        with annotations.unless_undefined():
+            self.methods  # noqa: B018  # reads the annotations
+
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, key):
+            """Read the annotations at their first use, because one may name a type that is defined below the class."""
+            if key not in _ANNOTATED:
+                raise AttributeError(key)
+            try:
+                self._read_annotations()
+            except ConfigError:
+                for each in _ANNOTATED:
+                    vars(self).pop(each, None)
+                raise
+            return vars(self)[key]
+
+    def _read_annotations(self) -> None:
+        target, name, isolated = self.target, self.name, self.isolated
         hints = _hints_of(target)
         self.state_type = hints.get("state")
         _decodable(f"the state of {name}", self.state_type or Any)
         self.injected = {key: hint for key, hint in hints.items() if _is_injected(hint)}
-        self.methods = {
-            key: ActorMethod(f"{name}.{key}", member)
-            for key in dir(target)
-            if key[0] != "_" and inspect.isfunction(member := inspect.getattr_static(target, key))
-        }
+        self.methods = {key: ActorMethod(f"{name}.{key}", member) for key, member in _methods_of(target).items()}
         self._require(bool(self.methods), f"{target.__name__} has no public method", "at least one")
         self.constructor: dict[str, type] = {}
         if inspect.isfunction(init := target.__init__):
@@ -214,9 +230,14 @@ class ActorClass:
 def declare(target: type, name: str, **options: Any) -> ActorClass:
     """Check a class, and mark it and its methods, so that a handle finds the declaration."""
     declared = target._fdn_actor = ActorClass(target, name, **options)  # type: ignore[attr-defined]
-    for method in declared.methods.keys() & vars(target).keys():
+    for method in _methods_of(target).keys() & vars(target).keys():
         vars(target)[method]._fdn_actor_method = target, method
     return declared
+
+
+def _methods_of(target: type) -> dict[str, Any]:
+    members = {key: inspect.getattr_static(target, key) for key in dir(target) if key[0] != "_"}
+    return {key: member for key, member in members.items() if inspect.isfunction(member)}
 
 
 def _hints_of(target: Any) -> dict[str, Any]:
@@ -226,9 +247,9 @@ def _hints_of(target: Any) -> dict[str, Any]:
         ConfigError: An annotation names an unknown type.
     """
     try:
-        return typing.get_type_hints(target, include_extras=True)
+        return annotations.hints_of(target, needs_return=True)
     except (TypeError, NameError) as error:
-        hint = "define or import the types that its annotations name, before it"
+        hint = "define or import the types that its annotations name"
         raise ConfigError(f"{target.__qualname__} cannot be read: {error}", hint=hint) from error
 
 

@@ -14,6 +14,7 @@ from fdn.handlers.injection import given
 from fdn.messages.payloads import signature_of
 from fdn.runtime.diagnostics.loaded_code import module_name
 from fdn.services.code.shapes import ANY, ShapeField, WireShape, shape_of_type
+from fdn.values import annotations
 
 __all__ = ("Contract", "contracts_of", "definition_of")
 
@@ -66,7 +67,7 @@ def contracts_of(app: AppContents, givens: Mapping[type, object]) -> Iterator[tu
     for actor in app.actors:
         for key, method in actor.methods.items():
             function = getattr(actor.target, key)
-            taken = [it for it in [*inspect.signature(function).parameters][1:] if it not in method.injected]
+            taken = [it for it in [*annotations.signature(function).parameters][1:] if it not in method.injected]
             yield _stored_call("actor", method.target, actor.name, app.name, function, taken), actor
     for model in app.models:
         first, *others = (_input_shape(it.target) for it in app.models if it.name == model.name)
@@ -79,8 +80,8 @@ def _input_shape(model: Any) -> WireShape:
     """Return the shape of one entry of the list that a model's `run` takes. A vote has no class, and takes any."""
     if (run := getattr(model, "run", None)) is None:
         return ANY
-    hints = typing.get_type_hints(run, include_extras=True)
-    inputs = hints.get(next(iter([*inspect.signature(run).parameters][1:]), ""))
+    hints = annotations.hints_of(run)
+    inputs = hints.get(next(iter([*annotations.signature(run).parameters][1:]), ""))
     return shape_of_type(next(iter(typing.get_args(inputs)), Any))
 
 
@@ -100,7 +101,7 @@ def _methods(name: str, target: Any) -> Iterator[tuple[str, Callable[..., Any]]]
 
 
 def _contract(kind: str, name: str, owner: str, app: str, handler: Callable[..., Any]) -> Contract:
-    signature, hints = signature_of(name, handler, strict=False), typing.get_type_hints(handler, include_extras=True)
+    signature, hints = signature_of(name, handler, strict=False), annotations.hints_of(handler)
     parameters = _fields(handler, signature.names, hints)
     reply, is_stream = hints.get("return", Any), inspect.isasyncgenfunction(handler)
     if is_stream:
@@ -112,13 +113,13 @@ def _contract(kind: str, name: str, owner: str, app: str, handler: Callable[...,
 def _stored_call(
     kind: str, name: str, owner: str, app: str, function: Callable[..., Any], taken: Iterable[str]
 ) -> Contract:
-    hints = typing.get_type_hints(function, include_extras=True)
+    hints = annotations.hints_of(function)
     reply = shape_of_type(hints.get("return", Any))
     return Contract(kind, name, definition_of(function), app, owner, _fields(function, taken, hints), reply)
 
 
 def _fields(function: Callable[..., Any], names: Iterable[str], hints: Mapping[str, Any]) -> tuple[ShapeField, ...]:
-    declared = inspect.signature(function).parameters
+    declared = annotations.signature(function).parameters
     return tuple(
         ShapeField(
             it.name,

@@ -21,6 +21,7 @@ import msgspec.inspect
 from fdn.errors import ConfigError, Denied
 from fdn.keys.sealed import MASK, is_sealed, seal, unseal
 from fdn.services.config.declaring import Config, Secret, declared_subclasses, frozen
+from fdn.values import annotations
 from fdn.values.text import split_list, unquote
 from fdn.values.units import parse_duration, parse_long_duration, parse_number, parse_share, parse_size
 
@@ -109,7 +110,7 @@ class ConfigField:
             ConfigError: The value does not fit the field.
         """
         record = _record_of(self._annotation)
-        hints = typing.get_type_hints(record, include_extras=True) if record else {}
+        hints = annotations.hints_of(record) if record else {}
         name = {each.lower(): each for each in hints}[names[0].lower()]
         inner, fields = ConfigField(f"{self._path}.{name}", hints[name]), dict(unseal(stored) or {})
         value = inner.patched(fields.get(name), names[1:], written) if names[1:] else inner.stored(written)
@@ -248,7 +249,7 @@ class ConfigSchema:
 
     def _add(self, kind: type[Config], prefix: str, defaults: Config | None) -> None:
         self.groups[prefix] = kind
-        hints = typing.get_type_hints(kind, include_extras=True)
+        hints = annotations.hints_of(kind)
         for each in dataclasses.fields(kind):
             path, hint = f"{prefix}.{each.name}", hints[each.name]
             default = each.default if each.default_factory is dataclasses.MISSING else each.default_factory()

@@ -1,7 +1,7 @@
 """A function that `@app.child` has registered, and the context of its runs."""
 
+import functools
 import inspect
-import typing
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
@@ -11,6 +11,7 @@ from fdn.errors import BadRequest, ConfigError
 from fdn.handlers.services import valid_name
 from fdn.messages.payloads import MISFITS, decoder_of, is_async_handler
 from fdn.runner.surroundings import node_classes
+from fdn.values import annotations
 
 __all__ = ("ChildContext", "ChildFunction", "declare_child")
 
@@ -41,21 +42,37 @@ class ChildFunction:
     def __init__(self, function: Callable[..., Any], name: str, *, isolated: bool) -> None:
         self.function, self.name = function, valid_name(name)
         self.is_isolated = isolated or not is_async_handler(function)
-        try:
-            self._hints = typing.get_type_hints(function)
-        except (TypeError, NameError) as error:
-            hint = "import the types that its annotations name"
-            raise ConfigError(f"the child {name} cannot be read: {error}", hint=hint) from error
-        parameters = inspect.signature(function).parameters.values()
+        parameters = annotations.signature(function).parameters.values()
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise ConfigError(f"the child {name} is a generator", hint="use a loop without `yield`")
         if odd := [str(it) for it in parameters if it.kind not in (it.POSITIONAL_OR_KEYWORD, it.KEYWORD_ONLY)]:
             raise ConfigError(f"the child {name} takes {odd[0]}", hint="use named parameters, without / and *args")
-        self._injected = {it.name: self._hints[it.name] for it in parameters if _is_injected(self._hints.get(it.name))}
+        with annotations.unless_undefined():
+            self.check()
+
+    def check(self) -> None:
+        """Raise `ConfigError` unless the annotations can be read, and fit."""
         if self.is_isolated and any(kind.__module__ == "fdn.node" for kind in self._injected.values()):
             hint = "take fdn.sync.Node, or make it an `async def` without `isolated`"
-            raise ConfigError(f"the child {name} runs in a worker process, and takes fdn.Node", hint=hint)
-        self._signature = inspect.Signature([it for it in parameters if it.name not in self._injected])
+            raise ConfigError(f"the child {self.name} runs in a worker process, and takes fdn.Node", hint=hint)
+        _ = self._signature
+
+    @functools.cached_property
+    def _hints(self) -> dict[str, Any]:
+        try:
+            return annotations.hints_of(self.function, include_extras=False)
+        except (TypeError, NameError) as error:
+            hint = "import the types that its annotations name"
+            raise ConfigError(f"the child {self.name} cannot be read: {error}", hint=hint) from error
+
+    @functools.cached_property
+    def _injected(self) -> dict[str, Any]:
+        return {name: kind for name, kind in self._hints.items() if name != "return" and _is_injected(kind)}
+
+    @functools.cached_property
+    def _signature(self) -> inspect.Signature:
+        injected, parameters = self._injected, annotations.signature(self.function).parameters.values()
+        return inspect.Signature([it for it in parameters if it.name not in injected])
 
     def arguments(self, encoded: bytes) -> dict[str, Any]:
         """Return the arguments by name, as their annotated types.

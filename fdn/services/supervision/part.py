@@ -57,6 +57,7 @@ class SupervisionPart(Part):
 
     def _serve(self, declared: ChildFunction) -> Declared:
         """Add an app's child. Returns the service that stands for it in the registry."""
+        declared.check()
         self._host.functions[declared.name] = declared
         return Declared(
             name=declared.name,

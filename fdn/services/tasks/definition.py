@@ -17,6 +17,7 @@ from fdn.errors import BadRequest, ConfigError, Error
 from fdn.services.tasks.records import QueuePolicy
 from fdn.services.tasks.schedules import first_due
 from fdn.services.tasks.values import pack_value
+from fdn.values import annotations
 from fdn.values.durations import Duration, read_seconds, refuse_months, to_seconds
 from fdn.values.units import parse_number
 from fdn.workers.limits import PoolLimits, pool_limits
@@ -198,7 +199,7 @@ def define_task(
         raise ConfigError(f"task {name}: {misfit}", hint="correct the options of @app.task")
     keys = () if isinstance(unique, bool) or not unique else (unique,) if isinstance(unique, str) else tuple(unique)
     for option, key in [("per", per)] * bool(per) + [("unique", it) for it in keys]:
-        if key not in (parameters := inspect.signature(function).parameters):
+        if key not in (parameters := annotations.signature(function).parameters):
             raise _no_parameter(name, key, list(parameters), option)
     rate_text, starts, period_s = _read_rate("rate", rate)
     key_rate_text, key_starts, key_period_s = _read_rate("key_rate", key_rate)

@@ -4,6 +4,7 @@ import hashlib
 import inspect
 import os
 import sys
+import types
 import typing
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -17,6 +18,7 @@ from fdn.runner.surroundings import node_classes
 from fdn.scopes.context import Context
 from fdn.services.tasks.arguments import split_arguments
 from fdn.services.tasks.context import TaskContext
+from fdn.values import annotations
 
 __all__ = ("TaskSignature",)
 
@@ -27,6 +29,7 @@ class TaskSignature:
     Attributes:
         stored: The signature that a submitter sees.
         supplied: The annotation of each parameter that fdn supplies, by name.
+        texts: The parameters that take only text.
 
     Raises:
         ConfigError: An annotation cannot be read, or names a type that cannot be stored.
@@ -35,8 +38,8 @@ class TaskSignature:
     def __init__(self, name: str, function: Callable[..., Any]) -> None:
         self._name = name
         try:
-            hints = typing.get_type_hints(function, include_extras=True)
-            self._whole = inspect.signature(function)
+            hints = annotations.hints_of(function, needs_return=True)
+            self._whole = annotations.signature(function)
         except (TypeError, NameError, ValueError) as error:
             hint = "import the types that its annotations name"
             raise ConfigError(f"task {name} cannot be read: {error}", hint=hint) from error
@@ -47,6 +50,7 @@ class TaskSignature:
         self._is_positional = all(it.kind <= it.POSITIONAL_OR_KEYWORD for it in self.stored.parameters.values())
         is_positional = all(it.kind <= it.POSITIONAL_OR_KEYWORD for it in parameters.values())
         self._places = tuple(parameters) if is_positional else None
+        self.texts = tuple(key for key in self.stored.parameters if _is_text(hints.get(key)))
         self._result = self._decoder("return", hints.get("return", Any))
 
     @property
@@ -132,6 +136,14 @@ class TaskSignature:
 
     def _misfit(self, cause: str) -> BadRequest:
         return BadRequest(f"the arguments do not fit task {self._name}: {cause}", hint=f"it takes {self.stored}")
+
+
+def _is_text(kind: Any) -> bool:
+    if typing.get_origin(kind) is typing.Annotated:
+        return _is_text(kind.__origin__)
+    if typing.get_origin(kind) in (typing.Union, types.UnionType):
+        return all(it is type(None) or _is_text(it) for it in typing.get_args(kind))
+    return getattr(kind, "__supertype__", kind) is str
 
 
 def _flow_class() -> type | None:

@@ -152,7 +152,25 @@ def test_executor_and_joblib_run_registered_functions_anywhere_and_any_function_
     def divide(a: int, b: int = 1) -> float:
         return a / b
 
+    @app.task(processes=1)
+    def listed(first: int, context: fdn.Context, *rest: float, last: int = 0, **more: set[int]) -> str:
+        if first < 0:
+            raise ValueError
+        return repr((first, rest, last, more))
+
     with fdn.sync.Node(app, bind="tcp://127.0.0.1:0") as node:
+        with node.executor() as executor:
+            assert executor.submit(listed, 1, 2, 3, last=4, x=[5]).result(30) == "(1, (2.0, 3.0), 4, {'x': {5}})"
+            assert executor.submit(listed, first=1).result(30) == "(1, (), 0, {})"
+            assert isinstance(executor.submit(listed, 1, "two").exception(30), fdn.BadRequest)
+            assert "peer" not in str(executor.submit(listed, -1).exception(30))
+        with joblib.parallel_config(backend=node.joblib(), inner_max_num_threads=1):
+            healthy = joblib.Parallel(return_as="generator", batch_size=1, pre_dispatch="all")(
+                joblib.delayed(listed)(it) for it in range(200)
+            )
+            with pytest.raises(fdn.BadRequest):
+                joblib.Parallel()(joblib.delayed(abs)(it) for it in range(9))
+            assert len(list(healthy)) == 200
         readers = set()
         numbers = (readers.add(threading.get_ident()) or number for number in range(50))
         assert list(node.map(divide, numbers)) == list(range(50))

@@ -1,0 +1,81 @@
+"""Reads the annotations of user code alike on every Python: `type` aliases are resolved, and late names may wait."""
+
+import contextlib
+import functools
+import inspect
+import operator
+import sys
+import types
+import typing
+from collections.abc import Callable, Iterator, Mapping
+from typing import Annotated, Any
+
+from fdn.errors import ConfigError
+
+__all__ = ("hints_of", "signature", "unless_undefined")
+
+
+def hints_of(target: Any, *, include_extras: bool = True, needs_return: bool = False) -> dict[str, Any]:
+    """Return `typing.get_type_hints`, with the value of each alias in its place.
+
+    Args:
+        needs_return: Whether an undefined name in a function's return annotation raises. Otherwise it is left out.
+
+    Raises:
+        NameError: An annotation names something that is not defined yet.
+    """
+    try:
+        return _resolved(typing.get_type_hints(target, include_extras=include_extras), include_extras)
+    except NameError:
+        if needs_return or not inspect.isroutine(target):
+            raise
+    written = {key: it.annotation for key, it in signature(target).parameters.items() if it.annotation is not it.empty}
+    holder, names = types.SimpleNamespace(__annotations__=written), getattr(inspect.unwrap(target), "__globals__", {})
+    return _resolved(typing.get_type_hints(holder, names, include_extras=include_extras), include_extras)
+
+
+def signature(function: Callable[..., Any]) -> inspect.Signature:
+    """Return `inspect.signature`, which from Python 3.14 on would raise for an annotation with an undefined name."""
+    if sys.version_info >= (3, 14):
+        import annotationlib
+
+        return inspect.signature(function, annotation_format=annotationlib.Format.FORWARDREF)
+    return inspect.signature(function)
+
+
+@contextlib.contextmanager
+def unless_undefined() -> Iterator[None]:
+    """End a decorator's check at an annotation with an undefined name. The node's start checks again."""
+    try:
+        yield
+    except (NameError, AttributeError):  # the second: a name in a module that is still being imported
+        pass
+    except ConfigError as error:
+        if not isinstance(error.__cause__, NameError):
+            raise
+
+
+def _resolved(hints: Mapping[str, Any], include_extras: bool) -> dict[str, Any]:
+    return {name: _unaliased(kind, {}, (), include_extras) for name, kind in hints.items()}
+
+
+def _unaliased(kind: Any, bound: Mapping[Any, Any], around: tuple[Any, ...], include_extras: bool) -> Any:
+    """Resolve one type. `bound` has the arguments of a generic alias. An alias inside itself stands for `Any`."""
+    if isinstance(kind, typing.TypeVar):
+        return bound.get(kind, kind)
+    origin = typing.get_origin(kind)
+    written = kind.__args__ if origin is not None and hasattr(kind, "__args__") else ()
+    arguments = tuple(_unaliased(it, bound, around, include_extras) for it in written)
+    if type(alias := origin or kind).__name__ == "TypeAliasType":  # `typing_extensions` has a class of its own
+        if alias in around:
+            return Any
+        value = type(None) if alias.__value__ is None else alias.__value__
+        given = dict(zip(alias.__type_params__, arguments, strict=False))
+        return _unaliased(value, given, (*around, alias), include_extras)
+    if origin is Annotated and not include_extras:
+        return arguments[0]
+    if all(map(operator.is_, arguments, written)):
+        return kind
+    if origin in (typing.Union, types.UnionType):
+        return functools.reduce(operator.or_, arguments)
+    return kind.copy_with(arguments) if hasattr(kind, "copy_with") else types.GenericAlias(origin, arguments)
