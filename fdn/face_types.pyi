@@ -194,6 +194,8 @@ class AppDecorators:
         version: str = ...,
         share: float | str | Callable[[Node], float | str] | None = ...,
         fallback: str = ...,
+        isolated: bool = ...,
+        timeout: Duration | None = ...,
     ) -> Callable[[T_], T_]:
         """Declare a model: a class with `load(weights)` and `run(inputs)`. Callers pass one input to `name`."""
     @overload

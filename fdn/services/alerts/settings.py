@@ -128,6 +128,17 @@ class AlertSettings:
         is_selected = level != "notice" and (kind in self.builtin or set(BUILTIN) <= set(self.builtin))
         return kind not in self.quiet and (is_selected or kind in self.notices)
 
+    def path_faults(self) -> dict[str, str]:
+        """Return why the program of `command` cannot run. It blocks."""
+        import shlex
+        import shutil
+
+        try:
+            missing = [it for it in shlex.split(self.command)[:1] if shutil.which(it) is None]
+        except ValueError:  # the node's start names this fault
+            missing = []
+        return {"alerts.command": f"{missing[0]} is no executable program" if missing else ""}
+
     @property
     def may_notify(self) -> bool:
         """Whether this node competes for the notifier's lease."""

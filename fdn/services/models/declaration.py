@@ -15,6 +15,7 @@ from fdn._dataclass import dataclass
 from fdn.errors import BadRequest, ConfigError
 from fdn.handlers.services import valid_name
 from fdn.messages.payloads import decoder_for
+from fdn.values.annotations import hints_of, signature, unless_undefined
 from fdn.values.durations import Duration, to_seconds
 
 __all__ = ("DeclaredModel", "DeclaredVote", "WeightSource", "declare_model", "declare_vote", "share_of")
@@ -61,6 +62,8 @@ class DeclaredModel:
     idle_s: float
     share: float | Callable[[Any], float | str] | None
     fallback: str
+    isolated: bool = False
+    timeout_s: float | None = None
 
     @property
     def streams(self) -> bool:
@@ -76,12 +79,15 @@ class DeclaredModel:
         """Return the decoder of one input, from the annotation of `run`.
 
         Raises:
-            ConfigError: `run` does not take a list of values that fdn can decode.
-            NameError: The annotation names something undefined.
+            ConfigError: `run` does not take a list of values that fdn can decode, or names an undefined type.
         """
         run = self.method("run")
-        parameters = list(inspect.signature(run).parameters)[1:]
-        kind = typing.get_type_hints(run, include_extras=True).get(parameters[0], list) if parameters else None
+        parameters = list(signature(run).parameters)[1:]
+        try:
+            kind = hints_of(run).get(parameters[0], list) if parameters else None
+        except NameError as error:
+            hint = "import the types that its annotations name"
+            raise ConfigError(f"model {self.name!r}: `run` cannot be read: {error}", hint=hint) from error
         if kind is not Any and (typing.get_origin(kind) or kind) not in _LISTS:
             raise ConfigError(f"model {self.name!r}: `run` must take a list of inputs", hint=_RUN_HINT)
         try:
@@ -116,6 +122,8 @@ def declare_model(
     version: str,
     share: float | str | Callable[[Any], float | str] | None,
     fallback: str,
+    isolated: bool = False,
+    timeout: Duration | None = None,
 ) -> DeclaredModel:
     """Check the arguments of `App.model`.
 
@@ -142,6 +150,9 @@ def declare_model(
         refuse("files= is given without weights=", "name a folder or a repository in weights=")
     if share is not None and not version:
         refuse("share= is given without version=", 'name the version, such as version="2"')
+    timeout_s = to_seconds("timeout", timeout, error=ConfigError)
+    if timeout_s is not None and not (isolated and timeout_s > 0):
+        refuse(f"timeout={timeout!r}", "expected a duration above 0, with isolated=True: no thread can be ended")
     load = getattr(target, "load", None)
     if not _accepts(load, 1 if weights is None else 2) or (weights is not None and load is None):
         takes = "self" if weights is None else "self, weights: Path"
@@ -159,8 +170,10 @@ def declare_model(
         idle_s=math.inf if idle is None else to_seconds("idle", idle, error=ConfigError, longest=None, required=True),
         share=share if share is None or callable(share) else share_of("share", share),
         fallback=fallback or "",
+        isolated=isolated,
+        timeout_s=timeout_s,
     )
-    with contextlib.suppress(NameError):  # the node's start reads the annotation again
+    with unless_undefined():
         model.input_decoder()
     return model
 
@@ -211,6 +224,6 @@ def _is_count(value: object, least: int) -> bool:
 
 def _accepts(function: Any, count: int) -> bool:
     try:
-        return function is None or bool(inspect.signature(function).bind(*range(count)))
+        return function is None or bool(signature(function).bind(*range(count)))
     except TypeError:
         return False

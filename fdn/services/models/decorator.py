@@ -35,6 +35,8 @@ def model(
     version: str = "",
     share: "float | str | Callable[[Node], float | str] | None" = None,
     fallback: str = "",
+    isolated: bool = False,
+    timeout: Duration | None = None,
 ) -> Callable[[T], T]:
     """Declare a model: a class with `load(weights)` and `run(inputs)`. Callers pass one input to `name`.
 
@@ -56,6 +58,8 @@ def model(
         share: This version's share of the calls, such as `0.1` or `"10%"`, or a function of the node that returns
             it. Versions without a share divide the rest.
         fallback: A model or service that answers when this model fails.
+        isolated: Keep the instance in a worker process, so that a crash or a hang does not harm the node.
+        timeout: With `isolated`, the time limit of one batch, or of one step of a generator.
 
     Raises:
         ConfigError: The class or an option is invalid.
@@ -78,6 +82,8 @@ def model(
             version=version,
             share=share,
             fallback=fallback,
+            isolated=isolated,
+            timeout=timeout,
         )
         _add_model(self, model)
         return target

@@ -149,7 +149,8 @@ class ModelsPart(Part):
                 yield problem("model_load_slow", name, version, sentence, reason, numbers={"loading_s": age_s})
             elif replica.silent_s > self._settings.run_slow_s:
                 sentence = f"The {replica.label} has been running one batch for {replica.silent_s:.0f} s"
-                reason, numbers = "its `run` has not returned", {"running_s": replica.silent_s}
+                reason = "its `run` has not returned; only isolated=True with timeout= can end it"
+                numbers = {"running_s": replica.silent_s}
                 yield problem("model_run_slow", name, version, sentence, reason, numbers=numbers)
         for name, router in self._routers.items():
             if now - router.last_fallback[0] < _FALLBACK_SHOWN_S:
@@ -218,6 +219,7 @@ class ModelsPart(Part):
         kernel, weights = self.kernel, None
         if model.weights is not None:
             weights = Weights(model, model.weights, kernel, lambda: router.versions().get(model.version, ()))
+            kernel.parts.watch_paths(weights.path_faults)
         fetch = weights.fetch if weights else None
         replica = ModelReplica(
             model, self._settings, kernel.identity.name, fetch, lambda: self._publish(model.name), kernel.runner

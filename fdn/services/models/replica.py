@@ -21,6 +21,7 @@ from fdn.runner.place import Place
 from fdn.runner.runner import Runner
 from fdn.services.models.batching import estimated_size, next_batch
 from fdn.services.models.declaration import DeclaredModel
+from fdn.services.models.isolation import IsolatedModel
 from fdn.services.models.placement import cost_of
 from fdn.services.models.requests import Inference, InferenceReply
 from fdn.services.models.settings import ModelSettings
@@ -40,11 +41,12 @@ _END: Final = object()
 class _Job:
     """One input, and the results that its caller has yet to read."""
 
-    __slots__ = ("changed", "error", "is_over", "items", "size", "value")
+    __slots__ = ("changed", "error", "is_estimated", "is_over", "items", "size", "value")
 
     def __init__(self, value: Any) -> None:
         self.value = value
         self.size = 0  # measured when the model is loaded
+        self.is_estimated = True  # until an isolated model has measured it
         self.items: list[Any] = []
         self.error: BaseException | None = None
         self.is_over = False
@@ -92,6 +94,7 @@ class ModelReplica:
         self._instance: Any = None
         self._runner = runner
         self._place: Place  # while the model is in memory
+        self._isolated: IsolatedModel | None = None
         self._task: asyncio.Task[None] | None = None
         self._wake = asyncio.Event()
         self._is_wanted = False
@@ -223,7 +226,7 @@ class ModelReplica:
             raise BadRequest(f"model {self.model.name}: {error.message}", hint=hint) from None
 
     def _measure(self, value: Any) -> int | None:
-        if not callable(self.model.method("size")):
+        if self.model.isolated or not callable(self.model.method("size")):
             return estimated_size(value)
         return None if self._instance is None else max(1, round(self._instance.size(value)))
 
@@ -231,26 +234,39 @@ class ModelReplica:
 
     async def _live(self) -> None:
         self._place = Place(self._runner, f"model-{self.model.name}", threads=1)
+        self._isolated = IsolatedModel(self.model, self._runner) if self.model.isolated else None
         try:
-            if await self._load():
-                while self._is_wanted or self.waiting:
-                    if self.waiting:
-                        await self._run_next()
-                    else:
-                        self._wake.clear()
-                        await self._wake.wait()
+            is_loaded = await self._load()
+            while is_loaded and (self._is_wanted or self.waiting):
+                if self.waiting:
+                    await self._run_next()
+                else:
+                    self._wake.clear()
+                    await self._wake.wait()
+                is_loaded = await self._restore()
+            if is_loaded:
                 await self._unload()
         finally:
             self._place.end_threads()
+            if self._isolated is not None:
+                await self._isolated.close()
             self._instance = self._task = None
         if self.waiting:  # a request has arrived during the unloading
             self.load()
 
+    async def _restore(self) -> bool:
+        """Load an isolated model again if its process has ended. Return whether the model is loaded."""
+        if self.error or self._isolated is None or not self._isolated.is_lost:
+            return not self.error
+        self.loading_since = self._loop.time()
+        self.enter("loading")
+        return await self._load()
+
     async def _load(self) -> bool:
         try:
             weights = () if self._fetch is None else (await self._fetch(bool(self.error)),)
-            instance = await self._invoke(self.model.target)
-            if self.model.method("load") is not None:
+            instance = self._isolated or await self._invoke(self.model.target)
+            if self._isolated or self.model.method("load") is not None:
                 await self._invoke(instance.load, *weights)
         except Exception as error:
             reason = str(error) if isinstance(error, Error) else f"{type(error).__name__}: {message_of(error)}"
@@ -298,7 +314,11 @@ class ModelReplica:
     # -- batches
 
     async def _run_next(self) -> None:
+        if self._isolated is not None and callable(self.model.method("size")):
+            await self._measure_in(self._isolated)
         jobs, model = list(self.waiting), self.model
+        if not jobs:
+            return
         chosen = next_batch([job.size for job in jobs], model.batch_tokens, model.batch_max, model.padding)
         self.running = [jobs[index] for index in chosen]
         for job in self.running:
@@ -307,9 +327,29 @@ class ModelReplica:
         self.running = ()
         await asyncio.sleep(0)  # an `async def run` need not have yielded to the loop
 
+    async def _measure_in(self, isolated: IsolatedModel) -> None:
+        """Replace the estimated sizes. If `size` ends the process, the estimates stay."""
+        jobs = [job for job in self.waiting if job.is_estimated]
+        try:
+            sizes = await isolated.sizes([job.value for job in jobs]) if jobs else []
+        except Error:
+            sizes = [job.size for job in jobs]
+        for job, size in zip(jobs, sizes, strict=True):
+            job.is_estimated = False
+            if isinstance(size, Exception):
+                self.waiting.pop(job, None)
+                job.end(size)
+            elif job in self.waiting:
+                self._work[self._senders[job]] += size - job.size
+                job.size = size
+
     async def _run_isolating(self, jobs: Sequence[_Job]) -> None:
         """Run a batch. After an exception, run each half, until the exception belongs to one input."""
         if not (jobs := [job for job in jobs if not job.is_over]):
+            return
+        if not await self._restore():
+            for job in jobs:
+                job.end(self._not_loaded())
             return
         padded = len(jobs) * jobs[-1].size
         self._began_at = self._stepped_at = self._loop.time()
@@ -331,14 +371,19 @@ class ModelReplica:
 
     async def _run(self, jobs: Sequence[_Job]) -> None:
         about = FunctionRun("model", self.model.name)
-        results = await self._place.run(about, self._instance.run, ([job.value for job in jobs],))
+        inputs = [job.value for job in jobs]
+        if self._isolated is None:
+            results = await self._place.run(about, self._instance.run, (inputs,))
+        else:
+            results = await self._isolated.run(about, inputs)
         for job, result in self._paired(jobs, results):
             if not isinstance(result, Exception):
                 job.items.append(result)
             job.end(result if isinstance(result, Exception) else None)
 
     async def _generate(self, jobs: Sequence[_Job]) -> None:
-        steps = self._instance.run([job.value for job in jobs])
+        run: Any = self._instance.run if self._isolated is None else self._isolated.generate
+        steps = run([job.value for job in jobs])
         is_async, position = inspect.isasyncgen(steps), 0
         try:
             while not all(job.is_over for job in jobs):
@@ -371,12 +416,19 @@ class ModelReplica:
             job.changed.set()
 
     def _paired(self, jobs: Sequence[_Job], results: Any) -> list[tuple[_Job, Any]]:
-        is_list = hasattr(results, "__len__") and not isinstance(results, str | bytes | dict)
+        is_list = hasattr(results, "__len__") and not _is_no_list(results)
         if not is_list or len(results) != len(jobs):
             given = f"{len(results)} results" if is_list else f"a {type(results).__name__}"
-            hint = "return or yield a list with one entry for each input"
+            hint = "return or yield a list with one entry for each input; for a table, its rows"
             raise Error(f"{self.label}: `run` gave {given} for a batch of {len(jobs)}", hint=hint)
         return list(zip(jobs, results, strict=True))
+
+
+def _is_no_list(results: Any) -> bool:
+    """Whether a value with a length iterates over characters, keys or columns, or in no order."""
+    if isinstance(results, str | bytes | set | frozenset) or hasattr(results, "columns") or hasattr(results, "_fields"):
+        return True
+    return hasattr(results, "keys") and getattr(results, "ndim", 0) != 1  # a series iterates over its values
 
 
 def _clear_frames(error: BaseException | None) -> None:

@@ -1,9 +1,18 @@
 """The `models` section of the settings."""
 
+import os
+from pathlib import Path
+
 from fdn._dataclass import dataclass
 from fdn.settings.fields import Seconds, duration, within
+from fdn.settings.paths import folder_fault
 
-__all__ = ("ModelSettings",)
+__all__ = ("ModelSettings", "user_cache")
+
+
+def user_cache() -> Path:
+    """Return the folder for the caches of this process's user."""
+    return Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"))
 
 
 @dataclass(frozen=True)
@@ -28,3 +37,11 @@ class ModelSettings:
     load_slow_s: Seconds = duration(600.0, 0.1, 86_400.0)
     # Seconds after which a batch that gives neither a result nor an item is listed as a problem.
     run_slow_s: Seconds = duration(60.0, 0.1, 86_400.0)
+
+    def cache_folder(self) -> Path:
+        """Return `cache_dir`, or its default."""
+        return Path(os.path.expanduser(self.cache_dir)) if self.cache_dir else user_cache() / "fdn/models"
+
+    def path_faults(self) -> dict[str, str]:
+        """Return why a given `cache_dir` is unusable. It blocks."""
+        return {"models.cache_dir": self.cache_dir and folder_fault(self.cache_dir)}

@@ -1,4 +1,4 @@
-"""A model's weights on this node. They come from a local path, another node, or the model hub, in that order.
+"""A model's weights on this node. They come from a local path, another node, the model hub, or the node's cache.
 
 Between nodes each file is a blob. For a repository of the hub, the nodes ask the first node in rank order to download.
 """
@@ -7,21 +7,25 @@ import asyncio
 import contextlib
 import contextvars
 import fnmatch
+import json
 import logging
 import os
 import shutil
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Any, Final
 
 import blake3
 
-from fdn.errors import ConfigError, Conflict, Corrupt, Error, NotFound
+from fdn.consensus.storage.files import replace_file
+from fdn.errors import Conflict, Corrupt, Error, NotFound
 from fdn.messages.blob import Blob
 from fdn.messages.blob_reference import Reference
+from fdn.services.models import hub
 from fdn.services.models.declaration import DeclaredModel, WeightSource
 from fdn.services.models.placement import STATES, Placed
 from fdn.services.models.requests import WeightFiles, WeightsWanted
+from fdn.settings.paths import folder_fault
 from fdn.transports.offload import OnDemandExecutor, offload
 
 if TYPE_CHECKING:
@@ -51,8 +55,12 @@ class Weights:
         self.origin = ""
         self._model, self._source, self._kernel, self._peers = model, source, kernel, peers
         self._identity = [source.text, *source.files]
+        self._settings = kernel.settings.section("models")
+        self._cache: Path = self._settings.cache_folder()
+        key = blake3.blake3(json.dumps([model.name, model.version, *self._identity]).encode()).hexdigest(16)
+        self._record = self._cache / ".copies" / f"{key}.json"  # names the last copy, and its digests
         self._path: Path | None = None
-        self._copied: dict[Path, bytes] = {}  # the digest of each file, if `_path` is a copy from another node
+        self._copied: dict[Path, bytes] = {}  # the digest of each file, of `_path`
         self._downloading: asyncio.Future[Path] | None = None
         self._hashing: asyncio.Future[None] | None = None
         self._offered: tuple[object, dict[str, Blob]] = (None, {})  # the files' sizes and times, and their blobs
@@ -61,7 +69,7 @@ class Weights:
         """Return the local file or folder with the weights. A retry asks again, in case the source was mended.
 
         Raises:
-            NotFound: No path, node or hub has the weights.
+            NotFound: No path, node, hub or cache has the weights.
         """
         if is_retry:
             self._path, self._copied = None, {}
@@ -82,10 +90,26 @@ class Weights:
                     return self._path
             except Error as error:
                 _log.warning("the weights of model %s did not come from node %s: %s", self._model.name, node, error)
-        if self._source.repository:
-            return await asyncio.shield(self._download())
-        message = f"the weights {self._source.path} do not exist, and no other node has them"
-        raise NotFound(message, hint='check the path; for the model hub, write "hf:NAME"')
+        try:
+            if self._source.repository:
+                return await asyncio.shield(self._download())
+            message = f"the weights {self._source.path} do not exist, and no other node has them"
+            raise NotFound(message, hint='check the path; for the model hub, write "hf:NAME"')
+        except Error:
+            if (cached := await offload(self._cached)) is None:
+                raise
+        self.origin = "cache"
+        self._path, self._copied = cached
+        return cached[0]
+
+    def path_faults(self) -> dict[str, str]:
+        """Return why a cache that these weights need is unusable, by setting. It blocks."""
+        source = self._source
+        if source.path is not None and os.path.exists(source.path):
+            return {}
+        if source.repository:  # a node that cannot keep another node's copy asks the hub
+            return {"HF_HOME": hub.cache_fault(source.repository)}
+        return {"models.cache_dir": folder_fault(self._cache)}
 
     async def offer(self, wanted: WeightsWanted) -> WeightFiles:
         """Answer another node's request for the weights."""
@@ -156,20 +180,10 @@ class Weights:
 
     def _snapshot(self) -> Path:
         source = self._source
-        try:
-            from huggingface_hub import snapshot_download
-        except ImportError:
-            message = f"weights={source.text!r} is no local path, and the client of the model hub is not installed"
-            raise ConfigError(message, hint="pip install '/path/to/the/clone[models]'") from None
-        patterns = list(source.files) or None
-        try:
-            path = Path(snapshot_download(source.repository, revision=source.revision, allow_patterns=patterns))
-        except Exception as error:
-            folder = "" if source.path is None else f"{source.path} does not exist, and "
-            message = f"{folder}the model hub did not deliver {source.repository}: {' '.join(str(error).split()):.400}"
-            raise NotFound(message, hint="check weights=, the network and HF_TOKEN") from error
-        if not _listing(path, source.files):
+        path = hub.download(source, lambda it: _listing(it, source.files))
+        if not (names := _listing(path, source.files)):
             raise self._no_files(source.repository)
+        self._copied = {path / name: _digest(path / name) for name in names}
         self._path, self.origin = path, "hub"
         return path
 
@@ -187,21 +201,39 @@ class Weights:
             await asyncio.sleep(_POLL_S)
 
     async def _copy(self, node: str, offer: WeightFiles) -> Path:
-        settings = self._kernel.settings.section("models")
         digest = blake3.blake3(b"".join(name.encode() + b"\0" + it.id for name, it in sorted(offer.files.items())))
-        cache = Path(
-            settings.cache_dir or Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "fdn/models")
-        )
-        folder, origin = cache / self._model.name / digest.hexdigest(16), "cache"
+        folder, origin = self._cache / self._model.name / digest.hexdigest(16), "cache"
         for name, reference in offer.files.items():
             parts = PurePosixPath(name).parts
             if not parts or ".." in parts or name.startswith("/") or "\0" in name:
                 raise Corrupt(f"node {node} offers a file named {name!r}", hint="expected a relative path")
             if await self._save(reference, folder / name):
                 origin = node.rpartition("-")[0]
-        await offload(_keep_newest, folder, settings.cached_max)
+        await offload(_keep_newest, folder, self._settings.cached_max)
         self.origin, self._copied = origin, {folder / name: it.id for name, it in offer.files.items()}
-        return folder / next(iter(offer.files)) if offer.is_file else folder
+        path = folder / next(iter(offer.files)) if offer.is_file else folder
+        await offload(self._remember, path, self._copied)
+        return path
+
+    def _remember(self, path: Path, digests: dict[Path, bytes]) -> None:
+        """Record the copy, and drop the records of deleted copies."""
+        files = {os.path.relpath(file, self._cache): digest.hex() for file, digest in digests.items()}
+        record = json.dumps({"path": os.path.relpath(path, self._cache), "files": files}).encode()
+        with contextlib.suppress(OSError, ValueError, KeyError):  # another node of this machine writes here too
+            self._record.parent.mkdir(exist_ok=True)
+            replace_file(self._record, record)
+            for other in self._record.parent.glob("*.json"):
+                if not (self._cache / json.loads(other.read_bytes())["path"]).exists():
+                    other.unlink()
+
+    def _cached(self) -> tuple[Path, dict[Path, bytes]] | None:
+        """Return the recorded copy with its digests, if it is whole."""
+        with contextlib.suppress(OSError, ValueError, KeyError):
+            record = json.loads(self._record.read_bytes())
+            digests = {self._cache / name: bytes.fromhex(it) for name, it in record["files"].items()}
+            if all(_digest(file) == digest for file, digest in digests.items()):
+                return self._cache / record["path"], digests
+        return None
 
     async def _save(self, reference: Reference, path: Path) -> bool:
         """Bring one file into the cache, and return whether it had to travel."""
@@ -221,14 +253,21 @@ class Weights:
 def _listing(path: Path, patterns: Iterable[str]) -> dict[str, tuple[int, int]]:
     """Return the size and time of each file, by relative path. Hidden files and folders are left out."""
     found = {path.name: path} if path.is_file() else {}
-    for folder, folders, names in os.walk(path):
-        folders[:] = [name for name in folders if not name.startswith(".")]
-        for file in (Path(folder, name) for name in names if not name.startswith(".")):
-            name = file.relative_to(path).as_posix()
-            wanted = (fnmatch.fnmatchcase(name, it + "*" if it.endswith("/") else it) for it in patterns or "*")
-            if any(wanted) and file.is_file():
-                found[name] = file
+    for file in _files_below(path, ()):
+        name = file.relative_to(path).as_posix()
+        if any(fnmatch.fnmatchcase(name, it + "*" if it.endswith("/") else it) for it in patterns or "*"):
+            found[name] = file
     return {name: (file.stat().st_size, file.stat().st_mtime_ns) for name, file in sorted(found.items())}
+
+
+def _files_below(folder: Path, above: tuple[Path, ...]) -> Iterator[Path]:
+    """Follow each link, unless it leads back to a folder above it."""
+    real = Path(os.path.realpath(folder))
+    if not any(it.is_relative_to(real) for it in above):
+        _, folders, names = next(os.walk(folder), ("", [], []))
+        yield from (folder / it for it in names if not it.startswith(".") and (folder / it).is_file())
+        for name in (it for it in folders if not it.startswith(".")):
+            yield from _files_below(folder / name, (*above, real))
 
 
 def _digest(path: Path) -> bytes:

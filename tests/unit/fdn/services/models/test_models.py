@@ -4,9 +4,12 @@ import asyncio
 import collections
 import dataclasses
 import gc
+import hashlib
+import os
 import random
 import sys
 import threading
+import time
 import types
 import weakref
 from collections.abc import AsyncIterator, Iterator
@@ -263,7 +266,8 @@ async def test_hub_weights_are_downloaded_once_and_travel_once(tmp_path: Path, m
         await cluster.start("other", app, parts={"models": {"cache_dir": str(tmp_path / "other")}})
         assert (await origins(cluster[0]))[3] in ("n1", "n2", "n3")
         assert downloads == [("acme/tiny", "v1")]
-        assert [it.name for it in (tmp_path / "other").rglob("*") if it.is_file()] == ["w.bin"]
+        assert [it.name for it in (tmp_path / "other").rglob("*") if it.suffix == ".bin"] == ["w.bin"]
+        assert not list((tmp_path / "other").rglob("README"))
 
 
 @virtual
@@ -317,6 +321,120 @@ async def test_a_damaged_copy_is_neither_loaded_nor_passed_on(tmp_path: Path) ->
         assert (await weights.offer(wanted)).files
         copy.write_text("damaged weights")
         assert not (await weights.offer(wanted)).files
+
+
+@pytest.mark.parametrize("is_online", [True, False])
+@pytest.mark.parametrize("name", [hashlib.sha256(b"weights").hexdigest(), hashlib.sha1(b"blob 7\0weights").hexdigest()])
+@virtual
+async def test_a_damaged_file_of_the_hubs_cache_is_never_loaded(tmp_path, monkeypatch, name, is_online) -> None:
+    (tmp_path / "hub/deep").mkdir(parents=True)
+    (tmp_path / "hub/deep/w.bin").symlink_to(tmp_path / name)
+    (tmp_path / name).write_text("weighty")
+
+    def snapshot_download(repository: str, force_download: bool = False, **options: Any) -> Path:
+        if force_download and is_online:
+            (tmp_path / name).write_text("weights")
+        return tmp_path / "hub"
+
+    monkeypatch.setitem(sys.modules, "huggingface_hub", types.SimpleNamespace(snapshot_download=snapshot_download))
+    async with Cluster(1, app=reader_app("hf:acme/tiny", idle="5s")) as cluster:
+        if not is_online:
+            with pytest.raises(fdn.Unreachable, match="does not match its hash"):
+                await cluster[0].call("read")
+            return
+        assert (await cluster[0].call("read"))[0] == "weights"
+        await cluster.advance(10)
+        (tmp_path / name).write_text("weighty")
+        assert (await cluster[0].call("read"))[0] == "weights"
+
+
+@virtual
+async def test_linked_weights_travel_and_load_from_the_cache_without_their_source(tmp_path: Path) -> None:
+    (tmp_path / "w").mkdir()
+    (tmp_path / "elsewhere").mkdir()
+    (tmp_path / "elsewhere/w.bin").write_text("weights")
+    for link, target in (("w/deep", "elsewhere"), ("elsewhere/back", "w"), ("w/up", "")):
+        (tmp_path / link).symlink_to(tmp_path / target)
+    app, far = reader_app(tmp_path / "w", replicas=2), reader_app(tmp_path / "w", replicas=2)
+    far.models[0] = dataclasses.replace(far.models[0], weights=dataclasses.replace(far.models[0].weights, path=None))
+    parts = {"models": {"cache_dir": str(tmp_path / "cache")}}
+    async with Cluster(1, app=app) as cluster:
+        await cluster.start("far", far, parts=parts)
+        await cluster.advance(4)
+    async with Cluster(1, app=far, parts=parts) as cluster:
+        assert await cluster[0].call("read") == ["weights", ["w.bin"]]
+    next((tmp_path / "cache").rglob("w.bin")).write_text("weighty")
+    async with Cluster(1, app=far, parts=parts) as cluster:
+        with pytest.raises(fdn.Unreachable, match="no other node has them"):
+            await cluster[0].call("read")
+
+
+@virtual
+async def test_a_cache_that_cannot_be_written_is_a_problem_from_the_start(tmp_path, monkeypatch) -> None:
+    (tmp_path / "file").touch()
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "file"))
+    async with Cluster(1, app=reader_app(tmp_path / "absent"), parts={"alerts": {"command": "./absent -v"}}) as cluster:
+        await cluster.advance(1)
+        found = {it.subject for it in await cluster[0].problems.ls() if it.kind == "setting_unusable"}
+        assert found == {"models.cache_dir@n1", "alerts.command@n1"}
+
+
+class Frame(list):
+    columns = ("label",)
+
+
+@pytest.mark.parametrize(
+    "result",
+    [collections.UserDict(label=["a"]), Frame(["label"]), collections.namedtuple("Out", "label")(["a"]), {"a"}],
+)
+@virtual
+async def test_a_result_that_iterates_over_columns_is_refused(result: Any) -> None:
+    app = fdn.App()
+
+    @app.model("classify")
+    class Classify:
+        async def run(self, texts: list[str]) -> Any:
+            return result
+
+    async with Cluster(1, app=app) as cluster:
+        with pytest.raises(fdn.Error, match="`run` gave a"):
+            await cluster[0].call("classify", "a")
+
+
+@virtual
+async def test_an_isolated_model_ends_a_hanging_run_and_only_the_guilty_input_fails() -> None:
+    app = fdn.App()
+
+    @app.model("pid", isolated=True, timeout="1s", padding=1)
+    class Pid:
+        def load(self) -> "Pid":
+            self.lock = threading.Lock()
+            return self
+
+        def size(self, text: str) -> int:
+            return 6 // len(text)
+
+        def run(self, texts: list[str]) -> list[int]:
+            time.sleep(600 * ("hang" in texts))
+            if "die" in texts:
+                os._exit(3)
+            with self.lock:
+                return [os.getpid()] * len(texts)
+
+    @app.model("letters", isolated=True)
+    class Letters:
+        async def run(self, texts: list[str]) -> AsyncIterator[list[str]]:
+            for letter in texts[0]:
+                yield [letter] * len(texts)
+
+    async with Cluster(1, app=app) as cluster:
+        calls = (cluster[0].call("pid", text, timeout=300) for text in ("", "hang", "good"))
+        empty, hung, good = await asyncio.gather(*calls, return_exceptions=True)
+        assert ("ZeroDivisionError" in str(empty), type(hung), type(good)) == (True, fdn.WorkerTimeout, int)
+        with pytest.raises(fdn.WorkerDied):
+            await cluster[0].call("pid", "die", timeout=300)
+        assert await cluster[0].call("pid", "good", timeout=300) not in (good, os.getpid())
+        assert [it async for it in cluster[0].stream("letters", "abc", timeout=300)] == ["a", "b", "c"]
 
 
 @virtual
