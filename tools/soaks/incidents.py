@@ -1,8 +1,9 @@
-"""`soak incidents`: seventeen faults in real clusters with the default timings, and thirty simulated quiet days.
+"""`soak incidents`: the planted faults in real clusters with the default timings, and thirty simulated quiet days.
 
 Each cluster has three shop nodes and one edge node, which sends 20 orders a second and keeps its own count. For each
 fault, the soak gives the seconds from its start until the headline names it and until the notification arrives, and the
-seconds from its cure until each has cleared.
+seconds from its cure until each has cleared. The faults of tasks, workflows, actors, children and backups get clusters
+of their own. There, a failed task stays listed for 30 s, and a run is long from 20 s on.
 """
 
 import concurrent.futures
@@ -42,6 +43,15 @@ memory_bytes_max = "300MiB"
 [streams.orders]
 subjects = ["orders.>"]
 """
+_WORK_SETTINGS: Final = """
+[tasks]
+failure_window_s = 30
+long_run_s = 20
+
+[backup]
+dir = "backups"
+every_s = 30
+"""
 
 
 class Fault(NamedTuple):
@@ -54,6 +64,8 @@ class Fault(NamedTuple):
         flag: The name that the app looks for; empty for the name of the fault.
         also: Other problems that are true during this fault.
         cost_s: The expected duration, for spreading the faults over the clusters.
+        of_work: Whether the fault needs the app with tasks, workflows, actors and children.
+        submits: The task that begins the fault.
     """
 
     problem: str
@@ -63,6 +75,12 @@ class Fault(NamedTuple):
     also: str = "$^"
     cost_s: float = 60.0
     notifies: bool = True
+    of_work: bool = False
+    submits: str = ""
+
+
+def _of_work(problem: str, words: str, **fields: Any) -> Fault:
+    return Fault(problem, words, **{"nodes": _SHOPS, "of_work": True, **fields})
 
 
 # Faults that need an undisturbed past come first, and those that restart nodes come last.
@@ -79,26 +97,56 @@ FAULTS: Final = {
     "blocked_loop": Fault("loop_stalls:n2", "loop of n2 was blocked", ("n2",), also="node_unwell:n2", cost_s=45),
     "bad_release": Fault("error_budget:payments", "payments fails .*; last change: release", cost_s=45),
     "dependency_raises": Fault("error_budget:stock", "stock fails", _SHOPS, cost_s=45),
+    "outage_after_release": Fault("error_budget:stock", "stock fails", _SHOPS, "dependency_raises", cost_s=55),
+    "large_cache": Fault("resource_full:memory@n2", "n2 .* memory", ("n2",), cost_s=80),
     "retry_storm": Fault("retry_storm:payments", "retries add .* payments", _SHOPS, also="error_budget:payments"),
     "kill": Fault("node_gone:n3", "n3 is dead", also="node_unwell:n3", cost_s=35),
     "sigstop": Fault("node_gone:n2", "n2 is dead", also="node_unwell:n2", cost_s=35),
     "crash_loop": Fault("crash_loop:n1", "n1 crashed and restarted", also="node_(gone|unwell):n1", cost_s=75),
     "stopped_subscription": Fault("subscription_stopped:mail@n[123]", "subscription mail .* has stopped", cost_s=50),
+    "task_hangs": _of_work("task_run_long:export", "task export went on", submits="export"),
+    "schedule_hangs": _of_work("task_schedule_late:sync", "task sync .*(late|went on)", also="task_run_long:sync"),
+    "schedule_fails": _of_work("task_failures:report", "named report failed", cost_s=70),
+    "workers_gone": _of_work(
+        "task_without_node:print_label", "no node can run task print_label", submits="print_label"
+    ),
+    "workflow_parked": _of_work("workflow_parked:fulfil", "fulfil cannot go on", submits="fulfil", also=".*:fulfil"),
+    "hot_actor": _of_work("hot_key:cart/sale", "cart/sale is hot", nodes=("edge",), also="error_budget:cart"),
+    "state_unreadable": _of_work("actor_state_unreadable:wallet", "wallet/ada .* cannot read its state", cost_s=80),
+    "child_crashes": _of_work("restart_storm:crawl", "supervisor crawl made", cost_s=120),
+    "worker_memory": _of_work("task_failures:resize", "named resize failed", submits="resize"),
+    "backup_fails": _of_work(
+        "backup_failed",
+        "backup .* has failed|setting backup.dir .* will fail",
+        also="backup_old|setting_unusable:backup.dir@.*",
+        cost_s=110,
+    ),
+    "long_job": _of_work(
+        "node_gone:n[123]",
+        "is wedged by task month_end",
+        submits="month_end",
+        also="node_unwell:n[123]|task_run_long:month_end",
+    ),
 }
-_QUIET: Final = ("idle", "rolling_restart", "quiet_days")
+_INNOCENT: Final = ("small_cache", "signal_never_comes")  # these must raise no alarm
+_QUIET: Final = ("idle", *_INNOCENT, "rolling_restart", "quiet_days")
+_WATCHED: Final = _QUIET[:-1]
 _WITH_FIGURE: Final = ("consumer_behind", "queue_grows")  # the notification always states a figure to compare
 
 
 class ShopCluster:
     """One cluster under load, and the record of its headlines and notifications."""
 
-    def __init__(self, cluster: ProcessCluster, stack: contextlib.ExitStack) -> None:
+    def __init__(self, cluster: ProcessCluster, stack: contextlib.ExitStack, *, has_work: bool = False) -> None:
         self._cluster = cluster
-        (cluster.folder / "fdn.toml").write_text(_SETTINGS)
+        (cluster.folder / "fdn.toml").write_text(_SETTINGS + _WORK_SETTINGS * has_work)
+        (cluster.folder / "backups").mkdir()
         cluster.environment["FDN_CLUSTER"] = cluster.name
         self._sent = cluster.folder / "sent"
         self._sent.touch()
-        cluster.start(3, "--expect", "3", app="tools.soaks.incidents_app:shop", names=_SHOPS)
+        cluster.start(
+            3, "--expect", "3", app=f"tools.soaks.incidents_{'work' if has_work else 'app'}:shop", names=_SHOPS
+        )
         cluster.start(1, app="tools.soaks.incidents_app:edge", names=["edge"])
         self._client = stack.enter_context(cluster["edge"].client())
         self._looked_at = 0.0
@@ -106,6 +154,9 @@ class ShopCluster:
         self._unresolved: list[tuple[dict[str, Any], str, float]] = []
         eventually("the groups exist", lambda: len(self._groups()) == 2)
         self._plant(["edge"])
+        if has_work:
+            cluster.start(1, "--stateless", app="tools.soaks.incidents_work:labels", names=["w1"])
+            self._client.spawn(fdn.Supervisor("crawl", fdn.Child("crawler")))
         gives_up_at = time.monotonic() + _PATIENCE_S
         while not (sentence := self._look()["status"]["sentence"]).startswith("All is well"):
             if time.monotonic() > gives_up_at:
@@ -129,6 +180,14 @@ class ShopCluster:
         """Restart each shop node in order."""
         steps = [step for name in _SHOPS for step in (self._cluster[name].restart, lambda: time.sleep(5))]
         return self.stay_quiet(steps, 20)
+
+    def bear(self, name: str) -> dict[str, Any]:
+        """Do something that only looks like a fault."""
+        if name == "signal_never_comes":
+            return self.stay_quiet([lambda: self._client.submit("await_courier")], 30)
+        return self.stay_quiet(
+            [lambda: self._plant(["n3"], name), lambda: time.sleep(50), lambda: self._plant(["n3"])], 4
+        )
 
     def suffer(self, name: str) -> dict[str, Any]:
         """Plant a fault, wait until it is reported, cure it, and wait until the headline has cleared."""
@@ -190,8 +249,24 @@ class ShopCluster:
 
     def _begin(self, name: str) -> None:
         fault = FAULTS[name]
+        if name == "outage_after_release":
+            self._command("config", "set", "payments.note=sale")
+            time.sleep(5)
+        elif name == "state_unreadable":
+            self._client.actor("wallet", "ada").pay()
+            self._client.actors.stop("wallet", "ada")
         self._plant(fault.nodes, fault.flag or name)
         match name:
+            case "workers_gone":
+                self._cluster["w1"].stop()
+            case "state_unreadable":
+                with contextlib.suppress(fdn.Error):
+                    self._client.actor("wallet", "ada").pay()
+            case "backup_fails":
+                (self._cluster.folder / "backups").rename(self._cluster.folder / "moved")
+                (self._cluster.folder / "backups").touch()
+            case "long_job":
+                (self._cluster.folder / name).touch()
             case "bad_release":
                 self._command("config", "set", "payments.bank=backup")
             case "kill":
@@ -200,10 +275,20 @@ class ShopCluster:
                 self._cluster["n2"].pause()
             case "stopped_subscription":
                 self._ask("fdn.stream.group.delete", {"stream": "orders", "group": "mail"})
+        if fault.submits:
+            self._client.submit(fault.submits)
 
     def _cure(self, name: str) -> None:
-        self._plant(FAULTS[name].nodes)
+        (self._cluster.folder / "long_job").unlink(missing_ok=True)
+        self._plant(() if name == "long_job" else FAULTS[name].nodes)
         match name:
+            case "workers_gone":
+                self._cluster["w1"].start()
+            case "workflow_parked":
+                self._client.tasks.retry_all("fulfil", state="scheduled")
+            case "backup_fails":
+                (self._cluster.folder / "backups").unlink()
+                (self._cluster.folder / "moved").rename(self._cluster.folder / "backups")
             case "bad_release":
                 self._command("config", "rollback")
             case "kill":
@@ -269,13 +354,16 @@ def run(arguments: Sequence[str]) -> int:
     parser = RunParser("soak incidents", __doc__)
     names = [*FAULTS, *_QUIET]
     parser.add_argument("--only", action="append", choices=names, metavar="FAULT", help=f"one of {', '.join(names)}")
-    parser.option("--clusters", 3, "that run side by side", least=1)
+    parser.option("--clusters", 3, "that run side by side, for each of the two apps", least=1)
     parser.option("--days", 30.0, "of simulated quiet", least=0.01)
     options = parser.parse_args(arguments)
     chosen, began = [name for name in names if name in (options.only or names)], time.monotonic()
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, _interrupt)
-    lanes = _spread([name for name in chosen if name != "quiet_days"], options.clusters)
+    real = [name for name in chosen if name != "quiet_days"]
+    of_work = [name for name in real if _needs_work(name)]
+    others = [name for name in real if name not in of_work and not (name == "idle" and of_work == real[1:] != [])]
+    lanes = _spread(others, options.clusters) + _spread([it for it in real if it not in others], options.clusters)
     parts = _run_lanes(lanes) if len(lanes) > 1 else [_run_cluster(lane) for lane in lanes]
     found = {name: it for part in parts for name, it in part.items()}
     if "quiet_days" in chosen:
@@ -289,7 +377,7 @@ def verdict(result: Mapping[str, Any]) -> Misses:
     """Judge the faults and the quiet periods that were chosen. At least one of them must have run."""
     targets = dict.fromkeys(("missed", "wrong_cause", "not_cleared", "false"), NONE)
     targets["figure_error"] = at_most(_FIGURE_ERROR_MAX)
-    targets |= {f"{name}.looks": SOME for name in ("idle", "rolling_restart") if name in result}
+    targets |= {f"{name}.looks": SOME for name in _WATCHED if name in result}
     targets |= {f"faults.{name}.figure_error": MEASURED for name in _WITH_FIGURE if name in result.get("faults", ())}
     if "quiet_days" in result:
         targets["quiet_days.false_per_week"] = at_most(1)
@@ -310,12 +398,16 @@ def summary(found: dict[str, Any]) -> dict[str, Any]:
         "missed": len(missed),
         "wrong_cause": sum(bool(it["wrong"]) for it in faults.values()),
         "not_cleared": sum(it["headline_cleared_s"] is None or "never_resolved" in it for it in faults.values()),
-        "false": sum(len(found[name]["false"]) for name in ("idle", "rolling_restart") if name in found),
+        "false": sum(len(found[name]["false"]) for name in _WATCHED if name in found),
     }
     figure_error = max((it["figure_error"] or 0.0 for it in faults.values()), default=0.0)
     quiet: dict[str, Any] = {name: found[name] for name in _QUIET if name in found}
     result = {"faults": faults, **quiet, **totals, "figure_error": figure_error}
     return result | {"ok": not verdict(result)}
+
+
+def _needs_work(name: str) -> bool:
+    return name == "signal_never_comes" or (name in FAULTS and FAULTS[name].of_work)
 
 
 def _spread(names: list[str], count: int) -> list[list[str]]:
@@ -354,7 +446,7 @@ def _run_lanes(lanes: list[list[str]]) -> list[dict[str, Any]]:
 def _run_cluster(names: list[str]) -> dict[str, Any]:
     found = {}
     with ProcessCluster() as cluster, contextlib.ExitStack() as stack:
-        shop = ShopCluster(cluster, stack)
+        shop = ShopCluster(cluster, stack, has_work=any(map(_needs_work, names)))
         _say("idling under load")
         idle = shop.stay_quiet([], _IDLE_S)  # also the past against which "slow" and "stopped" are judged
         for name in names:
@@ -365,7 +457,7 @@ def _run_cluster(names: list[str]) -> dict[str, Any]:
                 _say(f"{name}: {found[name]}")
                 time.sleep(_STEADY_S)  # so that the next fault begins in a window of its own
             else:
-                found[name] = idle if name == "idle" else shop.roll()
+                found[name] = idle if name == "idle" else shop.bear(name) if name in _INNOCENT else shop.roll()
         shop.await_resolved()
     return found
 

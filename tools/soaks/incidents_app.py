@@ -10,9 +10,11 @@ import time
 from collections.abc import AsyncIterator
 from typing import Final
 
+import psutil
+
 import fdn
 
-__all__ = ("edge", "shop")
+__all__ = ("edge", "planted", "shop")
 
 _ORDERS_PER_S: Final = 20
 _EVENT_EVERY: Final = 10  # orders
@@ -21,10 +23,11 @@ _LEAK_BYTES: Final = 2 * 2**20  # a second
 _LEAK_BYTES_MAX: Final = 300 * 2**20
 _LEAK_DESCRIPTORS: Final = 6  # a second
 _SPARE_DESCRIPTORS: Final = 600
+_CACHES: Final = {"small_cache": 0.67, "large_cache": 0.85}  # shares of the memory
 
 shop = fdn.App("shop")
 edge = fdn.App("edge")
-_planted: set[str] = set()
+planted: set[str] = set()
 _counts: collections.Counter[str] = collections.Counter()
 _orders: collections.deque[tuple[float, bool]] = collections.deque(maxlen=600 * _ORDERS_PER_S)
 _leaked: list[bytes] = []
@@ -35,18 +38,23 @@ class Payments(fdn.Config):
     """The bad release points `bank` at a host that fails seven calls in ten."""
 
     bank: str = "primary"
+    note: str = ""
 
 
 def plant(faults: list[str]) -> None:
     """Replace this node's faults."""
-    if "descriptor_leak" in set(faults) - _planted:
+    if "descriptor_leak" in set(faults) - planted:
         limit = len(os.listdir("/proc/self/fd")) + _SPARE_DESCRIPTORS
         resource.setrlimit(resource.RLIMIT_NOFILE, (limit, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
-    _planted.clear()
-    _planted.update(faults)
+    planted.clear()
+    planted.update(faults)
     _leaked.clear()
     while _opened:
         os.close(_opened.pop())
+
+
+def _memory_share() -> float:
+    return psutil.Process().memory_info().rss / _LEAK_BYTES_MAX
 
 
 def counts() -> dict[str, int]:
@@ -63,30 +71,30 @@ for _app in (shop, edge):
 async def orders(number: int, node: fdn.Node) -> None:
     """Reserve and pay."""
     await node.call("stock", number)
-    await node.call("payments", number, retry=2 if "retry_storm" in _planted else None)
+    await node.call("payments", number, retry=2 if "retry_storm" in planted else None)
 
 
 @shop.service("stock")
 def stock(number: int) -> None:
     """Fail every second order while the database is away."""
-    if "dependency_raises" in _planted and number % 2:
+    if "dependency_raises" in planted and number % 2:
         raise ConnectionError("the database does not answer")
 
 
 @shop.service("payments")
 async def payments(number: int, node: fdn.Node) -> None:
     """Take 50 ms, or 1 s on a slow instance."""
-    await asyncio.sleep(1.0 if "slow" in _planted else 0.05)
+    await asyncio.sleep(1.0 if "slow" in planted else 0.05)
     if node.config(Payments).now.bank != "primary" and number % 10 < 7:
         raise ConnectionError("the bank does not answer")
-    if "retry_storm" in _planted and number % 20 in (0, 2, 4, 7, 9, 11, 13, 15, 18):
+    if "retry_storm" in planted and number % 20 in (0, 2, 4, 7, 9, 11, 13, 15, 18):
         raise fdn.Overloaded("the bank is busy")
 
 
 @shop.subscribe("orders.placed", durable="billing", concurrency=1)
 async def bill(number: int) -> None:
     """Take 6 s an event while the consumer is slow."""
-    if "consumer_behind" in _planted:
+    if "consumer_behind" in planted:
         await asyncio.sleep(6)
     _counts["billed"] += 1
 
@@ -94,23 +102,25 @@ async def bill(number: int) -> None:
 @shop.subscribe("orders.placed", durable="mail", retries=0)
 def mail(number: int) -> None:
     """Fail every event while the template is missing."""
-    if "dead_letters" in _planted:
+    if "dead_letters" in planted:
         raise KeyError("template")
 
 
 @shop.every(1.0)
 def leak() -> None:
-    """Leak memory or descriptors, and stop just short of the limit."""
-    if "memory_leak" in _planted and len(_leaked) * _LEAK_BYTES < _LEAK_BYTES_MAX:
+    """Leak memory or descriptors, and stop just short of the limit. Or fill a cache."""
+    if "memory_leak" in planted and len(_leaked) * _LEAK_BYTES < _LEAK_BYTES_MAX:
         _leaked.append(b"x" * _LEAK_BYTES)
-    if "descriptor_leak" in _planted and len(_opened) < 0.95 * _SPARE_DESCRIPTORS:
+    if (cache_share := next((_CACHES[it] for it in planted if it in _CACHES), 0)) and _memory_share() < cache_share:
+        _leaked.append(b"x" * 2 * _LEAK_BYTES)
+    if "descriptor_leak" in planted and len(_opened) < 0.95 * _SPARE_DESCRIPTORS:
         _opened.extend(os.open(os.devnull, os.O_RDONLY) for _ in range(_LEAK_DESCRIPTORS))
 
 
 @shop.every(3.0)
 def block() -> None:
     """Block the event loop for a second."""
-    if "blocked_loop" in _planted:
+    if "blocked_loop" in planted:
         time.sleep(1)
 
 
@@ -119,8 +129,8 @@ async def work(node: fdn.Node) -> AsyncIterator[None]:
     """Take jobs from the queue."""
 
     async def take_jobs() -> None:
-        while await asyncio.sleep(0.2 if "queue_grows" in _planted else 0, True):
-            if "queue_grows" not in _planted:
+        while await asyncio.sleep(0.2 if "queue_grows" in planted else 0, True):
+            if "queue_grows" not in planted:
                 with contextlib.suppress(fdn.Error):
                     async with node.queue("invoices"):
                         _counts["invoiced"] += 1
@@ -160,7 +170,7 @@ async def load(node: fdn.Node) -> AsyncIterator[None]:
         began, running = time.monotonic(), set[asyncio.Task[None]]()
         for number in itertools.count():
             await asyncio.sleep(began + number / _ORDERS_PER_S - time.monotonic())
-            if "load" in _planted and "traffic_stops" not in _planted:
+            if "load" in planted and "traffic_stops" not in planted:
                 running.add(task := asyncio.create_task(order(number)))
                 task.add_done_callback(running.discard)
 
@@ -168,10 +178,25 @@ async def load(node: fdn.Node) -> AsyncIterator[None]:
         while await asyncio.sleep(5, True):
             with contextlib.suppress(fdn.Error):
                 async with node.lock("books"):
-                    while "lock_held" in _planted:  # noqa: ASYNC110
+                    while "lock_held" in planted:  # noqa: ASYNC110
                         await asyncio.sleep(0.5)
 
-    tasks = [asyncio.create_task(send()), asyncio.create_task(close_books())]
+    async def add(key: str, work_s: float) -> None:
+        with contextlib.suppress(fdn.Error):
+            await node.actor("cart", key).add(work_s)
+
+    async def fill_carts() -> None:
+        has_begun = False  # traffic that stops is a fault of its own
+        async with asyncio.TaskGroup() as calls:
+            for number in itertools.count():
+                await asyncio.sleep(1 / 8)
+                if "hot_actor" in planted:
+                    has_begun = True
+                    calls.create_task(add("sale", 0.15))
+                if "hot_actor" in planted or (has_begun and number % 8 == 0):
+                    calls.create_task(add(str(number % 30), 0.01))
+
+    tasks = [asyncio.create_task(it()) for it in (send, close_books, fill_carts)]
     yield
     for task in tasks:
         task.cancel()
