@@ -88,7 +88,8 @@ class Worker:
         self.process: ChildProcess | None = None
         self.ready: Mapping[str, Any] = {}
         self.error: Error | None = None
-        self.watchdog: asyncio.Task[None] | None = None
+        self.watchdog: WorkerWatchdog | None = None
+        self.watching: asyncio.Task[None] | None = None
         self.pumps: list[asyncio.Task[None]] = []
 
     @property
@@ -104,8 +105,8 @@ class Worker:
         if self.process is None:
             return 0
         status = await self.process.wait()
-        if self.watchdog is not None:
-            await asyncio.wait([self.watchdog])
+        if self.watching is not None:
+            await asyncio.wait([self.watching])
         if self.pumps:  # what it said last comes before what is said of its end
             await asyncio.wait(self.pumps, timeout=_LAST_WORDS_S)
         return status
@@ -243,7 +244,8 @@ class WorkerProcesses:
                 pause = min(2 * pause, _PAUSE_MAX_S)
             since = loop.time()
             try:
-                await self._start(worker)
+                with worker.watchdog.reporting_start() if worker.watchdog else contextlib.nullcontext():
+                    await self._start(worker)
             except Error as error:
                 self._note(f"worker {worker.name}: {error}")
             else:
@@ -288,7 +290,8 @@ class WorkerProcesses:
         finally:
             if process is None:
                 watchdog.close()
-        worker.watchdog = watchdog.begin(process)
+        worker.watchdog = watchdog
+        worker.watching = watchdog.begin(process)
         assert process.stdout is not None
         assert process.stderr is not None
         worker.pumps = [asyncio.create_task(_tell(process.stderr, worker))]

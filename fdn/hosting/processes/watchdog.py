@@ -2,13 +2,14 @@
 
 A worker beats only while the healer watches. Each beat says which members to ask, and with which request. When the
 beats end, the parent reports that to a member, and kills the worker only if the answer orders it.
+While the parent starts a successor, it reports that too, so that the healer does not replace a node that is returning.
 """
 
 import asyncio
 import contextlib
 import json
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from fdn.errors import Error
@@ -50,6 +51,21 @@ class WorkerWatchdog:
         os.close(self._reading)
         os.close(self.descriptor)
 
+    @contextlib.contextmanager
+    def reporting_start(self) -> Iterator[None]:
+        """Tell the members of the last beat that a successor of the ended process is starting."""
+
+        async def repeat() -> None:
+            while self._beat.get("seeds"):
+                await self._report(process="", is_starting=True)  # an earlier release finds no such process
+                await asyncio.sleep(_REPORT_EVERY_S)
+
+        reporting = self._loop.create_task(repeat())
+        try:
+            yield
+        finally:
+            reporting.cancel()
+
     def _read(self) -> None:
         with contextlib.suppress(ValueError):
             self._beat = json.loads(os.read(self._reading, _READ_BYTES).splitlines()[-1])
@@ -77,7 +93,7 @@ class WorkerWatchdog:
     def _silent_s(self) -> float:
         return self._loop.time() - self._beat_at
 
-    async def _report(self) -> bool:
+    async def _report(self, **fields: object) -> bool:
         """Return whether the first member that answers orders the kill."""
         from fdn.client.client import Client
 
@@ -88,6 +104,6 @@ class WorkerWatchdog:
                     seed, cluster=beat["cluster"], key_file=beat["key_file"], timeout=_ASK_S, reconnect=False
                 )
                 async with client:
-                    payload = beat["payload"] | {"silent_s": self._silent_s()}
+                    payload = beat["payload"] | {"silent_s": self._silent_s(), **fields}
                     return await client.call(beat["request"], payload, channel="coordination") is True
         return False

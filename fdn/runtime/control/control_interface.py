@@ -29,6 +29,9 @@ class DataPlaneSide(Protocol):
     def where(self) -> str:
         """Which code holds the user's loop right now, for people."""
 
+    def holder(self) -> tuple[str, bool]:
+        """Return a name for the work that holds the user's loop, and whether no caller waits for it."""
+
 
 @dataclass(frozen=True, slots=True)
 class ControlPlaneStats:

@@ -324,6 +324,10 @@ class ControlPlane:
         """Which code holds the user's loop right now, for people."""
         return self._data_side.where()
 
+    def holder(self) -> tuple[str, bool]:
+        """Return a name for the work that has wedged the user's loop, if any, and whether no caller waits for it."""
+        return ("", False) if self._own.is_well else self._data_side.holder()
+
     def gone_s(self) -> dict[str, float]:
         """Seconds since each remembered member died or left, by node id."""
         assert self._swim is not None

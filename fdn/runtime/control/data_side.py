@@ -18,6 +18,10 @@ from fdn.runtime.membership.view import View
 __all__ = ("LoopSide",)
 
 _FRAMES_SHOWN_MAX = 3
+_WORK_MAX = 200
+_WORK_KINDS = ("task", "timer", "durable", "actor")  # of the asyncio tasks that are named `fdn-KIND-NAME`
+_FDN = __file__.removesuffix(os.path.join("runtime", "control", "data_side.py"))
+_ASYNCIO = os.path.dirname(asyncio.__file__) + os.sep
 _CHORES_S = 1.5  # between two calls of `on_beat` on a sleeping loop
 _QUIET_NS = 2_000_000  # processor time between two beats, above which a loop is busy and its lag is measured
 
@@ -96,6 +100,20 @@ class LoopSide:
             places.append(f"{code.co_name} ({os.path.basename(code.co_filename)}:{frame.f_lineno})")
             frame = frame_attribute(frame, "f_back")
         return ", called from ".join(places)
+
+    def holder(self) -> tuple[str, bool]:
+        """Return a name for the work that holds the loop, equal on every node, and whether no caller waits for it."""
+        frame, function = current_frames().get(self._thread_id), ""
+        # The outermost function of the user stays the same while a computation goes on.
+        while frame is not None and not (file := frame.f_code.co_filename).startswith(_ASYNCIO):
+            if not file.startswith(_FDN):
+                function = f"{frame.f_code.co_qualname} ({os.path.basename(file)})"
+            frame = frame_attribute(frame, "f_back")
+        task = asyncio.current_task(self._loop)
+        kind, _, name = (task.get_name() if task else "").removeprefix("fdn-").partition("-")
+        if not function or kind not in _WORK_KINDS:
+            return function[:_WORK_MAX], False
+        return f"{kind} {name} in {function}"[:_WORK_MAX], kind != "actor"
 
     def _is_asleep(self) -> bool:
         """Return whether the loop waits for events. Only the standard loop on Linux reveals that."""

@@ -167,8 +167,8 @@ class ProblemBoard:
                 *outages.consensus_dangers(view, consensus.why_not() if consensus else "", self._settings.gone_s),
                 *outages.gone_services(services, alerting, members, instances, self.vitals, gone_s),
                 *(each for each in self._reported if not each.sources or here.intersection(each.sources)),
-                *outages.gone_nodes(members, gone_s),
-                *outages.unwell_nodes(members, silent),
+                *outages.gone_nodes(members, gone_s, self.vitals),
+                *outages.unwell_nodes(members, silent, self._reported),
                 *outages.impaired_services(members, instances),
             ]
         )
@@ -202,7 +202,7 @@ class ProblemBoard:
         is_early = any(each.is_cold for each in self.vitals.values()) or (
             self._is_first and "late" in self.missing.values()
         )
-        return listed(shown, standing), is_electing or is_early
+        return listed(shown, standing, now), is_electing or is_early
 
     async def _refresh(self, ends_at: float, *, evaluates: bool, again: bool = False) -> None:
         interval_s = max(_INTERVAL_S, len(self._kernel.control.last_view.members) / _MEMBERS_PER_S)

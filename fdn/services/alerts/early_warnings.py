@@ -15,6 +15,8 @@ _WATCHED_FROM: Final = 0.02  # share of the limit; an idle queue and a fast link
 _SAME_MOMENT_S: Final = 0.05
 _LINK_LEVEL_MIN: Final = 0.4
 _LINK_LEAD_MIN_S: Final = 20.0  # nobody can act on less, and a busy machine causes such short rises
+_LINK_SPAN_MIN_S: Final = 60.0  # a shorter rise forecasts nothing
+_LINK_HOLD_S: Final = 30.0  # at the limit, before a short rise raises an alert
 
 
 class _Trends:
@@ -65,8 +67,9 @@ class EarlyWarnings:
     def of_links(self, round_trips_s: Mapping[str, float], limit_s: float, now: float) -> Iterator[Problem]:
         """Take the round trip to each member by name, and the time that a probe waits for its answer."""
         rising = self._links.rising({name: it / limit_s for name, it in round_trips_s.items()}, now)
-        rising = [it for it in rising if it[0] in self._announced or not 0 < it[1] < _LINK_LEAD_MIN_S]
-        self._announced = {peer for peer, _, _ in rising}
+        timely = {peer for peer, left_s, _ in rising if peer in self._announced or left_s >= _LINK_LEAD_MIN_S}
+        self._announced = timely & (self._announced | {it[0] for it in rising if it[2].span_s >= _LINK_SPAN_MIN_S})
+        rising = [it for it in rising if it[0] in self._announced or not it[1]]
         for peer, left_s, trend in rising:
             took_s, rise_s = round_trips_s[peer], trend.slope * trend.span_s * limit_s
             when = f"will pass {format_duration(limit_s)} in about {rough_duration(left_s)}"
@@ -80,6 +83,7 @@ class EarlyWarnings:
                 numbers={"round_trip_s": took_s, "limit_s": limit_s, **_numbers(left_s, trend)},
                 node=self._me,
                 causes=(f"node_gone:{peer}",),
+                hold_s=0.0 if peer in self._announced else _LINK_HOLD_S,
             )
 
     def _backlog(

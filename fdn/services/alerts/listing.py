@@ -13,6 +13,9 @@ __all__ = ("AlertStanding", "listed", "merged", "under_hot_keys")
 
 _LEVELS: Final = ("critical", "warning", "notice")
 _FIRST: Final = ("partition", "crash_loop", "error_budget", "node_gone", "service_gone")  # within one level
+_HURTING: Final = ("error_budget", "service_slow")  # callers feel these now, also as a notice
+_PAST: Final = ("task_failures", "workflow_undo_skipped", "restart_loop")  # these stay listed long after their event
+_RECENT_S: Final = 60.0
 _OF_HOT_KEY: Final = ("error_budget", "service_slow", "retry_storm", "backlog_filling", "actor_mailbox_full")
 _SOURCES_MAX: Final = 10
 
@@ -60,7 +63,7 @@ def under_hot_keys(problems: Sequence[Problem], actors: Collection[str]) -> list
     return [replace(it, level=levels[it.service]) if it.kind == "hot_key" else it for it in found]
 
 
-def listed(problems: Iterable[Problem], standing: AlertStanding) -> list[Problem]:
+def listed(problems: Iterable[Problem], standing: AlertStanding, now: float = 0.0) -> list[Problem]:
     """Add the alerts of rules and the operators' marks. Each problem is followed by the problems that it explains."""
     alerts = {each.id: each for each in standing.alerts}
     of_rules = [_of_rule(it) for it in standing.alerts if (it.is_rule or it.id == "overflow") and _is_shown(it)]
@@ -77,7 +80,11 @@ def listed(problems: Iterable[Problem], standing: AlertStanding) -> list[Problem
 
     def order(problem: Problem) -> tuple[object, ...]:
         root = found[roots[problem.id]]
-        level = max(_LEVELS.index(root.level), bool(root.acked_by))
+        level: float = max(_LEVELS.index(root.level), bool(root.acked_by))
+        if root.level == "notice" and root.kind in _HURTING:
+            level = 1.25
+        elif root.level == "warning" and root.kind in _PAST and now - root.since > _RECENT_S:
+            level = 1.5
         rank = _FIRST.index(root.kind) if root.kind in _FIRST else len(_FIRST)
         share = root.numbers.get("error_share", 0.0) if root.kind == "error_budget" else 0.0
         return root.silenced, level, rank, -round(share, 1), root.since, root.id, root is not problem, problem.id

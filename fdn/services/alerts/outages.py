@@ -59,13 +59,16 @@ def remember_services(
             services[name] = tuple(hosts[:_HOSTS_MAX])
 
 
-def gone_nodes(members: Mapping[str, Member], hold_s: float) -> Iterator[Problem]:
+def gone_nodes(
+    members: Mapping[str, Member], hold_s: float, vitals: Mapping[str, Vitals] | None = None
+) -> Iterator[Problem]:
     """Find the members that died or are wedged. A member that left is not gone."""
     for name, member in members.items():
         if member.status == "dead":
             text, reason = f"node {name} is dead", member.reason or "it answers no probe"
         elif member.status != "left" and member.state == "wedged":
             text, reason = f"node {name} is wedged", "its event loop is blocked for longer than data.stall_max_s"
+            text += f" by {vitals[name].work}" if vitals and name in vitals and vitals[name].work else ""
         else:
             continue
         yield Problem(
@@ -99,8 +102,14 @@ def crashes_behind(problems: Sequence[Problem], crashes: Mapping[str, float], no
             )
 
 
-def unwell_nodes(members: Mapping[str, Member], silent: Mapping[str, str]) -> Iterator[Problem]:
-    """Find the members that may be about to go, and a partition. `silent` has the evidence for each silent member."""
+def unwell_nodes(
+    members: Mapping[str, Member], silent: Mapping[str, str], reported: Sequence[Problem] = ()
+) -> Iterator[Problem]:
+    """Find the members that may be about to go, and a partition. `silent` has the evidence for each silent member.
+
+    A member that explains a missing copy in `reported` is a warning, so that the cause leads the list.
+    """
+    blamed = {cause for it in reported if it.kind.endswith("_copies") for cause in it.causes}
     cut_off = sorted((name for name, it in members.items() if _is_cut_off(it)), key=lambda it: (len(it), it))
     if len(cut_off) > 1:
         me = next(name for name, member in members.items() if member.me)
@@ -128,7 +137,7 @@ def unwell_nodes(members: Mapping[str, Member], silent: Mapping[str, str]) -> It
         yield Problem(
             kind="node_unwell",
             subject=name,
-            level="notice",
+            level="warning" if f"node_unwell:{name}" in blamed else "notice",
             sentence=text,
             reason=reason,
             look=f"fdn {'logs' if member.state is NodeState.STALLED else 'why'} {name}",

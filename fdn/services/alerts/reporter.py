@@ -71,7 +71,8 @@ class VitalsReporter:
         # An earlier release names no witnesses, and would take vitals without figures for good figures.
         late = asyncio.wait([last], timeout=_SAMPLE_S if witnesses else None)
         _, found = await asyncio.gather(late, self._read_problems(as_witness=kernel.identity.node in witnesses))
-        return msgspec.structs.replace(last.result() if last.done() else Vitals(is_late=True), problems=found)
+        vitals = last.result() if last.done() else Vitals(is_late=True)
+        return msgspec.structs.replace(vitals, problems=found, work=redacted(kernel.control.holder()[0]))
 
     async def close(self) -> None:
         """End the sample under way."""

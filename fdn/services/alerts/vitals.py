@@ -130,6 +130,7 @@ class Vitals(msgspec.Struct, omit_defaults=True):
         problems: What the member's parts and its own records report.
         is_cold: Whether the member has just begun to sample, and so cannot date its errors yet.
         is_late: Whether the sample has not ended in time. Only `problems` is then valid.
+        work: The work that has wedged the member's event loop, if it is known.
         age_s: For how long the asking node has held the answer, in the place of a newer one.
     """
 
@@ -143,6 +144,7 @@ class Vitals(msgspec.Struct, omit_defaults=True):
     problems: list[Problem] = []
     is_cold: bool = False
     is_late: bool = False
+    work: str = ""
     age_s: _Amount = 0.0
 
 

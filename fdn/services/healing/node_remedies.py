@@ -205,7 +205,9 @@ class ReplaceRemedy(Remedy):
     def _explanations(self, gone: Problem, situation: Situation) -> list[Explanation]:
         age_s, after_s = situation.now - gone.since, self.settings.replace_after_s
         found = [lasted("a reboot or a short cut", age_s, after_s)]
-        if "refused" in situation.members[gone.node].reason:  # its host runs
+        if any(it.node == gone.node and "starting" in it.numbers for it in situation.of_kind("node_unwell")):
+            found.append(Explanation("a process that is starting", "its supervisor reports the start", False))
+        elif "refused" in situation.members[gone.node].reason:  # its host runs
             found.append(lasted("a process that is starting", age_s, 2 * after_s))
         is_restarted = "restart" in situation.policy.enabled and age_s < self.settings.check_s
         if is_restarted and f"node_frozen:{gone.node}" in situation.problems:

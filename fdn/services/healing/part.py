@@ -20,14 +20,14 @@ from fdn.parts import PartOf
 from fdn.problems import Problem
 from fdn.runtime.control.responding import answers
 from fdn.runtime.diagnostics.redaction import redacted
-from fdn.runtime.membership.view import Member, NodeState, View
+from fdn.runtime.membership.view import Member, View
 from fdn.runtime.parts.part import Part
 from fdn.services.healing import requests
 from fdn.services.healing.healer import HealingLoop
 from fdn.services.healing.node_remedies import RepairRemedy, ReplaceRemedy, RestartRemedy, note_restart
 from fdn.services.healing.planning import process_of, summary_of
 from fdn.services.healing.requests import HealingHistory, HealingPlan, HealingPolicy
-from fdn.services.healing.sensors import FrozenReports, LoopHolder, PathReaders
+from fdn.services.healing.sensors import FrozenReports, PathReaders
 from fdn.services.healing.service_remedies import DriftRemedy, EjectRemedy, RollbackRemedy
 from fdn.services.healing.settings import REMEDY_KINDS, HealingSettings, remedy_kinds
 from fdn.services.healing.store import HealingRows, HealingStore
@@ -59,7 +59,6 @@ class HealingPart(Part):
         self._remedies = {kind.KIND: kind(kernel, self._settings) for kind in _REMEDIES}
         self._healer = HealingLoop(self, self._settings, self._store, self._remedies, self._decides)
         self._frozen = FrozenReports(kernel)
-        self._loop_holder = LoopHolder(kernel)
         self._readers = PathReaders(kernel)
         self._policy: HealingPolicy | None = None
         self._is_watching = asyncio.Event()
@@ -164,14 +163,13 @@ class HealingPart(Part):
 
     @answers(requests.GatherEvidence)
     async def _examine(self, asked: requests.GatherEvidence) -> requests.NodeFindings:
-        me = self.kernel.control.view().members[self.kernel.identity.node]
-        work, may_be_long = self._loop_holder.work() if me.state is NodeState.WEDGED else ("", False)
+        work, may_be_long = self.kernel.control.holder()
         return requests.NodeFindings(redacted(work), may_be_long, await self._readers.find(asked.paths))
 
     @answers(requests.ReportFrozen)
     async def _take_report(self, report: requests.ReportFrozen) -> bool:
         self._frozen.take(report)
-        if self._policy is None or "restart" not in self._policy.enabled:
+        if report.is_starting or self._policy is None or "restart" not in self._policy.enabled:
             return False
         action, holder = await self._store.standing_order()
         return bool(action and holder and (action.remedy, action.basis) == ("restart", report.process))

@@ -229,8 +229,13 @@ class CarryOut(Request[None]):
 
 @request("fdn.heal.frozen", _ACT)
 class ReportFrozen(Request[bool]):
-    """A supervisor's report that its child has sent no heartbeat. The answer says whether to kill the child."""
+    """A supervisor's report that its child has sent no heartbeat. The answer says whether to kill the child.
+
+    Attributes:
+        is_starting: Whether the child has ended, and the supervisor is starting it again.
+    """
 
     name: _Text = ""
     process: _Text = ""
     silent_s: Annotated[float, msgspec.Meta(ge=0, le=1e9)] = 0.0
+    is_starting: bool = False

@@ -1,17 +1,12 @@
-"""What only the healer measures: drift, frozen processes, the work that blocks a loop, and the readers of a path."""
+"""What only the healer measures: drift, frozen processes, and the readers of a path."""
 
 import asyncio
 import contextlib
 import math
-import os
-import re
-import threading
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-import fdn
 from fdn.errors import Error
-from fdn.metrics.frames import current_frames, frame_attribute
 from fdn.problems import Problem
 from fdn.runtime.loops.loop_call import run_on
 from fdn.runtime.parts.trends import rough_duration
@@ -22,49 +17,20 @@ from fdn.services.healing.requests import ReportFrozen
 if TYPE_CHECKING:
     from fdn.kernel import Kernel
 
-__all__ = ("DriftSensor", "FrozenReports", "LoopHolder", "PathReaders", "config_tree")
+__all__ = ("DriftSensor", "FrozenReports", "PathReaders", "config_tree")
 
 _DRIFT_EVERY_S: Final = 10.0
 _MEMBERS_PER_S: Final = 10
 _DRIFTS_MAX: Final = 50
 _REPORT_LASTS_S: Final = 6.0
+_START_LASTS_S: Final = 15.0  # a machine that starts slowly also reports slowly
 _WATCH_READS_S: Final = 10.0
 _STATS_S: Final = 1.0
-_WORK_MAX: Final = 200
-_FDN: Final = os.path.dirname(fdn.__file__) + os.sep
-_ASYNCIO: Final = os.path.dirname(asyncio.__file__) + os.sep
-_TASK_NAME: Final = re.compile(r"fdn-(task|timer|durable|actor)-(.+)")
 
 
 def config_tree(kernel: "Kernel") -> Any:
     """Return this node's `ConfigTree`, or None if it uses no live configuration."""
     return None if kernel.started("config") is None else kernel.node._config_holder().tree
-
-
-class LoopHolder:
-    """Names the user's code that holds the user's loop, from the control plane's thread."""
-
-    def __init__(self, kernel: "Kernel") -> None:
-        self._loop = kernel.loop
-        self._thread = 0
-        with contextlib.suppress(RuntimeError):  # the loop has ended
-            self._loop.call_soon_threadsafe(self._note_thread)
-
-    def work(self) -> tuple[str, bool]:
-        """Return a name that is equal on every node, and whether no caller waits for that work."""
-        frame, function = current_frames().get(self._thread), ""
-        # The outermost function of the user stays the same while a computation goes on.
-        while frame is not None and not (file := frame.f_code.co_filename).startswith(_ASYNCIO):
-            if not file.startswith(_FDN):
-                function = f"{frame.f_code.co_qualname} ({os.path.basename(file)})"
-            frame = frame_attribute(frame, "f_back")
-        task = asyncio.current_task(self._loop)
-        if not function or task is None or (named := _TASK_NAME.fullmatch(task.get_name())) is None:
-            return function[:_WORK_MAX], False
-        return f"{named[1]} {named[2]} in {function}"[:_WORK_MAX], named[1] != "actor"
-
-    def _note_thread(self) -> None:
-        self._thread = threading.get_ident()
 
 
 class PathReaders:
@@ -147,7 +113,7 @@ def _drift_problem(row: Mapping[str, Any]) -> Problem:
 
 
 class FrozenReports:
-    """The recent reports of supervisors whose child sends no heartbeat."""
+    """The recent reports of supervisors whose child sends no heartbeat, or is being started again."""
 
     def __init__(self, kernel: "Kernel") -> None:
         self._kernel = kernel
@@ -156,13 +122,17 @@ class FrozenReports:
     def take(self, report: ReportFrozen) -> None:
         """Note a report about the present process of a member."""
         if self._is_present(report):
-            self._reports[report.name] = self._kernel.host.loop.time() + _REPORT_LASTS_S, report
+            lasts_s = _START_LASTS_S if report.is_starting else _REPORT_LASTS_S
+            self._reports[report.name] = self._kernel.host.loop.time() + lasts_s, report
 
     def problems(self) -> Iterator[Problem]:
         """Yield a problem for each process that is still reported."""
         now = self._kernel.host.loop.time()
         self._reports = {name: it for name, it in self._reports.items() if now < it[0] and self._is_present(it[1])}
         for name, (_, report) in self._reports.items():
+            if report.is_starting:
+                yield _start_problem(name)
+                continue
             yield Problem(
                 kind="node_frozen",
                 subject=name,
@@ -177,4 +147,21 @@ class FrozenReports:
 
     def _is_present(self, report: ReportFrozen) -> bool:
         member = self._kernel.control.last_view.named(report.name)
-        return member is not None and member.status != "left" and process_of(member) == report.process
+        if member is None or member.status == "left":
+            return False
+        return member.status == "dead" if report.is_starting else process_of(member) == report.process
+
+
+def _start_problem(name: str) -> Problem:
+    return Problem(
+        kind="node_unwell",
+        subject=name,
+        level="notice",
+        sentence=f"{name} is starting again",
+        reason="its supervisor reports the start of a new process",
+        look=f"fdn why {name}",
+        numbers={"starting": 1},
+        node=name,
+        causes=(f"node_gone:{name}",),
+        hold_s=None,
+    )

@@ -1,6 +1,6 @@
 """Puts the state of stores and copies into words, for `fdn stream ls`, for errors, and for the list of problems."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.consensus.storage.mark import Trust
@@ -13,7 +13,7 @@ from fdn.services.log.records import StreamRow, node_of
 if TYPE_CHECKING:
     from fdn.services.log.logs import LogsPart
 
-__all__ = ("outage", "shortfall", "store_fault", "store_problems", "stream_problems")
+__all__ = ("absent_nodes", "outage", "shortfall", "store_fault", "store_problems", "stream_problems")
 
 _STREAMS_MAX: Final = 100  # with a problem of each level, in one node's report
 _HOLD_S: Final = 10.0  # longer than a restart or a failover
@@ -65,6 +65,13 @@ def outage(part: "LogsPart[Any]", row: StreamRow) -> str:
     return ""
 
 
+def absent_nodes(part: "LogsPart[Any]", copies: Sequence[str]) -> list[str]:
+    """Return the ids of the problems that would explain the copies that are down or silent."""
+    down = [part.name_of(it) for it in copies if it not in part.health.up]
+    silent = [part.name_of(it) for it in copies if it in part.health.up and node_of(it) in part.watch.silent]
+    return [*(f"node_gone:{name}" for name in down + silent), *(f"node_unwell:{name}" for name in silent)]
+
+
 def store_problems(node: str, disk: StreamDisk, holder: CopyHolder[Any] | None, failure: str) -> Iterator[Problem]:
     """Yield the problems of the store of the node named `node`. `failure` says why the store is not open."""
     noun, work = disk.store.NOUN, disk.store.WORK
@@ -107,7 +114,7 @@ def stream_problems(part: "LogsPart[Any]") -> Iterator[Problem]:
         names = [part.name_of(it) for it in row.copies]
         working = sum(it in health.fit and node_of(it) not in part.watch.silent for it in row.copies)
         wanted = max(len(row.copies), row.policy.copies)
-        causes = [f"node_gone:{name}" for name, it in zip(names, row.copies, strict=True) if it not in health.up]
+        causes = absent_nodes(part, row.copies)
         causes += [f"resource_full:descriptors@{name}" for name in names]
         causes += [f"store_{kind}:streams@{name}" for name in names for kind in ("damaged", "hanging", "full")]
         yield Problem(

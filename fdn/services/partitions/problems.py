@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Final
 
 from fdn.problems import Problem
-from fdn.services.log.problems import outage, shortfall
+from fdn.services.log.problems import absent_nodes, outage, shortfall
 from fdn.services.partitions.hosting import HostedPartition
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ def copy_problems(part: "PartitionsPart") -> Iterator[Problem]:
     stopped = [row for row in rows if outage(part, row)]
     for some in filter(None, (stopped, [row for row in rows if row not in stopped])):
         copies = sorted({copy for row in some for copy in row.copies})
-        causes = [f"node_gone:{part.name_of(it)}" for it in copies if it not in part.health.up]
+        causes = absent_nodes(part, copies)
         for kind in ("damaged", "hanging", "full"):
             causes += [f"store_{kind}:partitions@{part.name_of(it)}" for it in copies]
         share = f"{len(some)} of the {len(part.rows())} partitions for tasks and actors"

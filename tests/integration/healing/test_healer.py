@@ -205,6 +205,25 @@ async def test_a_dead_healers_vote_and_copy_are_replaced_and_its_late_order_is_r
         assert [it.id for it in await cluster[other].problems.ls()] == [f"node_gone:{former.name}"]
 
 
+@virtual
+async def test_replace_waits_while_a_supervisor_reports_the_start_of_its_node():
+    slow = {"streaming": {"repair_after_s": 3600}, "healing": {"enable": ["replace"], "replace_after_s": 2}}
+    async with Cluster(4, parts=slow, consensus=ConsensusSettings(voters_target=3, dead_after_s=3600)) as cluster:
+        await cluster[0].streams.create("orders", "orders.>")
+        await cluster.advance(10)
+        victim = (await cluster[0].healing.plan()).healer
+        other = next(index for index, it in enumerate(cluster.nodes) if it.name != victim)
+        node = cluster[other]
+        cluster.kill(victim)
+        for _ in range(20):
+            assert not await node.ask(node.name, "fdn.heal.frozen", {"name": victim, "is_starting": True})
+            await cluster.advance(1)
+        (step,) = await node.healing.plan()
+        assert "its supervisor reports the start" in step.obstacle
+        assert not (await node.healing.history()).actions
+        assert (await outcome(cluster, "helped", other)).remedy == "replace"
+
+
 @pytest.mark.parametrize(
     ("fourth", "given"),
     [({}, "vote and copies"), ({"stateless": True}, ""), ({"parts": {"streaming": {"stores": False}}}, "vote")],
