@@ -47,6 +47,7 @@ _CHANGES_MAX: Final = 200
 _SERVICES_MAX: Final = 500
 _WITNESSES: Final = 5
 _INCOMPLETE_MAX: Final = 6
+_CHILD: Final = "child"  # the capability of a supervised function, which takes no calls
 _Time = Annotated[float, msgspec.Meta(ge=1, le=1e11)]
 
 
@@ -375,7 +376,9 @@ class OverviewCollector:
         """Return the services of the cluster or of one node, the worst first."""
         instances: dict[str, list[Any]] = {name: [] for name in period.services if not node and name[:1] != "("}
         for instance in self._directory.index.every():
-            if node in ("", instance.node_name):
+            if _CHILD in instance.capabilities:
+                instances.pop(instance.service, None)
+            elif node in ("", instance.node_name):
                 instances.setdefault(instance.service, []).append(instance)
         idle = ServiceTraffic().figures()
         rows = {

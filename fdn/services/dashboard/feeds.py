@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from fdn.client.inbox import ClientEvent
 from fdn.client.scopes import handling
-from fdn.errors import BadRequest, ConfigError, Error, NotFound, Overloaded
+from fdn.errors import BadRequest, ConfigError, DeadlineExceeded, Error, NotFound, Overloaded
 from fdn.runtime.diagnostics.redaction import redacted, redacted_tree
 from fdn.runtime.loops.pausing import pause
 from fdn.scopes.context import scope_var
@@ -87,6 +87,8 @@ class LiveFeed:
                     self._publish(
                         NotFound(f"there is no feed {name!r}", hint=f"use overview, events, {', '.join(FEEDS)}")
                     )
+            except DeadlineExceeded as error:  # a feed only reads, so its outcome is not in doubt
+                self._publish(DeadlineExceeded(error.message, hint="the page asks again"))
             except Exception as error:
                 self._publish(as_error(error))
             await pause(

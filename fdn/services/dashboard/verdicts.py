@@ -19,18 +19,24 @@ _BELOW_MAX: Final = 10
 _CAUSE_BEFORE_S: Final = 120.0  # between a change and the start of a problem that it may have caused
 _CAUSE_AFTER_S: Final = 10.0  # the start of a problem is known only to one sample
 _FIRST_START_S: Final = 60.0
-_THINGS: Final = {  # what the subject of a kind of problem names
+_THINGS: Final = {  # what the subject of a problem names, by the start of its kind
     "group": ("group_behind", "group_without_consumer", "dead_letters"),
     "stream": ("stream_copies", "stream_majority", "stream_diverged", "stream_rolled_back"),
     "queue": ("queue_backlog", "queue_failed_items"),
     "lock": ("lock_held",),
+    "task": ("task_", "workflow_"),
+    "actor": ("hot_key",),
+    "tree": ("restart_storm", "tree_failed", "child_without_node"),
 }
+_OF_VOTER: Final = ("node_", "crash_loop", "consensus")
+_OF_ONE_ACTOR: Final = ("actor_mailbox_", "actor_state_", "actor_alarm_")  # no fault of the node that holds the actor
+_SHOW_ACTOR: Final = "fdn actor show "
 _Rows = Mapping[str, Mapping[str, Any]]
 _Change = Mapping[str, Any]
 
 
 class ProblemMarks:
-    """The worst problem of each node, service, stream, group, queue and lock."""
+    """The worst problem of each node, service, stream, group, queue, lock, task, actor and supervisor."""
 
     def __init__(self, problems: Iterable[Problem]) -> None:
         self._worst: dict[tuple[str, str], Problem] = {}
@@ -38,10 +44,15 @@ class ProblemMarks:
             things = [
                 (thing, problem.subject.removesuffix(f"@{problem.node}"))
                 for thing, kinds in _THINGS.items()
-                if problem.kind in kinds
+                if problem.kind.startswith(kinds) and not problem.of_rule
             ]
             streams = [("stream", name.partition("/")[0]) for thing, name in things if thing == "group"]
-            for key in (("node", problem.node), ("service", problem.service), *things, *streams):
+            things += [("voter", problem.node)] * problem.kind.startswith(_OF_VOTER)
+            if not problem.kind.startswith(_OF_ONE_ACTOR):
+                things.append(("node", problem.node))
+            elif problem.look.startswith(_SHOW_ACTOR):
+                things.append(("actor", problem.look.removeprefix(_SHOW_ACTOR)))
+            for key in (("service", problem.service), *things, *streams):
                 self._worst.setdefault(key, problem)
 
     def of(self, thing: str, name: str) -> dict[str, str]:
@@ -54,7 +65,10 @@ class ProblemMarks:
 
     def others(self) -> dict[str, dict[str, str]]:
         """Return the levels of the things that have pages of their own."""
-        return {it: {name: self.of(it, name)["level"] for thing, name in self._worst if thing == it} for it in _THINGS}
+        return {
+            it: {name: self.of(it, name)["level"] for thing, name in self._worst if thing == it and name}
+            for it in (*_THINGS, "voter")
+        }
 
 
 def node_row(member: Member, missing: MissingAnswer | None, marks: ProblemMarks) -> dict[str, Any]:

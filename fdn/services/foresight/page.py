@@ -1,42 +1,48 @@
 """The dashboard's feeds of forecasts, anomalies and advice. `static/foresight.js` draws them."""
 
+import contextlib
 from typing import Any, Final
 
+from fdn.errors import DeadlineExceeded
 from fdn.port import plain
 from fdn.services.dashboard.details.queries import Parameters, SystemAsk, ask_typed
-from fdn.services.foresight.requests import Findings, ListAdvice, ListAnomalies, ListForecasts
+from fdn.services.foresight.requests import ForesightQuery, ListAdvice, ListAnomalies, ListForecasts
 from fdn.values.units import parse_long_duration
 
 __all__ = ("ACTIONS", "FEEDS")
 
 _CHARTS_MAX: Final = 48
+_TRIES: Final = 6
 _TIMEOUT_S: Final = 3.5  # for the members; a slower one goes on, and answers the next request
 
 
 async def forecast_history(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     """The forecasts at the horizon `ahead`, of the series that fit the words of `match`."""
     ahead_s = parse_long_duration(parameters.get("ahead", "1h"))
-    return _feed(await ask_typed(ask, ListForecasts(_words(parameters), _CHARTS_MAX, _TIMEOUT_S, ahead_s=ahead_s)))
+    return await _feed(ask, ListForecasts(_words(parameters), _CHARTS_MAX, _TIMEOUT_S, ahead_s=ahead_s))
 
 
 async def anomaly_history(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     """The series that moved in the period `last`."""
     last_s = parse_long_duration(parameters.get("last", "15m"))
-    return _feed(await ask_typed(ask, ListAnomalies(_words(parameters), timeout_s=_TIMEOUT_S, last_s=last_s)))
+    return await _feed(ask, ListAnomalies(_words(parameters), timeout_s=_TIMEOUT_S, last_s=last_s))
 
 
 async def advice_history(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     """The recommendations."""
-    return _feed(await ask_typed(ask, ListAdvice(_words(parameters), watch_s=1.0)))
+    return await _feed(ask, ListAdvice(_words(parameters), watch_s=1.0))
 
 
 def _words(parameters: Parameters) -> tuple[str, ...]:
     return tuple(f"*{word}*" for word in parameters.get("match", "").split())
 
 
-def _feed(found: Findings[Any]) -> dict[str, Any]:
-    answer: dict[str, Any] = plain(found)
-    return answer
+async def _feed(ask: SystemAsk, query: ForesightQuery[Any]) -> dict[str, Any]:
+    """An analysis goes on past the deadline of its request, and the next request waits for the same analysis."""
+    for _ in range(_TRIES - 1):
+        with contextlib.suppress(DeadlineExceeded):
+            return dict(plain(await ask_typed(ask, query)))
+    return dict(plain(await ask_typed(ask, query)))
 
 
 FEEDS: Final = {feed.__name__: feed for feed in (forecast_history, anomaly_history, advice_history)}

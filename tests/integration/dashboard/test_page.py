@@ -27,7 +27,7 @@ SETTINGS = '[dashboard]\nlisten = "127.0.0.1:0"\ntokens_file = "tokens"\n[stream
 RULE = "fdn_process_threads > 0 for 1s"
 SETTINGS += f'[alerts]\nrules = ["threads: {RULE} where node = n1"]\n'
 PAGES = {
-    "overview": ["What changed", "payments", "3 alive", "Needs you"],
+    "overview": ["What changed", "payments", "3 alive", "Needs you", "All streams"],
     "service?name=payments": ["1.3.0", "Callers", "LookupError"],
     "node?name=n2": ["MiB", "Loop lag, longest", "catalog", "Threads and tasks"],
     "topology?node=n2": ["full-mesh", "3 of 3 nodes", "orders", "open"],
@@ -211,9 +211,10 @@ def test_every_page_shows_its_data_is_accessible_and_fits_a_phone(page, shop):
         page.emulate(360, 740)
         page.wait("document.documentElement.scrollWidth === 360")
         page.wait("[...document.querySelectorAll('.scroll > table')].every(it => it.scrollWidth <= 336)")
-        page.wait(
-            "[...document.querySelectorAll('nav [aria-current]')].every(it => it.getBoundingClientRect().right <= 360)"
-        )
+        page.wait("document.querySelector('nav select').checkVisibility()")
+    chooser = "document.querySelector('nav select')"
+    page.wait(f"Object.assign({chooser}, {{value: 'locks'}}).dispatchEvent(new Event('change'))")
+    page.shows("Nothing is held")
 
 
 def test_needs_you_follows_the_headline_and_charts_have_a_value_axis(page):

@@ -1,6 +1,7 @@
 // Actors: the load of each node, and where each actor runs.
 
 import { bytes, percent } from "./format.js";
+import { needsCard } from "./overview.js";
 import * as ui from "./widgets.js";
 
 const NODES = [
@@ -9,7 +10,7 @@ const NODES = [
   ui.figure("Time in methods", "busy", percent),
 ];
 const ACTORS = [
-  ui.column("Actor", "name", (name, row) => [name, " ", row.pinned && ui.tag("pinned")]),
+  ui.column("Actor", "name", (name, row) => [ui.mark(row.level), name, " ", row.pinned && ui.tag("pinned")]),
   ui.column("Node", "node", ui.nodeLink),
   ui.column("Status", "status", (status, row) => (row.running ? ["running ", ui.code(row.running)] : status)),
   ui.figure("Mailbox", "mailbox"),
@@ -18,16 +19,23 @@ const ACTORS = [
   ui.column("Load", "load", percent, "figure wide"),
 ];
 
-const actorsPage = ({ prefix, only }) => [
+const marked = (actors, { marks }) =>
+  ui
+    .rowsOf(actors)
+    .map((row) => ({ ...row, level: marks?.actor?.[row.name] ?? "ok" }))
+    .sort(ui.worstFirst);
+
+const actorsPage = ({ prefix, only }, overview) => [
   ui.heading(
     "Actors",
     ui.filter("Class, or class/key", "prefix"),
     ui.choice("Actors to show", "only", { All: "", "In memory": "active" }),
   ),
+  needsCard(overview, ({ kind = "" }) => /^(actor_|hot_key)/.test(kind)),
   ui.live("actors", { prefix, only }, ({ actors, nodes, truncated }) => [
     ui.card("Nodes", ui.table("nodes", ui.rowsOf(nodes), NODES, { none: "No node has an actor class." })),
     ui.card("Actors", [
-      ui.table("actors", ui.rowsOf(actors), ACTORS, { none: "None. An actor starts at its first call." }),
+      ui.table("actors", marked(actors, overview), ACTORS, { none: "None. An actor starts at its first call." }),
       ui.cut(truncated, "Further actors are left out. Enter a class and the beginning of a key to see them."),
     ]),
   ]),

@@ -1,5 +1,6 @@
 """Draws the overview as lines for a terminal. Each level has a sign as well as a colour."""
 
+import itertools
 import math
 import textwrap
 import unicodedata
@@ -31,11 +32,18 @@ def draw(overview: Mapping[str, Any], width: int, height: int | None, only: str 
         "services": _services(overview, bars),
         "nodes": _nodes(overview, width),
     }
+    if height is not None and not only:  # each problem gets a line before any gets its details
+        room = max(1 + len(overview["needs"]), (height - len(head)) * 2 // 5)
+        detailed = len(overview["needs"])
+        while len(drawn["needs"]) > room and detailed:
+            detailed -= 1
+            drawn["needs"] = _needs(overview, width, detailed)
     blocks = [block for name, block in drawn.items() if only in ("", name)]
     sizes = [len(block) for block in blocks]
+    # The problems are cut last. The changes begin with three charts.
+    spared = [(height or 0) // 3, 2, 0, 0]
     while height is not None and len(head) + len(blocks) + sum(sizes) > height and max(sizes) > 2:
-        # The second block begins with three charts, and keeps three more lines than the other blocks.
-        sizes[max(range(len(sizes)), key=lambda index: (sizes[index] > 2, sizes[index] - 3 * (index == 1)))] -= 1
+        sizes[max(range(len(sizes)), key=lambda index: (sizes[index] > 2, sizes[index] - spared[index]))] -= 1
     for block, size in zip(blocks, sizes, strict=True):
         head += [
             [],
@@ -87,10 +95,17 @@ def _changes(overview: Mapping[str, Any], width: int, bars: str) -> list[_Line]:
         names = ", ".join(it["name"] for it in incomplete["nodes"])
         more = incomplete["total"] - len(incomplete["nodes"])
         lines.append([(f"  the charts lack values of {names}" + (f" and {more} more" if more else ""), "warn")])
-    for change in changes:
-        cause = f" ({change['cause']})" if change["cause"] else ""
+    for _, group in itertools.groupby(changes, _start_of):
+        change, *alike = group
+        cause = f" ({change['cause']})" if change["cause"] else f", and {len(alike)} more instances" * bool(alike)
         lines.append(_signed(change["level"], f"{clock(change['at']).partition('.')[0]}  {change['text']}{cause}"))
     return lines
+
+
+def _start_of(change: Mapping[str, Any]) -> object:
+    """Return one key for instances that came up in a row, and a key of its own for any other change."""
+    is_start = change["kind"] == "service" and " is up on " in change["text"] and not change["cause"]
+    return "up" if is_start else id(change)
 
 
 def _services(overview: Mapping[str, Any], bars: str) -> list[_Line]:
@@ -126,12 +141,15 @@ def _state(node: Mapping[str, Any]) -> str:
     return f"cpu {node['cpu'] or 0:.0%} {node['memory'] / 2**20:,.0f} MiB{' leader' * (node['role'] == 'leader')}"
 
 
-def _needs(overview: Mapping[str, Any], width: int) -> list[_Line]:
+def _needs(overview: Mapping[str, Any], width: int, detailed: float = math.inf) -> list[_Line]:
     def wrapped(text: str, indent: str) -> list[str]:
         return textwrap.wrap(printable(text), max(20, width), initial_indent=indent, subsequent_indent="    ")
 
     lines = [[("NEEDS YOU", "bold")]]
-    for need in overview["needs"].values():
+    for index, need in enumerate(overview["needs"].values()):
+        if index >= detailed:
+            lines.append(_signed(need["level"], need["title"]))
+            continue
         first, *more = wrapped(need["title"], "  ") or [""]
         lines.append(_signed(need["level"], first[2:]))
         for text in (need["reason"], *(f"also: {it}" for it in need.get("below", ())), f"look: {need['look']}"):

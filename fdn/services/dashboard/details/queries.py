@@ -113,7 +113,9 @@ async def history(
     query |= {"names": list(charts), "by": [by] if by else [], "last_s": last_s, "step_s": step_s}
     result = msgspec.convert(await ask(QUERY, query), MetricsResult)
     first = [each for each in result.series if each.name == next(iter(charts))]
-    drawn = [each.labels.get(by, "") for each in sorted(first, key=lambda it: -(it.max or 0))[:_LINES_MAX]]
+    if moving := {it.labels.get(by, "") for it in result.series if any(map(_height, it.points))}:
+        first = [each for each in first if each.labels.get(by, "") in moving]  # a flat zero is not worth a colour
+    drawn = [each.labels.get(by, "") for each in sorted(first, key=lambda it: -(it.max or it.value))[:_LINES_MAX]]
     lines: dict[str, dict[str, Any]] = {}
     for each in result.series:
         if (name := each.labels.get(by, "")) in drawn:

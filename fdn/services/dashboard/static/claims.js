@@ -17,7 +17,8 @@ const CONTENTION = {
 const omission = (omitted) => omitted > 0 && ui.quiet(`${number(omitted)} less busy names are not shown`);
 
 export function queuesPage(_, overview) {
-  const level = (name) => overview.marks?.queue?.[name] ?? (name.endsWith(".failed") ? "warn" : "ok");
+  const marks = overview.marks?.queue;
+  const level = (name) => marks?.[name] ?? marks?.[name.replace(/\.failed$/, "")] ?? "ok";
   const fields = [
     ui.column("Queue", "title", (name) => [ui.mark(level(name)), name]),
     ui.figure("Waiting", "items"),

@@ -9,7 +9,7 @@ export const consensusPage = (_, overview) => [
   ui.heading("Consensus"),
   ui.card(
     "Raft group",
-    ui.live("consensus", {}, (data) => group(data, overview.nodes)),
+    ui.live("consensus", {}, (data) => group(data, overview)),
   ),
   ui.live("claims", {}, ({ claims, queues }) => {
     const named = (page, rows) => {
@@ -24,15 +24,16 @@ export const consensusPage = (_, overview) => [
   ),
 ];
 
-function group(data, nodes) {
+function group(data, { nodes, marks }) {
   if (!data.begun)
     return ui.empty(
       "Consensus has not begun. It starts at its first use, such as ",
       ui.code("fdn kv put KEY VALUE"),
       ".",
     );
+  const level = (name) => marks?.voter?.[name] ?? (nodes[name]?.status === "alive" ? "ok" : "gone");
   const peers = [
-    ui.column("Member", "name", (name) => [ui.mark(nodes[name]?.level ?? "gone"), ui.nodeLink(name)]),
+    ui.column("Member", "name", (name) => [ui.mark(level(name)), ui.nodeLink(name)]),
     ui.column("Role", "role", ui.tag),
     ui.figure("Log index", "match_index"),
     ui.figure("Entries behind", "behind"),

@@ -13,6 +13,17 @@ const UNITS = new Map([
   [seconds, [60, 3600, 86400]],
 ]);
 
+const OUTCOMES = new Map([
+  ["succeeded", "series-2"],
+  ["failed", "series-bad"],
+]);
+
+/** The class of each series. Success and failure keep their own colours, whichever other series are drawn. */
+function colours(names) {
+  const free = names.some((name) => OUTCOMES.has(name)) ? [0, 5, 3, 1, 4] : [0, 1, 2, 3, 4, 5];
+  return names.map((name) => OUTCOMES.get(name) ?? `series-${free.shift()}`);
+}
+
 let cursor = null; // the time under the pointer, for all charts
 
 /** A card with a feed's charts. `charts` maps the feed's keys to a `title`, a `show` function, and the least `top`. */
@@ -25,7 +36,7 @@ export function historyCard(title, feed, values, charts) {
     const start = Math.max(data.start, Math.min(oldest, data.end - AXIS_MIN_S));
     const x = (at) => Math.min(1, Math.max(0, (at - start) / (data.end - start)));
     const axis = { start, end: data.end, step_s: data.step_s, x, pixels: PLOT_PX };
-    const key = (name, index) => h("li", h("span.swatch", { class: `series-${index}` }), name);
+    const key = (name, index) => h("li", h("span.swatch", { class: colours(names)[index] }), name);
     return [
       h(
         ".panels",
@@ -51,7 +62,7 @@ function panel({ title, show, top: least = 1 }, byName, names, axis) {
   const line = (points, index) =>
     h(
       ".series",
-      { class: `series-${index}` },
+      { class: colours(names)[index] },
       chart(runsOf(points, step_s).map((run) => run.map(({ at, value }) => [x(at), value / top]))),
     );
   const pointed = cursor && highest(series.flat().filter(({ at }) => Math.abs(at - cursor) <= step_s / 2));

@@ -15,7 +15,6 @@ const LOGO = document.querySelector("link[rel=icon]").href;
 
 let saving = {};
 let shownPage = null;
-let shownWidth = 0; // as of the last time that the menu was scrolled to its current page
 let frame = 0;
 
 const icon = (d) => h("svg.icon", { viewBox: "0 0 16 16", "aria-hidden": true }, h("path", { d }));
@@ -23,10 +22,13 @@ const focusMain = () => document.querySelector("main").focus({ preventScroll: tr
 
 function menu(current, overview) {
   const needs = Object.keys(overview?.needs ?? {}).length;
+  const shown = current.under ?? current.page;
+  const groups = [...Map.groupBy(MENU, ({ group }) => group)];
+  const option = ({ page, title }) => h("option", { value: page, selected: page === shown }, title);
   const item = ({ page, title, icon: path }) =>
     h(
       "a",
-      { href: pageUrl(page), "aria-current": page === (current.under ?? current.page) && "page" },
+      { href: pageUrl(page), "aria-current": page === shown && "page" },
       icon(path),
       title,
       page === "overview" && needs > 0 && h("span.badge", { title: "Needs you" }, needs),
@@ -36,7 +38,12 @@ function menu(current, overview) {
     { "aria-label": "Pages" },
     h("button.skip", { onclick: focusMain }, "Skip to the content"),
     h(".brand", h("img", { src: LOGO, alt: "" }), h("strong", "fdn"), ui.quiet(overview?.cluster)),
-    [...Map.groupBy(MENU, ({ group }) => group)].map(([group, pages]) => [h("small", group), pages.map(item)]),
+    groups.map(([group, pages]) => [h("small", group), pages.map(item)]),
+    h(
+      "select",
+      { key: shown, "aria-label": "Page", onchange: ({ target }) => (location.hash = pageUrl(target.value)) },
+      groups.map(([label, pages]) => h("optgroup", { label }, pages.map(option))),
+    ),
     h("footer", overview && h("p", `Served by ${overview.served_by}`), h("p", connection.session.role)),
   );
 }
@@ -153,11 +160,7 @@ function drawBody() {
     scrollTo(0, 0);
     focusMain();
   }
-  if (shownPage !== key || shownWidth !== innerWidth) {
-    const [nav, current] = [document.querySelector("nav"), document.querySelector("nav [aria-current]")];
-    if (current) nav.scrollLeft = current.offsetLeft - (nav.clientWidth - current.offsetWidth) / 2;
-  }
-  [shownPage, shownWidth] = [key, overview && innerWidth];
+  shownPage = key;
   const sign = trouble ? "? " : ({ bad: "✕ ", warn: "▲ " }[overview?.status.level] ?? "");
   document.title = `${sign}${name ?? page.title} · ${overview?.cluster ?? "fdn"}`;
   if (overview && !performance.getEntriesByName("painted").length) performance.mark("painted");

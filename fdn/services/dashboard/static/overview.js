@@ -12,11 +12,13 @@ const NAMED_MAX = 50;
 const CELLS_MAX = 1000;
 const GROUPS = { All: "", Host: "host", Zone: "zone", Service: "services", Version: "version" };
 
-export const overviewPage = (_, overview) => [
+/** `blocks` are the cards that parts add, each a function of the overview. */
+export const overviewPage = (overview, blocks) => [
   h("h1.sentence", ui.mark(overview.status.level), h("span", overview.status.sentence)),
   needsCard(overview) ?? ui.card("Needs you", null, ui.quiet("Nothing needs you."), ui.link("alerts", {}, "Alerts")),
   timeline(overview),
   servicesCard(overview),
+  blocks.map((block) => block(overview)),
   nodesCard(ui.rowsOf(overview.nodes)),
 ];
 
@@ -34,7 +36,9 @@ export function needsCard(overview, concerns = () => true) {
 function place({ kind = "", subject = "" }) {
   const [name] = subject.split("/");
   if (/^(group_|stream_|dead_letters)/.test(kind)) return ui.link("stream", { name }, "Stream");
-  if (kind.startsWith("task_")) return ui.link("tasks", { name: name.split("@")[0] }, "Tasks");
+  if (/^(task|workflow)_/.test(kind)) return ui.link("tasks", { name: name.split("@")[0] }, "Tasks");
+  if (kind.startsWith("actor_")) return ui.link("actors", { prefix: name }, "Actors");
+  if (/^(restart_storm|tree_failed|child_)/.test(kind)) return ui.link("supervision", {}, "Supervision");
   if (kind.startsWith("queue_")) return ui.link("queues", {}, "Queues");
   return kind.startsWith("lock_") && ui.link("locks", {}, "Locks");
 }

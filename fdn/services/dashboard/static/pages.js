@@ -1,5 +1,6 @@
 // The list of pages. Each `draw` takes the address and the overview feed. An `icon` is a path in a 16 by 16 box.
 // A part's module adds pages by exporting `PAGES`. `place` orders a group's menu: 2 by default, smaller first.
+// It adds cards to the overview by exporting `OVERVIEW`: functions that take the overview feed.
 
 import { channelsPage } from "./channels.js";
 import { locksPage, queuesPage } from "./claims.js";
@@ -14,9 +15,12 @@ import { servicePage } from "./service.js";
 import { topologyPage } from "./topology.js";
 import { empty, heading } from "./widgets.js";
 
+const BLOCKS = partModules().flatMap((module) => module.OVERVIEW ?? []);
+const drawOverview = (_, overview) => overviewPage(overview, BLOCKS);
+
 // prettier-ignore
 const PAGES = [
-  { page: "overview", group: "Cluster", place: 0, title: "Overview", draw: overviewPage,
+  { page: "overview", group: "Cluster", place: 0, title: "Overview", draw: drawOverview,
     icon: "M1 8h3l2-5 4 10 2-5h3" },
   { page: "topology", group: "Cluster", title: "Topology", draw: topologyPage, icon: "M6 2h4v4H6zM8 6v3l-5 4M8 9l5 4" },
   { page: "consensus", group: "Cluster", title: "Consensus", draw: consensusPage, icon: "M1 9l3 3 6-8M8 11l1 1 6-8" },

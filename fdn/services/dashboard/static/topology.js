@@ -100,7 +100,9 @@ function layers(services, calls) {
 
 function callGraph(services, calls) {
   if (!services.length) return ui.empty("No service runs here yet.");
-  const rows = layers(services, calls);
+  const fitting = innerWidth < 800 ? 2 : 4; // services side by side
+  const wrapped = (layer) => [...Map.groupBy(layer, (_, index) => Math.floor(index / fitting)).values()];
+  const rows = layers(services, calls).flatMap(wrapped);
   const middle = (index, all) => (100 * (index + 0.5)) / all.length;
   const places = new Map(rows.flatMap((row, y) => row.map(({ name }, x) => [name, [middle(x, row), middle(y, rows)]])));
   const paths = services.flatMap((caller) =>
@@ -120,6 +122,7 @@ function callGraph(services, calls) {
       name,
       h("small", rate ? `${number(rate)}/s · ${millis(p99_ms)}` : "idle"),
     );
-  const size = `min-width:${9 * Math.max(...rows.map((row) => row.length))}em;height:${Math.max(34, 7 * rows.length)}em`;
+  const widest = Math.max(...rows.map((row) => row.length));
+  const size = `min-width:${8 * widest}em;height:${Math.max(34, 7 * rows.length)}em`;
   return h(".scroll", h(".graph", { style: size }, lines(paths), services.map(vertex)));
 }

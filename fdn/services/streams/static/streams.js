@@ -3,6 +3,7 @@
 import { action } from "./actions.js";
 import { change, changedUrl } from "./address.js";
 import { h } from "./dom.js";
+import { feed } from "./feeds.js";
 import { bytes, count, number, seconds } from "./format.js";
 import { historyCard } from "./history.js";
 import { needsCard } from "./overview.js";
@@ -16,9 +17,8 @@ const BACKLOG = {
   dead: { title: "Dead letters", show: number, top: 2 },
 };
 
-const level = (listed, row) => listed ?? (row.problem || row.dead ? "warn" : "ok");
 const streamFields = (marks) => [
-  ui.column("Stream", "name", (name, row) => [ui.mark(level(marks?.[name], row)), ui.link("stream", { name }, name)]),
+  ui.column("Stream", "name", (name) => [ui.mark(marks?.[name] ?? "ok"), ui.link("stream", { name }, name)]),
   ui.prose("Subjects", "subjects", (subjects, row) => [ui.code(subjects.join(" ")), " ", ui.quiet(row.problem)]),
   ui.column("Leader", "leader", ui.nodeLink, "wide"),
   ui.column("Copies", "holders", (names) => ui.several(names), "wide"),
@@ -28,7 +28,7 @@ const streamFields = (marks) => [
   ui.figure("Dead letters", "dead"),
 ];
 const groupFields = (marks) => [
-  ui.column("Group", "group", (name, row) => [ui.mark(level(marks?.[`${row.stream}/${name}`], row)), name]),
+  ui.column("Group", "group", (name, row) => [ui.mark(marks?.[`${row.stream}/${name}`] ?? "ok"), name]),
   ui.prose("Pattern", "pattern", (pattern, row) => [ui.code(pattern), " ", ui.quiet(row.problem)]),
   ui.column("Consumers", "consumers", (names) => ui.several(names), "wide"),
   ui.figure("Lag", "lag"),
@@ -60,6 +60,16 @@ const LETTERS = [
     );
   }),
 ];
+
+function overviewCard({ marks }) {
+  const streams = ui.rowsOf(feed("streams", {}).data?.streams);
+  const rows = streams.map((it) => ({ ...it, level: marks?.stream?.[it.name] ?? "ok" }));
+  const fields = streamFields(marks?.stream).filter(({ kind }) => kind !== "prose" && kind !== "wide");
+  const table = ui.table("streams", rows.sort(ui.worstFirst), fields, { first: 5 });
+  return rows.length > 0 && ui.card("Streams", table, ui.link("streams", {}, "All streams"));
+}
+
+export const OVERVIEW = [overviewCard];
 
 export function streamsPage({ after }, overview) {
   const none = after ? "No stream follows." : ["No stream exists. ", ui.code("fdn stream create"), " makes one."];

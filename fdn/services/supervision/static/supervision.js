@@ -1,11 +1,15 @@
 // The supervision trees: what runs where, with restarts and the last death.
 
+import { needsCard } from "./overview.js";
 import * as ui from "./widgets.js";
 
-const LEVELS = { running: "ok", ended: "gone", failed: "bad" };
+const LEVELS = { running: "ok", ended: "gone", failed: "gone" }; // of a child without a listed problem
 const indented = (path) => "\u2003".repeat(path.split("/").length - 1) + path.split("/").at(-1);
-const COLUMNS = [
-  ui.column("Child", "order", (_, { path, state }) => [ui.mark(LEVELS[state] ?? "warn"), indented(path)]),
+const columns = (marks) => [
+  ui.column("Child", "order", (_, { path, state }) => [
+    ui.mark(marks?.[path] ?? LEVELS[state] ?? "info"),
+    indented(path),
+  ]),
   ui.column("State", "state"),
   ui.column("Node", "node", (node) => node && ui.nodeLink(node)),
   ui.figure("Restarts", "restarts"),
@@ -13,13 +17,17 @@ const COLUMNS = [
   ui.prose("Last death", "reason"),
 ];
 
-function draw({ children, omitted }) {
+function draw({ children, omitted }, marks) {
   const rows = ui.rowsOf(children).sort((one, other) => one.order - other.order);
-  const table = ui.table("supervision", rows, COLUMNS, { none: "No tree has been started with spawn." });
+  const table = ui.table("supervision", rows, columns(marks), { none: "No tree has been started with spawn." });
   return ui.card(omitted ? `Trees, without ${omitted} further children` : "Trees", table);
 }
 
-const treesPage = () => [ui.heading("Supervision"), ui.live("supervision", {}, draw)];
+const treesPage = (_, overview) => [
+  ui.heading("Supervision"),
+  needsCard(overview, ({ kind = "" }) => /^(restart_storm|tree_failed|child_)/.test(kind)),
+  ui.live("supervision", {}, (data) => draw(data, overview.marks?.tree)),
+];
 
 // prettier-ignore
 export const PAGES = [

@@ -4,6 +4,7 @@ import { action } from "./actions.js";
 import { changedUrl, pageUrl, period } from "./address.js";
 import { between } from "./chart.js";
 import { h } from "./dom.js";
+import { feed } from "./feeds.js";
 import { bytes, number, percent, seconds, time } from "./format.js";
 import { historyCard } from "./history.js";
 import { needsCard } from "./overview.js";
@@ -49,6 +50,7 @@ const labelsOf = ({ labels }) =>
     .map((pair) => pair.join("="))
     .map((label) => [ui.link("tasks", { label }, ui.tag(label)), " "]);
 const tookOf = ({ started_at, finished_at }) => (started_at && finished_at ? finished_at - started_at : null);
+const ageOf = ({ state, started_at: at }, now) => (state === "running" && at ? Math.max(0, now - at) : null);
 const changesOf = (state) => CHANGES.filter(({ states }) => states.includes(state));
 
 function progressOf({ progress, state }) {
@@ -133,10 +135,9 @@ function groupCard(name, group) {
   return ui.card("Group", group ? ui.live("task_group", { name, group }, draw) : hint, ui.filter("Group", "group"));
 }
 
-function nameFields({ needs = {} }) {
-  const troubled = Object.values(needs).filter(({ kind = "" }) => /^(task|workflow)_/.test(kind));
-  const level = (name, { nodes }) =>
-    troubled.find((it) => it.subject === name)?.level ?? (nodes.length ? "ok" : "gone");
+const nameLevel = (marks, { name, nodes }) => marks?.task?.[name] ?? (nodes.length ? "ok" : "gone");
+
+function nameFields({ marks }) {
   const counted =
     (state) =>
     (value, { name }) =>
@@ -144,7 +145,7 @@ function nameFields({ needs = {} }) {
         ? ui.link("tasks", { name, state }, state === "failed" ? h("strong.bad", number(value)) : number(value))
         : ui.quiet("0");
   return [
-    ui.column("Name", "name", (name, row) => [ui.mark(level(name, row)), ui.link("tasks", { name }, name)]),
+    ui.column("Name", "name", (name, row) => [ui.mark(nameLevel(marks, row)), ui.link("tasks", { name }, name)]),
     ui.prose("Limits and schedule", null, (_, row) => [
       row.paused_at > 0 && [ui.tag("paused"), " "],
       ui.quiet(limitsOf(row).join(" · ")),
@@ -168,7 +169,7 @@ const TASKS = [
     row.state === "scheduled" && row.due_at > 0 && ui.quiet(error && " · ", "due ", time(row.due_at)),
   ]),
   ui.column("Node", "node", ui.nodeLink, "wide"),
-  ui.figure("Took", "took", seconds),
+  ui.figure("Took", "took", (took, { state }) => [seconds(took), state === "running" && ui.quiet(" so far")]),
   ui.figure("Action", null, (_, row) => h(".tools", buttons(row))),
 ];
 
@@ -237,7 +238,7 @@ export function tasksPage({ name, state, error, node, label, group, after, befor
   const list = ({ tasks, next }) => [
     ui.table(
       "tasks",
-      tasks.map((row) => ({ ...row, took: tookOf(row) })),
+      tasks.map((row) => ({ ...row, took: tookOf(row) ?? ageOf(row, overview.at) })),
       TASKS,
       { none: "No task matches.", first: 500 },
     ),
@@ -307,6 +308,18 @@ export function taskPage({ name, id }) {
   ];
   return [ui.heading(["Task ", id], finder()), ui.live("task", { name, id }, draw)];
 }
+
+function overviewCard(overview) {
+  const shown = ["name", "waiting", "running", "failed", "oldest_waiting_s"];
+  const fields = nameFields(overview).filter(({ field }) => shown.includes(field));
+  const names = ui.rowsOf(feed("task_names", {}).data?.names);
+  const rows = names.map((it) => ({ ...it, level: nameLevel(overview.marks, it) }));
+  const order = (a, b) => ui.rank(a) - ui.rank(b) || b.waiting + b.running - a.waiting - a.running || ui.byName(a, b);
+  const table = ui.table("task_names", rows.sort(order), fields, { first: 5 });
+  return rows.length > 0 && ui.card("Tasks and workflows", table, ui.link("tasks", {}, "All tasks"));
+}
+
+export const OVERVIEW = [overviewCard];
 
 // prettier-ignore
 export const PAGES = [

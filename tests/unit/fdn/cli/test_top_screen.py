@@ -27,3 +27,12 @@ def test_the_charts_name_the_nodes_whose_values_they_lack():
     overview = asyncio.run(SimulatedMembers(1).collector.overview({"wait_s": 60, "last": 60}))
     overview["timeline"]["incomplete"] = {"nodes": [{"name": "n2"}, {"name": "n3"}], "total": 9}
     assert "lack values of n2, n3 and 7 more" in "".join(draw(overview, 80, None, ascii_only=True))
+
+
+def test_each_problem_gets_a_line_before_any_gets_its_details():
+    overview = asyncio.run(SimulatedMembers(5).collector.overview({"wait_s": 60, "last": 60}))
+    need = {"level": "warn", "reason": "because " * 20, "look": "fdn doctor"}
+    overview["needs"] = {f"p{it}": need | {"title": f"fault {it}"} for it in range(4)}
+    overview["needs_total"] = 4
+    screen = "".join(draw(overview, 100, 30, ascii_only=True))
+    assert all(f"fault {it}" in screen for it in range(4))
