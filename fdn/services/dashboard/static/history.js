@@ -43,7 +43,7 @@ export function historyCard(title, feed, values, charts) {
         Object.entries(charts).map(([name, kind]) => panel(kind, data.charts[name] ?? {}, names, axis)),
       ),
       names.some(Boolean) && h("ul.swatches", names.map(key)),
-      data.omitted > 0 && h("p.note", `${data.omitted} lower series are not drawn.`),
+      data.omitted > 0 && h("p.note", `Lower series that are not drawn: ${data.omitted}.`),
     ];
   };
   return ui.card(title, ui.live(feed, { ...values, last: period().last }, draw));

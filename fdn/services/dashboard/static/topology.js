@@ -101,7 +101,11 @@ function layers(services, calls) {
 function callGraph(services, calls) {
   if (!services.length) return ui.empty("No service runs here yet.");
   const fitting = innerWidth < 800 ? 2 : 4; // services side by side
-  const wrapped = (layer) => [...Map.groupBy(layer, (_, index) => Math.floor(index / fitting)).values()];
+  const callees = ({ name }) => calls.get(name)?.length ?? 0;
+  const wrapped = (layer) => {
+    const ordered = layer.toSorted((a, b) => callees(a) - callees(b)); // callers stand nearest to the next layer
+    return [...Map.groupBy(ordered, (_, index) => Math.ceil((layer.length - index) / fitting)).values()];
+  };
   const rows = layers(services, calls).flatMap(wrapped);
   const middle = (index, all) => (100 * (index + 0.5)) / all.length;
   const places = new Map(rows.flatMap((row, y) => row.map(({ name }, x) => [name, [middle(x, row), middle(y, rows)]])));

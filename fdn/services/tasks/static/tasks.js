@@ -310,7 +310,7 @@ export function taskPage({ name, id }) {
 }
 
 function overviewCard(overview) {
-  const shown = ["name", "waiting", "running", "failed", "oldest_waiting_s"];
+  const shown = ["name", "scheduled", "waiting", "running", "failed", "oldest_waiting_s"];
   const fields = nameFields(overview).filter(({ field }) => shown.includes(field));
   const names = ui.rowsOf(feed("task_names", {}).data?.names);
   const rows = names.map((it) => ({ ...it, level: nameLevel(overview.marks, it) }));
