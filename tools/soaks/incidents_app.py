@@ -54,7 +54,7 @@ def plant(faults: list[str]) -> None:
 
 
 def _memory_share() -> float:
-    return psutil.Process().memory_info().rss / _LEAK_BYTES_MAX
+    return int(psutil.Process().memory_info().rss) / _LEAK_BYTES_MAX
 
 
 def counts() -> dict[str, int]:
