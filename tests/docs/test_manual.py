@@ -1,5 +1,6 @@
 """The manual's index leads to each answer in one click, and the manual's tables agree with their sources."""
 
+import configparser
 import operator
 import re
 
@@ -72,3 +73,11 @@ def test_timeouts_page_gives_the_real_defaults():
     rows = re.findall(r"\| `([\w.]+)` \| ([\d.]+) s \|", (ROOT / "docs/how-to/timeouts.md").read_text(encoding="utf-8"))
     assert rows
     assert rows == [(name, f"{operator.attrgetter(name)(fdn.Settings()):g}") for name, _ in rows]
+
+
+def test_dependencies_page_names_every_library():
+    setup = configparser.ConfigParser()
+    setup.read(ROOT / "setup.cfg", encoding="utf-8")
+    required = "\n".join([setup["options"]["install_requires"], *setup["options.extras_require"].values()])
+    page = (ROOT / "docs/explanation/dependencies.md").read_text(encoding="utf-8")
+    assert set(re.findall(r"^[\w-]+", required, re.MULTILINE)) - set(re.findall(r"[\w-]+", page)) == {"fdn-cluster"}
