@@ -42,7 +42,7 @@ def check(count):
     counts = fdn.django.client().tasks.counts
     eventually("the outbox is empty", lambda: not outbox.rows().exists(), 120)
     eventually("the tasks end", lambda: not any(it.scheduled + it.waiting + it.running for it in counts()), 120)
-    assert not [it for it in counts() if it.totals.keys() - {"submitted", "succeeded"}], counts()
+    assert not [it for it in counts() if it.totals.keys() - {"submitted", "merged", "succeeded"}], counts()
     assert sum(it.succeeded for it in counts() if "insert_or_update" in it.name) >= count
     assert Page.objects.live().search("harbour").count() == count
     assert [it.slug for it in Page.objects.live().search("report7")] == ["page-7"]
