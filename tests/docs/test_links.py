@@ -12,6 +12,7 @@ TEST = re.compile(r"def (test_\w+)\(")
 URL = re.compile(r"(?:https?|tcp)://([\w.-]+)")
 # The only sites that a document may send a reader to, and the hosts of examples.
 HOSTS = {"keepachangelog.com", "semver.org", "127.0.0.1", "10.0.0.5", "0.0.0.0", "HOST", "H", "PATH", "NAME"}
+HOSTS |= {"10.0.0.1", "10.0.0.2", "10.0.0.3"}  # three machines
 
 
 def slugs(document: Path) -> set[str]:
