@@ -94,6 +94,12 @@ RUNS = {
         | ones("committed_with_django committed_with_sqlalchemy rolled_back"),
         {"lost": 1, "phantom": 1, "doubled": 1, "committed_with_django": 0, "rolled_back": 0},
     ),
+    "soaks.polyglot": (
+        ones("results_compared interrupted")
+        | zeros("lost two_results limits_exceeded")
+        | {"acknowledged": 100, "faults": {"kill_worker": 1}, "limits_reached": 2},
+        {"faults": {}, "lost": 1, "two_results": 1, "limits_reached": 1, "limits_exceeded": 1},
+    ),
     "soaks.power_cuts": (ones("rounds writes") | {"lost": 0}, {"rounds": 0, "writes": 0, "lost": 1}),
     "soaks.propagation": (
         {"real": {"nodes": 3} | {step: {"worst_ms": 9} for step in ("new", "health", "drain")}},
@@ -166,6 +172,10 @@ RUNS = {
         ones("observer_ns interceptor_ns idle_import_ms idle_rss_mb")
         | {"released": ones("interceptor_ns idle_import_ms idle_rss_mb")},
         {"released": {}},
+    ),
+    "benches.polyglot": (
+        {"tasks_per_s": {"fdn": {"loaded": 9}}, "to_bullmq": {"fdn": {"loaded": 1}}},
+        {"tasks_per_s.fdn.loaded": 0, "to_bullmq": {}},
     ),
     "benches.work": ({"measured": ["fdn"], "failed": {}}, {"measured": [], "failed": {"actors": "an error"}}),
     "benches.peers.events": ({"rows": [{"events_per_s": 9}]}, {"rows.0.events_per_s": 0}),

@@ -22,7 +22,13 @@ from tools.runs import SOME, Misses, RunParser, Targets, exit_status, report, sa
 __all__ = ("BENCHES", "bench", "table", "verdict")
 
 # The benchmarks with options of their own, and their modules in this package.
-BENCHES: Final = {"foundation": "foundation_overhead", "model": "model_bench", "parts": "part_costs", "work": "work"}
+BENCHES: Final = {
+    "foundation": "foundation_overhead",
+    "model": "model_bench",
+    "parts": "part_costs",
+    "polyglot": "polyglot",
+    "work": "work",
+}
 _KINDS: Final = ("cast", "call", "stream", "events")
 _DEFAULT_KINDS: Final = ("cast", "call")
 _RESULTS: Final = Path("build", "bench")

@@ -25,6 +25,7 @@ SOAKS: Final = {
     "nodes": "nodes",
     "orders": "orders",
     "outbox": "outbox",
+    "polyglot": "polyglot",
     "power-cuts": "power_cuts",
     "propagation": "propagation",
     "restore": "restore",

@@ -37,6 +37,7 @@ DEBIAN: Final[Mapping[str, tuple[tuple[str, ...], str]]] = {
 # Restate's makers publish its server on npm.
 _RESTATE: Final = f"@restatedev/restate-server-linux-{'arm64' if platform.machine() == 'aarch64' else 'x64'}"
 _SERVERS: Final = {
+    "bullmq": ("redis-server", "redis-server"),
     "celery": ("redis-server", "redis-server"),
     "dbos": ("postgres", "postgresql"),
     "restate": ("restate-server", _RESTATE),
