@@ -249,7 +249,7 @@ class TasksPart(Part):
     async def _group(self, request: requests.ListGroup) -> requests.GroupPage:
         self._need_upgrade("the handle of a group")
         group = request.group and valid_task_id(request.group)
-        message = messages.LoadGroup(valid_task_name(request.name), group, request.ids, request.after)
+        message = messages.LoadGroup(valid_task_name(request.name), group, _trimmed(request.ids), request.after)
         if not await self._exists():
             return requests.GroupPage()
         return msgspec.msgpack.decode(await self._send(message), type=requests.GroupPage)
@@ -281,9 +281,10 @@ class TasksPart(Part):
 
     @answers(requests.AwaitTasks)
     async def _await(self, request: requests.AwaitTasks) -> list[TaskEnd]:
-        message = messages.AwaitEnds(valid_task_name(request.name), request.ids, request.wait_s)
+        ids = _trimmed(request.ids)
+        message = messages.AwaitEnds(valid_task_name(request.name), ids, request.wait_s)
         if not await self._exists():
-            return [TaskEnd(task_id, "unknown") for task_id in request.ids]
+            return [TaskEnd(task_id, "unknown") for task_id in ids]
         answer = await self._send(message, request.wait_s + self.kernel.settings.calls.timeout_s)
         return msgspec.msgpack.decode(answer, type=list[TaskEnd])
 
@@ -301,7 +302,7 @@ class TasksPart(Part):
     async def _steer(self, request: requests.CancelTasks | requests.RetryTasks) -> list[str]:
         name, is_cancel = valid_task_name(request.name), isinstance(request, requests.CancelTasks)
         return await self._collect(
-            messages.SteerTasks(name, "cancel" if is_cancel else "retry", request.ids), list[str]
+            messages.SteerTasks(name, "cancel" if is_cancel else "retry", _trimmed(request.ids)), list[str]
         )
 
     @answers(requests.ListSteps)
@@ -447,3 +448,8 @@ class TasksPart(Part):
                 await self._send(messages.StoreTaskChunk(name, task.file, index, data))
             task.packed = outline_of(task.packed)
         return task
+
+
+def _trimmed(ids: list[str]) -> list[str]:
+    """Return ids as a submission stores them."""
+    return [it.strip() for it in ids]

@@ -268,3 +268,15 @@ async def test_a_worker_needs_its_permission_and_no_other(tmp_path):
         ):
             with pytest.raises(fdn.Denied):
                 await denied
+
+
+@virtual
+async def test_every_request_drops_the_white_space_around_an_id():
+    async with Cluster(1) as cluster:
+        client = cluster.client()
+
+        async def ask(verb, **fields):
+            return await client.call(f"fdn.task.{verb}", {"name": "mail", **fields}, channel="coordination", timeout=60)
+
+        assert await ask("submit", tasks=[{"id": " a "}]) == await ask("cancel", ids=[" a "]) == ["a"]
+        assert [(it["id"], it["state"]) for it in await ask("wait", ids=[" a "])] == [("a", "cancelled")]
