@@ -23,6 +23,11 @@ class Math:
         return a + b
 
 
+@app.task
+async def add_later(a: int, b: int) -> int:
+    return a + b
+
+
 @app.service("echo")
 def echo(data: Any) -> Any:
     return data

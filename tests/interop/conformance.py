@@ -282,6 +282,40 @@ def watch(peer: Peer, scene: Scene) -> None:
     assert (change["key"], change["now"]["value"], change["before"]) == (key, b"blue", None)
 
 
+def submit(peer: Peer, scene: Scene) -> None:
+    """submits a task, and reads its result"""
+    scene.meet(peer)
+    task = {"id": peer.name("sum"), "args": [2], "kwargs": {"b": 3}}
+    assert peer.ask("call", to="fdn.task.submit", body={"name": "add_later", "tasks": [task]}) == [task["id"]]
+    found = peer.ask("call", to="fdn.task.get", body={"name": "add_later", "id": task["id"], "wait_s": 50})
+    assert (found["state"], found["result"]) == ("succeeded", 5)
+
+
+def work(peer: Peer, scene: Scene) -> None:
+    """runs a task that Python has submitted"""
+    scene.meet(peer)
+    name = peer.name("job")
+    peer.ask("serve", to=f"fdn.task.{name}", **{"as": "echo"})
+    run = scene.script.submit(name, "Zoë", size=2**40, id="first")
+    assert run.result(PATIENCE_S) == {"id": "first", "attempt": 1, "args": ["Zoë"], "kwargs": {"size": 2**40}}
+
+
+def consume(peer: Peer, scene: Scene) -> None:
+    """consumes a durable stream"""
+    scene.meet(peer)
+    subject, group = f"stored.{peer.name('paid')}", peer.name("billing")
+    scene.script.streams.create("stored", "stored.>", copies=1)
+    scene.script.publish(subject, "before the group exists", durable=True)
+    peer.ask("serve", to=f"fdn.durable.{group}", pattern=subject, **{"as": "echo"})
+    scene.script.publish(subject, "afterwards", durable=True)
+
+    def row() -> Any:
+        return scene.script.call("fdn.stream.groups", {"stream": "stored", "group": group}, channel="coordination")[0]
+
+    eventually("both events are acknowledged", lambda: row()["handled"] == 2, PATIENCE_S)
+    assert (row()["lag"], row()["redelivered"], row()["dead"]) == (0, 0, 0)
+
+
 def attachment(peer: Peer, scene: Scene) -> None:
     """sends and receives attachments"""
     scene.leave(peer)
@@ -345,6 +379,6 @@ CAPABILITIES: Final[dict[str, Callable[[Peer, Scene], None]]] = {
     check.__name__: check
     for check in (
         *(reconnect, handshake, call, serve, stream, deadline, cancel, publish, subscribe),
-        *(lock, watch, attachment, keys, wrong_key, goodbye),
+        *(lock, watch, submit, work, consume, attachment, keys, wrong_key, goodbye),
     )
 }

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 import msgpack
 
+from tools.clients import typescript_build as typescript
 from tools.testing import components
 
 __all__ = ("LANGUAGES", "PATIENCE_S", "PATIENT", "ROOT", "Failure", "Language", "Peer", "why_not")
@@ -50,6 +51,10 @@ def _node(folder: Path) -> Sequence[str | Path]:
     return ("node", HERE / "node" / "peer.js")
 
 
+def _typescript(folder: Path) -> Sequence[str | Path]:
+    return ("node", *typescript.build(folder, HERE / "typescript" / "peer.mjs"))
+
+
 def _c(folder: Path) -> Sequence[str | Path]:
     _build("make", "-j2", "-C", HERE / "c", f"BUILD={folder}", "CFLAGS=-O1")
     return (folder / "peer",)
@@ -77,6 +82,7 @@ def _script(*command: str) -> Callable[[Path], Sequence[str | Path]]:
 
 def _scripted(name: str, prepare: Callable[[Path], Sequence[str | Path]], **lacks: str) -> Language:
     title, *_ = components.SCRIPTS[name].title.split()
+    lacks |= {} if name == "lua" else {"consume": "its `serve` takes no options"}
     return Language(title, functools.partial(components.missing_script, name), prepare, lacks)
 
 
@@ -84,6 +90,7 @@ _BARE: Final = "it speaks ZMTP by itself, without CURVE"
 _OLD_JEROMQ: Final = "JeroMQ has CURVE from 0.5 on, Debian's is 0.3"
 
 LANGUAGES: Final = {
+    "typescript": Language("TypeScript", components.missing_typescript, _typescript),
     "node": Language("Node.js", components.missing_node, _node),
     "c": Language("C", components.missing_c, _c),
     "java": _scripted("java", _java, keys=_OLD_JEROMQ, wrong_key=_OLD_JEROMQ),

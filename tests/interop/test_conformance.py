@@ -68,12 +68,11 @@ def example(language: str, node: NodeProcess) -> str:
 
 
 @pytest.mark.slow
-def test_the_example_in_javascript_runs(scene: Scene, tmp_path: Path) -> None:
+def test_the_example_in_javascript_runs(scene: Scene) -> None:
     if why_not("node"):
         pytest.skip(why_not("node"))
-    program = tmp_path / "example.mjs"
-    program.write_text(example("js", scene.first).replace("./fdn.js", str(HERE / "node" / "fdn.js")))
-    done = subprocess.run(["node", program], capture_output=True, text=True, timeout=60, check=False)
+    command = ["node", str(HERE / "node" / "example.js"), scene.first.endpoint, "test"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert done.stdout.split("\n") == ["5", "0", "1", "2", "HELLO", "orders.eu.created { total: 12.5 }", ""], (
         done.stderr
     )

@@ -252,7 +252,7 @@ static void call_command(mp_span line, command *asked, const char *verb)
 /* The options of a SUBSCRIBE are those of the command that the wire knows, under the same names. */
 static mp_span options_of(mp_span line)
 {
-    static const char *const keys[] = {"queue", "timeout_ms", "version", "capabilities", "concurrency"};
+    static const char *const keys[] = {"queue", "timeout_ms", "version", "capabilities", "concurrency", "pattern"};
     mp_writer *writer = scratch();
     size_t held = 0;
     for (size_t i = 0; i < sizeof keys / sizeof *keys; i++)

@@ -246,8 +246,11 @@ function Client:subscribe(request, handler, on_done)
 end
 
 -- Answer each call of `name` with `handler(body)`. `on_done(error)` reports the node's answer.
-function Client:serve(name, handler, on_done)
-  return start(self, "subscriptions", { kind = "SUBSCRIBE", channel = "data", to = name, handler = handler, on_done = on_done })
+-- `fdn.task.NAME` runs tasks, and `fdn.durable.GROUP` handles durable events. Both take the optional table `options`.
+function Client:serve(name, handler, on_done, options)
+  return start(self, "subscriptions", {
+    kind = "SUBSCRIBE", channel = "data", to = name, body = options, handler = handler, on_done = on_done,
+  })
 end
 
 function Client:close()

@@ -50,7 +50,9 @@ function commands.subscribe(command, done)
   client:subscribe(command, function(body, subject) say({ re = command.id, event = body, subject = subject }) end, done)
 end
 
-function commands.serve(command, done) client:serve(command.to, function(body) return body end, done) end
+function commands.serve(command, done)
+  client:serve(command.to, function(body) return body end, done, command.pattern and { pattern = command.pattern })
+end
 
 function commands.nothing(_, done) done() end
 

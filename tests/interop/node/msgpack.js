@@ -199,6 +199,13 @@ class Writer {
       else this.header(value.bytes.length, { small: 0, limit: 0, first: 0xc7, next: 0xc8 });
       this.octet(value.type);
       this.raw(value.bytes);
+    } else if (value instanceof Date && !Number.isNaN(value.getTime())) {
+      const [stamp, seconds] = [new DataView(new ArrayBuffer(12)), Math.floor(value.getTime() / 1000)];
+      stamp.setUint32(0, (value.getTime() - 1000 * seconds) * 1e6);
+      stamp.setBigInt64(4, BigInt(seconds));
+      this.value(new Extension(-1, new Uint8Array(stamp.buffer)));
+    } else if (!(value instanceof Map) && ![Object.prototype, null].includes(Object.getPrototypeOf(value))) {
+      throw new TypeError(`a ${value.constructor?.name} cannot be sent; use the package in tools/clients/typescript`);
     } else {
       const items = value instanceof Map ? [...value] : Object.entries(value).filter(([, item]) => item !== undefined);
       this.header(items.length, { small: 0x80, limit: 16, next: 0xde });

@@ -98,9 +98,9 @@ const COMMANDS = {
     return subscription.unaware;
   },
   async serve({ id, to, as, ...options }) {
-    const { version, capabilities, concurrency } = options;
+    const { version, capabilities, concurrency, pattern } = options;
     const takesStream = TAKE_STREAMS.has(as);
-    const service = await client.serve(to, HANDLERS[as], { takesStream, version, capabilities, concurrency });
+    const service = await client.serve(to, HANDLERS[as], { takesStream, version, capabilities, concurrency, pattern });
     under_way.get(id).id = service.id;
     return null;
   },

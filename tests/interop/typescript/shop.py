@@ -76,6 +76,19 @@ async def approve(flow: fdn.Flow, text: str) -> str:
     return f"{loud} by {await flow.signal('approved', type=str)}"
 
 
+@app.workflow
+async def tab(flow: fdn.Flow) -> None:
+    amounts: list[int] = []
+    flow.expose("total", lambda: sum(amounts))
+
+    def add(amount: int) -> int:
+        amounts.append(amount)
+        return sum(amounts)
+
+    while True:
+        await flow.answer("add", add)
+
+
 @app.actor("cart")
 class Cart:
     state: int = 0

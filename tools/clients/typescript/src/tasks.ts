@@ -14,6 +14,7 @@ const INLINE_BYTES_MAX = 16 * 1024;
 const LARGE_TRY_MS = 120_000;
 const POLL_S = 20;
 const FOREVER = Number.POSITIVE_INFINITY;
+const ENQUEUED = ["unique", "debounce_s", "expires_s", "expires_at"]; // version 0.2.0 would ignore them in `submit`
 
 export interface SubmitOptions extends MessageOptions {
   /** Makes the submission idempotent among the stored tasks of that name. */
@@ -24,6 +25,12 @@ export interface SubmitOptions extends MessageOptions {
   at?: Date;
   /** From -1000 to 1000. A higher priority starts first. */
   priority?: number;
+  /** A key among the unfinished tasks of the name; true derives it from the input. A twin's run is returned. */
+  unique?: string | boolean;
+  /** The pause after the latest submission with the `unique` key. */
+  debounce?: Duration;
+  /** The time after which no run begins. */
+  expires?: Duration | Date;
 }
 
 export type TaskState = "scheduled" | "waiting" | "running" | "succeeded" | "failed" | "cancelled";
@@ -39,7 +46,8 @@ export interface TaskInfo {
   error: string;
 }
 
-type NewTask = { id: string; packed: Uint8Array };
+type NewTask = { id: string; packed: Uint8Array } & Record<string, unknown>;
+type Answer = { state: string; packed: Uint8Array };
 type End = { id: string; state: string; packed?: Uint8Array; file?: unknown; error?: unknown };
 type Waiter<T, R> = { item: T; resolve(result: R): void; reject(error: unknown): void; isWanted: boolean };
 
@@ -92,7 +100,7 @@ export class Tasks {
 
   /** Stores a task, and resolves to its id. An array holds positional arguments, and an object named ones. */
   async submit(name: string, input: unknown, options: SubmitOptions): Promise<string> {
-    const { id = newTaskId(), after, at, trace, timeout = "30s", signal, ...others } = options;
+    const { id = newTaskId(), after, at, debounce, expires, trace, timeout = "30s", signal, ...others } = options;
     const prototype = input === undefined || input === null ? null : Object.getPrototypeOf(input);
     if (!Array.isArray(input) && prototype !== null && prototype !== Object.prototype) {
       throw new FdnError("bad_request", `the input of task ${name} is not an object or an array`, {
@@ -106,6 +114,9 @@ export class Tasks {
       packed: encode(Array.isArray(input) ? [input, {}] : [[], input ?? {}]),
       after_s: after === undefined ? undefined : seconds(after),
       at: at && at.getTime() / 1000,
+      debounce_s: debounce === undefined ? undefined : seconds(debounce),
+      expires_s: expires === undefined || expires instanceof Date ? undefined : seconds(expires),
+      expires_at: expires instanceof Date ? expires.getTime() / 1000 : undefined,
       trace: traceId && spanId && Buffer.concat([traceId, spanId]),
     };
     if (task.packed.length <= INLINE_BYTES_MAX) {
@@ -138,11 +149,9 @@ export class Tasks {
   async #store(name: string, waiters: Waiter<NewTask, string>[]): Promise<void> {
     try {
       const tasks = waiters.map((it) => it.item);
-      const ids = await this.connection.ask<string[]>(
-        "fdn.task.submit",
-        { name, tasks },
-        { timeout: this.connection.timeoutMs },
-      );
+      const isPlain = tasks.every((task) => ENQUEUED.every((key) => task[key] === undefined));
+      const to = isPlain ? "fdn.task.submit" : "fdn.task.enqueue";
+      const ids = await this.connection.ask<string[]>(to, { name, tasks }, { timeout: this.connection.timeoutMs });
       for (const [at, waiter] of waiters.entries()) waiter.resolve(ids[at] as string);
     } catch (error) {
       const { code } = error as FdnError;
@@ -211,6 +220,28 @@ export class TaskRun<Result = unknown> {
   async signal(name: string, value?: unknown, options: Limits & { id?: string } = {}): Promise<void> {
     const signal = { signal: name, signal_id: options.id ?? newTaskId(), packed: encode(value) };
     await this.#tasks.connection.ask("fdn.task.signal", { name: this.name, id: this.id, ...signal }, options);
+  }
+
+  /** Sends an update to the workflow, and waits for its answer. An update with a known `id` gets the first answer. */
+  async update(name: string, value?: unknown, options: Limits & { id?: string } = {}): Promise<unknown> {
+    const update = { update: name, update_id: options.id ?? newTaskId(), packed: encode(value) };
+    return this.#answer("fdn.task.update", update, options);
+  }
+
+  /** Reads a value that the workflow exposes, and waits until it has one. */
+  query(name: string, limits: Limits = {}): Promise<unknown> {
+    return this.#answer("fdn.task.query", { query: name }, limits);
+  }
+
+  async #answer(to: string, fields: object, { timeout = "30s", signal }: Limits): Promise<unknown> {
+    const deadline = deadlineOf(timeout);
+    const request = { name: this.name, id: this.id, wait_s: POLL_S, ...fields };
+    while (true) {
+      const limits = { timeout: Math.max(0, deadline - performance.now()), signal };
+      const { state, packed } = await this.#tasks.connection.ask<Answer>(to, request, limits);
+      if (state === "failed") throw fromWire(decode(packed));
+      if (state === "succeeded") return decode(packed);
+    }
   }
 
   async #steer(to: string, limits?: Limits): Promise<boolean> {

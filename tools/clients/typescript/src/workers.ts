@@ -28,6 +28,12 @@ export interface WorkOptions {
   per?: string;
   /** The limit of starts in the whole cluster, such as `"50/s"`. */
   rate?: string;
+  /** The limit of starts for each value of `per`. */
+  keyRate?: string;
+  /** Whether the tasks with one value of `per` run in the order of their submission. */
+  ordered?: boolean;
+  /** Whether the values of `per` take turns. */
+  fair?: boolean;
   /** The time for which a finished task is stored. */
   keep?: Duration;
   cron?: string;

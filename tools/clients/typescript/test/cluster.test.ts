@@ -128,6 +128,20 @@ describe("with a cluster", { skip: !process.env.FDN_JOIN && "FDN_JOIN names no n
     assert.equal(await run.result(), "YES by Ann");
   });
 
+  test("a workflow answers a query and an update", async () => {
+    const run = await client.submit("tab");
+    assert.equal(await run.query("total"), 0);
+    assert.deepEqual([await run.update("add", 2, { id: "a" }), await run.update("add", 2, { id: "a" })], [2, 2]);
+    await assert.rejects(run.update("add", "two"), { code: "bad_request" });
+    await run.cancel();
+  });
+
+  test("submissions with one unique key share a task", async () => {
+    const options = { unique: "key", after: "1h", expires: "1h" } as const;
+    const first = await client.submit("count_words", { text: "a" }, options);
+    assert.equal((await client.submit("count_words", { text: "a" }, options)).id, first.id);
+  });
+
   test("closing finishes a short run, and returns a long one without a crash", async () => {
     const [other, begun, go] = [await connect(), [deferred(), deferred()], deferred()];
     await other.work("chore", async ({ at }, { signal }) => {

@@ -1,0 +1,86 @@
+"""The TypeScript package: its linter, its own tests beside a real node, and its way into an empty folder."""
+
+import os
+import re
+import shutil
+import subprocess
+
+import pytest
+
+from fdn.testing import ProcessCluster
+from tests.interop.peers import PATIENCE_S, PATIENT, ROOT, why_not
+from tools.clients.typescript_build import PACKAGE, TSC
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.timeout(600),
+    pytest.mark.skipif(bool(why_not("typescript")), reason=why_not("typescript")),
+]
+
+APP = "tests.interop.typescript.shop:app"
+PAGE = ROOT / "docs" / "how-to" / "use-another-language.md"
+STRICT = ("--strict", "--module", "nodenext", "--target", "es2022", "--types", "node")
+
+
+@pytest.fixture(scope="module")
+def node():
+    with ProcessCluster(environment=PATIENT) as cluster:
+        yield cluster.start(1, app=APP)[0]
+
+
+def environment(node):
+    return {**os.environ, "FDN_JOIN": node.endpoint, "FDN_CLUSTER": "test", "FDN_KEY_FILE": ""}
+
+
+def run(*command, cwd, env=None):
+    done = subprocess.run(command, cwd=cwd, env=env, capture_output=True, text=True, timeout=500, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+@pytest.fixture(scope="module")
+def source(tmp_path_factory):
+    """A copy of the package, so that nothing is built in the checkout."""
+    folder = tmp_path_factory.mktemp("typescript") / "package"
+    shutil.copytree(PACKAGE, folder, ignore=shutil.ignore_patterns("node_modules", "dist", "build"))
+    (folder / "node_modules").symlink_to(PACKAGE / "node_modules")
+    return folder
+
+
+@pytest.fixture(scope="module")
+def project(source, tmp_path_factory):
+    """An empty folder, in which the packed package is installed."""
+    folder = tmp_path_factory.mktemp("project")
+    run("npm", "pack", "--pack-destination", folder, cwd=source)
+    (folder / "package.json").write_text('{"type": "module"}')
+    options = ("--prefer-offline", "--ignore-scripts", "--no-audit", "--no-fund")
+    run("npm", "install", *options, *folder.glob("*.tgz"), "@types/node@20", cwd=folder)
+    return folder
+
+
+def test_the_linter_finds_nothing_and_the_lock_file_names_no_registry():
+    run("npm", "run", "lint", "--", "--error-on-warnings", cwd=PACKAGE)
+    assert '"resolved"' not in (PACKAGE / "package-lock.json").read_text()
+
+
+def test_the_packages_own_tests_pass(source, node):
+    assert re.search(r"fail 0\b.*skipped 0\b", run("npm", "test", cwd=source, env=environment(node)), re.DOTALL)
+
+
+def test_the_manuals_programs_run_on_the_packed_package(project, node):
+    for name, code in zip(("worker", "tour"), re.findall(r"```ts\n(.*?)```", PAGE.read_text(), re.DOTALL), strict=True):
+        (project / f"{name}.ts").write_text(code.replace("tcp://127.0.0.1:7400", node.endpoint))
+    assert len((project / "worker.ts").read_text().splitlines()) <= 10
+    run(TSC, *STRICT, "worker.ts", "tour.ts", cwd=project)
+    with (
+        subprocess.Popen(["node", "worker.js"], cwd=project, env=environment(node)) as worker,
+        node.client() as client,
+    ):
+        try:
+            assert client.submit("shout", "hello").result(PATIENCE_S) == "HELLO"
+            worker.terminate()
+            assert worker.wait(PATIENCE_S) == 0
+        finally:
+            worker.kill()
+    printed = run("node", "tour.js", cwd=project, env=environment(node))
+    assert printed.splitlines() == ["5", "0", "1", "6", "{ at: 1970-01-01T00:00:00.000Z }"]
