@@ -96,5 +96,26 @@ async def types_of_workflows(client: fdn.Client, blocking: fdn.sync.Client, flow
     await flow.child(order, 7)  # type: ignore
 
 
+async def spawns(node: fdn.Node, blocking: fdn.sync.Client) -> None:
+    async def crawl(site: str, depth: int = 1) -> None: ...
+
+    async def feed(site: str, me: fdn.ChildContext, node: fdn.Node) -> None: ...
+
+    def poll(me: fdn.ChildContext, every: float = 1.0) -> None: ...
+
+    assert_type(await node.spawn(crawl, "shop", on="n1"), fdn.ChildTree)
+    await node.spawn(feed, "shop", restart="transient")
+    await node.spawn(fdn.Supervisor("crew", poll), change=True)
+    await node.spawn("crawl", "shop", 2)
+    blocking.spawn(poll).scale("poll", 2)
+    blocking.spawn(poll, 2.0)
+    # Each of these is an error, or mypy would report the comment as unused.
+    await node.spawn(crawl, 7)  # type: ignore
+    await node.spawn(crawl)  # type: ignore
+    await node.spawn(feed, "shop", 2)  # type: ignore
+    await node.spawn(crawl, "shop", restart="always")  # type: ignore
+    blocking.spawn(poll, "often")  # type: ignore
+
+
 def what_parts_see(node: fdn.Node) -> KernelNode:
     return node

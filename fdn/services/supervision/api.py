@@ -2,16 +2,18 @@
 
 import os
 from collections.abc import AsyncIterator, Callable, Mapping
-from typing import Any, Final, get_args
+from typing import Any, Final, TypedDict, TypeVarTuple, Unpack, get_args, overload
 
 import msgspec
 
-from fdn.errors import BadRequest, DeadlineExceeded, NoQuorum, Overloaded, Unreachable
+from fdn.errors import BadRequest, Conflict, DeadlineExceeded, NoQuorum, Overloaded, Unreachable
 from fdn.handle import Handle
 from fdn.messages.attachments import TooLarge, encode_rest
 from fdn.port import A, Port, Request, plain
 from fdn.scopes.context import get_scope
+from fdn.services.supervision.call_types import ChildSupplied
 from fdn.services.supervision.requests import (
+    ChangeTree,
     ChildDeath,
     ChildInfo,
     ChildSpec,
@@ -19,6 +21,7 @@ from fdn.services.supervision.requests import (
     ReadDeaths,
     RestartPolicy,
     RestartStrategy,
+    ScaleTree,
     SpawnTree,
     StopTree,
 )
@@ -29,6 +32,16 @@ __all__ = ("Child", "ChildTree", "Children", "Supervisor", "spawn")
 _WAIT_S: Final = 10.0
 _OUTAGE_MAX_S: Final = 60.0
 _RETRY_S: Final = 0.5
+_Ts = TypeVarTuple("_Ts")
+
+
+class _SpawnOptions(TypedDict, total=False):
+    name: str
+    on: str
+    match: str
+    restart: RestartPolicy
+    cluster: str
+    change: bool
 
 
 class Child:
@@ -179,6 +192,37 @@ class ChildTree(Handle):
             if page.is_last:
                 return
 
+    async def scale(self, child: str, count: int) -> None:
+        """Set the number of a child's copies. The copies with the highest numbers stop, and the others keep running.
+
+        Args:
+            child: The child's name, or its path below the root, such as `shard/worker`.
+            count: The number of copies, from 1 to 1000.
+
+        Raises:
+            NotFound: No tree has this name, or the tree has no such child.
+            Conflict: The tree has ended, or stops.
+            Overloaded: The cluster would exceed `supervision.children_max` children.
+        """
+        await self._ask(ScaleTree(self.name, child, count))
+
+    async def change(self, supervisor: Supervisor) -> None:
+        """Give the running tree a new description, and return when a majority has stored it.
+
+        A child keeps running unless its name, function, arguments, `on` or `match` differs. The others stop, the last
+        first, and then the new children start.
+
+        Raises:
+            BadRequest: The supervisor has another name than the tree.
+            NotFound: No tree has this name, or no running node has one of the functions.
+            Conflict: The tree has ended, or stops.
+            Overloaded: The cluster would exceed `supervision.children_max` children.
+        """
+        if Supervisor not in type(supervisor).__mro__ or supervisor._spec.name != self.name:
+            hint = f"pass fdn.Supervisor({self.name!r}, ...)"
+            raise BadRequest(f"the tree {self.name} needs a supervisor of its own name", hint=hint)
+        await self._ask(ChangeTree(supervisor._spec))
+
     async def stop(self, timeout: Duration = "1m") -> None:
         """Stop the children, the last first, and return when all have ended.
 
@@ -221,7 +265,47 @@ class Children(Handle):
         return await ChildTree(self._port, "").children()
 
 
+@overload
 async def spawn(
+    port: Port, child: Supervisor | Child | str, /, *args: Any, **options: Unpack[_SpawnOptions]
+) -> ChildTree: ...
+@overload
+async def spawn(
+    port: Port, child: Callable[[*_Ts], object], /, *args: *_Ts, **options: Unpack[_SpawnOptions]
+) -> ChildTree: ...
+@overload
+async def spawn(
+    port: Port, child: Callable[[*_Ts, ChildSupplied], object], /, *args: *_Ts, **options: Unpack[_SpawnOptions]
+) -> ChildTree: ...
+@overload
+async def spawn(
+    port: Port,
+    child: Callable[[*_Ts, ChildSupplied, ChildSupplied], object],
+    /,
+    *args: *_Ts,
+    **options: Unpack[_SpawnOptions],
+) -> ChildTree: ...
+@overload
+async def spawn(
+    port: Port, child: Callable[[ChildSupplied, *_Ts], object], /, *args: *_Ts, **options: Unpack[_SpawnOptions]
+) -> ChildTree: ...
+@overload
+async def spawn(
+    port: Port,
+    child: Callable[[ChildSupplied, ChildSupplied, *_Ts], object],
+    /,
+    *args: *_Ts,
+    **options: Unpack[_SpawnOptions],
+) -> ChildTree: ...
+@overload
+async def spawn(
+    port: Port,
+    child: Callable[[ChildSupplied, *_Ts, ChildSupplied], object],
+    /,
+    *args: *_Ts,
+    **options: Unpack[_SpawnOptions],
+) -> ChildTree: ...
+async def spawn(  # type: ignore[misc]  # mypy does not match `*args: Any` with the overloads' variadic type
     port: Port,
     child: Supervisor | Child | Callable[..., Any] | str,
     /,
@@ -231,6 +315,7 @@ async def spawn(
     match: str = "",
     restart: RestartPolicy = "permanent",
     cluster: str = "",
+    change: bool = False,
 ) -> ChildTree:
     """Start a supervision tree, or one child under a default supervisor. The tree outlives this node or client.
 
@@ -244,10 +329,11 @@ async def spawn(
         match: An expression over the tags of the nodes that may run a function.
         restart: The restart type of a function; see `fdn.Child`.
         cluster: The name of a link to a federated cluster, which must export the function's name.
+        change: Change a different tree that runs under this name, as `ChildTree.change` does.
 
     Raises:
         NotFound: No running node has one of the functions, or no member has the name in `on`.
-        Conflict: A different tree runs under that name.
+        Conflict: A different tree runs under that name, and `change` is false.
         Overloaded: The cluster has `supervision.children_max` children.
     """
     token = os.urandom(8).hex()
@@ -260,7 +346,12 @@ async def spawn(
     spec = child._spec
     tree = ChildTree(port, spec.name, cluster and f"{cluster}.{spec.leaves()[0].function}")
     scope = get_scope()
-    await tree._ask(SpawnTree(spec, token, dict(scope.headers or {}) if scope is not None else {}))
+    try:
+        await tree._ask(SpawnTree(spec, token, dict(scope.headers or {}) if scope is not None else {}))
+    except Conflict:
+        if not change:
+            raise
+        await tree.change(child)
     return tree
 
 

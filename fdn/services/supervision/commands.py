@@ -1,6 +1,7 @@
 """`fdn actor tree`: the supervision trees."""
 
-from typing import Final
+import sys
+from typing import Any, Final
 
 import click
 
@@ -23,21 +24,54 @@ _COLUMNS: Final = (
 )
 
 
-@examples("fdn actor tree", "fdn actor tree pipeline --json", "fdn actor tree pipeline --stop")
+@examples(
+    "fdn actor tree",
+    "fdn actor tree pipeline --json",
+    "fdn actor tree pipeline --scale worker=6",
+    "fdn actor tree pipeline --change crawler:PIPELINE",
+    "fdn actor tree pipeline --stop",
+)
 @click.command("tree")
 @output_options
 @target_options
 @click.argument("name", default="")
 @click.option("--stop", is_flag=True, help="Stop the tree's children first, the last one first.")
+@click.option("--scale", multiple=True, metavar="CHILD=COUNT", help="Set the number of a child's copies first.")
+@click.option("--change", default="", metavar="MODULE:NAME", help="Give the tree this fdn.Supervisor first.")
 @click.pass_obj
-def tree(invocation: Invocation, /, name: str, stop: bool) -> None:
-    """List the supervision trees: each child's node, restarts and last death."""
-    if stop and not name.strip():
-        raise click.UsageError("--stop needs the NAME of a tree")
+def tree(invocation: Invocation, /, name: str, stop: bool, scale: tuple[str, ...], change: str) -> None:
+    """List the supervision trees: each child's node, restarts and last death. Options change one tree."""
+    if not name.strip() and (flag := "--stop" * stop or "--scale" * bool(scale) or "--change" * bool(change)):
+        raise click.UsageError(f"{flag} needs the NAME of a tree")
+    counts, supervisor = [*map(_count_of, scale)], _supervisor(change) if change else None
     with connected(invocation) as client:
+        handle = client.children.tree(name.strip())
+        if supervisor is not None:
+            handle.change(supervisor)
+        for child, count in counts:
+            handle.scale(child, count)
         if stop:
-            client.children.tree(name.strip()).stop()
+            handle.stop()
         listed = ask(client, ListChildren(name.strip()))
     invocation.emit(plain(listed.children), *_COLUMNS)
     if listed.omitted:
         click.echo(f"{listed.omitted} further children are not listed; name one tree", err=True)
+
+
+def _count_of(text: str) -> tuple[str, int]:
+    child, _, count = (part.strip() for part in text.partition("="))
+    if not child or not count.isdecimal() or not 1 <= int(count) <= 1000:
+        raise click.UsageError(f"--scale {text!r}: expected a child and a count from 1 to 1000, such as worker=6")
+    return child, int(count)
+
+
+def _supervisor(text: str) -> Any:
+    from fdn.hosting.loading import load_apps
+
+    module, _, attribute = text.partition(":")
+    if not module or not attribute:
+        raise click.UsageError(f"--change {text!r}: expected MODULE:NAME, such as crawler:PIPELINE")
+    load_apps(module)
+    if (found := getattr(sys.modules[module], attribute, None)) is None:
+        raise click.UsageError(f"--change {text!r}: the module {module} has no {attribute}")
+    return found

@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from fdn.errors import Error
+from fdn.errors import Error, WorkerDied
 from fdn.exits import ends_task
 from fdn.failures import log_failure
 from fdn.messages.interceptors import FunctionRun
@@ -19,6 +19,7 @@ from fdn.runner.runner import Runner
 from fdn.runtime.diagnostics.redaction import redacted
 from fdn.scopes.context import Scope, scope_var
 from fdn.services.supervision.declaration import ChildContext, ChildFunction
+from fdn.services.supervision.lease import WorkerLease
 from fdn.services.supervision.messages import ChildRun, HostReport, RunEnd
 from fdn.services.supervision.settings import SupervisionSettings
 
@@ -140,11 +141,18 @@ class ChildHost:
             arguments = declared.arguments(wanted.arguments) | given
             if wanted.headers:
                 scope_var.set(Scope(headers=wanted.headers))
-            pool = {"processes": 1} if declared.is_isolated else None
-            place = Place(self._runner, declared.name, pool=pool, function=declared.function)
+            lease = WorkerLease(declared.function, self._settings.silence_s) if declared.is_isolated else None
+            function, pool = (lease.function, {"processes": 1}) if lease else (declared.function, None)
+            place = Place(self._runner, declared.name, pool=pool, function=function)
             try:
-                await place.run(FunctionRun("child", declared.name, wanted.path), declared.function, (), arguments)
+                await place.run(FunctionRun("child", declared.name, wanted.path), function, (), arguments)
+            except WorkerDied:
+                if lease is None or not lease.has_lapsed:
+                    raise
+                self._end(run, RunEnd("lost", "its node was frozen"))
             finally:
+                if lease is not None:
+                    lease.close()
                 await place.close()
         except BaseException as error:
             if ends_task(error):

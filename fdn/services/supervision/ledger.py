@@ -8,6 +8,7 @@ import asyncio
 import collections
 import contextlib
 import functools
+import hashlib
 import itertools
 import math
 from collections.abc import Callable, Iterator, Sequence
@@ -23,17 +24,19 @@ from fdn.scopes.context import HEADERS_BYTES_MAX, unpack_headers
 from fdn.services.partitions.tenant import Table
 from fdn.services.supervision.messages import ChildRun, HostReport, LedgerMessage, TreeRequest
 from fdn.services.supervision.requests import (
+    ChangeTree,
     ChildDeath,
     ChildList,
     ChildSpec,
     DeathPage,
     ListChildren,
     ReadDeaths,
+    ScaleTree,
     SpawnTree,
     StopTree,
 )
 from fdn.services.supervision.settings import SupervisionSettings
-from fdn.services.supervision.tree import ChildRecord, SupervisionTree, TreeEntry
+from fdn.services.supervision.tree import ChildRecord, SupervisionTree, TreeEntry, scaled
 
 __all__ = ("TreeLedger",)
 
@@ -44,7 +47,7 @@ _UNPLACED_S: Final = 10.0
 _STORM_RESTARTS_MIN: Final = 3
 _encode: Final = msgspec.msgpack.encode
 _decode: Final = msgspec.msgpack.decode
-_Asked: TypeAlias = SpawnTree | ListChildren | StopTree | ReadDeaths
+_Asked: TypeAlias = SpawnTree | ChangeTree | ScaleTree | ListChildren | StopTree | ReadDeaths
 _REQUESTS: Final = {each.NAME: each for each in get_args(_Asked)}
 
 
@@ -54,6 +57,8 @@ class _Header(msgspec.Struct):
     deaths_count: int = 0
     ended_at: float = 0.0
     headers: dict[str, str] | None = None  # of the spawner
+    pending: ChildSpec | None = None  # the description that a change waits to apply
+    unscaled: bytes = b""  # the digest of the description before its first scaling
 
 
 class TreeLedger:
@@ -88,6 +93,8 @@ class TreeLedger:
                 spec, {key[2:]: _decode(it, type=ChildRecord) for key, it in rows}, header.deaths_count
             )
             self._trees[name], self._headers[name] = tree, header
+            if header.pending is not None:
+                tree.change(header.pending)
             for each in tree.leaves:
                 if each.record.node:
                     self._held[each.record.node][each.record.run] = each
@@ -222,10 +229,10 @@ class TreeLedger:
 
     async def _ask(self, message: TreeRequest) -> object:
         request: _Asked = _decode(message.payload, type=_REQUESTS[message.name])
-        name: str = request.tree.name if isinstance(request, SpawnTree) else request.name
+        name: str = request.tree.name if isinstance(request, SpawnTree | ChangeTree) else request.name
         if message.function:
             known = [self._trees[name].root.spec] if name in self._trees else []
-            specs = [*known, request.tree] if isinstance(request, SpawnTree) else known
+            specs = [*known, request.tree] if isinstance(request, SpawnTree | ChangeTree) else known
             if not name or any(leaf.function != message.function for spec in specs for leaf in spec.leaves()):
                 raise Denied(f"the service {message.function} reaches only trees of its own function", hint="name one")
         if isinstance(request, SpawnTree):
@@ -236,6 +243,9 @@ class TreeLedger:
             listed = [*itertools.islice((it for tree in trees for it in tree.describe()), _LISTED_MAX)]
             return ChildList(listed, sum(len(tree.entries) for tree in trees) - len(listed))
         tree = self._find(name)
+        if isinstance(request, ChangeTree | ScaleTree):
+            self._change(tree, request)
+            return None
         if isinstance(request, StopTree):
             tree.stop()
             self._settle(name)
@@ -255,27 +265,47 @@ class TreeLedger:
         if old is not None and request.token and request.token == header.token:
             return
         if old is not None and not old.has_ended:
-            if old.root.spec != spec or all(
-                it.record.state == "ended" or it.record.then == "ended" for it in old.leaves
-            ):
-                raise Conflict(f"another tree runs under the name {name}", hint="stop it first, or choose another name")
+            if _is_ending(old) or (spec != (old.pending or old.root).spec and _digest(spec) != header.unscaled):
+                hint = "pass change=True, stop it first, or choose another name"
+                raise Conflict(f"another tree runs under the name {name}", hint=hint)
             return
-        if self._table.refusal is not None:
-            raise self._table.refusal
         if request.headers and unpack_headers(request.headers) is None:
             raise BadRequest(f"the headers of {name} exceed {HEADERS_BYTES_MAX} bytes", hint="send less")
-        limit = self._settings.children_max
-        if (size := spec.size + sum(len(it.entries) for it in self._trees.values() if it is not old)) > limit:
-            hint = f"supervision.children_max is {limit}; ended trees count for supervision.keep_s"
-            raise Overloaded(f"the trees would have {size} children and supervisors", hint=hint)
+        self._admit(spec, old)
         tree = SupervisionTree(spec, {}, header.deaths_count)
-        if len(tree.entries) < spec.size:
-            raise BadRequest(f"two children of one supervisor in {name} have the same name", hint="give one a `name`")
         self._trees[name], self._headers[name] = tree, _Header(request.token, header.deaths_count, header.deaths_count)
         self._headers[name].headers = request.headers or None
         former = dict.fromkeys(f"c/{path}" for path in (old.entries if old else ()))
         self._table.write(former | {f"s/{name}": _encode(spec), f"t/{name}": _encode(self._headers[name])})
         self._settle(name)
+
+    def _change(self, tree: SupervisionTree, request: ChangeTree | ScaleTree) -> None:
+        name, before = tree.root.path, (tree.pending or tree.root).spec
+        header = self._headers[name]
+        if _is_ending(tree):
+            raise Conflict(f"the tree {name} has ended, or stops", hint="spawn it again when it has ended")
+        if isinstance(request, ScaleTree):
+            has_root = request.child.startswith(f"{name}/") and all(it.name != name for it in before.children)
+            spec = scaled(before, request.child.removeprefix(f"{name}/" * has_root), request.count)
+            unscaled = header.unscaled or _digest(before)
+        else:
+            spec, unscaled = request.tree, b""
+        self._admit(spec, tree)
+        header.unscaled = unscaled
+        tree.change(spec)
+        self._settle(name)
+
+    def _admit(self, spec: ChildSpec, old: SupervisionTree | None) -> None:
+        """Refuse a description that cannot take the place of `old`."""
+        if self._table.refusal is not None and (old is None or old.has_ended or spec.size > len(old.entries)):
+            raise self._table.refusal
+        limit = self._settings.children_max
+        if (size := spec.size + sum(len(it.entries) for it in self._trees.values() if it is not old)) > limit:
+            hint = f"supervision.children_max is {limit}; ended trees count for supervision.keep_s"
+            raise Overloaded(f"the trees would have {size} children and supervisors", hint=hint)
+        if len({each.path for each in TreeEntry(spec).walk()}) < spec.size:
+            hint = "give one a `name`"
+            raise BadRequest(f"two children of one supervisor in {spec.name} have the same name", hint=hint)
 
     def _find(self, name: str) -> SupervisionTree:
         if name not in self._trees:
@@ -290,13 +320,15 @@ class TreeLedger:
             tree, header, now = self._trees[name], self._headers[name], self._wall()
             for each in tree.changed:
                 self._unplaced.pop(each, None)  # the step enters it again if it still finds no node
+            changes = self._adopt(tree)
             tree.step(now, self._place)
-            changes: dict[str, bytes | None] = {f"c/{it.path}": _encode(it.record) for it in tree.changed}
+            changes |= {f"c/{it.path}": _encode(it.record) for it in tree.changed}
             for death in tree.deaths:
                 changes[_death_key(name, death.number)] = _encode(death)
                 if death.number > self._settings.deaths_max:
                     changes[_death_key(name, death.number - self._settings.deaths_max)] = None
-            if changes:
+            pending, header.pending = header.pending, tree.pending.spec if tree.pending else None
+            if changes or pending is not header.pending:
                 header.deaths_count, header.ended_at = tree.deaths_count, now * tree.has_ended
                 self._table.write(changes | {f"t/{name}": _encode(header), "run": _encode(self._last_run)})
                 for key in (f"/{name}", *(each.record.node for each in tree.changed)):
@@ -305,6 +337,18 @@ class TreeLedger:
             tree.changed.clear()
             tree.deaths.clear()
             self._plan(name, now)
+
+    def _adopt(self, tree: SupervisionTree) -> dict[str, bytes | None]:
+        """Apply a tree's pending description if that is possible now. Returns the rows of the former one, deleted."""
+        former = tree.entries
+        if not tree.adopt():
+            return {}
+        for each in former.values():
+            self._unplaced.pop(each, None)
+        for each in tree.leaves:
+            if each.record.node:
+                self._held[each.record.node][each.record.run] = each
+        return {**dict.fromkeys(f"c/{path}" for path in former), f"s/{tree.root.path}": _encode(tree.root.spec)}
 
     def _plan(self, name: str, now: float) -> None:
         tree, ended_at = self._trees[name], self._headers[name].ended_at
@@ -341,6 +385,14 @@ class TreeLedger:
 
 def _name_of(entry: TreeEntry) -> str:
     return entry.path.partition("/")[0]
+
+
+def _is_ending(tree: SupervisionTree) -> bool:
+    return tree.pending is None and all("ended" in (it.record.state, it.record.then) for it in tree.leaves)
+
+
+def _digest(spec: ChildSpec) -> bytes:
+    return hashlib.blake2b(_encode(spec), digest_size=16).digest()
 
 
 def _death_key(name: str, number: int) -> str:

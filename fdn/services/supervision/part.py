@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import msgspec
 
 from fdn.declarations import Declared
-from fdn.errors import BadRequest, NotFound
+from fdn.errors import BadRequest, NotFound, VersionMismatch
 from fdn.parts import PartOf
 from fdn.port import A, Request
 from fdn.problems import Problem
@@ -23,11 +23,13 @@ from fdn.services.supervision.host import ChildHost
 from fdn.services.supervision.ledger import TreeLedger
 from fdn.services.supervision.messages import CAPABILITY, PARTITION, TENANT, TreeRequest
 from fdn.services.supervision.requests import (
+    ChangeTree,
     ChildList,
     ChildSpec,
     DeathPage,
     ListChildren,
     ReadDeaths,
+    ScaleTree,
     SpawnTree,
     StopTree,
 )
@@ -77,7 +79,10 @@ class SupervisionPart(Part):
         return TreeLedger(table, self._settings, self.kernel.wall, self._candidates)
 
     async def respond(self, request: Request[A], timeout_s: float | None, function: str = "") -> A:
-        if isinstance(request, SpawnTree):
+        if isinstance(request, ChangeTree | ScaleTree) and not self.kernel.identity.may_write("0.3.0"):
+            hint = "finish the upgrade, and confirm it; see `fdn upgrade`"
+            raise VersionMismatch("a tree can be changed only when version 0.3.0 is confirmed", hint=hint)
+        if isinstance(request, SpawnTree | ChangeTree):
             self._check(request.tree, depth=0)
         elif not await (await self.kernel.load(PartitionsPart)).exists():
             if name := getattr(request, "name", ""):
@@ -167,6 +172,12 @@ class _ChildService:
         self._part, self._function = part, function
 
     async def spawn(self, request: SpawnTree) -> None:
+        await self._part.respond(request, None, self._function)
+
+    async def change(self, request: ChangeTree) -> None:
+        await self._part.respond(request, None, self._function)
+
+    async def scale(self, request: ScaleTree) -> None:
         await self._part.respond(request, None, self._function)
 
     async def ls(self, request: ListChildren) -> ChildList:

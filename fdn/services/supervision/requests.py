@@ -4,10 +4,11 @@ from typing import Annotated, Final, Literal, TypeAlias
 
 import msgspec
 
-from fdn.parts import Permission
+from fdn.parts import ADMIN, Permission
 from fdn.port import Request, request
 
 __all__ = (
+    "ChangeTree",
     "ChildDeath",
     "ChildInfo",
     "ChildList",
@@ -19,6 +20,7 @@ __all__ = (
     "ReadDeaths",
     "RestartPolicy",
     "RestartStrategy",
+    "ScaleTree",
     "SpawnTree",
     "StopTree",
 )
@@ -127,6 +129,22 @@ class SpawnTree(Request[None]):
     tree: ChildSpec
     token: Annotated[str, msgspec.Meta(max_length=64)] = ""
     headers: dict[str, str] = {}
+
+
+@request("fdn.child.change", ADMIN, audited=True)
+class ChangeTree(Request[None]):
+    """Gives the running tree of the same name this description. The children that it leaves alike keep running."""
+
+    tree: ChildSpec
+
+
+@request("fdn.child.scale", Permission("write", "fdn.child/{name}"), audited=True)
+class ScaleTree(Request[None]):
+    """Sets the number of copies of one child. `child` is its path below the root, without a copy's number."""
+
+    name: str
+    child: str
+    count: Annotated[int, msgspec.Meta(ge=1, le=1000)]
 
 
 @request("fdn.child.ls", _READ)

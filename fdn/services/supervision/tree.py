@@ -9,10 +9,11 @@ from typing import Literal
 
 import msgspec
 
+from fdn.errors import NotFound
 from fdn.services.supervision.requests import ChildDeath, ChildInfo, ChildSpec, ChildState, DeathKind
 from fdn.values.units import format_duration
 
-__all__ = ("ChildRecord", "SupervisionTree", "TreeEntry")
+__all__ = ("ChildRecord", "SupervisionTree", "TreeEntry", "scaled")
 
 
 class ChildRecord(msgspec.Struct, omit_defaults=True):
@@ -39,12 +40,18 @@ class ChildRecord(msgspec.Struct, omit_defaults=True):
 
 
 class TreeEntry:
-    """A child or a supervisor in its tree. `index` is its number among its copies."""
+    """A child or a supervisor in its tree. `index` is its number among its copies.
+
+    Attributes:
+        identity: Equal in two descriptions of a tree if a change leaves this entry as it is, whatever the counts.
+    """
 
     def __init__(self, spec: ChildSpec, parent: "TreeEntry | None" = None, index: int = 0) -> None:
         self.spec, self.parent, self.index, self.record = spec, parent, index, ChildRecord()
         name = spec.name if spec.count == 1 else f"{spec.name}.{index}"
         self.path: str = name if parent is None else f"{parent.path}/{name}"
+        own = spec.name, index, spec.function, spec.arguments, spec.on, spec.match
+        self.identity: tuple[object, ...] = own if parent is None else (parent.identity, *own)
         self.children: list[TreeEntry] = [TreeEntry(it, self, n) for it in spec.children for n in range(it.count)]
 
     def walk(self) -> "Iterator[TreeEntry]":
@@ -63,6 +70,7 @@ class SupervisionTree:
 
     Attributes:
         deaths_count: The number of the last death.
+        pending: The root of a new description, until the children that it lacks have stopped.
     """
 
     def __init__(self, spec: ChildSpec, records: Mapping[str, ChildRecord], deaths_count: int = 0) -> None:
@@ -72,6 +80,7 @@ class SupervisionTree:
         for path, record in records.items():
             self.entries[path].record = record
         self.deaths_count = deaths_count
+        self.pending: TreeEntry | None = None
         self.changed: set[TreeEntry] = set()
         self.deaths: list[ChildDeath] = []
 
@@ -97,11 +106,33 @@ class SupervisionTree:
 
     def stop(self) -> None:
         """End all children for good. The tree then counts as ended, even if it has failed."""
+        self.pending = None
         for each in self.entries.values():
             if each.spec.function:
                 self._take_down(each, "ended", 0.0)
             else:
                 self._edit(each).state = "waiting"
+
+    def change(self, spec: ChildSpec) -> None:
+        """Stop the children that a new description lacks or changes. That restarts no sibling. `adopt` follows."""
+        self.pending = TreeEntry(spec)
+        kept = {each.identity for each in self.pending.leaves()}
+        for each in self.leaves:
+            if each.identity not in kept and each.record.node and not each.record.then:
+                self._take_down(each, "waiting", 0.0)
+
+    def adopt(self) -> bool:
+        """Replace the entries by the pending ones, once no child must stop. Returns whether it has."""
+        if self.pending is None or any(each.record.then for each in self.leaves):
+            return False
+        former = {each.identity: each for each in self.entries.values()}
+        self.root, self.pending = self.pending, None
+        self.entries, self.leaves = {each.path: each for each in self.root.walk()}, self.root.leaves()
+        for each in self.entries.values():
+            if (old := former.get(each.identity)) and (old.record.state != "failed" or old.spec == each.spec):
+                each.record = old.record
+        self.changed = {*self.entries.values()}
+        return True
 
     def step(self, now: float, place: Callable[[TreeEntry], bool]) -> None:
         """Begin the next stops, or else the next starts. `place` gives a child's record a node, if one fits."""
@@ -168,6 +199,7 @@ class SupervisionTree:
                 self._edit(each).recent, each.record.state = [], "waiting"
         if is_final:
             supervisor.record.state = "failed"
+            self.pending = self.pending if supervisor.parent else None
         else:
             self._restart(supervisor, now, counts=True)
 
@@ -189,6 +221,23 @@ class SupervisionTree:
     def _edit(self, entry: TreeEntry) -> ChildRecord:
         self.changed.add(entry)
         return entry.record
+
+
+def scaled(spec: ChildSpec, path: str, count: int) -> ChildSpec:
+    """Return a supervisor's description in which the child at `path` has `count` copies.
+
+    Raises:
+        NotFound: No child has this path.
+    """
+    name, _, rest = path.partition("/")
+    if not any(each.name == name for each in spec.children):
+        names = ", ".join(each.name for each in spec.children) or "no children"
+        raise NotFound(f"{spec.name} has no child named {name!r}", hint=f"it has {names}")
+
+    def changed(child: ChildSpec) -> ChildSpec:
+        return scaled(child, rest, count) if rest else msgspec.structs.replace(child, count=count)
+
+    return msgspec.structs.replace(spec, children=tuple(changed(it) if it.name == name else it for it in spec.children))
 
 
 def _are_copies(one: TreeEntry, other: TreeEntry) -> bool:

@@ -2,11 +2,13 @@
 
 import asyncio
 import os
+import threading
 import uuid
 
 import pytest
 
 import fdn
+from fdn.services.supervision.lease import WorkerLease
 from fdn.settings import ConsensusSettings
 from fdn.testing import Cluster, virtual
 from tests.unit.fdn.services.federation.bridges import World
@@ -72,6 +74,50 @@ async def test_a_death_restarts_what_the_strategy_says(strategy, restart, error,
         assert await crew.end("b", error) == expected
         await tree.stop()
         assert not crew.running
+
+
+@virtual
+async def test_a_change_stops_and_starts_only_the_children_that_differ(tmp_path):
+    crew = Crew()
+
+    def described(names, **changed):
+        children = [fdn.Child(crew.worker, changed.get(name), name=name) for name in names]
+        return fdn.Supervisor("t", fdn.Supervisor("in", *children), strategy="one_for_all", restarts_max=0)
+
+    async def effect(*acts):
+        crew.log.clear()
+        for act in acts:
+            await act
+        await cluster.advance(2)
+        return " ".join(crew.log)
+
+    async with Cluster() as cluster:
+        node = await cluster.start("n1", crew.app, data_dir=tmp_path)
+        tree = node.children.tree("t")
+        assert await effect(node.spawn(described("ab"), change=True)) == "+a +b"
+        assert await effect(tree.scale("in/b", 3)) == "+b.1 +b.2"
+        assert await effect(node.spawn(described("ab"), change=True), node.spawn(described("ab"))) == ""
+        assert await effect(tree.scale("t/in/b", 2)) == "-b.2"
+        assert await effect(node.spawn(described("acb", a=uuid.uuid4()), change=True)) == "-b.1 -a +a +c"
+        assert await effect(tree.change(described("xy"))) == "-b -c -a +x +y"
+        for act, error in (
+            (tree.scale("in/z", 2), fdn.NotFound),
+            (tree.scale("in/x", 0), fdn.BadRequest),
+            (tree.change(fdn.Supervisor("other", crew.worker)), fdn.BadRequest),
+            (tree.change(described("xx")), fdn.BadRequest),
+            (tree.change(fdn.Supervisor("t", fdn.Child("wroker"))), fdn.NotFound),
+            (node.spawn(described("ab")), fdn.Conflict),
+        ):
+            with pytest.raises(error):
+                await act
+        await tree.change(described("z"))
+        cluster.kill("n1")  # before x and y have reported their ends
+        tree = (await cluster.start("n1", crew.app, data_dir=tmp_path)).children.tree("t")
+        await cluster.advance(10)
+        assert [(it.path, it.state) for it in await tree.children()][2:] == [("t/in/z", "running")]
+        await tree.stop()
+        with pytest.raises(fdn.Conflict, match="has ended"):
+            await tree.scale("in/z", 2)
 
 
 @virtual
@@ -250,6 +296,19 @@ def test_a_plain_function_gets_a_process_whose_death_is_a_restart():
         deaths = [*tree.monitor()]
     assert [each.kind for each in deaths] == ["raised", "raised", "escalated"]
     assert deaths[0].reason.startswith("WorkerDied")
+
+
+def test_a_worker_ends_itself_when_its_node_renews_the_lease_no_more(monkeypatch):
+    app = fdn.App("crew")
+    monkeypatch.setattr(WorkerLease, "_renew", lambda self, descriptor, tick_s: os.close(descriptor))
+
+    @app.child
+    def poller():
+        threading.Event().wait(60)
+
+    with fdn.sync.Node(app, bind="tcp://127.0.0.1:0", parts={"supervision": {"silence_s": 1}}) as node:
+        [death] = node.spawn(poller, restart="temporary").monitor()
+    assert (death.kind, death.reason) == ("lost", "its node was frozen")
 
 
 async def _collect(tree):
