@@ -85,10 +85,12 @@ from fdn.services.streams.api import StreamAdmin, _Changes
 from fdn.services.streams.consumers.event import DurableEvent
 from fdn.services.streams.consumers.moments import Moment
 from fdn.services.streams.requests import StreamInfo
-from fdn.services.supervision.api import Child, Children, ChildTree, Supervisor
+from fdn.services.supervision.api import Child, Children, ChildTree, Supervisor, _SpawnOptions, _Ts
+from fdn.services.supervision.call_types import ChildSupplied
 from fdn.services.supervision.decorator import H
-from fdn.services.supervision.requests import ChildDeath, ChildInfo, RestartPolicy
-from fdn.services.tasks.api import _P, _R, Tasks, _ShapeOptions, _StartOptions, _SubmitOptions, _TaskFilters, _Ts
+from fdn.services.supervision.requests import ChildDeath, ChildInfo
+from fdn.services.tasks.api import _P, _R, Tasks, _ShapeOptions, _StartOptions, _SubmitOptions, _TaskFilters
+from fdn.services.tasks.api import _Ts as _Ts_
 from fdn.services.tasks.call_types import Keyword, KeywordCall, Option, Supplied
 from fdn.services.tasks.decorator import H as H_
 from fdn.services.tasks.groups import _R as _R__
@@ -310,16 +312,51 @@ class NodeHandles:
         payload: TypeForm[Decoded] | None = ...,
     ) -> AsyncIterator[DurableEvent[Decoded]]:
         """Iterate over stored events, up to the end that each stream has when the iteration starts."""
+    @overload
+    async def spawn(
+        self, child: Supervisor | Child | str, /, *args: Any, **options: Unpack[_SpawnOptions]
+    ) -> ChildTree:
+        """Start a supervision tree, or one child under a default supervisor. The tree outlives this node or client."""
+    @overload
+    async def spawn(
+        self, child: Callable[[*_Ts], object], /, *args: *_Ts, **options: Unpack[_SpawnOptions]
+    ) -> ChildTree:
+        """Start a supervision tree, or one child under a default supervisor. The tree outlives this node or client."""
+    @overload
+    async def spawn(
+        self, child: Callable[[*_Ts, ChildSupplied], object], /, *args: *_Ts, **options: Unpack[_SpawnOptions]
+    ) -> ChildTree:
+        """Start a supervision tree, or one child under a default supervisor. The tree outlives this node or client."""
+    @overload
     async def spawn(
         self,
-        child: Supervisor | Child | Callable[..., Any] | str,
+        child: Callable[[*_Ts, ChildSupplied, ChildSupplied], object],
         /,
-        *args: Any,
-        name: str = ...,
-        on: str = ...,
-        match: str = ...,
-        restart: RestartPolicy = ...,
-        cluster: str = ...,
+        *args: *_Ts,
+        **options: Unpack[_SpawnOptions],
+    ) -> ChildTree:
+        """Start a supervision tree, or one child under a default supervisor. The tree outlives this node or client."""
+    @overload
+    async def spawn(
+        self, child: Callable[[ChildSupplied, *_Ts], object], /, *args: *_Ts, **options: Unpack[_SpawnOptions]
+    ) -> ChildTree:
+        """Start a supervision tree, or one child under a default supervisor. The tree outlives this node or client."""
+    @overload
+    async def spawn(
+        self,
+        child: Callable[[ChildSupplied, ChildSupplied, *_Ts], object],
+        /,
+        *args: *_Ts,
+        **options: Unpack[_SpawnOptions],
+    ) -> ChildTree:
+        """Start a supervision tree, or one child under a default supervisor. The tree outlives this node or client."""
+    @overload
+    async def spawn(
+        self,
+        child: Callable[[ChildSupplied, *_Ts, ChildSupplied], object],
+        /,
+        *args: *_Ts,
+        **options: Unpack[_SpawnOptions],
     ) -> ChildTree:
         """Start a supervision tree, or one child under a default supervisor. The tree outlives this node or client."""
     @property
@@ -327,33 +364,33 @@ class NodeHandles:
         """Manages the cluster's durable streams: `node.streams`. Changes need a majority of the consensus voters."""
     @overload
     async def submit(
-        self, task: Callable[[*_Ts], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+        self, task: Callable[[*_Ts_], Coroutine[Any, Any, _R]], /, *args: *_Ts_, **options: Unpack[_SubmitOptions]
     ) -> TaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
         self,
-        task: Callable[[*_Ts, Supplied], Coroutine[Any, Any, _R]],
+        task: Callable[[*_Ts_, Supplied], Coroutine[Any, Any, _R]],
         /,
-        *args: *_Ts,
+        *args: *_Ts_,
         **options: Unpack[_SubmitOptions],
     ) -> TaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
         self,
-        task: Callable[[*_Ts, Supplied, Supplied], Coroutine[Any, Any, _R]],
+        task: Callable[[*_Ts_, Supplied, Supplied], Coroutine[Any, Any, _R]],
         /,
-        *args: *_Ts,
+        *args: *_Ts_,
         **options: Unpack[_SubmitOptions],
     ) -> TaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
         self,
-        task: Callable[[Supplied, *_Ts], Coroutine[Any, Any, _R]],
+        task: Callable[[Supplied, *_Ts_], Coroutine[Any, Any, _R]],
         /,
-        *args: *_Ts,
+        *args: *_Ts_,
         **options: Unpack[_SubmitOptions],
     ) -> TaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
@@ -377,22 +414,22 @@ class NodeHandles:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
-        self, task: Callable[[*_Ts], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+        self, task: Callable[[*_Ts_], _R], /, *args: *_Ts_, **options: Unpack[_SubmitOptions]
     ) -> TaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
-        self, task: Callable[[*_Ts, Supplied], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+        self, task: Callable[[*_Ts_, Supplied], _R], /, *args: *_Ts_, **options: Unpack[_SubmitOptions]
     ) -> TaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
-        self, task: Callable[[*_Ts, Supplied, Supplied], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+        self, task: Callable[[*_Ts_, Supplied, Supplied], _R], /, *args: *_Ts_, **options: Unpack[_SubmitOptions]
     ) -> TaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
-        self, task: Callable[[Supplied, *_Ts], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+        self, task: Callable[[Supplied, *_Ts_], _R], /, *args: *_Ts_, **options: Unpack[_SubmitOptions]
     ) -> TaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
@@ -475,16 +512,51 @@ class ClientHandles:
         payload: TypeForm[Decoded] | None = ...,
     ) -> AsyncIterator[DurableEvent[Decoded]]:
         """Iterate over stored events, up to the end that each stream has when the iteration starts."""
+    @overload
+    async def spawn(
+        self, child: Supervisor | Child | str, /, *args: Any, **options: Unpack[_SpawnOptions]
+    ) -> ChildTree:
+        """Start a supervision tree, or one child under a default supervisor. The tree outlives this node or client."""
+    @overload
+    async def spawn(
+        self, child: Callable[[*_Ts], object], /, *args: *_Ts, **options: Unpack[_SpawnOptions]
+    ) -> ChildTree:
+        """Start a supervision tree, or one child under a default supervisor. The tree outlives this node or client."""
+    @overload
+    async def spawn(
+        self, child: Callable[[*_Ts, ChildSupplied], object], /, *args: *_Ts, **options: Unpack[_SpawnOptions]
+    ) -> ChildTree:
+        """Start a supervision tree, or one child under a default supervisor. The tree outlives this node or client."""
+    @overload
     async def spawn(
         self,
-        child: Supervisor | Child | Callable[..., Any] | str,
+        child: Callable[[*_Ts, ChildSupplied, ChildSupplied], object],
         /,
-        *args: Any,
-        name: str = ...,
-        on: str = ...,
-        match: str = ...,
-        restart: RestartPolicy = ...,
-        cluster: str = ...,
+        *args: *_Ts,
+        **options: Unpack[_SpawnOptions],
+    ) -> ChildTree:
+        """Start a supervision tree, or one child under a default supervisor. The tree outlives this node or client."""
+    @overload
+    async def spawn(
+        self, child: Callable[[ChildSupplied, *_Ts], object], /, *args: *_Ts, **options: Unpack[_SpawnOptions]
+    ) -> ChildTree:
+        """Start a supervision tree, or one child under a default supervisor. The tree outlives this node or client."""
+    @overload
+    async def spawn(
+        self,
+        child: Callable[[ChildSupplied, ChildSupplied, *_Ts], object],
+        /,
+        *args: *_Ts,
+        **options: Unpack[_SpawnOptions],
+    ) -> ChildTree:
+        """Start a supervision tree, or one child under a default supervisor. The tree outlives this node or client."""
+    @overload
+    async def spawn(
+        self,
+        child: Callable[[ChildSupplied, *_Ts, ChildSupplied], object],
+        /,
+        *args: *_Ts,
+        **options: Unpack[_SpawnOptions],
     ) -> ChildTree:
         """Start a supervision tree, or one child under a default supervisor. The tree outlives this node or client."""
     @property
@@ -492,33 +564,33 @@ class ClientHandles:
         """Manages the cluster's durable streams: `node.streams`. Changes need a majority of the consensus voters."""
     @overload
     async def submit(
-        self, task: Callable[[*_Ts], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+        self, task: Callable[[*_Ts_], Coroutine[Any, Any, _R]], /, *args: *_Ts_, **options: Unpack[_SubmitOptions]
     ) -> TaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
         self,
-        task: Callable[[*_Ts, Supplied], Coroutine[Any, Any, _R]],
+        task: Callable[[*_Ts_, Supplied], Coroutine[Any, Any, _R]],
         /,
-        *args: *_Ts,
+        *args: *_Ts_,
         **options: Unpack[_SubmitOptions],
     ) -> TaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
         self,
-        task: Callable[[*_Ts, Supplied, Supplied], Coroutine[Any, Any, _R]],
+        task: Callable[[*_Ts_, Supplied, Supplied], Coroutine[Any, Any, _R]],
         /,
-        *args: *_Ts,
+        *args: *_Ts_,
         **options: Unpack[_SubmitOptions],
     ) -> TaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
         self,
-        task: Callable[[Supplied, *_Ts], Coroutine[Any, Any, _R]],
+        task: Callable[[Supplied, *_Ts_], Coroutine[Any, Any, _R]],
         /,
-        *args: *_Ts,
+        *args: *_Ts_,
         **options: Unpack[_SubmitOptions],
     ) -> TaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
@@ -542,22 +614,22 @@ class ClientHandles:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
-        self, task: Callable[[*_Ts], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+        self, task: Callable[[*_Ts_], _R], /, *args: *_Ts_, **options: Unpack[_SubmitOptions]
     ) -> TaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
-        self, task: Callable[[*_Ts, Supplied], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+        self, task: Callable[[*_Ts_, Supplied], _R], /, *args: *_Ts_, **options: Unpack[_SubmitOptions]
     ) -> TaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
-        self, task: Callable[[*_Ts, Supplied, Supplied], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+        self, task: Callable[[*_Ts_, Supplied, Supplied], _R], /, *args: *_Ts_, **options: Unpack[_SubmitOptions]
     ) -> TaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
-        self, task: Callable[[Supplied, *_Ts], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+        self, task: Callable[[Supplied, *_Ts_], _R], /, *args: *_Ts_, **options: Unpack[_SubmitOptions]
     ) -> TaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
@@ -856,16 +928,51 @@ class BlockingNodeVerbs:
         """Allocate an uninitialised numpy array in a `shared_buffer`."""
     def shared_buffer(self, size: int) -> memoryview:
         """Allocate shared memory. Nodes on this host receive the buffer and its slices without a copy."""
+    @overload
+    def spawn(
+        self, child: Supervisor | Child | str, /, *args: Any, **options: Unpack[_SpawnOptions]
+    ) -> BlockingChildTree:
+        """Start a supervision tree, or one child under a default supervisor. The tree outlives this node or client."""
+    @overload
+    def spawn(
+        self, child: Callable[[*_Ts], object], /, *args: *_Ts, **options: Unpack[_SpawnOptions]
+    ) -> BlockingChildTree:
+        """Start a supervision tree, or one child under a default supervisor. The tree outlives this node or client."""
+    @overload
+    def spawn(
+        self, child: Callable[[*_Ts, ChildSupplied], object], /, *args: *_Ts, **options: Unpack[_SpawnOptions]
+    ) -> BlockingChildTree:
+        """Start a supervision tree, or one child under a default supervisor. The tree outlives this node or client."""
+    @overload
     def spawn(
         self,
-        child: Supervisor | Child | Callable[..., Any] | str,
+        child: Callable[[*_Ts, ChildSupplied, ChildSupplied], object],
         /,
-        *args: Any,
-        name: str = ...,
-        on: str = ...,
-        match: str = ...,
-        restart: RestartPolicy = ...,
-        cluster: str = ...,
+        *args: *_Ts,
+        **options: Unpack[_SpawnOptions],
+    ) -> BlockingChildTree:
+        """Start a supervision tree, or one child under a default supervisor. The tree outlives this node or client."""
+    @overload
+    def spawn(
+        self, child: Callable[[ChildSupplied, *_Ts], object], /, *args: *_Ts, **options: Unpack[_SpawnOptions]
+    ) -> BlockingChildTree:
+        """Start a supervision tree, or one child under a default supervisor. The tree outlives this node or client."""
+    @overload
+    def spawn(
+        self,
+        child: Callable[[ChildSupplied, ChildSupplied, *_Ts], object],
+        /,
+        *args: *_Ts,
+        **options: Unpack[_SpawnOptions],
+    ) -> BlockingChildTree:
+        """Start a supervision tree, or one child under a default supervisor. The tree outlives this node or client."""
+    @overload
+    def spawn(
+        self,
+        child: Callable[[ChildSupplied, *_Ts, ChildSupplied], object],
+        /,
+        *args: *_Ts,
+        **options: Unpack[_SpawnOptions],
     ) -> BlockingChildTree:
         """Start a supervision tree, or one child under a default supervisor. The tree outlives this node or client."""
     def stats(self) -> NodeStats:
@@ -875,33 +982,33 @@ class BlockingNodeVerbs:
         """Manages the cluster's durable streams: `node.streams`. Changes need a majority of the consensus voters."""
     @overload
     def submit(
-        self, task: Callable[[*_Ts], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+        self, task: Callable[[*_Ts_], Coroutine[Any, Any, _R]], /, *args: *_Ts_, **options: Unpack[_SubmitOptions]
     ) -> BlockingTaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     def submit(
         self,
-        task: Callable[[*_Ts, Supplied], Coroutine[Any, Any, _R]],
+        task: Callable[[*_Ts_, Supplied], Coroutine[Any, Any, _R]],
         /,
-        *args: *_Ts,
+        *args: *_Ts_,
         **options: Unpack[_SubmitOptions],
     ) -> BlockingTaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     def submit(
         self,
-        task: Callable[[*_Ts, Supplied, Supplied], Coroutine[Any, Any, _R]],
+        task: Callable[[*_Ts_, Supplied, Supplied], Coroutine[Any, Any, _R]],
         /,
-        *args: *_Ts,
+        *args: *_Ts_,
         **options: Unpack[_SubmitOptions],
     ) -> BlockingTaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     def submit(
         self,
-        task: Callable[[Supplied, *_Ts], Coroutine[Any, Any, _R]],
+        task: Callable[[Supplied, *_Ts_], Coroutine[Any, Any, _R]],
         /,
-        *args: *_Ts,
+        *args: *_Ts_,
         **options: Unpack[_SubmitOptions],
     ) -> BlockingTaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
@@ -925,22 +1032,22 @@ class BlockingNodeVerbs:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     def submit(
-        self, task: Callable[[*_Ts], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+        self, task: Callable[[*_Ts_], _R], /, *args: *_Ts_, **options: Unpack[_SubmitOptions]
     ) -> BlockingTaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     def submit(
-        self, task: Callable[[*_Ts, Supplied], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+        self, task: Callable[[*_Ts_, Supplied], _R], /, *args: *_Ts_, **options: Unpack[_SubmitOptions]
     ) -> BlockingTaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     def submit(
-        self, task: Callable[[*_Ts, Supplied, Supplied], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+        self, task: Callable[[*_Ts_, Supplied, Supplied], _R], /, *args: *_Ts_, **options: Unpack[_SubmitOptions]
     ) -> BlockingTaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     def submit(
-        self, task: Callable[[Supplied, *_Ts], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+        self, task: Callable[[Supplied, *_Ts_], _R], /, *args: *_Ts_, **options: Unpack[_SubmitOptions]
     ) -> BlockingTaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
@@ -1092,16 +1199,51 @@ class BlockingClientVerbs:
         """Return a cluster-wide semaphore for `async with`."""
     def sequence(self, name: str, *, block: int = ...) -> BlockingSequence:
         """Return a generator of unique numbers. It draws from `counter(name)`."""
+    @overload
+    def spawn(
+        self, child: Supervisor | Child | str, /, *args: Any, **options: Unpack[_SpawnOptions]
+    ) -> BlockingChildTree:
+        """Start a supervision tree, or one child under a default supervisor. The tree outlives this node or client."""
+    @overload
+    def spawn(
+        self, child: Callable[[*_Ts], object], /, *args: *_Ts, **options: Unpack[_SpawnOptions]
+    ) -> BlockingChildTree:
+        """Start a supervision tree, or one child under a default supervisor. The tree outlives this node or client."""
+    @overload
+    def spawn(
+        self, child: Callable[[*_Ts, ChildSupplied], object], /, *args: *_Ts, **options: Unpack[_SpawnOptions]
+    ) -> BlockingChildTree:
+        """Start a supervision tree, or one child under a default supervisor. The tree outlives this node or client."""
+    @overload
     def spawn(
         self,
-        child: Supervisor | Child | Callable[..., Any] | str,
+        child: Callable[[*_Ts, ChildSupplied, ChildSupplied], object],
         /,
-        *args: Any,
-        name: str = ...,
-        on: str = ...,
-        match: str = ...,
-        restart: RestartPolicy = ...,
-        cluster: str = ...,
+        *args: *_Ts,
+        **options: Unpack[_SpawnOptions],
+    ) -> BlockingChildTree:
+        """Start a supervision tree, or one child under a default supervisor. The tree outlives this node or client."""
+    @overload
+    def spawn(
+        self, child: Callable[[ChildSupplied, *_Ts], object], /, *args: *_Ts, **options: Unpack[_SpawnOptions]
+    ) -> BlockingChildTree:
+        """Start a supervision tree, or one child under a default supervisor. The tree outlives this node or client."""
+    @overload
+    def spawn(
+        self,
+        child: Callable[[ChildSupplied, ChildSupplied, *_Ts], object],
+        /,
+        *args: *_Ts,
+        **options: Unpack[_SpawnOptions],
+    ) -> BlockingChildTree:
+        """Start a supervision tree, or one child under a default supervisor. The tree outlives this node or client."""
+    @overload
+    def spawn(
+        self,
+        child: Callable[[ChildSupplied, *_Ts, ChildSupplied], object],
+        /,
+        *args: *_Ts,
+        **options: Unpack[_SpawnOptions],
     ) -> BlockingChildTree:
         """Start a supervision tree, or one child under a default supervisor. The tree outlives this node or client."""
     def stream(
@@ -1123,33 +1265,33 @@ class BlockingClientVerbs:
         """Manages the cluster's durable streams: `node.streams`. Changes need a majority of the consensus voters."""
     @overload
     def submit(
-        self, task: Callable[[*_Ts], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+        self, task: Callable[[*_Ts_], Coroutine[Any, Any, _R]], /, *args: *_Ts_, **options: Unpack[_SubmitOptions]
     ) -> BlockingTaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     def submit(
         self,
-        task: Callable[[*_Ts, Supplied], Coroutine[Any, Any, _R]],
+        task: Callable[[*_Ts_, Supplied], Coroutine[Any, Any, _R]],
         /,
-        *args: *_Ts,
+        *args: *_Ts_,
         **options: Unpack[_SubmitOptions],
     ) -> BlockingTaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     def submit(
         self,
-        task: Callable[[*_Ts, Supplied, Supplied], Coroutine[Any, Any, _R]],
+        task: Callable[[*_Ts_, Supplied, Supplied], Coroutine[Any, Any, _R]],
         /,
-        *args: *_Ts,
+        *args: *_Ts_,
         **options: Unpack[_SubmitOptions],
     ) -> BlockingTaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     def submit(
         self,
-        task: Callable[[Supplied, *_Ts], Coroutine[Any, Any, _R]],
+        task: Callable[[Supplied, *_Ts_], Coroutine[Any, Any, _R]],
         /,
-        *args: *_Ts,
+        *args: *_Ts_,
         **options: Unpack[_SubmitOptions],
     ) -> BlockingTaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
@@ -1173,22 +1315,22 @@ class BlockingClientVerbs:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     def submit(
-        self, task: Callable[[*_Ts], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+        self, task: Callable[[*_Ts_], _R], /, *args: *_Ts_, **options: Unpack[_SubmitOptions]
     ) -> BlockingTaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     def submit(
-        self, task: Callable[[*_Ts, Supplied], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+        self, task: Callable[[*_Ts_, Supplied], _R], /, *args: *_Ts_, **options: Unpack[_SubmitOptions]
     ) -> BlockingTaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     def submit(
-        self, task: Callable[[*_Ts, Supplied, Supplied], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+        self, task: Callable[[*_Ts_, Supplied, Supplied], _R], /, *args: *_Ts_, **options: Unpack[_SubmitOptions]
     ) -> BlockingTaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     def submit(
-        self, task: Callable[[Supplied, *_Ts], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+        self, task: Callable[[Supplied, *_Ts_], _R], /, *args: *_Ts_, **options: Unpack[_SubmitOptions]
     ) -> BlockingTaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
@@ -1634,6 +1776,10 @@ class BlockingChildTree:
         """Return the root supervisor, and each child and supervisor below it."""
     def monitor(self, after: int = ...) -> Generator[ChildDeath]:
         """Yield each death once and in order, until the tree has ended."""
+    def scale(self, child: str, count: int) -> None:
+        """Set the number of a child's copies. The copies with the highest numbers stop, and the others keep running."""
+    def change(self, supervisor: Supervisor) -> None:
+        """Give the running tree a new description, and return when a majority has stored it."""
     def stop(self, timeout: Duration = ...) -> None:
         """Stop the children, the last first, and return when all have ended."""
 

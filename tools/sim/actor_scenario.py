@@ -8,14 +8,14 @@ import asyncio
 import itertools
 import logging
 from collections.abc import Mapping, Sequence
-from typing import Final
+from typing import ClassVar, Final
 
 import msgspec
 
-from fdn.errors import Error
+from fdn.app import App
+from fdn.errors import Error, RemoteError
 from fdn.services.actors.api import actor
 from fdn.services.actors.context import ActorContext
-from fdn.services.actors.declaration import declare
 from fdn.services.actors.requests import DirectActor
 from fdn.testing.clock import VirtualLoop
 from tools.sim import faults
@@ -30,12 +30,17 @@ _LOOSE_S: Final = 5.0
 _CALM_S: Final = 8.0
 _CALLERS: Final = 5
 _KEYS: Final = ("a", "b")
-_ACTS: Final = (*["add"] * 6, "repeat", "fail", "count", "count", "later", "move", "stop")
+_ACTS: Final = (*["add"] * 6, "repeat", "fail", "waver", "count", "count", "later", "move", "stop")
 
 
+_APP: Final = App("simulation")
+
+
+@_APP.actor("numbers", idle=0.25)
 class _Numbers:
     state: list[int]
     me: ActorContext
+    tried: ClassVar[set[int]] = set()
 
     async def add(self, number: int) -> int:
         self.state.append(number)
@@ -47,6 +52,14 @@ class _Numbers:
         self.me.alarm(self.add, number, after=0.1, name=str(number))
         raise ValueError(number)
 
+    def waver(self, number: int) -> int:
+        """Raise at the first run, as a withdrawal does before a deposit."""
+        if number not in self.tried:
+            self.tried.add(number)
+            raise ValueError(number)
+        self.state.append(number)
+        return len(self.state)
+
     def count(self) -> int:
         return len(self.state)
 
@@ -54,17 +67,15 @@ class _Numbers:
         self.me.alarm(self.add, number, after=0.3, name=str(number))
 
 
-_DECLARED: Final = declare(_Numbers, "numbers", idle=0.25)
-
-
 class _ActorStory:
     def __init__(self, simulation: Simulation, count: int) -> None:
         self._notes, self._rng, self._numbers = simulation.world, simulation.world.rng("callers"), itertools.count(1)
-        self.world = ActorWorld(_DECLARED, _names(count), simulation.world.rng("network"), self._on_commit)
+        self.world = ActorWorld(_APP.actors[0], _names(count), simulation.world.rng("network"), self._on_commit)
         self.acknowledged: dict[str, dict[int, int]] = {key: {} for key in _KEYS}  # positions by number; 0: an alarm
         self.failed: set[int] = set()
         self.violations: list[str] = []
         self.moves = self.unknown = 0
+        _Numbers.tried.clear()
 
     async def call_until(self, ends_at: float) -> None:
         while self.world.loop.time() < ends_at:
@@ -89,6 +100,12 @@ class _ActorStory:
         elif act == "fail":
             self.failed.add(number)
             await numbers.fail(number)
+        elif act == "waver":
+            try:
+                once = actor(self.world.port, "numbers", key, id=f"call-{number}" if number % 2 else "")
+                acknowledged[number] = await once.waver(number)
+            except RemoteError:
+                self.failed.add(number)
         elif act == "count":
             least = max(acknowledged.values(), default=0)
             if (seen := await numbers.count()) < least:

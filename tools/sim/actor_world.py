@@ -8,7 +8,7 @@ import asyncio
 import collections
 import contextvars
 import random
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping
 from typing import Any, Final
 
 import msgspec
@@ -21,7 +21,7 @@ from fdn.services.actors.balancer import ActorBalancer
 from fdn.services.actors.declaration import ActorClass
 from fdn.services.actors.host import ActorHost
 from fdn.services.actors.ledger import ActorLedger
-from fdn.services.actors.messages import ActorCall
+from fdn.services.actors.messages import ActorCall, TaskKey
 from fdn.services.actors.placement import ActorNode
 from fdn.services.actors.requests import DirectActor
 from fdn.services.actors.settings import ActorSettings
@@ -92,6 +92,9 @@ class _ModelNode:
     async def ask_leader(self, actor: str, request: bytes) -> bytes:
         answer: bytes = await self._send(LEADER, lambda: self._world.ledger.answer(self.node, request))
         return answer
+
+    async def living(self, tasks: Collection[TaskKey]) -> set[TaskKey]:
+        return set(tasks)
 
     async def forward(self, node: str, target: str, call: ActorCall) -> Any:
         return await self._send(node, lambda: self._world.nodes[node].serve(target, call, _SILENCE_S))
@@ -249,7 +252,8 @@ class ActorWorld:
             return self.direct(DirectActor(name, key, "ring"))
 
         self.table = _ModelTable(self, epoch, rows)
-        self.ledger = ActorLedger(self.table, self.loop.time, lambda node, name: True, wake)
+        living = next(iter(self.nodes.values())).living
+        self.ledger = ActorLedger(self.table, self.loop.time, lambda node, name: True, wake, living)
         self.ledger.on_members(frozenset(self.alive))
 
 

@@ -27,10 +27,10 @@ from fdn.services.actors.messages import (
     ActorRedirect,
     CallOutcome,
     CommitActor,
-    KeptReply,
     from_actor,
     pack,
 )
+from fdn.services.actors.replies import KeptReplies
 
 if TYPE_CHECKING:
     from fdn.services.actors.host import ActorHost
@@ -38,12 +38,12 @@ if TYPE_CHECKING:
 __all__ = ("Activation", "ActorTurn")
 
 _log = logging.getLogger(__name__)
-_RETRY_SLACK_S: Final = 30.0  # a handle's reply outlives its call by this time, for late copies and skewed clocks
 _NAMING_S: Final = 0.1  # a call fails this much before its deadline, so that the caller learns the cause
 _CALL_COST_S: Final = 50e-6  # of a call outside its method
 _ALARM_PAUSE_S_MAX: Final = 300.0
 _SLICE_S: Final = 0.005  # of methods that do not wait, before the event loop gets its turn
 _QUICK_S: Final = 0.002
+_REVIEW_S: Final = 10.0  # between two looks at the replies that last while their tasks live
 _UNLOADED: Final = CallAdmission()  # stands for each method whose calls have never waited
 _Answer = CallOutcome | ActorRedirect
 
@@ -83,8 +83,9 @@ class Activation:
         self.started_at = self.used_at = self._loop.time()
         self._open: dict[ActorTurn, None] = {}
         self._mailbox: collections.deque[ActorTurn] = collections.deque()
-        self._replies: dict[str, KeptReply] = {}
-        self._reply_bytes = 0
+        self._notes = b""  # on the types in `state`
+        self._replies = KeptReplies(self.actor, host.settings)
+        self._reviewing: asyncio.Task[None] | None = None
         self._admissions: dict[str, CallAdmission] = {}  # by method, once a call has waited
         self._next = CommitActor(self.actor, (0, 0), 1, host.declared.version)
         self._waiting: list[tuple[ActorTurn, bytes | BaseException]] = []  # for the next commit
@@ -198,8 +199,8 @@ class Activation:
             if self._taking is not None:
                 self._taking.cancel()
                 await asyncio.wait([self._taking])
-            if self._committing is not None:
-                self._committing.cancel()
+            for helper in filter(None, (self._committing, self._reviewing)):
+                helper.cancel()
             if isinstance(self._instance, IsolatedInstance):
                 await self._instance.place.close()
 
@@ -235,8 +236,9 @@ class Activation:
 
     def _adopt(self, granted: ActorGrant) -> None:
         self.record, self.state, self._next.token = granted.record, granted.state, granted.record.token
-        self._replies = dict(sorted(granted.replies.items(), key=lambda item: item[1].expires_at))
-        self._reply_bytes = sum(len(reply.result or b"") for reply in self._replies.values())
+        self._notes = granted.notes
+        self._replies.adopt(granted.replies, self._host.peers.wall())
+        self._start_reviews()
         self._has_started.set_result(None)
         self.check_idle()
 
@@ -244,7 +246,7 @@ class Activation:
         self._end = ActorRedirect(successor)
         if self._host.declared.is_saved:
             if self._deletes:
-                self._next.state, self._next.alarms = b"", {}
+                self._next.state, self._next.notes, self._next.alarms = b"", b"", {}
             self._next.successor, self._next.pins = successor, pins
             self._committing = self._committing or self._spawn(self._commit())
             await asyncio.wait([self._committing])
@@ -313,8 +315,7 @@ class Activation:
     async def _take_waited(self, turn: ActorTurn) -> None:
         """Run a call that has queued, or refuse it if it cannot finish in time."""
         admission, now, deadline_at = self._admission(turn), self._loop.time(), turn.context.deadline_at
-        is_repeated = turn.call.id in self._replies and self._replies[turn.call.id].number >= turn.call.number
-        if not is_repeated and admission.refuses(deadline_at - now, turn.budget_s, now):
+        if not self._replies.knows(turn.call) and admission.refuses(deadline_at - now, turn.budget_s, now):
             _settle(turn, refusal(f"{self.actor}.{turn.method}", deadline_at - now))
         else:
             await self._take(turn)
@@ -327,18 +328,13 @@ class Activation:
         self.running, turn.began_at, turn.number = turn, self._loop.time(), self._host.peers.rng.getrandbits(48)
         outcome: bytes | BaseException
         try:
-            if turn.alarm:
-                outcome = await self._take_alarm(turn)
-            else:
-                digest = zlib.crc32(pack((turn.method, turn.arguments)))
-                if (outcome := self._repeated(turn.call, digest)) == b"":
-                    effects = await self._run(turn)
-                    outcome = effects.result
-                    self._keep_reply(turn, digest, effects)
+            outcome = await (self._take_alarm(turn) if turn.alarm else self._take_call(turn))
         except Exception as error:
             outcome = from_actor(error)
         finally:
             self.running, self.used_at = None, self._loop.time()
+        if turn.call.task or turn.call.is_repeated:
+            self._start_reviews()
         self.calls += 1
         self._is_quick = self.used_at - turn.began_at < _QUICK_S
         self.busy_s += self.used_at - turn.began_at + _CALL_COST_S
@@ -349,13 +345,33 @@ class Activation:
             self._next.replies.clear()
             self._answer(turn, outcome)
 
+    async def _take_call(self, turn: ActorTurn) -> bytes:
+        """Run a call, unless another copy of it has run, and keep its outcome."""
+        call, replies, wall = turn.call, self._replies, self._host.peers.wall
+        digest, left_s = zlib.crc32(pack((turn.method, turn.arguments))), turn.context.deadline_at - turn.began_at
+        if call.is_repeated:
+            replies.prolong(call, wall(), self._next.replies)
+        if (result := replies.find(call, digest, wall())) is not None:
+            if call.is_repeated and call.handle is not None:
+                replies.keep_for_copies(call, digest, result, wall(), left_s, self._next.replies)
+            return result
+        try:
+            effects = await self._run(turn)
+        except Exception as error:
+            replies.keep_error(call, digest, error, wall(), left_s, self._next.replies)
+            raise
+        is_read = self._host.declared.is_saved and effects.state is None and not effects.alarms and not effects.outbox
+        replies.keep(call, digest, effects.result, is_read, wall(), left_s, self._next.replies)
+        return effects.result
+
     async def _run(self, turn: ActorTurn) -> TurnEffects:
         """Run the method, and add its effects to the next commit."""
         assert self.record is not None
         assert self._instance is not None
         chain = (*turn.call.chain, (self.actor, turn.method, turn.number))
         now = self._host.peers.wall()
-        given = TurnInput(turn.method, turn.arguments, self.state, self.record.version, now, chain, turn.context)
+        version = self.record.version
+        given = TurnInput(turn.method, turn.arguments, self.state, self._notes, version, now, chain, turn.context)
         try:
             effects = await self._instance(given)
         except asyncio.CancelledError:
@@ -372,6 +388,8 @@ class Activation:
             if self.task.cancelling():
                 raise asyncio.CancelledError
         self._apply(effects, turn.alarm)
+        for kind, detail in effects.warnings:
+            self._host.note(kind, self.actor, detail)
         return effects
 
     def _apply(self, effects: TurnEffects, fired: str) -> None:
@@ -392,6 +410,8 @@ class Activation:
         if effects.state is not None:
             self._next.state = self.state = effects.state
             self.record.version = self._host.declared.version
+            if effects.notes != self._notes:
+                self._next.notes = self._notes = effects.notes
 
     async def _take_alarm(self, turn: ActorTurn) -> bytes:
         assert self.record is not None
@@ -448,44 +468,18 @@ class Activation:
             hint = "spread the data over more keys; the call has changed nothing"
             raise BadRequest(f"{message}; actors.state_bytes_max is {self._bytes_max}", hint=hint)
 
-    # -- repeated calls
+    def _start_reviews(self) -> None:
+        if self._replies.has_lasting and (self._reviewing is None or self._reviewing.done()):
+            self._reviewing = self._spawn(self._review())
 
-    def _repeated(self, call: ActorCall, digest: int) -> bytes:
-        """Return the kept result of a call that has run before, or empty bytes."""
-        kept = self._replies.get(call.id)
-        if kept is None or kept.number < call.number or kept.expires_at <= self._host.peers.wall():
-            return b""
-        if (kept.number, kept.digest) != (call.number, digest):
-            hint = "give each call its own id"
-            raise Conflict(f"actor {self.actor} has run another call with the id {call.id!r}", hint=hint)
-        if kept.result is None:
-            hint = "read the state with another call"
-            raise Conflict(f"actor {self.actor} has run this call, and its reply was too large to keep", hint=hint)
-        return kept.result
-
-    def _keep_reply(self, turn: ActorTurn, digest: int, effects: TurnEffects) -> None:
-        call, settings, now = turn.call, self._host.settings, self._host.peers.wall()
-        self._forget_reply(call.id)
-        while self._replies:
-            oldest = next(iter(self._replies))
-            if len(self._replies) < settings.replies_max and self._replies[oldest].expires_at > now:
-                break
-            self._forget_reply(oldest)
-        is_read = self._host.declared.is_saved and effects.state is None and not effects.alarms and not effects.outbox
-        fits = self._reply_bytes + len(effects.result) <= self._bytes_max and not (
-            is_read and len(effects.result) > 256
-        )
-        if fits or not is_read:
-            left_s = turn.context.deadline_at - self._loop.time() + _RETRY_SLACK_S
-            keep_s = min(left_s, settings.dedup_window_s) if call.number else settings.dedup_window_s
-            reply = KeptReply(call.number, digest, now + keep_s, effects.result if fits else None)
-            self._replies[call.id] = self._next.replies[call.id] = reply
-            self._reply_bytes += len(reply.result or b"")
-
-    def _forget_reply(self, call_id: str) -> None:
-        if (reply := self._replies.pop(call_id, None)) is not None:
-            self._reply_bytes -= len(reply.result or b"")
-            self._next.replies[call_id] = None
+    async def _review(self) -> None:
+        """Forget the lasting replies of the tasks that have ended."""
+        peers = self._host.peers
+        while self._replies.has_lasting:
+            await asyncio.sleep(_REVIEW_S)
+            due = self._replies.due(peers.wall())
+            living = await peers.living({it.task for it in due.values() if it.task})
+            self._replies.review(due, living, peers.wall(), self._next.replies)
 
     # -- commits
 

@@ -10,13 +10,14 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, TypeVar, o
 
 import msgspec
 
-from fdn.errors import BadRequest, Error, NoQuorum, NotFound, Unreachable
+from fdn.errors import BadRequest, Error, NoQuorum, NotFound, Overloaded, Unreachable, may_have_run
 from fdn.handle import Handle
 from fdn.messages.payloads import MISFITS, decoder_for, does_not_fit
 from fdn.port import Port
 from fdn.services.actors.context import chain_var
 from fdn.services.actors.messages import ActorCall, CallOutcome, is_lost, pack, valid_key
 from fdn.services.actors.requests import ActorInfo, FindActorClass, ListActors, MoveActor, ShowActor, StopActor
+from fdn.services.tasks.running import task_of
 from fdn.values.durations import Duration, to_seconds
 
 if TYPE_CHECKING:
@@ -41,17 +42,23 @@ class CallIds:
         self._pid = os.getpid()
 
     def assign(self, call: ActorCall) -> None:
-        """Give a call an id and a number, on any thread. `release` must follow."""
+        """Give a call an id and a number, beside a user's id, on any thread. `release` must follow."""
         if self._pid != os.getpid():
             self._free, self._pid = [], os.getpid()
         try:
-            call.id, call.number = self._free.pop()
+            own = self._free.pop()
         except IndexError:
-            call.id, call.number = os.urandom(10).hex(), 1
+            own = os.urandom(10).hex(), 1
+        if call.id:
+            call.handle = own
+        else:
+            call.id, call.number = own
 
     def release(self, call: ActorCall) -> None:
-        """Free the id of a call that has ended."""
-        self._free.append((call.id, call.number + 1))
+        """Free the id of a call that has ended. A call with several copies keeps its id, which bars the late ones."""
+        if not call.is_repeated:
+            own_id, number = call.handle or (call.id, call.number)
+            self._free.append((own_id, number + 1))
 
 
 class _ActorCaller:
@@ -72,10 +79,13 @@ class _ActorCaller:
             try:
                 outcome: CallOutcome = await port.call(target, call, CallOutcome, timeout_s)
             except Error as error:
+                if call.is_repeated and isinstance(error, Overloaded):  # it says nothing of the earlier copies
+                    may_have_run(error).facts["has_copies"] = True
                 if is_lost(error) or isinstance(error, TimeoutError):
                     self._holders.pop(actor, None)
                 if not is_lost(error):
                     raise
+                call.is_repeated |= not isinstance(error, NotFound)
                 is_missing = isinstance(error, NotFound) and not holder
                 is_away = is_missing and await self._is_away(name, method, gives_up_at)
                 misses = misses + 1 if is_missing and not is_away else 0
@@ -137,13 +147,13 @@ class ActorProxy(Handle):
             call.args = [msgspec.Raw(pack(each, "an argument")) for each in args]
         if kwargs:
             call.kwargs = {name: msgspec.Raw(pack(each, f"the argument {name}")) for name, each in kwargs.items()}
-        if not self._id:
-            caller.ids.assign(call)
+        if self._id:
+            call.task = task_of(self._id)
+        caller.ids.assign(call)
         try:
             result = await caller.send(self._name, method, call, self._timeout_s)
         finally:
-            if not self._id:
-                caller.ids.release(call)
+            caller.ids.release(call)
         try:
             return decoder_for(self._declared.methods[method].returns if self._declared else Any).decode(result)
         except MISFITS as error:
@@ -187,6 +197,7 @@ def actor(port: Port, kind: Any, key: str | int | uuid.UUID, *, timeout: Duratio
         key: The actor's key.
         timeout: The time limit of each call. None uses the face's default.
         id: The id of the handle's call. Within `actors.dedup_window_s`, a repeated call gets the first reply.
+            An id that holds the running step's `task.id` lasts while the workflow lives.
 
     Raises:
         BadRequest: `kind` is not an actor, or `key` is invalid.

@@ -78,7 +78,9 @@ def show(invocation: Invocation, /, actor: tuple[str, ...]) -> None:
     """Show one actor with its saved state, without starting it."""
     request = ShowActor(*_split(actor))
     with connected(invocation) as client:
-        invocation.emit(_row(ask(client, request)), *_COLUMNS, Column("state", show=_as_json))
+        info = ask(client, request)
+    shown = ("state", "undeclared") if info.undeclared else ("state",)
+    invocation.emit(_row(info), *_COLUMNS, *(Column(it, show=_as_json) for it in shown))
 
 
 @examples("fdn actor move cart/user-7 --to n2", "fdn actor move cart/user-7")

@@ -28,8 +28,10 @@ class TurnEffects(msgspec.Struct):
         now: The start of the call, in seconds since 1970.
         result: The encoded result.
         state: The new state. None means unchanged, and empty bytes mean deleted.
+        notes: The notes on the types in `state`.
         alarms: The alarms that the call has set by name. None cancels an alarm.
         outbox: Requests to other tenants, each as partition, tenant and request.
+        warnings: Problems of the state, each as its kind and detail.
     """
 
     now: float
@@ -37,6 +39,8 @@ class TurnEffects(msgspec.Struct):
     state: bytes | None = None
     alarms: dict[str, ActorAlarm | None] = {}
     outbox: list[tuple[int, str, bytes]] = []
+    notes: bytes = b""
+    warnings: tuple[tuple[str, str], ...] = ()
 
 
 class ActorContext:
@@ -115,14 +119,19 @@ class ActorContext:
         """Submit a task if, and only if, the running call commits. The options are those of `fdn.Node.submit`.
 
         Returns:
-            The task's id, for `node.tasks`. The task is stored there shortly after the call's reply.
+            The task's id, for `node.tasks`. The task is stored there shortly after the call's reply. If a task
+            has this `id` and other arguments, the new one is stored as failed, under `id` with a suffix.
 
         Raises:
-            BadRequest: An option is invalid, or the arguments do not fit or exceed 256 KiB.
+            BadRequest: An option is invalid or also a parameter of the task, or the arguments do not fit
+                or exceed 256 KiB.
         """
-        from fdn.services.tasks.outbox import task_entry  # here, because most actors submit nothing
+        from fdn.services.tasks.outbox import refuse_ambiguous, task_entry  # here, because most actors submit nothing
 
-        effects, id, named = self._of_call("submit"), id or os.urandom(12).hex(), {**(kwargs or {}), **keywords}
+        effects, named = self._of_call("submit"), {**(kwargs or {}), **keywords}
+        options = {"id": id or None, "after": after, "at": at, "priority": priority}
+        refuse_ambiguous(task, args, named, [key for key, it in options.items() if it is not None])
+        id = id or os.urandom(12).hex()
         entry = task_entry(task, args, named, id=id, after=after, at=at, priority=priority, now=effects.now)
         effects.outbox.append((entry.partition, entry.tenant, entry.request))
         return id

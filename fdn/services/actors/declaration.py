@@ -1,26 +1,27 @@
-"""An actor class as `@app.actor` declares it: its options, its methods, and the encoding of its state."""
+"""An actor class as `@app.actor` declares it: its options and its methods."""
 
+import contextlib
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from fdn.errors import BadRequest, ConfigError, Corrupt, VersionMismatch
+from fdn.errors import BadRequest, ConfigError
 from fdn.handlers.services import valid_name
-from fdn.messages.payloads import MISFITS, PLAIN, decoder_for
+from fdn.messages.payloads import MISFITS, decoder_for
 from fdn.registry.matching import match_of
 from fdn.runner.surroundings import node_classes, wraps_async
 from fdn.scopes.context import Context
 from fdn.services.actors.context import ActorContext
-from fdn.services.actors.messages import pack
+from fdn.services.actors.state import StateCodec
 from fdn.values import annotations
 from fdn.values.durations import Duration, to_seconds
 
 __all__ = ("ActorClass", "ActorMethod", "declare")
 
 _Encoded = bytes | msgspec.Raw
-_ANNOTATED: Final = ("state_type", "injected", "methods", "constructor", "nodes")
+_ANNOTATED: Final = ("state_type", "codec", "injected", "methods", "constructor", "nodes")
 
 
 class ActorMethod:
@@ -86,10 +87,11 @@ class ActorMethod:
 
 
 class ActorClass:
-    """A checked declaration. `fdn.App.actor` describes the options.
+    """A checked declaration, which marks its class and methods for the handles. `fdn.App.actor` has the options.
 
     Attributes:
         state_type: The annotation of `state`, or None for actors that save nothing.
+        codec: Reads and writes the state.
         injected: The types of the attributes that fdn supplies, by name.
         constructor: The types of the constructor's parameters that fdn supplies, by name.
         nodes: The classes of nodes that the actor asks for.
@@ -103,22 +105,18 @@ class ActorClass:
         target: type,
         name: str,
         *,
-        idle: Duration | None = "10m",
-        version: int = 1,
-        migrations: Mapping[int, Callable[[Any], Any]] | None = None,
-        match: str = "",
-        together: Callable[[str], object] | None = None,
-        mailbox_max: int | None = None,
-        isolated: bool = False,
+        idle: Duration | None,
+        version: int,
+        migrations: Mapping[int, Callable[[Any], Any]] | None,
+        match: str,
+        together: Callable[[str], object] | None,
+        mailbox_max: int | None,
+        isolated: bool,
     ) -> None:
         if not inspect.isclass(target):
             raise ConfigError(f"the actor {name!r} is {target!r}", hint="put @app.actor on a class")
-        self.target, self.name, self.version, self.migrations = (
-            target,
-            valid_name(name),
-            version,
-            {**(migrations or {})},
-        )
+        self.target, self.name = target, valid_name(name)
+        self.version, self.migrations = version, {**(migrations or {})}
         self.together, self.mailbox_max, self.isolated = together, mailbox_max, isolated
         self.idle_s = to_seconds("idle", idle, error=ConfigError)
         self._require(self.idle_s is None or self.idle_s > 0, f"idle={idle!r}", "a duration above 0, or None for never")
@@ -153,7 +151,8 @@ class ActorClass:
         target, name, isolated = self.target, self.name, self.isolated
         hints = _hints_of(target)
         self.state_type = hints.get("state")
-        _decodable(f"the state of {name}", self.state_type or Any)
+        with _decoding(f"the state of {name}"):
+            self.codec = StateCodec(self.state_type or Any, self.version, self.migrations)
         self.injected = {key: hint for key, hint in hints.items() if _is_injected(hint)}
         self.methods = {key: ActorMethod(f"{name}.{key}", member) for key, member in _methods_of(target).items()}
         self._require(bool(self.methods), f"{target.__name__} has no public method", "at least one")
@@ -184,43 +183,8 @@ class ActorClass:
             Corrupt: A migration has raised, or the state does not fit the type.
             VersionMismatch: Saving the state would erase a nested field.
         """
-        remedy = f"`fdn actor show {actor}` prints it; deploy a class that reads it, with a higher version="
-        try:
-            for old in range(version, self.version):
-                if old in self.migrations:
-                    stored = pack(self.migrations[old](PLAIN.decode(stored)))
-            state = decoder_for(self.state_type).decode(stored)
-        except Exception as error:
-            message = f"the state of actor {actor} has version {version}, and version {self.version} cannot read it"
-            raise Corrupt(f"{message}: {type(error).__name__}: {error}", hint=remedy, actor=actor) from error
-        if version < self.version or (again := pack(state)) == stored:
-            return state, {}
-        before, after = PLAIN.decode(stored), PLAIN.decode(again)
-        if not isinstance(before, dict) or not isinstance(after, dict):
-            before, after = {"state": before}, {"state": after}
-        known = {*after, *getattr(state, "__struct_encode_fields__", ())}
-        for field in before.keys() & after.keys():
-            if erased := _erased(before[field], after[field], str(field)):
-                message = f"the state of actor {actor} has the field {erased}, which this node's class would erase"
-                raise VersionMismatch(message, hint=remedy, actor=actor)
-        return state, {field: value for field, value in before.items() if field not in known}
-
-    def write_state(self, actor: str, state: Any, unknown: Mapping[Any, Any], before: bytes) -> bytes:
-        """Encode state together with its `unknown` fields.
-
-        Raises:
-            BadRequest: The state differs from `before`, and could not be read back.
-        """
-        encoded = pack(state, f"the state of actor {actor}")
-        if unknown:
-            encoded = pack({**unknown, **PLAIN.decode(encoded)})
-        try:
-            if encoded != before:
-                decoder_for(self.state_type).decode(encoded)
-        except MISFITS as error:
-            hint = "assign only values that fit the annotation of `state`; the call has changed nothing"
-            raise BadRequest(f"the new state of actor {actor} does not fit its type: {error}", hint=hint) from None
-        return encoded
+        state = self.codec.load(actor, stored, version)
+        return state.value, state.unknown
 
     def _require(self, condition: bool, what: str, expected: str) -> None:
         if not condition:
@@ -259,23 +223,14 @@ def _is_injected(hint: Any) -> bool:
 
 def _decodable(what: str, kind: Any) -> Any:
     """Return a checked type. A declaration keeps no decoder, because it must travel to a worker process."""
-    try:
+    with _decoding(what):
         decoder_for(kind)
-    except BadRequest as error:
-        raise ConfigError(f"{what} cannot be decoded: {error.message.partition(': ')[2]}", hint=error.hint) from None
     return kind
 
 
-def _erased(before: Any, after: Any, path: str) -> str:
-    """Return the path of a field that plain `before` has and plain `after` lacks, or an empty string."""
-    if isinstance(before, dict) and isinstance(after, dict):
-        found = (
-            _erased(it, after[key], f"{path}.{key}") if key in after else f"{path}.{key}" for key, it in before.items()
-        )
-    elif isinstance(before, list) and isinstance(after, list):
-        if len(before) > len(after):
-            return f"{path}[{len(after)}]"
-        found = (_erased(one, other, f"{path}[]") for one, other in zip(before, after, strict=False))
-    else:
-        return ""
-    return next(filter(None, found), "")
+@contextlib.contextmanager
+def _decoding(what: str) -> Iterator[None]:
+    try:
+        yield
+    except BadRequest as error:
+        raise ConfigError(f"{what} cannot be decoded: {error.message.partition(': ')[2]}", hint=error.hint) from None

@@ -7,14 +7,15 @@ without saved state need no leader: the claimant asks every other node that has 
 import asyncio
 import contextlib
 import itertools
+import logging
 import random
 import sys
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import Final, Protocol
 
 import msgspec
 
-from fdn.errors import BadRequest, DeadlineExceeded, Error, NotFound, Overloaded, VersionMismatch
+from fdn.errors import BadRequest, DeadlineExceeded, Error, NotFound, Overloaded, VersionMismatch, may_have_run
 from fdn.port import A, Request
 from fdn.runner.runner import Runner
 from fdn.scopes.context import Context
@@ -30,6 +31,7 @@ from fdn.services.actors.messages import (
     CallOutcome,
     ClaimActor,
     CommitActor,
+    TaskKey,
     from_actor,
     is_lost,
     pack,
@@ -41,6 +43,7 @@ from fdn.services.actors.settings import ActorSettings
 
 __all__ = ("ActorHost", "ActorPeers")
 
+_log = logging.getLogger(__name__)
 _HOLDERS_MAX: Final = 100_000  # remembered holders of actors on other nodes
 _PAUSE_S_MAX: Final = 0.1
 _MOVING_MAX: Final = 256  # actors that a draining node moves at once
@@ -78,6 +81,9 @@ class ActorPeers(Protocol):
 
     async def ask_leader(self, actor: str, request: bytes) -> bytes:
         """Ask the leader of an actor's partition."""
+
+    async def living(self, tasks: Collection[TaskKey]) -> set[TaskKey]:
+        """Return the tasks that may run again, and those that cannot be looked up."""
 
     async def forward(self, node: str, target: str, call: ActorCall) -> _Answer:
         """Call `CLASS.METHOD` on a node."""
@@ -119,17 +125,21 @@ class ActorHost:
 
         if call.hop == 2:
             return await at(self.peers.node)
-        if call.id and (held := self.active.get(key)) is not None:  # the hot path: a handle has remembered the holder
-            answer = await held.call(method, arguments, call, context)
-            if isinstance(answer, CallOutcome):
-                return answer
-        if call.id:
-            return await self._route(key, at, context.deadline_at)
-        self._ids.assign(call)
+        if is_bare := not (call.number or call.handle):
+            self._ids.assign(call)
         try:
-            return await self._route(key, at, context.deadline_at)
+            if (held := self.active.get(key)) is not None:  # the hot path: a handle has remembered the holder
+                answer = await held.call(method, arguments, call, context)
+                if isinstance(answer, CallOutcome):
+                    return answer
+            return await self._route(key, at, context.deadline_at, call)
+        except Overloaded as error:
+            if call.is_repeated:
+                may_have_run(error).facts["has_copies"] = True
+            raise
         finally:
-            self._ids.release(call)
+            if is_bare:
+                self._ids.release(call)
 
     async def direct(self, request: DirectActor, timeout_s: float) -> _Answer:
         """Start, wake, move or stop an actor on its holder."""
@@ -144,7 +154,9 @@ class ActorHost:
             return await at(self.peers.node)
         return await self._route(key, at, self.loop.time() + timeout_s)
 
-    async def _route(self, key: str, at: Callable[[str], Awaitable[_Answer]], deadline_at: float) -> CallOutcome:
+    async def _route(
+        self, key: str, at: Callable[[str], Awaitable[_Answer]], deadline_at: float, call: ActorCall | None = None
+    ) -> CallOutcome:
         holder, version, reason = self._holders.get(key, ""), 0, ""
         for attempt in itertools.count():
             node = self.peers.node if key in self.active else holder or self.place(key, version)
@@ -159,6 +171,8 @@ class ActorHost:
                 if node == self.peers.node or not is_lost(error):
                     raise
                 reason = error.message
+                if call is not None:
+                    call.is_repeated |= not isinstance(error, NotFound)
             self._remember(key, holder := answer.holder)
             if isinstance(answer, CallOutcome):
                 return answer
@@ -304,7 +318,9 @@ class ActorHost:
         del self.active[activation.key]
 
     def note(self, kind: str, actor: str, detail: str) -> None:
-        """Record a refusal for the list of problems."""
+        """Record a refusal or a warning for the list of problems."""
+        if kind.startswith("state_") and kind not in self.troubles:
+            _log.warning("actor %s: %s", actor, detail)
         self.troubles[kind] = actor, detail, self.loop.time()
 
     async def claim(self, activation: Activation) -> ActorGrant | ActorRedirect:

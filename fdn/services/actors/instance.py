@@ -2,6 +2,7 @@
 
 import contextlib
 import inspect
+import itertools
 import typing
 from collections.abc import Mapping
 from typing import Any
@@ -16,6 +17,7 @@ from fdn.scopes.context import Context
 from fdn.services.actors.context import ActorContext, TurnEffects, chain_var
 from fdn.services.actors.declaration import ActorClass
 from fdn.services.actors.messages import pack
+from fdn.services.actors.state import LoadedState
 
 __all__ = ("ActorInstance", "IsolatedInstance", "TurnInput")
 
@@ -25,6 +27,7 @@ class TurnInput(msgspec.Struct):
 
     Attributes:
         state: The last state; empty for a fresh actor.
+        notes: The notes on the types in `state`.
         version: The version of the class that wrote `state`.
         chain: The actor calls that wait for this call, followed by the call itself.
     """
@@ -32,6 +35,7 @@ class TurnInput(msgspec.Struct):
     method: str
     arguments: dict[str, bytes]
     state: bytes
+    notes: bytes
     version: int
     now: float
     chain: tuple[tuple[str, str, int], ...]
@@ -50,10 +54,9 @@ class ActorInstance:
         self._hooks = hooks
         self._is_surrounded = bool(hooks or declared.nodes or declared.isolated)
         self._object: Any = None
-        self._initial = b""  # the encoded state of a fresh actor
-        self._loaded: bytes | None = None  # the stored state that the object's `state` equals
-        self._encoded = b""  # the object's `state` after the last call
-        self._unknown: dict[Any, Any] = {}
+        self._initial = b"", b""  # the encoded state of a fresh actor, and its notes
+        self._loaded: tuple[bytes, bytes] | None = None  # the stored state and notes that the object's `state` equals
+        self._state = LoadedState(None)
 
     async def __call__(self, turn: TurnInput) -> TurnEffects:
         """Run one method."""
@@ -61,8 +64,13 @@ class ActorInstance:
         arguments, effects = method.decode(turn.arguments), TurnEffects(turn.now)
         if self._object is None:
             self._object = self._make()
-        if declared.is_saved and self._loaded != turn.state:
-            self._load(turn.state, turn.version)
+        stored = turn.state, turn.notes
+        if declared.is_saved and self._loaded != stored:
+            encoded, notes = stored if turn.state else self._initial
+            self._state = declared.codec.load(
+                self._actor, encoded, turn.version if turn.state else declared.version, notes
+            )
+            self._object.state = self._state.value
         for name, kind in method.injected.items():
             arguments[name] = turn.context if kind is Context else self._injected[kind]
         chain_var.set(turn.chain)
@@ -82,11 +90,26 @@ class ActorInstance:
         if effects.state is not None:
             self._object = None
         elif declared.is_saved:
-            encoded = declared.write_state(self._actor, self._object.state, self._unknown, self._encoded)
-            if encoded != self._encoded:
-                effects.state = self._encoded = encoded
-            self._loaded = effects.state or turn.state
+            state = self._state
+            state.value = self._object.state
+            if (saved := declared.codec.save(self._actor, state)) is not None:
+                effects.state, effects.notes = saved
+            if state.losses or state.notes.undeclared:
+                effects.warnings = self._warnings()
+            self._loaded = saved or stored
         return effects
+
+    def _warnings(self) -> tuple[tuple[str, str], ...]:
+        state, found = self._state, []
+        if state.losses:
+            found.append(("state_inexact", state.losses[0][:300]))
+            state.losses.clear()
+        if state.notes.undeclared:
+            fields = ", ".join(itertools.islice(state.notes.undeclared, 5))[:300]
+            found.append(
+                ("state_undeclared", f"version {self._declared.version} neither declares nor migrates {fields}")
+            )
+        return tuple(found)
 
     def _make(self) -> Any:
         declared, kind = self._declared, self._declared.target
@@ -102,14 +125,8 @@ class ActorInstance:
             what = "no first value" if declared.is_saved else "no annotation, so it would not be saved"
             raise ConfigError(f"the state of actor {declared.name} has {what}", hint=hint)
         if declared.is_saved:
-            self._initial = declared.write_state(self._actor, made.state, {}, b"")
+            self._initial = declared.codec.save(self._actor, LoadedState(made.state)) or self._initial
         return made
-
-    def _load(self, stored: bytes, version: int) -> None:
-        declared = self._declared
-        source = (stored, version) if stored else (self._initial, declared.version)
-        self._object.state, self._unknown = declared.read_state(self._actor, *source)
-        self._encoded = declared.write_state(self._actor, self._object.state, self._unknown, stored)
 
 
 class IsolatedInstance:

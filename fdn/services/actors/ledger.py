@@ -2,7 +2,7 @@
 
     a/ACTOR          the record            r/ACTOR ID      a kept reply
     s/ACTOR          the state             d/TIME/ACTOR    an alarm is due, or replies expire
-    f/ACTOR          an alarm has failed
+    n/ACTOR          notes on its types    f/ACTOR         an alarm has failed
 
 ACTOR is `CLASS/KEY`, and U+0001 precedes ID.
 Each decision reads and writes without waiting in between, so the token fences a former holder.
@@ -13,7 +13,7 @@ import contextvars
 import itertools
 import logging
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from typing import Any, Final
 
 import msgspec
@@ -30,7 +30,9 @@ from fdn.services.actors.messages import (
     LedgerRequest,
     ScanActors,
     ScanStates,
+    TaskKey,
 )
+from fdn.services.actors.replies import renewed
 from fdn.services.partitions.tenant import OutboxEntry, Table
 
 __all__ = ("ActorLedger",)
@@ -46,6 +48,7 @@ _REPLIES_MAX: Final = 100_000  # above every `actors.replies_max`
 _PAGE: Final = 256  # due rows in one pass of the loop
 _WAKING_MAX: Final = 256
 _RETRY_S: Final = 1.0
+_REVIEW_S: Final = 60.0  # between two looks at the replies that one actor keeps for tasks
 _SLEEP_S_MAX: Final = 60.0  # the wall clock may be set
 _Changes = dict[str, bytes | None]
 
@@ -58,6 +61,7 @@ class ActorLedger:
         serves: Returns whether a node id offers an actor class, and is not suspect. The token makes a wrong suspicion
             harmless, so a claim need not wait until a frozen holder is declared dead.
         wake: Runs the due alarms of an actor on its holder.
+        living: Returns those of the given tasks that may run again.
         check: Raises `Denied` if a node id may not do the act to the subject.
 
     Attributes:
@@ -71,9 +75,12 @@ class ActorLedger:
         wall: Callable[[], float],
         serves: Callable[[str, str], bool],
         wake: Callable[[str], Awaitable[None]],
+        living: Callable[[Collection[TaskKey]], Awaitable[set[TaskKey]]],
         check: Callable[[str, str, str], None] = lambda node, act, subject: None,
     ) -> None:
         self._table, self._wall, self._serves, self._wake, self._check = table, wall, serves, wake, check
+        self._living = living
+        self._reviews: dict[str, asyncio.Task[None]] = {}
         self._loop = asyncio.get_running_loop()
         self._alive: frozenset[str] = frozenset()
         self._grants = itertools.count(1)
@@ -94,7 +101,7 @@ class ActorLedger:
     def close(self) -> None:
         """End the timers, because the leadership has ended."""
         self._is_closed = True
-        for each in (self._timer, *self._waking.values()):
+        for each in (self._timer, *self._waking.values(), *self._reviews.values()):
             if each is not None:
                 each.cancel()
 
@@ -118,7 +125,7 @@ class ActorLedger:
             case InspectActor(actor):
                 self._check(sender, "read", f"fdn.actors/{actor}")
                 record = self._record(actor)
-                answer = record and ActorGrant(self._shown(record), self._table.get(f"s/{actor}") or b"")
+                answer = record and self._grant(actor, self._shown(record), {})
         await self._table.write(changes, outbox)
         return _encode(answer)
 
@@ -149,7 +156,11 @@ class ActorLedger:
         record.is_pinned &= holder == sender
         self._hand_to(record, sender)
         self._save(actor, record, due_before, changes)
-        return ActorGrant(record, self._table.get(f"s/{actor}") or b"", self._replies(actor) if record.sweep_at else {})
+        return self._grant(actor, record, self._replies(actor) if record.sweep_at else {})
+
+    def _grant(self, actor: str, record: ActorRecord, replies: dict[str, KeptReply]) -> ActorGrant:
+        state = self._table.get(f"s/{actor}") or b""
+        return ActorGrant(record, state, replies, (state and self._table.get(f"n/{actor}")) or b"")
 
     def _commit(self, sender: str, commit: CommitActor, changes: _Changes, outbox: list[OutboxEntry]) -> bool:
         actor, record = commit.actor, self._record(commit.actor)
@@ -163,6 +174,8 @@ class ActorLedger:
         if commit.state is not None:
             changes[f"s/{actor}"] = commit.state or None
             record.version, record.state_bytes = commit.version if commit.state else 0, len(commit.state)
+        if commit.notes is not None:
+            changes[f"n/{actor}"] = commit.notes or None
         if commit.alarms is not None:
             record.alarms = commit.alarms
             changes |= self._note_failures(actor, record)
@@ -217,7 +230,7 @@ class ActorLedger:
     def _look(self) -> None:
         """Handle one page of due rows. A pass goes through all of them, so a stuck class holds no other class up."""
         now, self.due_at = self._wall(), math.inf
-        if not (room := min(_PAGE, _WAKING_MAX - len(self._waking))):
+        if not (room := min(_PAGE, _WAKING_MAX - max(len(self._waking), len(self._reviews)))):
             self.look_at(now + _RETRY_S)
             return
         end = f"d/{int(now * 1000) + 1:012x}"
@@ -239,13 +252,31 @@ class ActorLedger:
         if (record := self._record(actor)) is None:
             return
         if 0 < record.sweep_at <= now:
-            due_before, replies = _due_rows(actor, record), self._replies(actor)
-            changes: _Changes = {f"r/{actor}\1{key}": None for key, it in replies.items() if it.expires_at <= now}
-            record.sweep_at = max((it.expires_at for it in replies.values() if it.expires_at > now), default=0.0)
-            self._save(actor, record, due_before, changes)
-            self._table.write(changes)
+            self._sweep(actor, record, now)
         if actor not in self._waking and any(alarm.at <= now for alarm in record.alarms.values()):
             self._waking[actor] = self._loop.create_task(self._ring(actor), name="fdn-actor-alarm")
+
+    def _sweep(self, actor: str, record: ActorRecord, now: float) -> None:
+        """Delete the replies that have expired, and review those that are kept for a task."""
+        due_before, replies = _due_rows(actor, record), self._replies(actor)
+        expired = {f"r/{actor}\1{key}": it for key, it in replies.items() if it.expires_at <= now}
+        changes: _Changes = {row: None for row, it in expired.items() if it.task is None}
+        times = [max(it.expires_at, now + _REVIEW_S) for it in replies.values() if it.task]
+        if others := [it.expires_at for it in replies.values() if it.task is None and it.expires_at > now]:
+            times.append(max(others))
+        record.sweep_at = min(times, default=0.0)
+        self._save(actor, record, due_before, changes)
+        self._table.write(changes)
+        if (due := {row: it for row, it in expired.items() if it.task}) and actor not in self._reviews:
+            self._reviews[actor] = self._loop.create_task(self._review(actor, due), name="fdn-actor-replies")
+
+    async def _review(self, actor: str, due: dict[str, KeptReply]) -> None:
+        try:
+            living = await self._living({it.task for it in due.values() if it.task})
+        finally:
+            del self._reviews[actor]
+        now, same = self._wall(), {row: it for row, it in due.items() if self._table.get(row) == _encode(it)}
+        self._table.write({row: _encode(renewed(it, now)) if it.task in living else None for row, it in same.items()})
 
     async def _ring(self, actor: str) -> None:
         kind = actor.partition("/")[0]

@@ -4,7 +4,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from fdn.errors import BadRequest, Cancelled, Error, NotFound, Unreachable
+from fdn.errors import BadRequest, Cancelled, Error, NotFound, Overloaded, Unreachable
 from fdn.messages.encoding import to_encodable
 
 __all__ = (
@@ -21,6 +21,7 @@ __all__ = (
     "LedgerRequest",
     "ScanActors",
     "ScanStates",
+    "TaskKey",
     "from_actor",
     "is_lost",
     "pack",
@@ -30,6 +31,7 @@ __all__ = (
 _E = TypeVar("_E", bound=BaseException)
 _LOST: Final = (Unreachable, Cancelled, NotFound)
 _KEY_BYTES_MAX: Final = 256
+TaskKey = tuple[str, str]  # the name and id of a task or workflow
 _encode = msgspec.msgpack.Encoder(enc_hook=to_encodable).encode
 
 
@@ -44,6 +46,9 @@ class ActorCall(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
         number: Counts the calls of a handle that reuses `id` for one call after another; 0 for a user's id.
         chain: The actor calls that wait for this call, each as actor, method and turn.
         hop: 0 asks for the method's result. 1 asks for a `CallOutcome`. 2 also forbids forwarding.
+        handle: The handle's own id and number, if `id` is the user's.
+        is_repeated: Whether an earlier copy of this call may have arrived, or may still arrive.
+        task: The task or workflow for whose life the actor keeps `id`.
     """
 
     key: str | int
@@ -53,6 +58,9 @@ class ActorCall(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
     number: int = 0
     chain: tuple[tuple[str, str, int], ...] = ()
     hop: int = 0
+    handle: tuple[str, int] | None = None
+    is_repeated: bool = False
+    task: TaskKey | None = None
 
 
 class ActorRedirect(msgspec.Struct, tag="redirect", omit_defaults=True):
@@ -85,13 +93,22 @@ class ActorAlarm(msgspec.Struct, frozen=True, omit_defaults=True):
     headers: dict[str, str] | None = None  # of the call that has set the alarm
 
 
-class KeptReply(msgspec.Struct, frozen=True, array_like=True):
-    """The reply to a call, kept until `expires_at`. `result` is None if there was no room for it."""
+class KeptReply(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+    """The outcome of a call, kept until `expires_at`.
+
+    Attributes:
+        digest: Of the method and its arguments. It is inverted, and so negative, if the method has raised.
+        result: The encoded result or error; None if there was no room for it.
+        task: The task or workflow whose life renews the reply.
+        since: The time of a call with a user's id.
+    """
 
     number: int
-    digest: int  # of the method and its arguments
+    digest: int
     expires_at: float
     result: bytes | None
+    task: TaskKey | None = None
+    since: float = 0.0
 
 
 class ActorRecord(msgspec.Struct, omit_defaults=True):
@@ -124,6 +141,7 @@ class ActorGrant(msgspec.Struct, tag="grant"):
     record: ActorRecord
     state: bytes = b""
     replies: dict[str, KeptReply] = {}
+    notes: bytes = b""
 
 
 class ClaimActor(msgspec.Struct, tag="claim", omit_defaults=True):
@@ -139,6 +157,7 @@ class CommitActor(msgspec.Struct, tag="commit", omit_defaults=True):
 
     Attributes:
         state: The new state. None keeps the state, and empty bytes delete it.
+        notes: The notes on the state's types, in the way of `state`.
         replies: Replies to keep by call id. None forgets a reply.
         alarms: All alarms. None keeps the alarms.
         outbox: Requests to other tenants, each as partition, tenant and request.
@@ -155,6 +174,7 @@ class CommitActor(msgspec.Struct, tag="commit", omit_defaults=True):
     outbox: list[tuple[int, str, bytes]] = []
     successor: str | None = None
     pins: bool = False
+    notes: bytes | None = None
 
 
 class ScanActors(msgspec.Struct, tag="scan"):
@@ -208,11 +228,12 @@ def valid_key(key: object) -> str:
 
 def from_actor(error: _E) -> _E:
     """Mark an error as the answer of an actor, which no router repeats."""
-    if isinstance(error, _LOST):
+    if isinstance(error, (*_LOST, Overloaded)):
         error.facts = {"from_actor": True, **getattr(error, "facts", {})}  # a user's subclass may lack them
     return error
 
 
 def is_lost(error: Error) -> bool:
-    """Return whether a call has failed on its way, so that another try may reach the actor."""
-    return isinstance(error, _LOST) and not error.facts.get("from_actor")
+    """Return whether another try may reach the actor, and must: the call has failed on its way, or has copies."""
+    is_open = isinstance(error, _LOST) or (isinstance(error, Overloaded) and "has_copies" in error.facts)
+    return is_open and not error.facts.get("from_actor")

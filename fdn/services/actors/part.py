@@ -4,8 +4,9 @@ import asyncio
 import contextvars
 import functools
 import heapq
+import itertools
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
@@ -37,6 +38,7 @@ from fdn.services.actors.messages import (
     InspectActor,
     ScanActors,
     ScanStates,
+    TaskKey,
     pack,
     valid_key,
 )
@@ -51,6 +53,7 @@ from fdn.services.actors.requests import (
     HostSummary,
     ListActors,
     MoveActor,
+    PassActorRequest,
     ProbeActors,
     ReadActorStates,
     SavedStates,
@@ -58,6 +61,7 @@ from fdn.services.actors.requests import (
     StopActor,
 )
 from fdn.services.actors.settings import ActorSettings
+from fdn.services.actors.state import read_notes
 from fdn.services.partitions.part import PartitionsPart
 from fdn.services.partitions.tenant import PARTITIONS, Table, partition_of
 
@@ -70,6 +74,7 @@ _TENANT: Final = "actors"
 _CAPABILITY: Final = "actor"  # marks a service as an actor class
 _FORWARD: Final = ForwardOptions()
 _RELEASE_S: Final = 1.0
+_LOOKUPS_MAX: Final = 32  # of tasks, at once
 _ANSWER: Final = decoder_of(CallOutcome | ActorRedirect)
 
 
@@ -98,7 +103,8 @@ class ActorsPart(Part):
         self._balancer = ActorBalancer(self.hosts, self._settings, self)
         self._balancing: asyncio.Task[None] | None = None
         self._nodes: dict[str, tuple[int, dict[str, ActorNode]]] = {}  # by class, with the registry's revision
-        self._waits: dict[asyncio.Timeout, str] = {}  # for other nodes, by their id
+        self._waits: dict[asyncio.Timeout, tuple[str, Sequence[str] | None]] = {}  # with a node's id and relays
+        self._lookups = asyncio.Semaphore(_LOOKUPS_MAX)
         self.busy: Mapping[str, float] = self._balancer.busy
 
     async def declare(self, declarations: Sequence[ActorClass]) -> Iterable[Declared]:
@@ -146,13 +152,14 @@ class ActorsPart(Part):
             name, _, key = actor.partition("/")
             await self._direct(DirectActor(name, key, "ring"))
 
-        return ActorLedger(table, self.kernel.wall, serves, wake, self._check)
+        return ActorLedger(table, self.kernel.wall, serves, wake, self.living, self._check)
 
     # -- life cycle
 
     def on_view(self, view: View) -> None:
-        for wait, node in self._waits.items():
-            if not wait.expired() and (node not in view.members or view.members[node].status != "alive"):
+        for wait, (node, via) in self._waits.items():
+            member = view.members.get(node)
+            if not wait.expired() and (member is None or member.status != "alive" or via not in (None, member.via)):
                 wait.reschedule(0)
 
     def idle_s(self) -> float:
@@ -233,24 +240,35 @@ class ActorsPart(Part):
         """Ask the leader of an actor's partition."""
         return await (await self.kernel.load(PartitionsPart)).ask(partition_of(actor), _TENANT, request)
 
+    async def living(self, tasks: Collection[TaskKey]) -> set[TaskKey]:
+        """Return the tasks that may run again, and those that cannot be looked up."""
+        from fdn.services.tasks.outbox import may_run_again  # here, because most actors meet no task
+
+        async def lives(task: TaskKey) -> bool:
+            async with self._lookups:
+                return await may_run_again((await self.kernel.load(PartitionsPart)).ask, *task)
+
+        return set(itertools.compress(tasks, await asyncio.gather(*map(lives, tasks))))
+
     async def forward(self, node: str, target: str, call: ActorCall) -> CallOutcome | ActorRedirect:
         """Call a node within the deadline of the running call."""
         send = functools.partial(self.kernel.caller.call, f"{target}@{node}", call, 86_400.0, _ANSWER, None, _FORWARD)
         return cast("CallOutcome | ActorRedirect", await self._while_alive(node, send))
 
     async def ask_node(self, node: str, request: Request[A]) -> A:
-        """Send a request to a member."""
-        kernel, payload = self.kernel, request.to_payload()
-        timeout_s = self._timeout_s(request)
-        send = functools.partial(kernel.control.requests.request, node, request.NAME, payload, timeout_s)
-        return request.read_answer(await self._while_alive(node, lambda: kernel.host.run(send())))
+        """Send a request to a member, over the relays that its calls take."""
+        via = member.via if (member := self.kernel.view().members.get(node)) else ()
+        passed = PassActorRequest(
+            [*via, node], cast("Any", request.NAME), request.to_payload(), self._timeout_s(request)
+        )
+        return request.read_answer(await self._while_alive(node, lambda: self._pass(passed), via))
 
-    async def _while_alive(self, node: str, send: Callable[[], Any]) -> Any:
-        """Wait for a node's answer, until the node becomes suspect."""
+    async def _while_alive(self, node: str, send: Callable[[], Any], via: Sequence[str] | None = None) -> Any:
+        """Wait for a node's answer, until the node becomes suspect, or its relays are other than `via`."""
         wait = asyncio.timeout(None)
         try:
             async with wait:
-                self._waits[wait] = node
+                self._waits[wait] = node, via
                 return await send()
         except TimeoutError:
             if wait.expired():
@@ -278,6 +296,13 @@ class ActorsPart(Part):
         if request.is_forwarded or not nodes:
             raise self._unknown(request.name)
         return await self.ask_node(self.rng.choice([it for it in nodes if it.is_well] or nodes).node, request)
+
+    @answers(PassActorRequest)
+    async def _pass(self, request: PassActorRequest) -> Any:
+        first, *rest = request.path
+        name, payload = request.passed, request.payload
+        passed = (request.NAME, msgspec.structs.replace(request, path=rest).to_payload()) if rest else (name, payload)
+        return await self.kernel.host.run(self.kernel.control.requests.request(first, *passed, request.timeout_s))
 
     @answers(ProbeActors)
     async def _probe(self, request: ProbeActors) -> list[str]:
@@ -348,9 +373,10 @@ class ActorsPart(Part):
             raise NotFound(
                 f"actor {actor} has no state, and is not in memory", hint=f"see `fdn actor ls {request.name}`"
             )
-        return msgspec.structs.replace(
-            info, state=msgspec.msgpack.decode(stored.state) if stored and stored.state else None
-        )
+        if stored is None or not stored.state:
+            return info
+        nested = {path: it for path, it in read_notes(stored.notes, stored.state).undeclared.items() if it is not None}
+        return msgspec.structs.replace(info, state=msgspec.msgpack.decode(stored.state), undeclared=nested)
 
     @answers(ReadActorStates)
     async def _states(self, request: ReadActorStates) -> SavedStates:

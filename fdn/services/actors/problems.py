@@ -12,10 +12,13 @@ __all__ = ("HotActor", "actor_problems", "hot_keys")
 
 _WINDOW_S: Final = 60.0  # a refusal stays in the list for this time
 _HOT_HOLD_S: Final = 10.0
+_WARNINGS: Final = ("state_inexact", "state_undeclared")  # they stay for an hour
 _SENTENCES: Final = {
     "mailbox_full": "has refused calls because its mailbox is full",
     "state_full": "has refused a call that would pass actors.state_bytes_max",
     "state_unreadable": "has refused calls because it cannot read its state",
+    "state_inexact": "has saved a value that a reload changes",
+    "state_undeclared": "carries stored fields that its class does not declare",
     "node_full": "could not start because the node holds actors.active_max actors",
 }
 
@@ -48,12 +51,13 @@ def actor_problems(node: str, hosts: Iterable[ActorHost], ledgers: Iterable[Acto
     for host in hosts:
         name = host.declared.name
         for kind, (actor, detail, at) in host.troubles.items():
-            if host.loop.time() - at < _WINDOW_S:
+            window_s, window = (3600.0, "hour") if kind in _WARNINGS else (_WINDOW_S, "minute")
+            if host.loop.time() - at < window_s:
                 yield Problem(
                     kind=f"actor_{kind}",
                     subject=name,
                     level="critical" if kind == "state_unreadable" else "warning",
-                    sentence=f"Actor {actor} on {node} {_SENTENCES[kind]}, within the last minute",
+                    sentence=f"Actor {actor} on {node} {_SENTENCES[kind]}, within the last {window}",
                     reason=detail,
                     look=f"fdn actor ls --node {node}" if kind == "node_full" else f"fdn actor show {actor}",
                     node=node,

@@ -17,6 +17,7 @@ __all__ = (
     "HostSummary",
     "ListActors",
     "MoveActor",
+    "PassActorRequest",
     "ProbeActors",
     "ReadActorStates",
     "SavedStates",
@@ -42,6 +43,7 @@ class ActorInfo(msgspec.Struct, frozen=True):
         pinned: Whether an operator has chosen the node, so that rebalancing leaves the actor there.
         running: The method that runs now, or empty.
         state: The saved state as plain values. Only `show` fills it in.
+        undeclared: The nested fields that a new version has neither declared nor migrated, by path.
     """
 
     name: str
@@ -57,6 +59,7 @@ class ActorInfo(msgspec.Struct, frozen=True):
     pinned: bool = False
     running: str = ""
     state: Any = None
+    undeclared: dict[str, Any] = {}
 
     _columns = ("name", "key", "node", "status", "mailbox", "state_bytes")
 
@@ -174,3 +177,13 @@ class ProbeActors(Request[list[str]]):
     keys: list[str]
     claimant: str = ""
     running: bool = False
+
+
+@request("fdn.actors.pass", ADMIN)
+class PassActorRequest(Request[Any]):
+    """Asks a relay to pass the request named `passed` along `path`, to a member that the sender cannot reach."""
+
+    path: Annotated[list[str], msgspec.Meta(min_length=1, max_length=16)]
+    passed: Literal["fdn.actors.direct", "fdn.actors.probe", "fdn.actors.held"]
+    payload: Any
+    timeout_s: Annotated[float, msgspec.Meta(gt=0, le=1e6)]

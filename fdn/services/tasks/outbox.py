@@ -1,20 +1,21 @@
-"""A submission as an outbox entry, which another tenant commits with its own changes."""
+"""Tasks for another tenant: a submission that commits with its own changes, and a look at a task's life."""
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
 
-from fdn.errors import BadRequest
+from fdn.errors import BadRequest, Error
 from fdn.services.partitions.tenant import OutboxEntry, partition_of
 from fdn.services.tasks.definition import definition_of
-from fdn.services.tasks.messages import TENANT, AddTasks
+from fdn.services.tasks.messages import TENANT, AddTasks, FindTask
+from fdn.services.tasks.requests import TaskInfo
 from fdn.services.tasks.submission import StartTime, new_task
 from fdn.values.durations import Duration
 from fdn.values.units import format_size
 
-__all__ = ("task_entry",)
+__all__ = ("may_run_again", "refuse_ambiguous", "task_entry")
 
 _ARGUMENT_BYTES_MAX: Final = 256 * 1024
 
@@ -30,7 +31,7 @@ def task_entry(
     priority: int | None = None,
     now: float | None = None,
 ) -> OutboxEntry:
-    """Return the entry that submits a task. No limit refuses it, and a known `id` changes nothing.
+    """Return the entry that submits a task. No limit refuses it, and a repetition changes nothing.
 
     Raises:
         BadRequest: An option is invalid, or the arguments do not fit or exceed 256 KiB.
@@ -44,3 +45,26 @@ def task_entry(
             hint=f"a task that commits with other state takes {format_size(_ARGUMENT_BYTES_MAX)}; use node.submit",
         )
     return OutboxEntry(partition_of(name), TENANT, msgspec.msgpack.encode(AddTasks(name, [new], is_promised=True)))
+
+
+def refuse_ambiguous(
+    task: Callable[..., Any] | str, args: Sequence[Any], kwargs: Mapping[str, Any], options: Collection[str]
+) -> None:
+    """Raise `BadRequest` if one of the given options may be meant for a parameter of the task's function."""
+    name, definition = definition_of(task)
+    for place, it in enumerate(definition.signature.stored.parameters.values() if definition else ()):
+        is_given = it.name in kwargs or (place < len(args) and it.kind <= it.POSITIONAL_OR_KEYWORD)
+        if it.name in options and not is_given:
+            raise BadRequest(
+                f"{it.name}= is both an option of submit and a parameter of task {name}",
+                hint=f"pass the parameter by position, or as kwargs={{{it.name!r}: ...}}",
+            )
+
+
+async def may_run_again(ask: Callable[[int, str, bytes], Awaitable[bytes]], name: str, task_id: str) -> bool:
+    """Return whether a task is unfinished or can be retried, or whether its leader gives no answer."""
+    try:
+        answer = await ask(partition_of(name), TENANT, msgspec.msgpack.encode(FindTask(name, task_id)))
+    except Error:
+        return True
+    return any(it.state != "succeeded" for it in msgspec.msgpack.decode(answer, type=list[TaskInfo]))

@@ -17,6 +17,7 @@ from fdn.services.tasks.context import TaskContext
 from fdn.services.tasks.definition import TaskDefinition, definition_of, valid_task_name
 from fdn.services.tasks.records import BEFORE, MARKER, UPDATE, StepRow
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, STEP_BYTES_MAX, NewTask
+from fdn.services.tasks.running import mark_running
 from fdn.services.tasks.submission import new_task
 from fdn.services.tasks.values import pack_arguments, pack_value
 from fdn.services.workflows.call_types import typed_as_child, typed_as_step
@@ -409,7 +410,7 @@ class Flow:
         signature = step_signature(step.name, step.function)
         context = TaskContext(self._stable_key(row), step.name, row.attempts)
         for key, kind in signature.supplied.items():
-            values[key] = context if kind is TaskContext else self._supply(kind)
+            values[key] = mark_running(context, self.name, self.id) if kind is TaskContext else self._supply(kind)
         assert self._workers is not None  # only a rehearsal has none
         owner = owner_var.get()
         owner_var.set(None)

@@ -5,6 +5,7 @@ import collections
 import datetime
 import enum
 import os
+import unittest.mock
 import uuid
 from pathlib import Path
 from typing import Any
@@ -134,6 +135,33 @@ async def test_a_failed_call_changes_nothing_and_a_repeated_call_changes_nothing
         await cart.forget()
         assert await cart.items() == []
         assert not await kinds_of_problems(cluster)
+
+
+@virtual
+async def test_a_method_has_a_task_of_its_own_from_its_first_line():
+    owning = fdn.App("owning")
+
+    @owning.actor("odd")
+    class Odd:
+        calls = 0
+
+        async def run(self, how: str) -> int:
+            self.calls += 1
+            if how.startswith("cancel"):
+                asyncio.current_task().cancel()
+            if how == "cancel and return":
+                return self.calls
+            async with asyncio.timeout(float(how != "time out")), asyncio.TaskGroup() as group:
+                await group.create_task(asyncio.sleep(0.1))
+            return self.calls
+
+    async with Cluster(1, app=owning) as cluster:
+        ways = ("wait", "time out", "cancel", "cancel and return", "wait")
+        odd = cluster[0].actor(Odd, "a")
+        for first in (1, 6):
+            ends = await asyncio.gather(*map(odd.run, ways), return_exceptions=True)
+            assert [*map(type, ends[1:3])] == [fdn.RemoteError, fdn.Cancelled]
+            assert [ends[0], *ends[3:]] == [first, first + 3, first + 4]
 
 
 @virtual
@@ -356,7 +384,7 @@ async def test_placement_follows_tags_weights_and_groups_and_a_new_node_gets_its
 
 
 @virtual
-async def test_an_isolated_actor_survives_the_death_of_its_process():
+async def test_an_isolated_actor_survives_the_death_of_its_process(monkeypatch: pytest.MonkeyPatch):
     isolated = fdn.App("isolated")
 
     @isolated.actor("risky", isolated=True)
@@ -376,6 +404,11 @@ async def test_an_isolated_actor_survives_the_death_of_its_process():
         with pytest.raises(fdn.WorkerDied):
             await risky.add(dies=True)
         assert (await risky.add())[0] == 2
+        monkeypatch.setattr(
+            "fdn.workers.forkserver.ForkServer.fork", unittest.mock.AsyncMock(side_effect=OSError("full"))
+        )
+        with pytest.raises(fdn.DeadlineExceeded, match=r"its worker process, which cannot start: .*full"):
+            await cluster[0].actor(Risky, "b", timeout=2).add()
 
 
 def test_a_blocking_node_has_the_same_handle():

@@ -72,8 +72,9 @@ async def test_a_node_answers_every_declared_request():
         fields |= {"file": {"id": "a" * 16, "size": 1, "digest": b""}, "tree": {"name": "t"}}
         fields |= {"module": "m", "digest": "d", "words": [], "modules": []}
         fields |= {"is_paused": False, "schedule": {"id": "s"}, "update": "u", "update_id": "1", "query": "q"}
-        of_prefix = {"task": {"id": "1"}, "child": {"after": 0}, "foresight": {"match": []}}
+        of_prefix = {"task": {"id": "1"}, "child": {"after": 0, "count": 1, "child": "c"}, "foresight": {"match": []}}
         of_prefix["backup"] = {"id": "1", "offset": 0, "error": "", "file": "", "manifest": {"id": "1"}, "only": ["x"]}
+        of_prefix["actors"] = {"path": [node.id], "passed": "fdn.actors.held", "payload": {}, "timeout_s": 1}
         for name, kind in (each for requests in TYPED for each in requests.kinds.items()):
             given = fields | of_prefix.get(name.split(".")[1], {})
             payload = {key: given[key] for key in kind.__struct_fields__ if key in given}

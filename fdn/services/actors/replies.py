@@ -1,0 +1,177 @@
+"""The outcomes that an actor keeps, so that all copies of a call have one outcome. Pure.
+
+A handle gives each call an id of its own, with a number. A user's `id` stands beside it, and keeps only a success.
+"""
+
+import heapq
+from collections.abc import Collection, Mapping
+from typing import Final
+
+import msgspec
+
+from fdn.errors import Conflict, from_wire, to_wire
+from fdn.services.actors.messages import ActorCall, KeptReply, TaskKey, pack
+from fdn.services.actors.settings import ActorSettings
+
+__all__ = ("KeptReplies", "renewed")
+
+_SLACK_S: Final = 30.0  # a handle's reply outlives its call by this time, for late copies and skewed clocks
+_LASTING_S: Final = 86_400.0  # for a call with several copies, because a frozen node may hold one of them
+_READ_BYTES_MAX: Final = 256  # a call that changes nothing runs again rather than keep a larger result
+_REVIEWED_MAX: Final = 1000
+_Changes = dict[str, KeptReply | None]
+
+
+class _Shelf:
+    """Replies in the order of their calls, and the size of their results."""
+
+    __slots__ = ("replies", "size")
+
+    def __init__(self) -> None:
+        self.replies: dict[str, KeptReply] = {}
+        self.size = 0
+
+    def put(self, call_id: str, reply: KeptReply) -> None:
+        self.replies[call_id] = reply
+        self.size += len(reply.result or b"")
+
+    def drop(self, call_id: str) -> None:
+        if (reply := self.replies.pop(call_id, None)) is not None:
+            self.size -= len(reply.result or b"")
+
+
+class KeptReplies:
+    """The replies of one actor. Those that last beyond `actors.dedup_window_s` have limits of their own."""
+
+    __slots__ = ("_actor", "_brief", "_lasting", "_settings")
+
+    def __init__(self, actor: str, settings: ActorSettings) -> None:
+        self._actor, self._settings = actor, settings
+        self._brief, self._lasting = _Shelf(), _Shelf()
+
+    @property
+    def has_lasting(self) -> bool:
+        """Whether `due` may name a task."""
+        return bool(self._lasting.replies)
+
+    def adopt(self, stored: Mapping[str, KeptReply], now: float) -> None:
+        """Take the stored replies."""
+        for call_id, reply in sorted(
+            stored.items(), key=lambda item: item[1].since if item[1].task else item[1].expires_at
+        ):
+            lasts = reply.task is not None or reply.expires_at > now + self._settings.dedup_window_s + _SLACK_S
+            (self._lasting if lasts else self._brief).put(call_id, reply)
+
+    def knows(self, call: ActorCall) -> bool:
+        """Return whether `find` may know a call."""
+        kept = self._brief.replies.get(call.id) or self._lasting.replies.get(call.id)
+        return kept is not None and kept.number >= call.number
+
+    def find(self, call: ActorCall, digest: int, now: float) -> bytes | None:
+        """Return the result of a call that has run before, or None.
+
+        Raises:
+            Conflict: The id belongs to another call, or the outcome was too large to keep.
+            Error: The method has raised it for another copy of this call.
+        """
+        if call.handle is not None and (result := self._find(*call.handle, None, digest, now)) is not None:
+            return result
+        return self._find(call.id, call.number, call.task, digest, now)
+
+    def _find(self, call_id: str, number: int, task: TaskKey | None, digest: int, now: float) -> bytes | None:
+        kept = self._brief.replies.get(call_id) or self._lasting.replies.get(call_id)
+        if kept is None or kept.number < number or (kept.expires_at <= now and (task is None or task != kept.task)):
+            return None
+        if kept.number != number or kept.digest not in (digest, ~digest):
+            hint = "give each call its own id"
+            raise Conflict(f"actor {self._actor} has run another call with the id {call_id!r}", hint=hint)
+        if kept.result is None:
+            what = "run this call, and its reply" if kept.digest == digest else "refused this call, and its error"
+            hint = "read the state with another call"
+            raise Conflict(f"actor {self._actor} has {what} was too large to keep", hint=hint)
+        if kept.digest != digest:
+            raise from_wire(msgspec.msgpack.decode(kept.result))
+        return kept.result
+
+    def keep(
+        self, call: ActorCall, digest: int, result: bytes, is_read: bool, now: float, left_s: float, changes: _Changes
+    ) -> None:
+        """Keep the result of a call that has `left_s` until its deadline. `changes` gets what to store."""
+        if is_read and (len(result) > _READ_BYTES_MAX or self._brief.size + len(result) > self._bytes_max):
+            return  # an earlier reply under this id stays, and bars the copies of its own call
+        if not call.number:
+            reply = KeptReply(0, digest, now + self._settings.dedup_window_s, result, call.task, now)
+            self._put(call.id, reply, call.task is not None, now, changes)
+        if call.number or call.is_repeated:
+            self.keep_for_copies(call, digest, result, now, left_s, changes)
+
+    def keep_error(
+        self, call: ActorCall, digest: int, error: Exception, now: float, left_s: float, changes: _Changes
+    ) -> None:
+        """Keep an error for the copies of this call. Its inverted digest makes version 0.2.0 refuse such a copy."""
+        frames, error.__traceback__ = error.__traceback__, None  # they are slow to format
+        body = to_wire(error)
+        error.__traceback__ = frames
+        body.pop("traceback", None)
+        self.keep_for_copies(call, ~digest, pack(body), now, left_s, changes)
+
+    def keep_for_copies(
+        self, call: ActorCall, digest: int, result: bytes, now: float, left_s: float, changes: _Changes
+    ) -> None:
+        """Keep an outcome under the handle's own id."""
+        call_id, number = call.handle or (call.id, call.number)
+        if number and not ((kept := self._brief.replies.get(call_id)) and kept.number > number):
+            keep_s = _LASTING_S if call.is_repeated else min(left_s + _SLACK_S, self._settings.dedup_window_s)
+            self._put(call_id, KeptReply(number, digest, now + keep_s, result), call.is_repeated, now, changes)
+
+    def prolong(self, call: ActorCall, now: float, changes: _Changes) -> None:
+        """Let the outcome of a call last, because the call has turned out to have several copies."""
+        call_id, number = call.handle or (call.id, call.number)
+        if (kept := self._brief.replies.get(call_id)) is not None and kept.number == number > 0:
+            self._put(call_id, msgspec.structs.replace(kept, expires_at=now + _LASTING_S), True, now, changes)
+
+    def _put(self, call_id: str, reply: KeptReply, lasts: bool, now: float, changes: _Changes) -> None:
+        self._brief.drop(call_id)
+        if self._lasting.replies:
+            self._lasting.drop(call_id)
+        shelf = self._lasting if lasts else self._brief
+        while shelf.replies:
+            oldest = next(iter(shelf.replies))
+            if len(shelf.replies) < self._settings.replies_max and (lasts or shelf.replies[oldest].expires_at > now):
+                break
+            shelf.drop(oldest)
+            changes[oldest] = None
+        if shelf.size + len(reply.result or b"") > self._bytes_max:
+            reply = msgspec.structs.replace(reply, result=None)
+        shelf.put(call_id, reply)
+        changes[call_id] = reply
+
+    @property
+    def _bytes_max(self) -> int:
+        return self._settings.state_bytes_max
+
+    # -- the replies that last while their tasks live; the leader reviews the stored ones by itself
+
+    def due(self, now: float) -> dict[str, KeptReply]:
+        """Return the lasting replies that have expired, and more of them if their room is half used."""
+        shelf = self._lasting
+        is_crowded = len(shelf.replies) > self._settings.replies_max // 2 or shelf.size > self._bytes_max // 2
+        found = (it for it in shelf.replies.items() if it[1].expires_at <= now or (is_crowded and it[1].task))
+        return dict(heapq.nsmallest(_REVIEWED_MAX, found, key=lambda item: item[1].expires_at))
+
+    def review(self, due: Mapping[str, KeptReply], living: Collection[TaskKey], now: float, changes: _Changes) -> None:
+        """Renew the replies of the tasks that live. The others last only for their window."""
+        for call_id, reply in due.items():
+            if self._lasting.replies.get(call_id) is not reply:
+                continue
+            if reply.task in living:
+                self._lasting.replies[call_id] = renewed(reply, now, self._settings.dedup_window_s)
+            elif (ends_at := reply.since + self._settings.dedup_window_s) > now:
+                self._put(call_id, KeptReply(0, reply.digest, ends_at, reply.result), False, now, changes)
+            else:
+                self._lasting.drop(call_id)
+
+
+def renewed(reply: KeptReply, now: float, least_s: float = 0.0) -> KeptReply:
+    """Return the reply of a living task with a later expiry. The pauses between its reviews double, up to a day."""
+    return msgspec.structs.replace(reply, expires_at=now + max(least_s, min(now - reply.since, _LASTING_S)))

@@ -1,0 +1,220 @@
+"""Notes on what MessagePack loses of a state, such as a tuple, a `Decimal` under `Any` or a time zone. Pure.
+
+`describe` compares a value with its decoded copy. `restore` turns such a copy back into the value.
+"""
+
+import collections
+import datetime
+import decimal
+import functools
+import uuid
+import zoneinfo
+from collections.abc import Iterable
+from typing import Any, Final
+
+import msgspec
+import msgspec.inspect
+
+from fdn.services.actors.messages import pack
+
+__all__ = ("SCALARS", "TypeNote", "describe", "restore")
+
+SCALARS: Final = frozenset((type(None), bool, int, float, str, bytes))
+_TEXTS: Final = (decimal.Decimal, uuid.UUID, datetime.datetime, datetime.date, datetime.time, datetime.timedelta)
+_SEQUENCES: Final = (list, tuple, set, frozenset, collections.deque)
+_MAPPINGS: Final = (dict, collections.Counter, collections.OrderedDict, collections.defaultdict)
+_KINDS: Final[dict[str, Any]] = {
+    it.__name__: it for it in (*_TEXTS, *_SEQUENCES, *_MAPPINGS, bytearray, int, float, str)
+}
+_NAMES: Final = {kind: name for name, kind in _KINDS.items()}
+_ZONE: Final = "zone"
+_ABSENT: Final = object()
+
+
+class TypeNote(msgspec.Struct, array_like=True, omit_defaults=True):
+    """The differences of one value from its decoded copy.
+
+    Attributes:
+        kind: The name of the value's class, or `zone`; empty if only its parts differ.
+        detail: A zone's name or offset in seconds, a deque's `maxlen`, a default factory's name, or an order of keys.
+        parts: The notes of its parts: by index, attribute or text key, or by the MessagePack of another key.
+        keys: The notes of a mapping's keys or a set's elements, by their MessagePack.
+    """
+
+    kind: str = ""
+    detail: Any = None
+    parts: dict[Any, "TypeNote"] = {}
+    keys: dict[bytes, "TypeNote"] = {}
+
+
+def describe(value: Any, copy: Any, path: str, losses: list[str]) -> TypeNote | None:
+    """Return the note that turns `copy` into `value`, if they differ. `losses` gets what no note can keep."""
+    kind = type(value)
+    if kind in SCALARS and (kind is type(copy) or (kind is int and type(copy) is float)):
+        return None
+    if kind is datetime.datetime and type(copy) is kind:
+        return _describe_zone(value, copy, path, losses)
+    if (kind in _TEXTS and type(copy) is str) or (kind is bytearray and type(copy) is bytes):
+        return TypeNote(_NAMES[kind])
+    if isinstance(value, dict) and isinstance(copy, dict):
+        note = _describe_mapping(value, copy, path, losses)
+    elif isinstance(value, _SEQUENCES) and isinstance(copy, _SEQUENCES):
+        note = _describe_sequence(value, copy, path, losses)
+    elif kind is type(copy):
+        note = TypeNote(parts=_describe_attributes(value, copy, path, losses))
+    else:
+        note = TypeNote()
+    if kind is not type(copy):
+        if kind in _SEQUENCES + _MAPPINGS and isinstance(copy, _SEQUENCES + _MAPPINGS):
+            note.kind = _NAMES[kind]
+        else:
+            losses.append(f"{path} is of type {kind.__name__}, and comes back as {type(copy).__name__}")
+    return note if note.kind or note.parts or note.keys else None
+
+
+def _describe_zone(value: datetime.datetime, copy: datetime.datetime, path: str, losses: list[str]) -> TypeNote | None:
+    if value.tzinfo == copy.tzinfo or (offset := value.utcoffset()) is None:
+        return None
+    if isinstance(value.tzinfo, zoneinfo.ZoneInfo) and value.tzinfo.key:
+        return TypeNote(_ZONE, value.tzinfo.key)
+    if value.tzinfo is not None and value.tzinfo.utcoffset(None) is None:
+        losses.append(f"{path} keeps its offset, and loses the rules of its {type(value.tzinfo).__name__}")
+    return TypeNote(_ZONE, offset.total_seconds()) if offset != copy.utcoffset() else None
+
+
+def _describe_mapping(value: dict[Any, Any], copy: dict[Any, Any], path: str, losses: list[str]) -> TypeNote:
+    note = TypeNote()
+    if len(value) != len(copy) or not _are_scalars(value, value.values(), copy.values()):
+        twins = {pack(key): key for key in copy}
+        for key, item in value.items():
+            if (twin := twins.get(pack(key), key if key in copy else _ABSENT)) is _ABSENT:
+                losses.append(f"{path}[{key!r:.40}] is not kept")
+                continue
+            if found := describe(key, twin, f"a key of {path}", losses):
+                note.keys[pack(twin)] = found
+            if found := describe(item, copy[twin], f"{path}[{key!r:.40}]", losses):
+                note.parts[_place(twin)] = found
+    if type(value) is collections.OrderedDict and (order := [*map(pack, value)]) != [*map(pack, copy)]:
+        note.kind, note.detail = _NAMES[collections.OrderedDict], order
+    elif type(value) is collections.defaultdict and (factory := value.default_factory) is not None:
+        annotated = getattr(copy, "default_factory", None)
+        if factory is not annotated and factory in _NAMES:
+            note.kind, note.detail = _NAMES[collections.defaultdict], _NAMES[factory]
+        elif factory is not annotated and not isinstance(annotated, functools.partial):
+            losses.append(f"{path} loses its default_factory")
+    return note
+
+
+def _describe_sequence(value: Any, copy: Any, path: str, losses: list[str]) -> TypeNote:
+    note = TypeNote()
+    if isinstance(copy, set | frozenset):
+        if not _are_scalars(value, copy):
+            note.keys = _describe_mapping(dict.fromkeys(value), dict.fromkeys(copy), path, losses).keys
+    elif not _are_scalars(value, copy):
+        for index, (item, twin) in enumerate(zip(value, copy, strict=False)):
+            if found := describe(item, twin, f"{path}[{index}]", losses):
+                note.parts[index] = found
+    if isinstance(value, collections.deque) and value.maxlen is not None:
+        note.kind, note.detail = _NAMES[collections.deque], value.maxlen
+    return note
+
+
+def _describe_attributes(value: Any, copy: Any, path: str, losses: list[str]) -> dict[Any, TypeNote]:
+    kind, parts = type(value), {}
+    fields: Any = getattr(kind, "__struct_fields__", None) or getattr(kind, "__dataclass_fields__", ())
+    others: Any = () if value is copy else getattr(value, "__dict__", None) or getattr(kind, "__slots__", ())
+    for name in dict.fromkeys((*fields, *(it for it in others if it[:2] != "__"))):
+        item, twin = getattr(value, name, _ABSENT), getattr(copy, name, _ABSENT)
+        if twin is _ABSENT and item is not _ABSENT:
+            losses.append(f"{path}.{name} is no field of {kind.__name__}, and is not kept")
+        elif item is twin or (name[0] == "_" and name not in fields):
+            continue
+        elif found := describe(item, twin, f"{path}.{name}", losses):
+            parts[name] = found
+    return parts
+
+
+def _place(key: Any) -> str | bytes:
+    return key if type(key) is str else pack(key)
+
+
+def _are_scalars(*groups: Iterable[Any]) -> bool:
+    return all(SCALARS.issuperset(map(type, group)) for group in groups)
+
+
+def restore(copy: Any, note: TypeNote, declared: Any, path: str, losses: list[str]) -> Any:
+    """Return the value that a note describes, and reuse `copy` for it. `losses` gets the notes that do not fit.
+
+    Args:
+        declared: The `msgspec.inspect` type of `copy`, whose annotations outrank the notes; None trusts the notes.
+    """
+    try:
+        value = _restore_parts(copy, note, declared, path, losses) if note.parts or note.keys else copy
+        if note.kind == _ZONE:
+            is_named = isinstance(note.detail, str)
+            zone = zoneinfo.ZoneInfo(note.detail) if is_named else datetime.timezone(datetime.timedelta(0, note.detail))
+            return value.astimezone(zone)
+        if not note.kind or not isinstance(
+            _bare(declared), msgspec.inspect.AnyType | msgspec.inspect.CustomType | None
+        ):
+            return value
+        return _rebuilt(value, _KINDS[note.kind], note.detail)
+    except (AttributeError, LookupError, TypeError, ValueError):
+        losses.append(f"{path} has lost its type {note.kind}".rstrip())
+        return copy
+
+
+def _restore_parts(copy: Any, note: TypeNote, declared: Any, path: str, losses: list[str]) -> Any:
+    def part(item: Any, place: Any, notes: dict[Any, TypeNote]) -> Any:
+        if (found := notes.pop(place, None)) is None:
+            return item
+        inner = None if notes is keys else _type_at(declared, place)
+        return restore(item, found, inner, f"{path}.{place}" if type(place) is str else f"{path}[]", losses)
+
+    parts, keys = dict(note.parts), dict(note.keys)
+    if isinstance(copy, dict):
+        items = [(part(key, pack(key), keys), part(item, _place(key), parts)) for key, item in copy.items()]
+        copy.clear()
+        for key, item in items:
+            copy[key] = item
+    elif isinstance(copy, set | frozenset):
+        copy = type(copy)(part(item, pack(item), keys) for item in copy)
+    elif isinstance(copy, _SEQUENCES):
+        copy = getattr(copy, "_make", type(copy))([part(item, index, parts) for index, item in enumerate(copy)])
+    else:
+        assign = msgspec.structs.force_setattr if isinstance(copy, msgspec.Struct) else object.__setattr__
+        for name in [it for it in parts if type(it) is str and hasattr(copy, it)]:
+            assign(copy, name, part(getattr(copy, name), name, parts))
+    if parts or keys:
+        losses.append(f"a migration has moved values of {path}, which keep only their plain or annotated types")
+    return copy
+
+
+def _rebuilt(value: Any, kind: Any, detail: Any) -> Any:
+    if kind in _TEXTS:
+        return msgspec.convert(value, kind)
+    if isinstance(value, str):
+        raise TypeError
+    if kind is collections.deque:
+        return kind(value, detail)
+    if kind is collections.defaultdict:
+        return kind(_KINDS.get(detail), value)
+    if kind is collections.OrderedDict and detail:
+        rank = {key: index for index, key in enumerate(detail)}
+        return kind(sorted(value.items(), key=lambda item: rank[pack(item[0])]))
+    return kind(value)
+
+
+def _bare(declared: Any) -> Any:
+    """Return a type without its metadata and its alternative `None`."""
+    if isinstance(declared, msgspec.inspect.Metadata):
+        return _bare(declared.type)
+    members = [it for it in getattr(declared, "types", ()) if not isinstance(it, msgspec.inspect.NoneType)]
+    return _bare(members[0]) if len(members) == 1 else declared
+
+
+def _type_at(declared: Any, place: Any) -> Any:
+    declared = _bare(declared)
+    fields = {it.name: it.type for it in getattr(declared, "fields", ())}
+    fields.update(enumerate(getattr(declared, "item_types", ())))
+    return fields.get(place) or getattr(declared, "value_type", None) or getattr(declared, "item_type", None)

@@ -1,0 +1,225 @@
+"""An actor's answer and state are final: through reloads, new versions, late copies and outages. In virtual time."""
+
+import collections
+import dataclasses
+import datetime
+import decimal
+import enum
+import uuid
+import zoneinfo
+from typing import Any
+
+import msgspec
+import pydantic
+import pytest
+
+import fdn
+from fdn.services.actors.state import LoadedState, StateCodec
+from fdn.testing import Cluster, virtual
+from tests.integration.actors.test_actors import kinds_of_problems
+
+PRICE = decimal.Decimal("1.50")
+NEW_YEAR = datetime.datetime(2027, 1, 1, 0, 30, tzinfo=datetime.timezone(datetime.timedelta(hours=1)))
+SUMMER = datetime.datetime(2027, 7, 1, tzinfo=zoneinfo.ZoneInfo("Europe/Berlin"))
+
+
+class Colour(enum.StrEnum):
+    RED = "red"
+
+
+@dataclasses.dataclass(frozen=True)
+class Entry:
+    at: Any
+
+
+@dataclasses.dataclass(frozen=True)
+class Refund(Entry):
+    reason: str = ""
+
+
+class Booking(msgspec.Struct, frozen=True, rename="camel"):
+    due_at: datetime.datetime
+
+
+class Model(pydantic.BaseModel):
+    due: datetime.datetime
+    extra: Any
+
+
+def reordered() -> collections.OrderedDict[str, int]:
+    ordered = collections.OrderedDict(a=1, b=2)
+    ordered.move_to_end("a")
+    return ordered
+
+
+def reloaded(kind: Any, value: Any, *, saves: int = 0) -> tuple[Any, list[str]]:
+    codec, state = StateCodec(kind, 1, {}), LoadedState(value)
+    codec._saves = saves
+    encoded, notes = codec.save("a/b", state)
+    msgspec.msgpack.decode(encoded)  # as version 0.2.0 does
+    return StateCodec(kind, 1, {}).load("a/b", encoded, 1, notes).value, state.losses
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [
+        (dict[str, Any], {"a": PRICE, "b": [(1, {PRICE})], "c": frozenset({(1, 2)}), "d": uuid.UUID(int=1)}),
+        (Any, {PRICE: NEW_YEAR.date(), (1, PRICE): datetime.timedelta(1), 3: NEW_YEAR.replace(tzinfo=None)}),
+        (dict[str, datetime.datetime], {"a": NEW_YEAR, "b": SUMMER, "c": NEW_YEAR.astimezone(datetime.UTC)}),
+        (dict[datetime.datetime, int], {NEW_YEAR: 1}),
+        (set[Booking], {Booking(NEW_YEAR)}),
+        (tuple[Entry, ...], (Entry(PRICE), Entry((SUMMER,)))),
+        (Model, Model(due=NEW_YEAR, extra={"a": {1}})),
+        (collections.deque[Entry], collections.deque([Entry(PRICE)], 3)),
+        (collections.Counter[str], collections.Counter("aab")),
+        (collections.defaultdict[str, list[decimal.Decimal]], collections.defaultdict(list, a=[PRICE])),
+        (collections.OrderedDict[str, int], reordered()),
+        (Any, [collections.Counter("a"), collections.defaultdict(set), collections.deque([1]), PRICE]),
+    ],
+)
+@pytest.mark.parametrize("saves", [0, 1000])
+def test_state_comes_back_with_its_types(kind: Any, value: Any, saves: int):
+    back, losses = reloaded(kind, value, saves=saves)
+    assert (repr(back), losses) == (repr(value), [])
+
+
+def test_state_that_changes_is_named_and_only_state_that_cannot_be_loaded_is_refused():
+    assert reloaded(Any, {"a": [Colour.RED]})[1] == ["state['a'][0] is of type Colour, and comes back as str"]
+    assert reloaded(Any, {Entry(1)}) == ([{"at": 1}], ["state[0] is of type Entry, and comes back as dict"])
+    assert reloaded(Entry, Refund(1))[1] == ["state is of type Refund, and comes back as Entry"]
+    assert reloaded(dict[str, float], {"a": 1, "b": float("nan")})[1] == []
+    with pytest.raises(fdn.BadRequest, match=r"lacks the field state\[0\]\.reason"):
+        reloaded(list[Entry], [Refund(1)], saves=1000)
+
+
+def test_the_notes_yield_to_a_new_annotation_and_to_a_state_that_the_last_release_has_written():
+    encoded, notes = StateCodec(Any, 1, {}).save("a/b", LoadedState({"tags": {1}, "price": PRICE}))
+    typed = msgspec.defstruct("Typed", [("tags", list[int]), ("price", Any)])
+    assert StateCodec(typed, 2, {}).load("a/b", encoded, 1, notes).value == typed([1], PRICE)
+    rewritten = msgspec.msgpack.encode({"price": "2"})
+    assert StateCodec(Any, 1, {}).load("a/b", rewritten, 1, notes).value == {"price": "2"}
+
+
+def bank(fields: list[Any], **options: Any) -> fdn.App:
+    app, kind = fdn.App("bank"), msgspec.defstruct("Stored", fields)
+
+    @app.actor("account", **options)
+    class Account:
+        state: kind  # type: ignore[valid-type]
+
+        def set(self, name: str, value: Any) -> str:
+            before = repr(self.state)
+            setattr(self.state, name, {"price": PRICE, "text": "1.50", "red": Colour.RED}.get(str(value), value))
+            return before
+
+    return app
+
+
+@virtual
+async def test_a_reload_keeps_types_and_a_new_version_keeps_the_fields_that_it_forgets():
+    async with Cluster() as cluster:
+
+        async def deploy(fields: list[Any], **options: Any) -> Any:
+            for node in cluster.nodes:
+                await node.stop()
+            return (await cluster.start("n1", bank(fields, **options))).actor("account", "ann")
+
+        first = [("balance", Any, 0), ("entries", list[Refund], [])]
+        account = await deploy(first)
+        await account.set("entries", [])
+        await account.set("balance", "text")
+        await account.set("balance", "price")  # the same bytes
+        account = await deploy(first)
+        assert await account.set("balance", "red") == "Stored(balance=Decimal('1.50'), entries=[])"
+        assert await kinds_of_problems(cluster) == {"actor_state_inexact"}
+        await account.set("balance", 5000)
+        await account.set("entries", [{"at": 1, "reason": "broken"}])
+        for cents in (1, 2):
+            account = await deploy([("cents", int, 0), ("entries", list[Entry], [])], version=2)
+            await account.set("cents", cents)
+            assert await kinds_of_problems(cluster) == {"actor_state_undeclared"}
+        shown = await cluster["n1"].actors.show("account", "ann")
+        assert (shown.state["balance"], shown.undeclared) == (5000, {"entries[0].reason": "broken"})
+        repair = {2: lambda old: {"cents": old["cents"] + old["balance"]}}
+        account = await deploy([("cents", int, 0)], version=3, migrations=repair)
+        assert await account.set("cents", 0) == "Stored(cents=5002)"
+        assert not await kinds_of_problems(cluster)
+
+
+app, paid = fdn.App("bank"), list[int]()
+
+
+@app.task
+async def pay_out(amount: int, id: int = 0) -> None:
+    paid.append(amount)
+
+
+@app.actor("account", idle="30m")
+class Account:
+    state: int
+    me: fdn.ActorContext
+
+    async def book(self, amount: int) -> int:
+        if self.state + amount < 0:
+            raise ValueError("insufficient funds")
+        self.state += amount
+        return self.state
+
+    def submit(self, args: list[int], id: str) -> None:
+        self.me.submit(pay_out, *args, id=id)
+
+
+@pytest.mark.parametrize("ids", [{"id": "handle", "number": 1}, {"id": "order-1", "handle": ("handle", 1)}])
+@virtual
+async def test_a_late_copy_of_a_refused_call_is_refused_and_a_new_call_runs(ids: dict[str, Any]):
+    async with Cluster(1, app=app) as cluster:
+        node, copy = cluster[0], {"key": "ann", "args": [-100], **ids}
+        with pytest.raises(fdn.RemoteError, match="insufficient funds"):
+            await node.call("account.book", copy | {"is_repeated": True})
+        await node.actor(Account, "ann").book(100)
+        for pause in ("0s", "3h"):
+            await cluster.skip(pause)
+            with pytest.raises(fdn.RemoteError, match="insufficient funds") as raised:
+                await node.call("account.book", copy)
+            assert raised.value.remote_type == "ValueError"
+        assert await node.actor(Account, "ann", id="order-1").book(-100) == 0
+
+
+@pytest.mark.parametrize("outage", ["11m", "9d"])
+@virtual
+async def test_a_steps_id_protects_its_call_while_the_workflow_lives(outage: str):
+    flows, keys = fdn.App("flows"), list[str]()
+
+    async def pay(node: fdn.Node, task: fdn.TaskContext) -> int:
+        keys.append(f"pay-{task.id}")
+        balance = await node.actor(Account, "ann", id=keys[-1]).book(30)
+        if len(keys) == 1:
+            raise KeyError("after the call")
+        return balance
+
+    @flows.workflow(keep="30d")
+    async def order(flow: fdn.Flow) -> int:
+        return await flow.step(pay, retries=0)
+
+    async with Cluster(1, app=app) as cluster:
+        await cluster.start("worker", flows, stateless=True)
+        run = await cluster[0].submit("order")
+        await cluster.advance(2)
+        await cluster.skip(outage)
+        await cluster.advance(1)
+        await run.retry()
+        assert await run.result() == 30
+        await cluster.skip("3d")
+        await cluster.advance(1)
+        assert await cluster[0].actor(Account, "ann", id=keys[0]).book(30) == 60
+
+
+@virtual
+async def test_a_committed_task_runs_or_fails_and_an_ambiguous_keyword_is_refused():
+    async with Cluster(1, app=app) as cluster:
+        account = cluster[0].actor(Account, "ann")
+        paid.clear()
+        for amount in (10, 10, 25, 25):
+            await account.submit([amount, 0], "invoice")
+        with pytest.raises(fdn.BadRequest, match="both an option of submit and a parameter"):
+            await account.submit([5], "other")
