@@ -421,6 +421,10 @@ class Caller(PendingCalls):
             return self._directory.route(target)
         return self._directory.route_matching(target, options.match)
 
+    def deduplicating_services(self, node: str) -> set[str]:
+        """Return the services of a node that run a repeated call once, so that their callers repeat lost calls."""
+        return {it.service for it in self._directory.index.every() if it.node == node and "actor" in it.capabilities}
+
     def checked_body(self, target: str, payload: Any) -> Any:
         """The encoded payload.
 

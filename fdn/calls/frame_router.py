@@ -32,7 +32,8 @@ class FrameRouter:
         data.handlers[Kind.END] = self._on_item
         data.on_stream_credit = self._on_stream_credit
         data.links.on_peer_lost = self._on_peer_lost
-        data.links.on_rerouted = self._caller.attempts.on_rerouted
+        data.links.on_rerouted = self._on_rerouted
+        data.on_peer_redialled = self._fail_repeated
         data.on_caller_gone = self._dispatcher.on_caller_gone
         data.links.on_refused = self._caller.on_refused
 
@@ -49,6 +50,17 @@ class FrameRouter:
             self._streams.on_credit(origin, envelope)
         else:
             self._dispatcher.on_credit(origin, envelope)
+
+    def _on_rerouted(self, node: str) -> None:
+        self._caller.attempts.on_rerouted(node)
+        self._fail_repeated(node)
+
+    def _fail_repeated(self, node: str) -> None:
+        """End the calls that a replaced connection may have lost, if their callers repeat them."""
+        if services := self._caller.deduplicating_services(node):
+            reason = "its connection was replaced"
+            self._caller.fail_services(node, services, reason)
+            self._streams.fail_services(node, services, reason)
 
     def _on_peer_lost(self, node: str, reason: str) -> None:
         self._caller.fail_peer(node, reason)

@@ -9,6 +9,7 @@ import asyncio
 import itertools
 import logging
 import random
+from collections.abc import Container
 from typing import Any, Final
 
 from fdn.calls.connector import Connector, LaneSender
@@ -26,7 +27,7 @@ from fdn.transports.parcel import Body
 from fdn.transports.transport import Connection
 from fdn.transports.wire.envelope import Envelope, Kind
 
-__all__ = ("PendingCalls",)
+__all__ = ("PendingCalls", "lost_call")
 
 _log = logging.getLogger("fdn.messaging.calls")
 _set_result: Final = asyncio.Future.set_result  # CPython 3.11 does not cache the methods of a future
@@ -69,23 +70,18 @@ class PendingCalls:
 
     def fail_peer(self, node: str, reason: str) -> None:
         """Calls in flight to `node` cannot be answered any more."""
-        for call_id, (asked, future, _, bucket) in list(self._pending.items()):
-            if asked != node:
-                continue
-            del self._pending[call_id]
-            bucket.discard(call_id)
-            if not future.done():
-                future.set_exception(
-                    Unreachable(
-                        f"node {node} was lost while a call to it was under way: {reason}",
-                        hint="the call may have been carried out; give a Retry where that does no harm",
-                        maybe_carried_out=True,
-                    )
-                )
+        for call_id in [call_id for call_id, pending in self._pending.items() if pending[0] == node]:
+            self._fail(call_id, lost_call(node, reason))
         self._links.pop(node, None)
         self.streams.fail_peer(
             node, Unreachable(f"node {node} was lost in the middle of a stream: {reason}", hint="begin it again")
         )
+
+    def fail_services(self, node: str, services: Container[str], reason: str) -> None:
+        """End the calls in flight to some services of `node`."""
+        for call_id, (asked, _, to, _) in list(self._pending.items()):
+            if asked == node and to.rpartition(".")[0] in services:
+                self._fail(call_id, lost_call(node, reason))
 
     def on_reply(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """A REPLY came in."""
@@ -118,9 +114,7 @@ class PendingCalls:
         """A node has not taken a large message of ours."""
         pending = self._pending.get(message.id) if message.kind == Kind.CALL else None
         if pending is not None:
-            self._forget(message.id)
-            if not pending[1].done():
-                pending[1].set_exception(error)
+            self._fail(message.id, error)
         elif message.kind in (Kind.CALL, Kind.ITEM):
             self.streams.on_refused(node, message.id, error)
         else:  # at most once, so no caller waits for the outcome
@@ -183,6 +177,10 @@ class PendingCalls:
             pending[3].discard(call_id)
         return pending
 
+    def _fail(self, call_id: int, error: Error) -> None:
+        if (pending := self._forget(call_id)) is not None and not pending[1].done():
+            pending[1].set_exception(error)
+
     def _on_left(self, call_id: int) -> None:
         """Handle a call whose caller has stopped waiting."""
         self._n_cancelled += 1
@@ -217,6 +215,15 @@ class PendingCalls:
             for lane in link.siblings:  # the CALL may have gone there, and only there nothing overtakes it
                 if lane.connection is not None:
                     lane.connection.send_exempt(cancel)
+
+
+def lost_call(node: str, reason: str) -> Unreachable:
+    """Return the error of a call that `node` may have received, and will not answer."""
+    return Unreachable(
+        f"node {node} was lost while a call to it was under way: {reason}",
+        hint="the call may have been carried out; give a Retry where that does no harm",
+        maybe_carried_out=True,
+    )
 
 
 def _error_in(envelope: Envelope) -> Error:

@@ -11,12 +11,13 @@ import functools
 import inspect
 import logging
 import math
-from collections.abc import AsyncIterable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterable, Callable, Container, Iterable, Sequence
 from typing import Any, Final
 
 import msgspec
 
 from fdn.calls.caller import Caller
+from fdn.calls.pending_calls import lost_call
 from fdn.errors import BadRequest, Cancelled, DeadlineExceeded, Error, Overloaded, Unreachable, from_wire, may_have_run
 from fdn.handlers.stream_flow import (
     REPLY_STREAM,
@@ -301,6 +302,12 @@ class StreamCaller:
         """Calls to this node (or client's session) cannot be answered any more."""
         for call in [call for call in self._open.values() if call.who == who]:
             self.fail(call, error)
+
+    def fail_services(self, node: str, services: Container[str], reason: str) -> None:
+        """End the calls to some services of a node."""
+        for call in list(self._open.values()):
+            if call.who == node and call.to.rpartition(".")[0] in services:
+                self.fail(call, lost_call(node, reason))
 
     def fail(self, call: OpenCall, error: Exception, begun: bool = True) -> None:
         """End a call; its reader gets this error behind what has come. The other side, if it is there, hears CANCEL."""

@@ -185,6 +185,7 @@ class DataPlane:
         handlers: By kind; filled in by messaging before `listen`.
         protocols: Of CORE, by the protocol that `to` names.
         links: Ours to other nodes.
+        on_peer_redialled: Called with a member that opens a connection beside its former one: answers may be lost.
         on_caller_gone: Called with a node id when that node no longer waits for answers.
         on_client_session_closed: Called with the session of a client that has ended. Its id would not do: a client
             chooses its own id, which another may share.
@@ -234,6 +235,7 @@ class DataPlane:
             on_sweep=self._bulk.trim,
         )
         self._governor = Governor(self.links.every, self.links.lanes_of, settings.data, loop, publish)
+        self.on_peer_redialled: Callable[[str], None] = lambda node: None
         self.on_caller_gone: Callable[[str], None] = lambda caller: None
         self.on_client_session_closed: Callable[[Session], None] = lambda session: None
         self.on_stream_credit: Callable[[Origin, Envelope], None] = lambda origin, envelope: None
@@ -246,7 +248,7 @@ class DataPlane:
             greeter,
             settings.links.sessions_max,
             (settings.data.credit_messages, settings.data.credit_bytes),
-            self._answering.introduce,
+            self._on_session_open,
             self._on_session_refused,
             self._on_session_closed,
         )
@@ -490,6 +492,11 @@ class DataPlane:
             self.links.on_refused(origin.peer, message, error)
 
     # -- sessions
+
+    def _on_session_open(self, session: Session) -> None:
+        self._answering.introduce(session)
+        if session.replaces and session.channel is Channel.DATA:
+            self.on_peer_redialled(session.peer)
 
     def _on_session_refused(self, hello: Hello, refused: Refused) -> None:
         self._publish(

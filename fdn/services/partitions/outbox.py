@@ -41,6 +41,7 @@ class OutboxCourier:
         self._spawn = spawn
         self._numbers = itertools.count()
         self._tasks: dict[tuple[int, str], asyncio.Task[None]] = {}
+        self._denied_until: dict[tuple[int, str], str] = {}  # the key after a target's last page with a denied entry
         self.failures: dict[tuple[int, str], Error] = {}
 
     def resume(self) -> None:
@@ -90,7 +91,9 @@ class OutboxCourier:
         led, prefix = self._led, f"{OUTBOX}/{partition}/{tenant}/"
         rows: list[tuple[str, bytes]] = []
         size = 0
-        for row in in_steps(led.scan, prefix, prefix + "~", _ENTRIES_MAX):
+        start = self._denied_until.pop((partition, tenant), prefix)
+        start = start if start == prefix or led.scan(start, prefix + "~", 1) else prefix
+        for row in in_steps(led.scan, start, prefix + "~", _ENTRIES_MAX):
             size += len(row[1])
             if rows and size > _BYTES_MAX:
                 break
@@ -102,12 +105,14 @@ class OutboxCourier:
         ended, failure = [], None
         for (key, _), found in zip(rows, _decode_errors(answer), strict=True):
             error = None if found is None else from_wire(found)
-            if isinstance(error, BadRequest | Conflict | Denied | NotFound):
+            if isinstance(error, BadRequest | Conflict | NotFound):
                 _log.error(
                     "%s has refused a request from partition %d, which is dropped: %s", tenant, led.number, error
                 )
             elif error is not None:
                 failure = failure or error
+                if isinstance(error, Denied):  # it waits for other rules, and must not hold up the later entries
+                    self._denied_until[partition, tenant] = rows[-1][0] + "\0"
                 continue
             ended.append(key)
         if ended:

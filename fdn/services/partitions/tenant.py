@@ -41,8 +41,8 @@ def partition_of(key: str) -> int:
 class OutboxEntry(msgspec.Struct, frozen=True):
     """A request that commits with a write, and is then delivered at least once.
 
-    The entries of one partition for one target start in order. The target's `BadRequest`, `Conflict`, `Denied` or
-    `NotFound` drops an entry with a logged error. Any other error repeats the entry, and later entries may overtake it.
+    The entries of one partition for one target start in order. The target's `BadRequest`, `Conflict` or `NotFound`
+    drops an entry with a logged error. Any other error repeats the entry, and later entries may overtake it.
     """
 
     partition: int

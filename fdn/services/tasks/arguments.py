@@ -8,7 +8,15 @@ import msgspec
 from fdn.services.tasks.records import QueuePolicy, TaskRecord
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, NewTask
 
-__all__ = ("NO_ARGUMENTS", "RawArguments", "complete_options", "has_arguments", "key_of", "split_arguments")
+__all__ = (
+    "NO_ARGUMENTS",
+    "RawArguments",
+    "complete_options",
+    "conflicting_id",
+    "has_arguments",
+    "key_of",
+    "split_arguments",
+)
 
 RawArguments: TypeAlias = tuple[list[msgspec.Raw], dict[str, msgspec.Raw]]
 NO_ARGUMENTS: Final = b"\x92\x90\x80"
@@ -18,13 +26,22 @@ split_arguments: Final = msgspec.msgpack.Decoder(RawArguments).decode
 def has_arguments(known: TaskRecord | NewTask, task: NewTask, policy: QueuePolicy) -> bool:
     """Return whether two submissions have equal arguments, whether they give them by position or by name."""
     if known.file is not None or task.file is not None:
-        return known.file is not None and task.file is not None and known.file.digest == task.file.digest
+        return _digest_of(known) == _digest_of(task)
     if known.packed == task.packed:
         return True
     one, other = (
         {name: _plain(value) for name, value in _by_name(each.packed, policy).items()} for each in (known, task)
     )
     return one == other
+
+
+def _digest_of(task: TaskRecord | NewTask) -> bytes:
+    return hashlib.sha256(task.packed).digest() if task.file is None else task.file.digest
+
+
+def conflicting_id(task: NewTask) -> str:
+    """Return the id for a promised task whose own id is known with other arguments. A repetition gets the same id."""
+    return f"{task.id[:230]}~{_digest_of(task).hex()[:12]}"
 
 
 def key_of(packed: bytes, policy: QueuePolicy) -> str:
@@ -48,7 +65,7 @@ def complete_options(task: NewTask, policy: QueuePolicy) -> None:
 def _unique_key(task: NewTask, policy: QueuePolicy, parameters: tuple[str, ...]) -> str:
     """Return a digest of some arguments, or of all. It does not depend on how the call has passed them."""
     if not parameters and (task.file is not None or len(task.packed) > INLINE_BYTES_MAX):
-        return (hashlib.sha256(task.packed).digest() if task.file is None else task.file.digest).hex()[:32]
+        return _digest_of(task).hex()[:32]
     named: dict[str | int, msgspec.Raw | bytes] = dict(policy.defaults)
     named.update(_by_name(task.packed, policy))
     values = {str(key): _sorted(_plain(it)) for key, it in named.items() if key in parameters or not parameters}

@@ -11,7 +11,7 @@ import msgspec
 
 from fdn.errors import BadRequest, Cancelled, Conflict, Error, NotFound, Overloaded, from_wire, to_wire
 from fdn.services.tasks import messages
-from fdn.services.tasks.arguments import complete_options, has_arguments, key_of
+from fdn.services.tasks.arguments import complete_options, conflicting_id, has_arguments, key_of
 from fdn.services.tasks.crashes import SUSPECT_FROM_STRIKES, acquit, count_death, grant_of
 from fdn.services.tasks.granting import STEP_MAX, Granter, Puller
 from fdn.services.tasks.ledger import EXPIRY_TIMER, KEY_TIMER, TaskLedger
@@ -95,7 +95,7 @@ class TaskQueue:
             With `may_merge`, the id of the unfinished task that stands for a unique submission, by submitted id.
 
         Raises:
-            Conflict: An id is known with other arguments.
+            Conflict: An id is known with other arguments. A promised task is stored as failed instead.
             Overloaded: The name has too many unfinished tasks.
             BadRequest: A task names a file that is incomplete.
             Error: `refusal`, if a task is new.
@@ -105,11 +105,13 @@ class TaskQueue:
             known = new.get(task.id) or ledger.get(task.id)
             if known is None:
                 new[task.id] = task
-            elif not (is_promised or has_arguments(known, task, self.policy) or self._is_debounced(task)):
-                raise Conflict(
-                    f"task {ledger.name} has the id {task.id!r} already, with other arguments",
-                    hint="use another id; an id is free again when its task has passed keep=",
-                )
+            elif not (has_arguments(known, task, self.policy) or self._is_debounced(task)):
+                message = f"task {ledger.name} has the id {task.id!r} already, with other arguments"
+                if not is_promised:
+                    raise Conflict(message, hint="use another id; an id is free again when its task has passed keep=")
+                if ledger.get(own_id := conflicting_id(task)) is None:
+                    error = Conflict(message, hint="this task has not run; a retry runs it")
+                    self._store(msgspec.structs.replace(task, id=own_id), now, is_promised=True, error=error)
         if new and not is_promised:
             self._admit(new.values(), refusal)
         stored = {
@@ -468,7 +470,14 @@ class TaskQueue:
             self._store(task, now, is_promised=True, schedule=schedule)
 
     def _store(
-        self, task: NewTask, now: float, *, is_promised: bool, may_merge: bool = False, schedule: str = ""
+        self,
+        task: NewTask,
+        now: float,
+        *,
+        is_promised: bool,
+        may_merge: bool = False,
+        schedule: str = "",
+        error: Error | None = None,
     ) -> str:
         """Store a new task, or merge it into an unfinished one. Return the id of the task that stands for it."""
         ledger, policy, is_upgraded = self.ledger, self.policy, self._is_upgraded()
@@ -499,7 +508,8 @@ class TaskQueue:
         elif len(task.packed) > INLINE_BYTES_MAX:  # an outbox entry uploads no file
             record.file = ledger.files.store(f"{ledger.next_stamp(now):016x}", task.packed)
             record.packed = outline_of(task.packed)
-        self._enter(record, "waiting", now, due_at)
+        record.error = record.error if error is None else _encode(to_wire(error))
+        self._enter(record, "waiting" if error is None else "failed", now, due_at)
         if twin is None:
             ledger.tally("submitted")
         return record.id

@@ -38,6 +38,7 @@ from fdn.services.tasks.execution import function_of, limits_of, reporter, slots
 from fdn.services.tasks.held_runs import HeldRun, RunInterrupted, RunnerHost, unconfirmed
 from fdn.services.tasks.messages import ISOLATED_FROM_CRASHES, PULL_WAIT_S, PullAnswer, RunReport, TaskGrant
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, StoredFile, TaskProgress
+from fdn.services.tasks.running import mark_running
 from fdn.services.tasks.values import chunks_of, file_of, joined, pack_value, too_large
 from fdn.transports.offload import offload
 
@@ -482,7 +483,7 @@ class TaskRunner:
         context.start_at = grant.start_at
         if grant.errors < definition.retries:
             context._final = definition.no_retry
-        return context
+        return mark_running(context, self._name, grant.id)
 
     def _supply(self, run: HeldRun, scope: Scope, kind: type) -> object:
         host = self._host

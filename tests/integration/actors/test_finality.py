@@ -1,5 +1,6 @@
 """An actor's answer and state are final: through reloads, new versions, late copies and outages. In virtual time."""
 
+import asyncio
 import collections
 import dataclasses
 import datetime
@@ -223,3 +224,39 @@ async def test_a_committed_task_runs_or_fails_and_an_ambiguous_keyword_is_refuse
             await account.submit([amount, 0], "invoice")
         with pytest.raises(fdn.BadRequest, match="both an option of submit and a parameter"):
             await account.submit([5], "other")
+        await cluster.advance(2)
+        [failed] = await cluster[0].tasks.list(state="failed")
+        assert (paid, failed.id[:8]) == ([10], "invoice~")
+        await cluster[0].tasks.run(pay_out, failed.id).retry()
+        await cluster.advance(2)
+        assert paid == [10, 25]
+
+
+@virtual
+async def test_a_tasks_id_protects_its_call_until_a_late_retry():
+    tasks, balances = fdn.App("tasks"), list[int]()
+
+    @tasks.task(retries=1, backoff="1h")
+    async def pay(node: fdn.Node, task: fdn.TaskContext) -> int:
+        balances.append(await node.actor(Account, "ann", id=task.id).book(30))
+        return balances[1]
+
+    async with Cluster(1, app=app) as cluster:
+        await cluster.start("worker", tasks, stateless=True)
+        run = await cluster[0].submit("pay")
+        await cluster.advance(2)
+        await cluster.skip("2h")
+        assert await run.result() == 30
+
+
+@pytest.mark.parametrize("is_client", [False, True])
+@virtual
+async def test_a_call_over_a_cut_link_is_repeated_over_the_relay_and_counts_once(is_client: bool):
+    async with Cluster(3, app=app) as cluster:
+        caller = cluster.client() if is_client else cluster[0]
+        await caller.actor(Account, "warm").book(1)
+        await cluster.advance(15)
+        accounts = [caller.actor(Account, key, timeout=30) for key in range(12)]
+        await asyncio.gather(*(it.book(1) for it in accounts))
+        cluster.cut(cluster[0], cluster[1])
+        assert await asyncio.gather(*(it.book(1) for it in accounts)) == [2] * 12

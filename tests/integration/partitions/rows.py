@@ -4,6 +4,7 @@ import contextlib
 
 import msgspec
 
+from fdn.errors import Denied
 from fdn.parts import PARTS, PartOf
 from fdn.runtime.parts.part import Part
 from fdn.services.partitions.part import PartitionsPart
@@ -37,6 +38,11 @@ class RowsTenant:
     def append(self, item):
         if item not in (items := self.table.get("list") or b""):
             self.table.write({"list": items + item})
+
+    def guarded(self, item):
+        if not self.table.get("open"):
+            raise Denied("closed")
+        self.append(item)
 
     def on_members(self, alive):
         self.members.append(alive)

@@ -195,6 +195,17 @@ async def test_an_outbox_entry_for_an_unknown_tenant_stays_and_is_a_problem():
             await until(lambda: 3 in part.led("later") and part.led("later")[3].scan() == {"list": b"x"})
 
 
+@virtual
+async def test_a_denied_outbox_entry_waits_as_a_problem_and_holds_up_no_later_entry():
+    async with Cluster(1) as cluster:
+        await ask(cluster[0], 0, "send", 3, "rows", [["guarded", b"x"]] * 300 + [["append", b"y"]])
+        await cluster.advance(1)
+        assert (await ask(cluster[0], 3, "scan"), await kinds(cluster[0])) == ({"list": b"y"}, {"partition_stuck"})
+        await ask(cluster[0], 3, "put", {"open": b"1"})
+        await cluster.advance(6)
+        assert ((await ask(cluster[0], 3, "scan"))["list"], await kinds(cluster[0])) == (b"yx", set())
+
+
 def test_a_member_that_may_not_write_rows_stores_values_of_every_size_and_holds_no_copy(tmp_path):
     keys = Keys(tmp_path / "keys")
     keys.rule(Rule.parse("deny n2 read >"))
