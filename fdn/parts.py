@@ -384,7 +384,7 @@ PARTS: Final = [
         },
         requests=Requests("fdn.code.", "fdn.services.code.requests"),
         handle={"code": "fdn.services.code.api:CodeIndex"},
-        exports=("fdn.services.code.requests",),
+        exports=("fdn.services.code.contracts", "fdn.services.code.requests"),
     ),
     PartOf("timers", "fdn.services.timers.part:TimersPart", declared=lambda app: app.timers, drains_before="calls"),
     PartOf(
@@ -621,6 +621,25 @@ PARTS: Final = [
         settings=("http", "dns", "open_catalog"),
         routes={"/livez": "public", "/readyz": "public", "/sd": "public", "/v1/": "public"},
         exports=("fdn.services.http.listener", "fdn.services.http.ports"),
+    ),
+    PartOf(
+        "schema",
+        "fdn.services.schema.part:SchemaPart",
+        commands={
+            "schema": (
+                "fdn.services.schema.commands",
+                "Export signatures as JSON Schema, TypeScript types or Python stubs.",
+            )
+        },
+        requests=Requests("fdn.schema.", "fdn.services.schema.requests"),
+        exports=("fdn.services.schema.document", "fdn.services.schema.json_schema", "fdn.services.schema.requests"),
+    ),
+    PartOf(
+        "gateway",
+        "fdn.services.gateway.part:GatewayPart",
+        needed=lambda kernel: "gateway" in kernel.settings.parts and kernel.settings.section("gateway").listen,
+        settings=("fdn.services.gateway.settings:GatewaySettings",),
+        drains_before="calls",
     ),
     PartOf(
         "dashboard",

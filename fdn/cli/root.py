@@ -73,7 +73,7 @@ COMMANDS: Final[Mapping[str, tuple[str, str]]] = {
 HEADINGS: Final = {
     "Everyday commands": "new run up members top problems logs task service doctor cheat",
     "Calls and events": "request reply pub sub stream events",
-    "Actors, models and code": "actor model code partition",
+    "Actors, models and code": "actor model code schema partition",
     "Shared state": "kv config lock semaphore election barrier queue",
     "Monitoring": "dashboard alerts metrics trace errors journal forecast anomalies capacity advise heal tune",
     "Nodes": "node agent info join leave restart retire discover topology raft federation",

@@ -115,7 +115,12 @@ class Stage:
         program, *arguments = shlex.split(self.here(command), comments=True)
         if self._installed:
             return [str(self._installed / program), *arguments]
-        return {"python": [sys.executable], "fdn": [sys.executable, "-m", "fdn.cli"]}[program] + arguments
+        known = {
+            "python": [sys.executable],
+            "fdn": [sys.executable, "-m", "fdn.cli"],
+            "curl": ["curl", "--noproxy", "*"],
+        }
+        return known[program] + arguments
 
 
 def _drain(stream: IO[str]) -> None:

@@ -74,6 +74,7 @@ PROGRAMS: Final = {
     "ip": Program("Debian", "iproute2"),
     "nft": Program("Debian", "nftables"),
     "systemd-analyze": Program("Debian", "systemd"),
+    "curl": Program("Debian", "curl"),
     "openssl": Program("Debian", "openssl"),
     "chromium-headless-shell": Program("Debian", "chromium-headless-shell"),
     "nginx": Program("Debian", "nginx", is_service=True),

@@ -28,7 +28,7 @@ KINDS: Final = (
     *("outbox_backlog", "outbox_refused", "outbox_unreadable"),
     *("model_load_failed", "model_load_slow", "model_run_slow", "model_fallback"),
     *("node_frozen", "config_drift", "healing_stopped", "healing_action", "worker_start_failed"),
-    *("backup_failed", "backup_old", "restore_unfinished"),
+    *("gateway_tokens", "backup_failed", "backup_old", "restore_unfinished"),
     *("restart_storm", "tree_failed", "child_without_node"),
     *("actor_mailbox_full", "actor_state_full", "actor_state_unreadable", "actor_node_full", "actor_alarm_failing"),
     *("queue_backlog", "queue_failed_items", "lock_held", "timer_failing", "events_dropped", "subscription_failing"),

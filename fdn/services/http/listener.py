@@ -1,4 +1,4 @@
-"""An HTTP listener with a bounded number of connections, shared by the catalog and the dashboard."""
+"""An HTTP listener with a bounded number of connections, shared by the catalog, the dashboard and the gateway."""
 
 import asyncio
 import dataclasses
@@ -31,13 +31,18 @@ class HttpListener:
     """
 
     def __init__(
-        self, answer: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]], setting: str, **options: Any
+        self,
+        answer: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]],
+        setting: str,
+        connections_max: int | None = None,
+        **options: Any,
     ) -> None:
         async def on_request(request: web.BaseRequest) -> web.StreamResponse:
             server.silent.discard(request.protocol)
             return await answer(request)
 
         server: _Server = _Server(on_request, access_log=None, logger=_silence, **options)
+        server.connections_max = connections_max or _CONNECTIONS_MAX
         self._runner = web.ServerRunner(server, shutdown_timeout=0.1)
         self._setting = setting
         self.address = ""
@@ -79,6 +84,8 @@ class _Server(web.Server):
         silent: Connections over which no question has come yet.
     """
 
+    connections_max: int
+
     def __init__(self, answer: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]], **options: Any) -> None:
         super().__init__(answer, **options)
         self.silent: set[web.RequestHandler] = set()
@@ -87,7 +94,7 @@ class _Server(web.Server):
         """See `web.Server`."""
         super().connection_made(handler, transport)
         self.silent.add(handler)
-        full = len(self.connections) > _CONNECTIONS_MAX
+        full = len(self.connections) > self.connections_max
         self._loop.call_later(0 if full else _SILENT_S, self._on_silence, handler)
 
     def _on_silence(self, handler: web.RequestHandler) -> None:

@@ -1,0 +1,3 @@
+"""The HTTP gateway: calls, tasks, signals, actors and events as JSON, for languages without a client."""
+
+__all__ = ()

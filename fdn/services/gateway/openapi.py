@@ -1,0 +1,145 @@
+"""The gateway's OpenAPI document: each route in general, and once more with types for each known name. Pure."""
+
+import re
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+import msgspec
+
+import fdn
+from fdn.services.gateway.routes import ROUTES, GatewayRoute
+from fdn.services.schema.document import SECTIONS, merge
+from fdn.services.schema.json_schema import Schema, TypeDescriber, renamed
+from fdn.services.tasks.requests import STATES
+
+__all__ = ("openapi_of",)
+
+_COMPONENTS: Final = "#/components/schemas/"
+_TEXT: Final = {"type": "string"}
+_NUMBER: Final = {"type": "number"}
+_FLAG: Final = {"type": "boolean"}
+_ARGUMENTS: Final = {"type": "object", "description": "The arguments by name."}
+_ERRORS: Final = {
+    "400": "The request is invalid.",
+    "401": "The token is missing or unknown.",
+    "403": "The token's key lacks a permission.",
+    "404": "No such name or task exists.",
+    "409": "The request contradicts the stored state.",
+    "413": "The body is too large.",
+    "429": "A limit is reached. Repeat the request later.",
+    "500": "The handler has failed.",
+    "503": "The cluster cannot answer now.",
+    "504": "The time limit has passed. The request may have been carried out.",
+}
+
+
+def _object(title: str, **fields: Schema) -> Schema:
+    return {"title": title, "type": "object", "properties": fields, "required": list(fields)}
+
+
+def _own(name: str) -> Schema:
+    return {"$ref": f"#/$defs/Fdn{name}"}
+
+
+_OWN: Final = [
+    _object("FdnError", code=_TEXT, message=_TEXT, hint=_TEXT, retryable=_FLAG),
+    _object("FdnProgress", done=_NUMBER, total={"type": ["number", "null"]}, message=_TEXT),
+    {"title": "FdnTaskState", "type": "string", "enum": list(STATES)},
+    _object("FdnSubmitted", id=_TEXT, name=_TEXT),
+    _object("FdnCancelled", cancelled=_FLAG),
+    _object("FdnSignalled", id=_TEXT),
+    _object("FdnPublished", duplicate=_FLAG),
+]
+_ANSWERS: Final = {"submit": "Submitted", "cancel": "Cancelled", "signal": "Signalled", "publish": "Published"}
+
+
+def openapi_of(document: Schema, cluster: str, may: Callable[[str, str], bool], *, has_tokens: bool) -> Schema:
+    """Return the document with the signatures for which `may(section, name)` holds."""
+    shown = {
+        section: {name: it for name, it in document[section].items() if may(section, name)} for section in SECTIONS
+    }
+    document = merge([document | shown])
+    paths: dict[str, Schema] = {}
+    taken: set[str] = set()
+    for route in ROUTES:
+        for path, name, signature in _variants(route, document):
+            operation_id = re.sub(r"\W+", "_", f"{route.name}_{name}", flags=re.ASCII).rstrip("_")
+            while operation_id.lower() in taken:
+                operation_id += "_again"
+            taken.add(operation_id.lower())
+            paths.setdefault(path, {})[route.method.lower()] = _operation(route, path, operation_id, signature)
+    schemas = document["$defs"] | {it["title"]: it for it in _OWN}
+    found: Schema = {
+        "openapi": "3.1.0",
+        "info": {"title": cluster, "version": fdn.__version__},
+        "paths": paths,
+        "components": {"schemas": schemas, "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}}},
+        "security": [{"token": []}] if has_tokens else [],
+    }
+    return dict(renamed(found, {}, _COMPONENTS))
+
+
+def _variants(route: GatewayRoute, document: Schema) -> Iterator[tuple[str, str, Schema]]:
+    """Yield the path, the name and the signature of each operation of a route."""
+    yield route.path, "", {"input": _ARGUMENTS if route.section in ("tasks", "actors") else {}, "result": {}}
+    for name, signature in document.get(route.section, {}).items():
+        if route.section == "actors":
+            actor, _, method = name.rpartition(".")
+            yield route.path.format(name=actor, key="{key}", method=method), name, signature
+        elif re.fullmatch(r"[\w.-]+", name, re.ASCII):  # a pattern with wildcards has no path
+            yield route.path.replace("{name}", name), name, signature
+
+
+def _operation(route: GatewayRoute, path: str, operation_id: str, signature: Schema) -> Schema:
+    describer = TypeDescriber()
+    parameters = [
+        {"name": it, "in": "path", "required": True, "schema": _TEXT} for it in re.findall(r"\{(\w+)\}", path)
+    ]
+    for it in msgspec.structs.fields(route.query):
+        schema = describer.describe(it.type)
+        parameters.append({"name": it.name, "in": "query", "schema": schema.get("anyOf", [schema])[0]})
+    if route.is_idempotent:
+        parameters.append({"name": "Idempotency-Key", "in": "header", "schema": _TEXT})
+    content = (
+        {"text/event-stream": {"schema": _TEXT}} if route.streams else _json(_answer(route, operation_id, signature))
+    )
+    responses = {str(route.status): {"description": "Success.", "content": content}}
+    responses |= {status: {"description": text, "content": _json(_own("Error"))} for status, text in _ERRORS.items()}
+    operation: Schema = {
+        "operationId": operation_id,
+        "summary": route.summary,
+        "parameters": parameters,
+        "responses": responses,
+    }
+    if "description" in signature:
+        operation["description"] = signature["description"]
+    if route.method == "POST" and signature["input"] != {"type": "null"}:
+        operation["requestBody"] = {"required": not signature.get("is_optional"), "content": _json(signature["input"])}
+    return operation
+
+
+def _answer(route: GatewayRoute, operation_id: str, signature: Schema) -> Schema:
+    if route.name in _ANSWERS:
+        return _own(_ANSWERS[route.name])
+    if route.name != "get":
+        return dict(signature["result"])
+    result = signature["result"]
+    return _object(
+        f"{operation_id}_task",
+        id=_TEXT,
+        name=_TEXT,
+        state=_own("TaskState"),
+        attempts={"type": "integer"},
+        progress=_or_null(_own("Progress")),
+        error=_TEXT,
+        result=result and _or_null(result),
+    )
+
+
+def _or_null(schema: Schema) -> Schema:
+    choices: list[Any] = [it for it in schema.get("anyOf", [schema]) if it != {"type": "null"}]
+    return {"anyOf": [*choices, {"type": "null"}]}
+
+
+def _json(schema: Schema) -> Schema:
+    return {"application/json": {"schema": schema}}

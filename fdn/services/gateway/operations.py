@@ -1,0 +1,244 @@
+"""What each route does in the cluster, with the permissions of the requester's key."""
+
+import asyncio
+import dataclasses
+import logging
+from collections.abc import AsyncGenerator
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import msgspec
+
+from fdn.errors import BadRequest, Denied, Error
+from fdn.events.queue import Gap
+from fdn.handlers.services import valid_name
+from fdn.keys.acts import is_audited
+from fdn.messages.payloads import decode
+from fdn.messages.subjects import valid_pattern, valid_subject
+from fdn.port import Request
+from fdn.scopes.context import current_scope
+from fdn.services.gateway.bodies import typed
+from fdn.services.gateway.openapi import openapi_of
+from fdn.services.schema.document import merge
+from fdn.services.schema.json_schema import Schema
+from fdn.services.schema.requests import DescribeCluster
+from fdn.services.tasks.definition import valid_task_name
+from fdn.services.tasks.requests import CancelTasks, GetTask, NewTask, SignalWorkflow, SubmitTasks, TaskInfo
+from fdn.services.tasks.submission import new_task_id, valid_task_id
+from fdn.services.tasks.values import pack_arguments, pack_value
+from fdn.services.tasks.whole import whole_task
+from fdn.transports.wire.handshake import Role
+
+if TYPE_CHECKING:
+    from fdn.kernel import Kernel
+
+__all__ = ("Events", "GatewayOperations", "GatewayRequest")
+
+Events = AsyncGenerator[tuple[str, Any], None]  # the type and the data of each server-sent event
+_log = logging.getLogger(__name__)
+_R = TypeVar("_R", bound=Request[Any])
+_PROGRESS_S: Final = 0.5
+_SCHEMA_RETRY_S: Final = 10.0
+
+
+@dataclasses.dataclass
+class GatewayRequest:
+    """One parsed request.
+
+    Attributes:
+        requester: The name of the token's key, or empty without tokens.
+        rules: The acts and subjects that the request has needed. A stream ends when one is no longer allowed.
+    """
+
+    requester: str
+    path: dict[str, str]
+    query: Any
+    body: Any
+    idempotency_key: str
+    rules: list[tuple[str, str]] = dataclasses.field(default_factory=list)
+
+    @property
+    def peer(self) -> str:
+        """The requester as the rules and the audit log name a client."""
+        return f"{self.requester}-http"
+
+
+class GatewayOperations:
+    """Has one method for each route. A method returns a value, or yields server-sent events."""
+
+    def __init__(self, kernel: "Kernel", *, has_tokens: bool) -> None:
+        self._kernel = kernel
+        self._node: Any = kernel.node  # a `Node`, which is a layer above
+        self._has_tokens = has_tokens
+        self._document = merge(())
+        self._described: set[tuple[str, int]] = set()  # the members whose signatures were asked for
+        self._retry_at: float | None = None
+        self._describing = asyncio.Lock()
+
+    def check(self, asked: GatewayRequest, *rules: tuple[str, str]) -> None:
+        """Add rules to a request, and raise `Denied` unless its key has all of them."""
+        asked.rules += [it for it in rules if it not in asked.rules]
+        if (access := self._kernel.access) is not None:
+            if why := access.keyring.objection(None, asked.peer, Role.CLIENT):  # the key is revoked, or has expired
+                raise Denied(f"the token is refused: {why}", hint="`fdn keys ls` lists the keys")
+            for rule in asked.rules:
+                if denied := access.permissions.objection(asked.peer, *rule):
+                    raise denied
+
+    async def describe(self, asked: GatewayRequest) -> Schema:
+        self.check(asked)
+        document = await self._schema()
+        allows = self._kernel.allows
+
+        def may(section: str, name: str) -> bool:
+            act = "publish" if section == "events" else "call"
+            return allows is None or allows(asked.peer, act, f"fdn.task.{name}" if section == "tasks" else name)
+
+        return openapi_of(document, self._kernel.settings.cluster, may, has_tokens=self._has_tokens)
+
+    async def call(self, asked: GatewayRequest) -> Any:
+        target = self._target(asked)
+        payload = await self._typed("services", target.partition("@")[0], asked.body)
+        return await self._node.call(target, payload, timeout=asked.query.timeout_s)
+
+    async def stream(self, asked: GatewayRequest) -> Events:
+        target = self._target(asked)
+        payload = await self._typed("streams", target.partition("@")[0], asked.body)
+        async with self._node.stream(target, payload, timeout=asked.query.timeout_s) as items:
+            async for item in items:
+                yield "item", item
+        yield "end", None
+
+    async def submit(self, asked: GatewayRequest) -> dict[str, str]:
+        name = asked.path["name"]
+        task = NewTask(asked.idempotency_key, **msgspec.structs.asdict(asked.query))
+        task.unique = {"true": True, "false": False}.get(asked.query.unique, task.unique)
+        request = self._allowed(asked, SubmitTasks(name, [task]))
+        task.packed = pack_arguments(name, *_arguments(await self._typed("tasks", name, asked.body)))
+        if (scope := current_scope()) is not None:
+            task.trace = scope.trace_id + scope.span_id
+        [task_id] = await self._kernel.parts.respond("tasks", request)
+        return {"id": task_id, "name": name}
+
+    async def get(self, asked: GatewayRequest) -> TaskInfo:
+        return await self._task(asked, asked.query.wait_s)
+
+    async def _task(self, asked: GatewayRequest, wait_s: float) -> TaskInfo:
+        request = self._allowed(asked, GetTask(asked.path["id"], asked.path["name"], wait_s))
+        info = await whole_task(await self._kernel.load("tasks"), request)
+        self.check(asked)  # the rules may have changed during the wait
+        result = decode(info.result) if info.state == "succeeded" else None
+        return msgspec.structs.replace(info, result=result, args=[], kwargs={}, traceback="")
+
+    async def cancel(self, asked: GatewayRequest) -> dict[str, bool]:
+        request = self._allowed(asked, CancelTasks(asked.path["name"], [valid_task_id(asked.path["id"])]))
+        return {"cancelled": bool(await self._kernel.parts.respond("tasks", request))}
+
+    async def follow(self, asked: GatewayRequest) -> Events:
+        told = None
+        while not (info := await self._task(asked, _PROGRESS_S if told else 0.0)).is_finished:
+            if (news := {"state": info.state, "attempts": info.attempts, "progress": info.progress}) != told:
+                yield "progress", (told := news)
+        yield "end", info
+
+    async def signal(self, asked: GatewayRequest) -> dict[str, str]:
+        path = asked.path
+        signal_id = asked.idempotency_key or new_task_id()
+        request = SignalWorkflow(
+            path["name"], path["id"], path["signal"], signal_id, pack_value("the signal", asked.body)
+        )
+        await self._kernel.parts.respond(
+            "tasks", self._allowed(asked, SignalWorkflow.from_payload(request.to_payload()))
+        )
+        return {"id": signal_id}
+
+    async def actor(self, asked: GatewayRequest) -> Any:
+        name, method = asked.path["name"], asked.path["method"]
+        if not method.isidentifier() or method.startswith("_"):
+            raise BadRequest(f"{method!r:.100} is not a public method")
+        self.check(asked, ("call", target := valid_name(f"{name}.{method}")))
+        args, kwargs = _arguments(await self._typed("actors", target, asked.body))
+        actor = self._node.actor(name, asked.path["key"], timeout=asked.query.timeout_s, id=asked.idempotency_key)
+        return await getattr(actor, method)(*args, **kwargs)
+
+    async def publish(self, asked: GatewayRequest) -> dict[str, bool]:
+        subject = valid_subject(asked.path["name"])
+        self.check(asked, ("publish", subject))
+        pattern = next((it for it in (await self._schema())["events"] if _matches(it, subject)), "")
+        options = {"key": asked.query.key, "id": asked.idempotency_key or None, "durable": asked.query.durable}
+        published = await self._node.publish(subject, await self._typed("events", pattern, asked.body), **options)
+        return {"duplicate": getattr(published, "duplicate", False)}
+
+    async def subscribe(self, asked: GatewayRequest) -> Events:
+        self.check(asked, ("subscribe", pattern := valid_pattern(asked.path["name"])))
+        async with await self._node.subscribe(pattern, policy="drop_oldest") as events:
+            yield "ready", None
+            async for event in events:
+                if isinstance(event, Gap):
+                    yield "gap", {"missed": event.count}
+                else:
+                    yield "message", {"subject": event.subject, "payload": event.payload}
+
+    def _target(self, asked: GatewayRequest) -> str:
+        """Return the service that a path names. The system's own services would run with the node's permissions."""
+        self.check(asked, ("call", valid_name(asked.path["name"].partition("@")[0])))
+        return asked.path["name"]
+
+    def _allowed(self, asked: GatewayRequest, request: _R) -> _R:
+        act, subject = request.PERMISSION
+        self.check(asked, (act, subject.format(name=valid_task_name(asked.path["name"]))))
+        if self._kernel.audit is not None and is_audited(request.NAME):
+            self._kernel.audit(
+                "request allowed", asked.peer, f"{request.NAME}: {' '.join(asked.rules[-1])}", always=True
+            )
+        return request
+
+    async def _typed(self, section: str, name: str, body: Any) -> Any:
+        document = await self._schema()
+        schema = document[section].get(name, {}).get("input", {})
+        if isinstance(body, list) and schema.get("additionalProperties") is False:  # arguments by position
+            schema = {"type": "array", "prefixItems": list(schema["properties"].values())}
+        return typed(body, schema, document["$defs"])
+
+    async def _schema(self) -> Schema:
+        """Return the cluster's signatures. They change only when a member starts. A repeated try delays one request."""
+        if self._is_stale() and not (self._retry_at is not None and self._describing.locked()):
+            async with self._describing:
+                if self._is_stale():
+                    await self._describe()
+        return self._document
+
+    def _members(self) -> set[tuple[str, int]]:
+        return {(it.node, it.incarnation[0]) for it in self._kernel.view().members.values() if it.status == "alive"}
+
+    def _is_stale(self) -> bool:
+        is_due = self._retry_at is not None and self._retry_at <= self._kernel.loop.time()
+        return is_due or not self._members() <= self._described
+
+    async def _describe(self) -> None:
+        members = self._members()
+        try:
+            found = await self._kernel.parts.respond("schema", DescribeCluster())
+        except Error as error:
+            missing = str(error)
+        else:
+            missing = ", ".join(f"{name} ({why})" for name, why in found.missing.items())
+            # The old signatures stay, because a task can be stored while none of its nodes runs.
+            self._document = merge([found.document, self._document])
+        if missing and self._retry_at is None:
+            _log.warning("the gateway lacks signatures, and passes their bytes and arrays on as JSON: %s", missing)
+        self._described = members
+        self._retry_at = self._kernel.loop.time() + _SCHEMA_RETRY_S if missing else None
+
+
+def _arguments(body: Any) -> tuple[list[Any], dict[str, Any]]:
+    if isinstance(body, list):
+        return body, {}
+    if isinstance(body, dict) or body is None:
+        return [], body or {}
+    raise BadRequest("the body is not an object or an array", hint='send the arguments by name, such as {"count": 2}')
+
+
+def _matches(pattern: str, subject: str) -> bool:
+    wanted, tokens = pattern.split("."), subject.split(".")
+    fits = len(tokens) >= len(wanted) if wanted[-1] == ">" else len(tokens) == len(wanted)
+    return fits and all(it in ("*", ">", token) for it, token in zip(wanted, tokens, strict=False))

@@ -1,0 +1,84 @@
+"""The HTTP gateway as a part of a node."""
+
+import dataclasses
+import logging
+from collections.abc import Iterator
+
+from fdn.errors import ConfigError
+from fdn.problems import Problem
+from fdn.runtime.parts.part import Part
+from fdn.services.gateway.server import GatewayServer
+from fdn.services.gateway.tokens import GatewayTokens
+from fdn.services.http.ports import open_first_free
+from fdn.values.addresses import parse_listen
+
+__all__ = ("GatewayPart", "GatewayStats")
+
+_log = logging.getLogger(__name__)
+
+
+@dataclasses.dataclass(frozen=True)
+class GatewayStats:
+    """The gateway of one node.
+
+    Attributes:
+        address: Where it listens, as http://HOST:PORT.
+        open: The requests and streams under way.
+        answered: The answers since the start, by status.
+    """
+
+    address: str
+    open: int
+    answered: dict[str, int]
+
+
+class GatewayPart(Part):
+    """Starts with the node if `gateway.listen` is set."""
+
+    _server: GatewayServer | None = None
+    _tokens: GatewayTokens | None = None
+
+    async def start(self) -> None:
+        """Listen.
+
+        Raises:
+            ConfigError: Tokens are required, or cannot be read.
+            Conflict: The port is taken.
+        """
+        kernel = self.kernel
+        settings = kernel.settings.section("gateway")
+        if settings.tokens_file:
+            self._tokens = GatewayTokens(settings.tokens_file)
+        elif kernel.access is not None or not parse_listen(settings.listen).base.is_loopback:
+            where = "on a node with keys" if kernel.access else f"at {settings.listen}, beyond loopback,"
+            hint = "set gateway.tokens_file to a file with lines `NAME TOKEN`"
+            raise ConfigError(f"the gateway {where} needs tokens", hint=hint, key="gateway.tokens_file")
+        self._server = GatewayServer(kernel, settings, self._tokens)
+        await open_first_free(self._server.listener.open, settings.listen)
+        _log.info("node %s has its gateway at %s", kernel.identity.name, self._server.listener.address)
+
+    async def drain(self) -> None:
+        if self._server is not None:
+            await self._server.drain()
+
+    def unfinished(self) -> int:
+        return 0 if self._server is None else len(self._server.open)
+
+    async def close(self) -> None:
+        if self._server is not None:
+            await self._server.listener.close()
+
+    def stats(self) -> GatewayStats:
+        assert self._server is not None
+        answered = {str(status): count for status, count in sorted(self._server.answered.items())}
+        return GatewayStats(self._server.listener.address, self.unfinished(), answered)
+
+    def problems(self) -> Iterator[Problem]:
+        if self._tokens is not None:
+            self._tokens.refresh()
+            if self._tokens.fault:
+                node = self.kernel.identity.name
+                sentence = f"the gateway of node {node} refuses every token"
+                yield Problem(
+                    kind="gateway_tokens", subject=node, sentence=sentence, reason=self._tokens.fault, node=node
+                )

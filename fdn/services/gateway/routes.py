@@ -1,0 +1,119 @@
+"""The gateway's paths and query parameters, for the server and the OpenAPI document. Pure."""
+
+import re
+import urllib.parse
+from collections.abc import Mapping
+from typing import Annotated, Any, Final, NamedTuple, TypeAlias
+
+import msgspec
+
+from fdn.errors import BadRequest, NotFound
+
+__all__ = ("ROUTES", "GatewayRoute", "find_route", "read_query")
+
+
+class _Nothing(msgspec.Struct):
+    pass
+
+
+class _Timed(msgspec.Struct):
+    timeout_s: Annotated[float, msgspec.Meta(gt=0, le=3600)] | None = None
+
+
+class _Waiting(msgspec.Struct):
+    wait_s: Annotated[float, msgspec.Meta(ge=0, le=60)] = 0.0
+
+
+class _Publishing(msgspec.Struct):
+    key: str | None = None
+    durable: bool = False
+
+
+_Seconds: TypeAlias = Annotated[float, msgspec.Meta(ge=0, le=1e9)]
+
+
+class _Submitting(msgspec.Struct):
+    """Fields of `NewTask`."""
+
+    after_s: _Seconds = 0.0
+    at: Annotated[float, msgspec.Meta(ge=0, le=1e10)] = 0.0
+    priority: Annotated[int, msgspec.Meta(ge=-1000, le=1000)] | None = None
+    unique: str = "false"
+    debounce_s: _Seconds | None = None
+    expires_s: _Seconds = 0.0
+
+
+class GatewayRoute(NamedTuple):
+    """One operation. `name` is also the name of the method of `Operations` that answers it.
+
+    Attributes:
+        section: The section of the schema that has the signatures for this route's `{name}`.
+        query: The Struct whose fields are the query parameters.
+        is_idempotent: Whether the route takes `Idempotency-Key`.
+        streams: Whether the answer is a stream of server-sent events.
+    """
+
+    name: str
+    method: str
+    path: str
+    summary: str
+    section: str = ""
+    query: type[msgspec.Struct] = _Nothing
+    status: int = 200
+    is_idempotent: bool = False
+    streams: bool = False
+
+
+_TASK: Final = "/v1/tasks/{name}/{id}"
+ROUTES: Final = (
+    GatewayRoute("describe", "GET", "/openapi.json", "Describe this gateway."),
+    GatewayRoute("call", "POST", "/v1/calls/{name}", "Call a service.", "services", _Timed),
+    GatewayRoute("stream", "POST", "/v1/calls/{name}/items", "Read a streamed reply.", "streams", _Timed, streams=True),
+    GatewayRoute("submit", "POST", "/v1/tasks/{name}", "Store a task.", "tasks", _Submitting, 202, is_idempotent=True),
+    GatewayRoute("get", "GET", _TASK, "Read a task with its result.", "tasks", _Waiting),
+    GatewayRoute("cancel", "DELETE", _TASK, "Cancel a task."),
+    GatewayRoute("follow", "GET", f"{_TASK}/events", "Follow a task's progress until its end.", streams=True),
+    GatewayRoute("signal", "POST", f"{_TASK}/signals/{{signal}}", "Signal a workflow.", status=202, is_idempotent=True),
+    GatewayRoute(
+        "actor", "POST", "/v1/actors/{name}/{key}/{method}", "Call an actor.", "actors", _Timed, is_idempotent=True
+    ),
+    GatewayRoute(
+        "publish", "POST", "/v1/events/{name}", "Publish an event.", "events", _Publishing, 202, is_idempotent=True
+    ),
+    GatewayRoute("subscribe", "GET", "/v1/events/{name}", "Read the events of a subject or pattern.", streams=True),
+)
+_PATTERNS: Final = [(re.compile(re.sub(r"\\\{(\w+)\\\}", r"(?P<\1>[^/]+)", re.escape(it.path))), it) for it in ROUTES]
+
+
+def find_route(method: str, raw_path: str) -> tuple[GatewayRoute, dict[str, str]]:
+    """Return the route of a request, and the decoded values in its path.
+
+    Raises:
+        NotFound: No route has the path. The fact `allow` lists the methods, if only the method is wrong.
+        BadRequest: The path is not UTF-8.
+    """
+    found = {route.method: (route, match) for pattern, route in _PATTERNS if (match := pattern.fullmatch(raw_path))}
+    if method not in found:
+        message = f"no route is {method} {raw_path:.200}"
+        raise NotFound(message, hint="GET /openapi.json lists the routes", allow=", ".join(found))
+    route, match = found[method]
+    try:
+        return route, {key: urllib.parse.unquote_to_bytes(it).decode() for key, it in match.groupdict().items()}
+    except UnicodeError:
+        raise BadRequest("the path is not UTF-8") from None
+
+
+def read_query(route: GatewayRoute, query: Mapping[str, str]) -> Any:
+    """Return the query parameters as the route's Struct.
+
+    Raises:
+        BadRequest: A parameter is unknown, or has an invalid value.
+    """
+    known = route.query.__struct_fields__
+    hint = f"this route takes {', '.join(known) or 'none'}"
+    for key in query.keys() - known:
+        raise BadRequest(f"the query parameter {key!r:.100} is unknown", hint=hint)
+    try:
+        return msgspec.convert(dict(query), route.query, strict=False)
+    except ValueError as error:
+        raise BadRequest(f"the query cannot be read: {error}", hint=hint) from None

@@ -1,0 +1,271 @@
+"""The gateway's HTTP side: admission, limits, status codes and server-sent events."""
+
+import asyncio
+import contextlib
+import functools
+import logging
+import urllib.parse
+from typing import TYPE_CHECKING, Any, Final
+
+from aiohttp import web
+from aiohttp.http_exceptions import HttpProcessingError
+
+from fdn.errors import BadRequest, Error, NotFound, Overloaded, Unreachable
+from fdn.scopes.tracing import trace
+from fdn.services.gateway.bodies import read_json, write_json
+from fdn.services.gateway.operations import Events, GatewayOperations, GatewayRequest
+from fdn.services.gateway.routes import GatewayRoute, find_route, read_query
+from fdn.services.gateway.settings import GatewaySettings
+from fdn.services.gateway.tokens import GatewayTokens
+from fdn.services.http.listener import HttpListener, is_this_machine
+
+if TYPE_CHECKING:
+    from fdn.kernel import Kernel
+
+__all__ = ("GatewayServer",)
+
+_log = logging.getLogger(__name__)
+_HEARTBEAT_S: Final = 10.0
+_KEEPALIVE_S: Final = 30.0
+_KEY_CHARACTERS_MAX: Final = 128
+_STATUS: Final = {
+    **dict.fromkeys(("bad_request", "config"), 400),
+    "denied": 403,
+    "not_found": 404,
+    "conflict": 409,
+    "overloaded": 429,
+    **dict.fromkeys(("unreachable", "no_quorum", "not_leader", "cancelled"), 503),
+    **dict.fromkeys(("deadline_exceeded", "worker_timeout"), 504),
+}
+_PREFLIGHT: Final = {
+    "Access-Control-Allow-Methods": "GET, POST, DELETE",
+    "Access-Control-Allow-Headers": "Authorization, Content-Type, Idempotency-Key, traceparent, tracestate",
+    "Access-Control-Max-Age": "600",
+}
+
+
+class _Refused(Exception):
+    """An error with a status that its code does not give."""
+
+    def __init__(self, status: int, code: str, message: str, hint: str = "") -> None:
+        self.status = status
+        self.error = Error(message, hint=hint)
+        self.error.wire_code = code
+
+
+class GatewayServer:
+    """Answers HTTP on the user's loop.
+
+    Attributes:
+        answered: The number of answers, by status.
+        open: The requests under way, each with its route.
+    """
+
+    def __init__(self, kernel: "Kernel", settings: GatewaySettings, tokens: GatewayTokens | None) -> None:
+        self.listener = HttpListener(
+            self._answer,
+            "gateway.listen",
+            connections_max=settings.connections_max,
+            handler_cancellation=True,
+            auto_decompress=False,
+            keepalive_timeout=_KEEPALIVE_S,
+            lingering_time=settings.io_timeout_s,
+        )
+        self.answered: dict[int, int] = {}
+        self.open: dict[asyncio.Task[Any], GatewayRoute] = {}
+        self._kernel = kernel
+        self._settings = settings
+        self._tokens = tokens
+        self._operations = GatewayOperations(kernel, has_tokens=tokens is not None)
+        self._streams = 0
+
+    async def drain(self) -> None:
+        """End the reads, which a client repeats elsewhere, and wait for the other requests."""
+        for task, route in self.open.items():
+            if route.method == "GET":
+                task.cancel()
+        if self.open:
+            await asyncio.wait(self.open)
+
+    async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
+        headers = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
+        if request.transport is not None:
+            request.transport.set_write_buffer_limits(0)  # `_send` then waits for the last byte
+        try:
+            self._check_origin(request, headers)
+            if request.method == "OPTIONS":
+                response: web.StreamResponse = web.Response(status=204, headers=headers | _PREFLIGHT)
+            else:
+                response = await self._serve(request, headers)
+        except _Refused as refusal:
+            response = _failure(refusal.error, headers, refusal.status)
+        except Error as error:
+            response = _failure(error, headers, _STATUS.get(error.wire_code, 500))
+        except ConnectionError:
+            raise
+        except Exception:
+            _log.exception("the gateway has failed to answer a request")
+            response = _failure(Error("the gateway has failed", hint="see the node's log"), headers, 500)
+        self.answered[response.status] = self.answered.get(response.status, 0) + 1
+        await self._send(request, response)
+        return response
+
+    async def _send(self, request: web.BaseRequest, response: web.StreamResponse, piece: bytes = b"") -> None:
+        """Write a piece of a response, or all the rest. Drop the connection of a client that does not read in time."""
+        try:
+            async with asyncio.timeout(self._settings.io_timeout_s):
+                await response.prepare(request)
+                await (response.write(piece) if piece else response.write_eof())
+                await request.writer.drain()
+        except TimeoutError:
+            if request.transport is not None:
+                request.transport.abort()
+            raise ConnectionResetError("the client does not read") from None
+
+    def _check_origin(self, request: web.BaseRequest, headers: dict[str, str]) -> None:
+        """Refuse what a browser sends for another site's page, also through a name that resolves to loopback."""
+        origin = request.headers.get("Origin")
+        if origin in self._settings.origins:
+            headers |= {
+                "Access-Control-Allow-Origin": str(origin),
+                "Access-Control-Expose-Headers": "*",
+                "Vary": "Origin",
+            }
+        elif origin is not None or request.headers.get("Sec-Fetch-Site", "none") != "none":
+            raise _Refused(403, "denied", "a web page may not use this gateway", "list its origin in gateway.origins")
+        if self._tokens is None and not is_this_machine(request.headers.get("Host", "")):
+            raise _Refused(403, "denied", "this gateway answers only to localhost", "set gateway.tokens_file")
+
+    def _requester(self, request: web.BaseRequest) -> str:
+        name = "" if self._tokens is None else self._tokens.name_of(request.headers.get("Authorization", ""))
+        if name is None:
+            raise _Refused(401, "denied", "the token is missing or unknown", "send `Authorization: Bearer TOKEN`")
+        return name
+
+    async def _serve(self, request: web.BaseRequest, headers: dict[str, str]) -> web.StreamResponse:
+        requester = self._requester(request)
+        try:
+            route, path = find_route(request.method, request.rel_url.raw_path)
+        except NotFound as error:
+            if not error.facts["allow"]:
+                raise
+            headers["Allow"] = error.facts["allow"]
+            raise _Refused(405, "bad_request", error.message, error.hint) from None
+        query = read_query(route, request.query)
+        key = _idempotency_key(request, route)
+        self._check_room(route)
+        task = asyncio.current_task()
+        assert task is not None
+        self.open[task] = route
+        self._streams += route.streams
+        try:
+            asked = GatewayRequest(requester, path, query, await self._body(request), key)
+            parent = request.headers.get("traceparent")
+            with trace(parent, request.headers.get("tracestate")) if parent else contextlib.nullcontext():
+                work = getattr(self._operations, route.name)(asked)
+                if route.streams:
+                    return await self._send_events(request, asked, work, headers)
+                result = await work
+            if route.name == "submit":
+                headers["Location"] = f"/v1/tasks/{result['name']}/{urllib.parse.quote(result['id'], '')}"
+            response = _json(route.status, result, headers)
+            await self._send(request, response)  # a large answer counts as a request until it is sent
+            return response
+        finally:
+            del self.open[task]
+            self._streams -= route.streams
+
+    def _check_room(self, route: GatewayRoute) -> None:
+        if not self._kernel.is_ready():
+            raise Unreachable("this node starts or drains", hint="ask another node")
+        if route.streams and self._streams >= self._settings.streams_max:
+            raise Overloaded(f"{self._streams} streams are open (gateway.streams_max)")
+        if not route.streams and (count := len(self.open) - self._streams) >= self._settings.requests_max:
+            raise Overloaded(f"{count} requests are under way (gateway.requests_max)")
+
+    async def _body(self, request: web.BaseRequest) -> Any:
+        if not request.body_exists:
+            return None
+        limit = self._settings.body_bytes_max
+        body = bytearray()
+        too_large = _Refused(413, "bad_request", f"the body exceeds {limit} bytes (gateway.body_bytes_max)")
+        if (request.content_length or 0) > limit:
+            raise too_large
+        if request.content_type != "application/json" or "Content-Encoding" in request.headers:
+            raise _Refused(415, "bad_request", "the body is not plain JSON", "send `Content-Type: application/json`")
+        try:
+            async with asyncio.timeout(self._settings.io_timeout_s):
+                if request.headers.get("Expect", "").lower() == "100-continue":
+                    await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+                async for chunk in request.content.iter_any():
+                    body += chunk
+                    if len(body) > limit:
+                        raise too_large
+        except TimeoutError:
+            raise _Refused(408, "bad_request", "the body has not come in time (gateway.io_timeout_s)") from None
+        except (web.RequestPayloadError, HttpProcessingError):
+            raise BadRequest("the body's framing is broken") from None
+        return read_json(bytes(body), self._settings.nesting_max)
+
+    async def _send_events(
+        self, request: web.BaseRequest, asked: GatewayRequest, events: Events, headers: dict[str, str]
+    ) -> web.StreamResponse:
+        """Stream the events. An error before the first one gets its status, and a later one is the event `error`."""
+        response = web.StreamResponse(
+            headers=headers | {"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"}
+        )
+        write = functools.partial(self._send, request, response)
+        coming = asyncio.ensure_future(anext(events, None))
+        try:
+            while True:
+                await asyncio.wait([coming], timeout=_HEARTBEAT_S)
+                asked.requester = self._requester(request)
+                self._operations.check(asked)
+                if not coming.done():
+                    await write(b": alive\n\n")
+                elif (event := coming.result()) is None:
+                    return response
+                else:
+                    await write(_event(*event))
+                    coming = asyncio.ensure_future(anext(events, None))
+        except (Error, _Refused) as failure:
+            if not response.prepared:
+                raise
+            await write(_event("error", _fields(failure.error if isinstance(failure, _Refused) else failure)))
+        finally:
+            coming.cancel()
+            await asyncio.gather(coming, return_exceptions=True)
+            await events.aclose()
+        return response
+
+
+def _idempotency_key(request: web.BaseRequest, route: GatewayRoute) -> str:
+    if (header := request.headers.get("Idempotency-Key")) is None or route.method != "POST":
+        return ""
+    if not route.is_idempotent:
+        raise BadRequest("a call of a service cannot honour Idempotency-Key", hint="submit a task, or call an actor")
+    key = header.strip().removeprefix('"').removesuffix('"')
+    if not (key.strip() and len(key) <= _KEY_CHARACTERS_MAX and key.isprintable()):
+        raise BadRequest("Idempotency-Key is invalid", hint=f"expected 1 to {_KEY_CHARACTERS_MAX} printable characters")
+    return key
+
+
+def _event(kind: str, data: Any) -> bytes:
+    return b"event: %b\ndata: %b\n\n" % (kind.encode(), write_json(data))
+
+
+def _fields(error: Error) -> dict[str, Any]:
+    texts = {"code": error.wire_code, "message": str(error).removesuffix(f"; {error.hint}"), "hint": error.hint}
+    return {key: it.encode(errors="replace").decode() for key, it in texts.items()} | {"retryable": error.retryable}
+
+
+def _failure(error: Error, headers: dict[str, str], status: int) -> web.Response:
+    if status == 401:
+        headers["WWW-Authenticate"] = "Bearer"
+    if error.retryable:
+        headers["Retry-After"] = "1"
+    return _json(status, _fields(error), headers)
+
+
+def _json(status: int, value: Any, headers: dict[str, str]) -> web.Response:
+    return web.Response(status=status, body=write_json(value), content_type="application/json", headers=headers)

@@ -1,0 +1,72 @@
+"""`fdn schema`: exports signatures."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import click
+
+from fdn.cli.connection import connected
+from fdn.cli.examples import examples
+from fdn.cli.exit_codes import ExitCode
+from fdn.cli.gathered import ask_members
+from fdn.cli.options import Invocation, target_options
+from fdn.cli.output import note, printable
+from fdn.services.schema.requests import DescribeCluster
+
+__all__ = ("command",)
+
+
+@examples(
+    "fdn schema", "fdn schema shop:app --format typescript --out api.ts", "fdn schema --format python --out stubs.py"
+)
+@click.command("schema")
+@target_options
+@click.option(
+    "--format",
+    "form",
+    type=click.Choice(["json", "typescript", "python"]),
+    default="json",
+    help="The language (default json).",
+)
+@click.option("--out", type=click.Path(dir_okay=False, path_type=Path), help="Write this file, not standard output.")
+@click.argument("apps", nargs=-1, metavar="[MODULE:APP]...")
+@click.pass_obj
+def command(invocation: Invocation, /, apps: tuple[str, ...], form: str, out: Path | None) -> int:
+    """Export signatures as JSON Schema, TypeScript types or Python stubs.
+
+    With apps, the command imports them and runs no handler. Without apps, it asks the cluster. Exit status 9 when a
+    member has not answered, or when members differ in a signature.
+    """
+    from fdn.services.schema.stubs import to_python
+    from fdn.services.schema.typescript import to_typescript
+
+    document, doubts = (_of_apps(apps), []) if apps else _of_cluster(invocation)
+    write = {"typescript": to_typescript, "python": to_python}.get(form)
+    text = write(document) if write else json.dumps(document, indent=2) + "\n"
+    if out is None:
+        click.echo("".join(f"{printable(line)}\n" for line in text.splitlines()), nl=False)
+    else:
+        try:
+            out.write_text(text, encoding="utf-8")
+        except OSError as error:
+            raise click.FileError(str(out), error.strerror) from None
+    for doubt in doubts:
+        note(printable(f"note: {doubt}"))
+    return ExitCode.DEGRADED if doubts else ExitCode.OK
+
+
+def _of_apps(names: tuple[str, ...]) -> dict[str, Any]:
+    import fdn.sync
+    from fdn.hosting.loading import load_app
+    from fdn.services.schema.document import describe_apps
+
+    return describe_apps([load_app(name) for name in names], dict.fromkeys((fdn.Node, fdn.sync.Node)))
+
+
+def _of_cluster(invocation: Invocation) -> tuple[dict[str, Any], list[str]]:
+    with connected(invocation) as client:
+        found = ask_members(client, DescribeCluster())
+    doubts = [f"no answer from {name} ({why}), so its signatures are missing" for name, why in found.missing.items()]
+    doubts += [f"the members differ in {name}; this is the youngest member's signature" for name in found.mixed]
+    return found.document, doubts

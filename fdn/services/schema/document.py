@@ -1,0 +1,110 @@
+"""The document of signatures: made from apps, and merged from those of several members.
+
+Each of `SECTIONS` maps a name to a signature. A signature has `input`, the schema of a request's value, and `result`.
+`parameters` lists the parameters' names in order, and `is_optional` says whether the input may be omitted. A service
+with one parameter takes that value itself. Every other input is an object of the arguments by name.
+"""
+
+import inspect
+import typing
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, Final
+
+from fdn.declarations import AppContents
+from fdn.services.code.contracts import Contract, contracts_of
+from fdn.services.schema.json_schema import Schema, TypeDescriber, references, renamed, summary_of
+
+__all__ = ("SECTIONS", "describe_apps", "merge", "mixed_names")
+
+SECTIONS: Final = ("services", "streams", "tasks", "actors", "events")
+_SECTION_OF: Final = {"service": "services", "task": "tasks", "actor": "actors", "subscription": "events"}
+_DIALECT: Final = "https://json-schema.org/draft/2020-12/schema"
+
+
+def describe_apps(apps: Iterable[AppContents], givens: Mapping[type, object]) -> Schema:
+    """Return the document of these apps. No handler runs. `givens` are the types that a node injects."""
+    describer, document = TypeDescriber(), merge(())
+    for contract, declared in (each for app in apps for each in contracts_of(app, givens)):
+        if "request" not in contract.streams:
+            section = "streams" if contract.streams else _SECTION_OF[contract.kind]
+            document[section].setdefault(contract.name, _signature(contract, declared, describer))
+    return merge([document | {"$defs": describer.definitions}])
+
+
+def merge(documents: Sequence[Schema]) -> Schema:
+    """Join documents. A name keeps its first signature, and a class whose name is taken gets a number."""
+    merged: Schema = {"$schema": _DIALECT, **{section: {} for section in SECTIONS}, "$defs": {}}
+    for document in documents:
+        new = {
+            section: {name: it for name, it in document.get(section, {}).items() if name not in merged[section]}
+            for section in SECTIONS
+        }
+        definitions = _needed(new, document["$defs"])
+        names = _new_names(definitions, merged["$defs"])
+        for section in SECTIONS:
+            merged[section] |= renamed(new[section], names)
+        for name, body in definitions.items():
+            merged["$defs"][names.get(name, name)] = renamed(body, names) | {"title": names.get(name, name)}
+    return {key: dict(sorted(it.items())) if isinstance(it, dict) else it for key, it in merged.items()}
+
+
+def mixed_names(documents: Sequence[Schema]) -> list[str]:
+    """Return the names whose signatures differ between the documents."""
+    first: dict[tuple[str, str], Any] = {}
+    mixed = set()
+    for document in (it for at, it in enumerate(documents) if it not in documents[:at]):
+        for section in SECTIONS:
+            for name, signature in document.get(section, {}).items():
+                whole = signature["input"], signature["result"], _needed(signature, document["$defs"])
+                if section != "events" and first.setdefault((section, name), whole) != whole:
+                    mixed.add(name)
+    return sorted(mixed)
+
+
+def _needed(part: Any, definitions: Mapping[str, Schema]) -> dict[str, Schema]:
+    found: dict[str, Schema] = {}
+    wanted = references(part)
+    while wanted:
+        found |= {name: definitions[name] for name in sorted(wanted)}
+        wanted = references([found[name] for name in wanted]) - found.keys()
+    return found
+
+
+def _new_names(definitions: Mapping[str, Schema], taken: Mapping[str, Schema]) -> dict[str, str]:
+    """Rename the definitions that differ from their namesakes, also through a definition that they refer to."""
+    names: dict[str, str] = {}
+    while clashes := [
+        name
+        for name, it in definitions.items()
+        if name not in names and taken.get(name, new := renamed(it, names)) != new
+    ]:
+        for name in clashes:
+            used = {*taken, *definitions, *names.values()}
+            names[name] = next(f"{name}{number}" for number in range(2, len(used) + 3) if f"{name}{number}" not in used)
+    return names
+
+
+def _signature(contract: Contract, declared: Any, describer: TypeDescriber) -> Schema:
+    if declared is None:  # a model
+        return {"input": {}, "result": {}, "parameters": ["input"]}
+    function: Callable[..., Any] = declared
+    if contract.kind == "task":
+        function = declared.function
+    elif contract.kind == "actor":
+        function = getattr(declared.target, contract.name.removeprefix(f"{contract.owner}."))
+    hints = typing.get_type_hints(function, include_extras=True)
+    parameters = [inspect.signature(function).parameters[it.name] for it in contract.parameters]
+    result = hints.get("return", Any)
+    if contract.streams:
+        result = next(iter(typing.get_args(result)), Any)
+    signature = {**summary_of(function), "input": {}, "result": describer.describe(result)}
+    if any(it.kind not in (it.POSITIONAL_OR_KEYWORD, it.KEYWORD_ONLY) for it in parameters) and contract.kind == "task":
+        return signature | {"is_optional": True}
+    fields = {it.name: describer.describe(hints.get(it.name, Any)) for it in parameters}
+    required = [it.name for it in parameters if it.default is it.empty]
+    signature |= {"parameters": list(fields), "is_optional": not required}
+    if contract.kind in ("service", "subscription") and len(fields) < 2:
+        return signature | {"input": next(iter(fields.values()), {"type": "null"})}
+    is_omissible = not required and contract.kind in ("task", "actor")
+    by_name = {"type": "object", "properties": fields, "required": required, "additionalProperties": False}
+    return signature | {"input": by_name, "is_optional": is_omissible}

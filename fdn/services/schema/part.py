@@ -1,0 +1,32 @@
+"""Describes this node's apps, and merges the descriptions of all members."""
+
+from typing import Any
+
+from fdn.runtime.control.responding import answers
+from fdn.runtime.parts.part import Part
+from fdn.services.schema.document import describe_apps, merge, mixed_names
+from fdn.services.schema.requests import ClusterSchema, DescribeCluster, DescribeMember
+from fdn.transports.offload import offload
+
+__all__ = ("SchemaPart",)
+
+
+class SchemaPart(Part):
+    """Loaded by the first request. A node's apps cannot change, so it describes them once."""
+
+    _own: dict[str, Any] | None = None
+
+    @answers(DescribeMember)
+    async def _member(self, request: DescribeMember) -> tuple[float, dict[str, Any]]:
+        kernel = self.kernel
+        if self._own is None:
+            self._own = await offload(describe_apps, kernel.node._apps, kernel.injected)
+        return kernel.wall() - (kernel.loop.time() - kernel.started_at), self._own
+
+    @answers(DescribeCluster)
+    async def _cluster(self, request: DescribeCluster) -> ClusterSchema:
+        asked = await self.ask_all(DescribeMember(), timeout_s=request.timeout_s)
+        answered = sorted(map(DescribeMember().read_answer, asked.answers.values()), key=lambda it: -it[0])
+        documents = [document for _, document in answered]
+        missing = {name: str(why.reason) for name, why in asked.missing.items() if why.reason not in ("left", "dead")}
+        return ClusterSchema(await offload(merge, documents), missing, await offload(mixed_names, documents))

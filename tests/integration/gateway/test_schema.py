@@ -1,0 +1,172 @@
+"""`fdn schema`: real type checkers and a real client use what it writes."""
+
+import importlib
+import json
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import jsonschema
+import msgspec
+import pytest
+
+import fdn
+from fdn.cli.root import run
+from fdn.services.schema.document import describe_apps, merge
+from fdn.services.schema.requests import DescribeCluster
+from fdn.testing import Cluster, virtual
+from tests.integration.gateway import shop
+from tools.clients.typescript_build import PACKAGE, TSC, build
+from tools.testing.components import missing_typescript
+
+APP = "tests.integration.gateway.shop:app"
+PYTHON = """
+import datetime, uuid
+import fdn
+import shop_stubs as shop
+
+async def right(client: fdn.Client) -> tuple[int, bytes, list[int], int, str, int, list[int]]:
+    due = datetime.datetime.now(datetime.UTC)
+    run = await client.submit(shop.bill, [shop.Line(articleId=uuid.uuid4(), count=2)], due, "large", b"ab")
+    receipt = await run.result()
+    return (
+        receipt.total,
+        receipt.image,
+        await (await client.submit(shop.rank, {1: 0.5, 2: 0.25}, unique=True)).result(),
+        await client.proxy(shop.Math, "math").add(1, 2),
+        await client.proxy(shop.Greet, "greet")(shop.Customer(name="Ada")),
+        await client.actor(shop.Cart, "a").add(2),
+        [it async for it in client.proxy(shop.Math, "math").count(2)],
+    )
+
+async def wrong(client: fdn.Client) -> None:
+    await client.submit(shop.repeat, "a", "2")  # wrong
+    await client.submit(shop.rank, {1: 0.5}, "sideways")  # wrong
+    (await (await client.submit(shop.repeat, "a", 2)).result()) + 1  # wrong
+    await client.proxy(shop.Math, "math").add(1)  # wrong
+    await client.actor(shop.Cart, "a").add("2")  # wrong
+    shop.Line(count=2)  # wrong
+"""
+TYPESCRIPT = """
+import { connect } from "fdn-client";
+import type { Api, Line } from "./api.js";
+
+const client = await connect<Api>(process.argv[2]);
+const lines: Line[] = [{ articleId: "0".repeat(32), count: 2 }];
+const due = new Date(0);
+const receipt = await (await client.submit("bill", { lines, due, logo: new Uint8Array([1, 2]) })).result();
+const ranks = await (await client.submit("rank", { scores: new Map([[1, 0.5], [2, 0.25]]) })).result();
+const greeting = await client.call("greet", { name: "Ada" });
+const count = await client.actor("cart", "typed").add({ count: 2 });
+console.log(receipt.total, receipt.due.getTime(), receipt.image[0], ranks[0], greeting.length, count + 1);
+await client.close();
+
+export async function wrong() {
+  await client.submit("repeat", { text: "a", times: "2" }); // wrong
+  await client.submit("repeat", { text: "a" }); // wrong
+  await client.submit("repaet", { text: "a", times: 2 }); // wrong
+  await client.submit("bill", { lines, due, size: "huge" }); // wrong
+  await client.submit("bill", { lines, due: "today" }); // wrong
+  await client.submit("bill", { lines, due, colour: 1 }); // wrong
+  (await client.task("repeat", "a").result()).toFixed(); // wrong
+  await client.call("math.add", { a: 1, b: "2" }); // wrong
+  await client.actor("cart", "a").remove({ count: 2 }); // wrong
+  await client.publish("orders.eu.paid", { count: 2 }); // wrong
+  await client.work("repeat", ({ times }) => times); // wrong
+}
+"""
+
+
+def export(path, *arguments):
+    assert run(["schema", *arguments, "--out", str(path)]) == 0
+    return path.read_text()
+
+
+def marked(name, program):
+    return {(name, str(number)) for number, line in enumerate(program.splitlines(), 1) if line.endswith(" wrong")}
+
+
+def output_of(*command, cwd=None):
+    done = subprocess.run(command, cwd=cwd, capture_output=True, text=True, timeout=500, check=False)
+    return done.stdout + done.stderr
+
+
+@pytest.fixture
+def stubs(tmp_path, monkeypatch):
+    export(tmp_path / "shop_stubs.py", APP, "--format", "python")
+    (tmp_path / "stub_user.py").write_text(PYTHON)
+    monkeypatch.syspath_prepend(tmp_path)
+    return tmp_path
+
+
+@pytest.mark.parametrize(
+    ("arguments", "is_valid"),
+    [
+        ({"lines": [{"articleId": "a", "parts": [{"articleId": "b"}]}], "due": "", "size": "large"}, True),
+        ({"lines": [{"articleId": "a", "parts": [{"articleId": "b", "count": 0}]}], "due": ""}, False),
+        ({"lines": [], "due": "", "size": "huge"}, False),
+        ({"lines": [], "due": "", "other": 1}, False),
+        ({"lines": []}, False),
+    ],
+)
+def test_a_signature_is_json_schema(tmp_path, arguments, is_valid):
+    document = json.loads(export(tmp_path / "api.json", APP))
+    schema = document["tasks"]["bill"]["input"] | {"$defs": document["$defs"]}
+    jsonschema.Draft202012Validator.check_schema(schema)
+    assert jsonschema.Draft202012Validator(schema).is_valid(arguments) == is_valid
+
+
+@pytest.mark.slow
+def test_the_cluster_has_the_signatures_of_its_apps(gateway, tmp_path):
+    assert export(tmp_path / "a", "--join", gateway.node.endpoint) == export(tmp_path / "b", APP)
+
+
+@virtual
+async def test_members_that_differ_are_named_and_their_classes_stay_apart():
+    other = fdn.App("other")
+    line = msgspec.defstruct("Line", [("text", str)])
+
+    @other.task(name="repeat")
+    async def repeat(first: line) -> None: ...
+
+    async with Cluster(1, app=shop.app) as cluster:
+        await cluster.advance(5)
+        await cluster.start("n2", other)
+        await cluster.settle()
+        found = DescribeCluster().read_answer(await cluster.client().call(DescribeCluster.NAME, channel="coordination"))
+    tasks, definitions = found.document["tasks"], found.document["$defs"]
+    assert (found.mixed, found.missing) == (["repeat"], {})
+    assert tasks["repeat"]["input"]["properties"] == {"first": {"$ref": "#/$defs/Line"}}
+    assert tasks["bill"]["input"]["properties"]["lines"]["items"] == {"$ref": "#/$defs/Line2"}
+    assert definitions["Line2"]["properties"]["parts"]["items"] == {"$ref": "#/$defs/Line2"}
+    assert merge([found.document, describe_apps([other], {}), found.document]) == found.document
+
+
+@virtual
+async def test_the_python_stubs_call_the_real_handlers(stubs):
+    async with Cluster(1, app=shop.app) as cluster:
+        found = await importlib.import_module("stub_user").right(cluster.client())
+    assert found == (4, b"ba", [2, 1], 3, "Ada None", 2, [3, 6])
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_mypy_finds_each_misuse_of_the_stubs_and_nothing_else(stubs):
+    printed = output_of(sys.executable, "-m", "mypy", "--strict", stubs / "stub_user.py", stubs / "shop_stubs.py")
+    assert set(re.findall(r"(\w+)\.py:(\d+): error", printed)) == marked("stub_user", PYTHON), printed
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_tsc_finds_each_misuse_of_the_types_and_the_rest_runs(gateway, tmp_path):
+    if missing := missing_typescript(Path(__file__).parents[3]):
+        pytest.skip(missing)
+    build(tmp_path)
+    export(tmp_path / "api.ts", APP, "--format", "typescript")
+    (tmp_path / "package.json").write_text('{"type": "module"}')
+    (tmp_path / "main.ts").write_text(TYPESCRIPT)
+    options = ["--strict", "--module", "nodenext", "--target", "es2022", "--types", "node", "--typeRoots"]
+    printed = output_of(TSC, "main.ts", *options, PACKAGE / "node_modules" / "@types", cwd=tmp_path)
+    assert set(re.findall(r"(\w+)\.ts\((\d+),\d+\): error", printed)) == marked("main", TYPESCRIPT), printed
+    assert output_of("node", "main.js", gateway.node.endpoint, cwd=tmp_path) == "2 0 2 2 8 3\n"
