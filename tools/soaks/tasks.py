@@ -5,15 +5,21 @@ one of their runs. `two_results` counts the tasks for which the submitter and th
 `resumed_s` is the time from a node's SIGKILL until an interrupted task begins again. `diverged` counts the partitions
 whose copies hold different rows, and the incidents that the nodes report.
 
+Further faults are a rollout that halts, and five deaths of the nodes that run one healthy task. `stuck` counts the
+names whose work stood still for a minute after a fault, or at the end, although no problem named them. `out_of_order`
+counts the runs of an `ordered` key that began after a later task of that key.
+
 A run must acknowledge 1,000 tasks, and a kill must interrupt at least one task.
 """
 
 import collections
 import contextlib
 import hashlib
+import os
+import random
 import statistics
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from fdn.cli.connection import ask
@@ -23,25 +29,122 @@ from fdn.services.partitions.requests import ListPartitions
 from fdn.services.partitions.store import FILE, PartitionStore
 from fdn.services.partitions.tenant import partition_of
 from fdn.sync import Client
-from fdn.testing import ProcessCluster
-from tools.runs import NONE, SOME, Targets, at_least, at_most
+from fdn.testing import NodeProcess, ProcessCluster, eventually
+from tools.runs import NONE, SOME, Targets, at_least, at_most, say
 from tools.soaks.store_faults import ENVIRONMENT, StoreFaults
 from tools.soaks.streams import lines_of, soak
-from tools.soaks.tasks_app import NAMES
+from tools.soaks.tasks_app import LONG_ENDS, NAMES, OPTIONS, ship
 
-__all__ = ("resumptions", "run", "tally", "verdict")
+__all__ = ("out_of_order", "resumptions", "run", "tally", "verdict")
 
 # A short log makes returning copies take snapshots, and a short wait makes the leaders move often.
 _ENVIRONMENT: Final = {**ENVIRONMENT, "FDN_PARTITIONS__LOG_BYTES": "20000", "FDN_PARTITIONS__BALANCE_AFTER_S": "3"}
 _STALL_S: Final = 60.0  # without progress; after that, the missing tasks are lost
 _QUIET_S: Final = 3.0  # for the followers to get the last batches
 _RUN_S_MAX: Final = 2.0  # an unfinished run that began earlier was not interrupted by this kill
+_DEATHS: Final = 5  # more than `tasks.crashes_max`
+_SPOT_S: Final = 5.0  # from the start of a run to the death of its node; longer than `tasks.probation_s`
+_NEW_TASKS: Final = 4
+# A notice of a rollout, or an old failure, does not explain why work stands still.
+_NO_EXCUSES: Final = ("task_options_differ", "task_name_conflict", "task_failures")
 
 
 class _TaskFaults(StoreFaults):
-    """The faults around the partitions. The storing nodes run tasks too, so a leader's death also interrupts runs."""
+    """The faults around the partitions. The storing nodes run tasks too, so a leader's death also interrupts runs.
+
+    Attributes:
+        stuck: The names whose work has stood still without a problem.
+    """
 
     STORE, APPS = "partitions", "tools.soaks.tasks_app"
+
+    def __init__(self, cluster: ProcessCluster, rng: random.Random) -> None:
+        self.stuck: list[str] = []
+        self._canary: NodeProcess | None = None
+        super().__init__(cluster, rng)
+
+    def lap(self) -> Iterator[tuple[str, Callable[[], None]]]:
+        yield "halted_rollout", self._halt_rollout
+        yield "repeated_deaths", self._die_repeatedly
+        yield from super().lap()
+
+    def mend(self) -> None:
+        """Also wait until a task of each name has ended."""
+        super().mend()
+        count = len(lines_of(self._cluster, "handled"))
+        self.expect(OPTIONS, lambda name: any(it.startswith(f"{name}/") for it in self._handled(count)))
+
+    def expect(self, names: Iterable[str], goes_on: Callable[[str], object], patience_s: float = _STALL_S) -> None:
+        """Wait until the work of each name goes on. Otherwise it is stuck, unless a problem names it."""
+        ends_at, left = time.monotonic() + patience_s, list(names)
+        while (left := [it for it in left if not goes_on(it)]) and time.monotonic() < ends_at:
+            time.sleep(0.5)
+        named = {subject for kind, subject in self._problems() if kind not in _NO_EXCUSES} if left else set()
+        for name in sorted(set(left) - named):
+            say(f"soak: the work of {name} stands still, and no problem names it")
+            self.stuck.append(name)
+
+    def _halt_rollout(self) -> None:
+        """Start and kill one node of the next version, with tasks that only it takes. Then start and stop it again."""
+        if self._canary is None:
+            settings = "--config", str(self._cluster.folder / "subscriber.toml")
+            (self._canary,) = self._cluster.start(1, *settings, app=f"{self.APPS}:canary", names=["canary"])
+        else:
+            self._canary.start()
+        self.expect(["ship"], lambda name: self._rate_of(name) == "2/s")
+        self._canary.kill()
+        self.expect(["ship"], lambda name: self._rate_of(name) == "")
+        ids = [self._submit(ship, note="new") for _ in range(_NEW_TASKS)]
+        self.expect(["ship"], lambda name: ("task_misfit", name) in self._problems())
+        self._canary.start()
+        self.expect(["ship"], lambda _: set(ids) <= {it.split()[0] for it in self._handled(0)})
+        self._canary.stop()
+        self.expect(["ship"], lambda name: self._rate_of(name) == "")
+
+    def _die_repeatedly(self) -> None:
+        """Kill each node that gets one healthy task, as spot machines end."""
+        (ends := self._cluster.folder / LONG_ENDS).unlink(missing_ok=True)
+        task = self._submit("long")
+
+        def runs() -> list[str]:
+            return [it.split()[2] for it in lines_of(self._cluster, "begun") if it.startswith(f"{task} ")]
+
+        count = 0
+        for _ in range(_DEATHS):
+            eventually("the healthy task runs again", lambda count=count: len(runs()) > count, _STALL_S)  # type: ignore[misc]
+            time.sleep(_SPOT_S)
+            count = len(names := runs())
+            self._restart(self._cluster[names[-1]])
+            super().mend()
+        ends.touch()
+        self.expect(["long"], lambda _: any(it.startswith(f"{task} ") for it in self._handled(0)))
+
+    def _submit(self, task: Any, **keywords: str) -> str:
+        """Store a task as the publishers do, and return its name and id."""
+        task_id = os.urandom(6).hex()
+
+        def stored() -> str:
+            with contextlib.suppress(Error), self.stores[0].client() as client:
+                return f"{client.tasks.submit(task, (1, bytes([1]) * 100), keywords, id=task_id).name}/{task_id}"
+            return ""
+
+        name = eventually("the task is stored", stored, _STALL_S)
+        with (self._cluster.folder / "acknowledged.txt").open("a", encoding="ascii") as file:
+            file.write(f"{name} {time.monotonic():.3f}\n")
+        return name
+
+    def _handled(self, start: int) -> list[str]:
+        return lines_of(self._cluster, "handled")[start:]
+
+    def _rate_of(self, name: str) -> str | None:
+        with contextlib.suppress(Error), self.stores[0].client() as client:
+            return client.tasks.counts(name)[0].rate
+        return None
+
+    def _problems(self) -> set[tuple[str, str]]:
+        with contextlib.suppress(Error), self.stores[0].client() as client:
+            return {(it.kind, it.subject) for it in client.problems.ls()}
+        return set()
 
     def _create(self, client: Client) -> None:
         client.submit(NAMES[0], 0, b"")
@@ -59,6 +162,8 @@ verdict: Final = Targets(
         "resumed_s_p50": at_most(2.0),
         "lost": NONE,
         "two_results": NONE,
+        "stuck": NONE,
+        "out_of_order": NONE,
         "diverged": NONE,
     }
 )
@@ -85,6 +190,15 @@ def tally(
     }
 
 
+def out_of_order(begun: Iterable[str]) -> int:
+    """Count the lines `KEY NUMBER` that follow a higher number of their key."""
+    highest, count = collections.defaultdict[str, int](int), 0
+    for key, number, *_ in map(str.split, begun):
+        count += int(number) < highest[key]
+        highest[key] = max(highest[key], int(number))
+    return count
+
+
 def resumptions(begun: Iterable[str], ended: Iterable[str], kills: Iterable[tuple[str, float]]) -> list[float]:
     """Return the seconds from each kill until each interrupted task began again. A run is `TASK TOKEN NODE TIME`."""
     finished, runs = {line.split()[1] for line in ended}, collections.defaultdict(list)
@@ -101,12 +215,16 @@ def resumptions(begun: Iterable[str], ended: Iterable[str], kills: Iterable[tupl
 
 
 def _judge(cluster: ProcessCluster, faults: StoreFaults) -> dict[str, Any]:
+    assert isinstance(faults, _TaskFaults)
     acknowledged = lines_of(cluster, "acknowledged")
-    final = _final_results(faults, {line.split()[0] for line in acknowledged})
+    final = _final_results(faults, tasks := {line.split()[0] for line in acknowledged})
+    faults.expect({it.partition("/")[0] for it in tasks - final.keys()}, lambda _: False, 0.0)
     handled = lines_of(cluster, "handled")
     resumed = resumptions(lines_of(cluster, "begun"), handled + lines_of(cluster, "failed"), faults.kills)
     return {
         **tally(acknowledged, handled, lines_of(cluster, "results"), final),
+        "stuck": len(faults.stuck),
+        "out_of_order": out_of_order(lines_of(cluster, "ordered")),
         "resumed": len(resumed),
         "resumed_s_p50": round(statistics.median(resumed), 2) if resumed else None,
         "resumed_s_max": round(max(resumed), 2) if resumed else None,

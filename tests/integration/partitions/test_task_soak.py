@@ -1,4 +1,4 @@
-from tools.soaks.tasks import resumptions, tally
+from tools.soaks.tasks import out_of_order, resumptions, tally
 
 
 def test_the_tally_finds_lost_tasks_invented_results_and_second_results():
@@ -11,3 +11,7 @@ def test_the_tally_finds_lost_tasks_invented_results_and_second_results():
 def test_only_runs_that_a_kill_interrupts_count_as_resumed():
     begun = ["a 1 n1 9.5", "a 2 n2 11.5", "b 3 n1 9.0", "b 4 n2 12.0", "c 5 n2 9.9", "c 6 n3 14.0"]
     assert resumptions(begun, ["b 3 9.6"], [("n1", 10.0)]) == [1.5]
+
+
+def test_a_repeated_run_is_in_order_and_an_overtaken_one_is_not():
+    assert out_of_order(["ann 1", "bob 9", "ann 1", "ann 5", "ann 3", "ann 6"]) == 1
