@@ -288,6 +288,9 @@ class TaskLeader:
                     if flows.record_late(record.id, message, now) and record.state == "cancelled":
                         queue.retry(record.id, now, messages.RewindFlow(name, record.id, "", False, undo=True))
                     return None
+                if record.expires_at:  # a workflow with effects has begun, and an interruption must not expire it
+                    record.expires_at = 0.0
+                    queue.ledger.touch(record)
                 for step in message.steps:
                     if step.kind == "child":
                         self._check(sender, "call", f"fdn.task.{step.name}")

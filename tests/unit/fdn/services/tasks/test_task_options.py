@@ -12,7 +12,7 @@ import pytest
 import fdn
 from fdn.runtime.membership.identity import NodeIdentity
 from fdn.services.partitions.tenant import partition_of
-from fdn.testing import Cluster, virtual
+from fdn.testing import Cluster, until, virtual
 
 
 def now() -> float:
@@ -154,6 +154,37 @@ async def waits() -> str:
     except fdn.SoftTimeout:
         await asyncio.sleep(0.01)
     return "cleaned up"
+
+
+@virtual
+async def test_an_interruption_expires_no_workflow_that_has_begun():
+    app, effects = fdn.App(), list[str]()
+
+    async def charge() -> None:
+        effects.append("charge")
+
+    async def refund(*_: Any) -> None:
+        effects.append("refund")
+
+    async def pack() -> None:
+        effects.append("pack")
+        await asyncio.sleep(3)
+
+    @app.workflow
+    async def order(flow: fdn.Flow) -> None:
+        await flow.step(charge, undo=refund)
+        await flow.step(pack)
+
+    async with Cluster(1) as cluster:
+        run = await cluster[0].submit(order, expires=5)
+        await cluster.start("worker", app, data_dir="")
+        await until(lambda: "pack" in effects)
+        await asyncio.sleep(1)
+        cluster.kill("worker")
+        await asyncio.sleep(10)
+        await cluster.start("worker")
+        await run.result(10)
+    assert effects == ["charge", "pack", "pack"]
 
 
 @virtual
