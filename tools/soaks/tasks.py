@@ -153,25 +153,23 @@ class _TaskFaults(StoreFaults):
         return sorted(ask(client, ListPartitions()), key=lambda it: it.number != partition_of(NAMES[0]))
 
 
-verdict: Final = Targets(
-    {
-        "acknowledged": at_least(1000),
-        "results_compared": SOME,
-        "faults": SOME,
-        "resumed": SOME,
-        "resumed_s_p50": at_most(2.0),
-        "lost": NONE,
-        "two_results": NONE,
-        "stuck": NONE,
-        "out_of_order": NONE,
-        "diverged": NONE,
-    }
-)
+_SAFETY: Final = {
+    "acknowledged": at_least(1000),
+    "results_compared": SOME,
+    "faults": SOME,
+    "resumed": SOME,
+    "resumed_s_p50": at_most(2.0),
+    "lost": NONE,
+    "two_results": NONE,
+    "diverged": NONE,
+}
+_PROGRESS: Final = {"stuck": NONE, "out_of_order": NONE}
+verdict: Final = Targets(_SAFETY)
 
 
 def run(arguments: Sequence[str]) -> int:
     """Run the soak and print its figures. Returns 1 if a guarantee was broken."""
-    return soak(arguments, "tasks", __doc__, _TaskFaults, _ENVIRONMENT, _judge, verdict)
+    return soak(arguments, "tasks", __doc__, _TaskFaults, _ENVIRONMENT, _judge, Targets(_SAFETY | _PROGRESS))
 
 
 def tally(
