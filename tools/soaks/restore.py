@@ -1,9 +1,12 @@
 """`soak restore`: a backup under load, all directories deleted, and a restore onto another number of nodes.
 
-The soak runs twice, the second time with ten times the data. `missing` counts what was acknowledged before the backup
-began and is absent or different after the restore. `doubled` counts events that occur twice. `inconsistent` counts the
-writers whose key, events, tasks and actor show different moments. `gone_back` counts the tokens and sequences that do
-not exceed those which the old cluster gave out after the backup.
+The soak runs twice, the second time with ten times the data. In a third round, the `drill`, the restore's command and
+node are killed, and then old nodes return: first one, and then a majority. The soak does whatever fdn advises.
+
+`missing` counts what was acknowledged before the backup began and is absent or different after the restore. `doubled`
+counts events that occur twice. `inconsistent` counts the writers whose key, events, tasks and actor show different
+moments. `gone_back` counts the tokens and sequences that do not exceed those which the old cluster gave out after the
+backup.
 
 Memory is the peak resident size of the two commands, and the largest growth of a node during a command.
 """
@@ -14,6 +17,7 @@ import contextlib
 import itertools
 import json
 import random
+import re
 import shutil
 import tempfile
 import time
@@ -24,8 +28,10 @@ from typing import Any, Final
 import psutil
 
 import fdn
+import fdn.sync
 from fdn.testing import ProcessCluster
-from tools.runs import NONE, SOME, RunParser, Targets, at_most, report, say
+from fdn.testing.node_process import NodeProcess, eventually
+from tools.runs import NONE, SOME, RunParser, Targets, at_least, at_most, report, say
 
 __all__ = ("Tally", "app", "run", "verdict")
 
@@ -37,6 +43,8 @@ _TIME_RATIO_MAX: Final = 12.0
 _COMMAND_GROWTH_MIB_MAX: Final = 10.0
 _NODE_GROWTH_MIB_MAX: Final = 20.0  # caches of SQLite and of the allocator fill up to their limits
 _COMMAND_S: Final = 600.0
+_ADVICE_S: Final = 180.0
+_TWO_GROUPS: Final = "consensus:two_groups"
 _MIB: Final = 2**20
 
 app = fdn.App("shop")
@@ -65,6 +73,8 @@ verdict: Final = Targets(
         "restore_time_ratio": at_most(_TIME_RATIO_MAX),
         "command_growth_mib": at_most(_COMMAND_GROWTH_MIB_MAX),
         "node_growth_mib": at_most(_NODE_GROWTH_MIB_MAX),
+        "drill.interruptions": SOME,
+        "drill.advice_followed": at_least(2),
         "rounds.*.keys": SOME,
         "rounds.*.steps_during_backup": SOME,
     }
@@ -78,8 +88,11 @@ def run(arguments: Sequence[str]) -> int:
     parser.option("--before", 3, "nodes of the backed-up cluster")
     parser.option("--after", 5, "nodes of the restored cluster")
     options = parser.parse_args(arguments)
+    if options.before < 3:
+        parser.error("--before needs 3 nodes, so that a majority can return after the first")
     small, large = rounds = [_round(options.events * factor, options.before, options.after) for factor in (1, 10)]
-    faults = {name: small[name] + large[name] for name in _FAULTS}
+    drill = _round(options.events, options.before, options.after, is_drill=True)
+    faults = {name: small[name] + large[name] + drill[name] for name in _FAULTS}
     ratios = {f"{it}_time_ratio": round(large[f"{it}_s"] / small[f"{it}_s"], 2) for it in ("backup", "restore")}
     growths = {
         f"{it}_growth_mib": round(
@@ -87,12 +100,12 @@ def run(arguments: Sequence[str]) -> int:
         )
         for it in ("command", "node")
     }
-    result = {**faults, **ratios, **growths, "rounds": rounds}
+    result = {**faults, **ratios, **growths, "rounds": rounds, "drill": drill}
     misses = verdict(result)
     return report(options.json, result | {"met": not misses}, misses)
 
 
-def _round(events: int, before: int, after: int) -> dict[str, Any]:
+def _round(events: int, before: int, after: int, *, is_drill: bool = False) -> dict[str, Any]:
     environment = {"FDN_BACKUP_PASSPHRASE": "the soak's passphrase"}
     with tempfile.TemporaryDirectory(prefix="fdn-restore-") as folder:
         file, figures = Path(folder) / "shop.fdn", {"events": events, "keys": events // 10, "tasks": events // 10}
@@ -101,10 +114,76 @@ def _round(events: int, before: int, after: int) -> dict[str, Any]:
             acknowledged, numbers, measured = asyncio.run(_back_up(old, file, events))
             for node in old.nodes:
                 node.kill()
-        shutil.rmtree(Path(folder) / "old", ignore_errors=True)
-        with ProcessCluster(Path(folder) / "new", environment=environment) as new:
-            new.start(after, "--expect", str(after), app=f"{__name__}:app")
-            return figures | measured | asyncio.run(_restore(new, file, events, acknowledged, numbers))
+            if not is_drill:
+                for directory in old.folder.glob("*.data"):
+                    shutil.rmtree(directory)
+            with ProcessCluster(Path(folder) / "new", environment=environment) as new:
+                new.start(after, "--expect", str(after), app=f"{__name__}:app", names=[f"r{it}" for it in range(after)])
+                if is_drill:
+                    figures["interruptions"] = _interrupt(new, file)
+                figures |= _measured(new, "restore", file)
+                if is_drill:
+                    figures["advice_followed"] = _bring_back(old, new)
+                return figures | measured | asyncio.run(_compare(new, events, acknowledged, numbers))
+
+
+def _problem(node: NodeProcess, kind: str, word: str) -> str:
+    """Wait for a problem whose id begins with `kind` and whose text has `word`, and return that text."""
+
+    def find() -> str | None:
+        with contextlib.suppress(fdn.Error), node.client() as client:
+            texts = [f"{it.sentence}: {it.reason}" for it in client.problems.ls() if it.id.startswith(kind)]
+            return next((it for it in texts if word in it), None)
+        return None
+
+    text = eventually(f"{node.name} lists the problem {kind}", find, _ADVICE_S) or ""
+    say(f"soak: {node.name} says: {text}")
+    return text
+
+
+def _interrupt(cluster: ProcessCluster, file: Path) -> int:
+    """Kill a restore's command and its node, and wait for the advice to repeat it. Return the number of such kills."""
+    node = cluster.nodes[-1]
+    command = cluster.spawn("restore", str(file), "--join", node.endpoint, "--cluster", cluster.name)
+    with cluster.nodes[0].client() as client:
+        eventually("the restore has written", lambda: _has_written(client), _COMMAND_S)
+    command.kill()
+    node.kill()
+    node.start()
+    cluster.settle()
+    return int("repeat" in _problem(cluster.nodes[0], "restore_unfinished", "interrupted"))
+
+
+def _has_written(client: fdn.sync.Client) -> bool:
+    with contextlib.suppress(fdn.Error):
+        return client.streams.info("bulk").last > 0
+    return False
+
+
+def _bring_back(old: ProcessCluster, new: ProcessCluster) -> int:
+    """Let one old node meet the restored cluster, and then the others. Return how often fdn gave advice."""
+    first, seed, *others = old.nodes
+    first.launch([new.nodes[0].endpoint])
+    followed = _follow(_problem(new.nodes[0], _TWO_GROUPS, first.name), old, new)
+    for node in (seed, *others):
+        node.launch([] if node is seed else [seed.endpoint])
+        node.wait_ready()
+    with seed.client(_ADVICE_S) as client:
+        client.kv.put("written/after/the/restore", "by the old majority")
+    old.command("join", new.nodes[0].endpoint, "--join", seed.endpoint, "--cluster", old.name)
+    advice = [_problem(node, _TWO_GROUPS, seed.name) for node in (seed, new.nodes[0])]
+    return followed + sum(_follow(text, old, new) for text in advice)
+
+
+def _follow(advice: str, *clusters: ProcessCluster) -> bool:
+    """Stop each node that the advice names, and move its directory aside. Return whether it names any."""
+    named = re.search(r"to keep \w+, restart ([^:]*):", advice)
+    for cluster in clusters:
+        for node in (it for it in cluster.nodes if named and it.name in named[1].split(", ")):
+            node.close()
+            if (directory := cluster.folder / f"{node.name}.data").exists():
+                directory.rename(directory.with_suffix(".aside"))
+    return named is not None
 
 
 def _payload(number: int) -> bytes:
@@ -163,10 +242,7 @@ async def _back_up(cluster: ProcessCluster, file: Path, events: int) -> tuple[li
         return acknowledged, await _numbers(client), figures
 
 
-async def _restore(
-    cluster: ProcessCluster, file: Path, events: int, acknowledged: list[int], numbers: list[int]
-) -> dict[str, Any]:
-    figures = await asyncio.to_thread(_measured, cluster, "restore", file)
+async def _compare(cluster: ProcessCluster, events: int, acknowledged: list[int], numbers: list[int]) -> dict[str, Any]:
     async with _client(cluster) as client:
 
         async def has_key(number: int) -> bool:
@@ -193,7 +269,7 @@ async def _restore(
             doubled += len(published) - len(set(published)) + max(0, promised - added)
             inconsistent += not (ended + 1 >= begun >= len(published) >= added == promised >= ended)
         gone_back = sum(new <= old for new, old in zip(await _numbers(client), numbers, strict=True))
-    return figures | {"missing": missing, "doubled": doubled, "inconsistent": inconsistent, "gone_back": gone_back}
+    return {"missing": missing, "doubled": doubled, "inconsistent": inconsistent, "gone_back": gone_back}
 
 
 async def _promised(client: fdn.Client, writer: int, expected: int) -> int:
