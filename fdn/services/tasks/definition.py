@@ -124,7 +124,8 @@ class TaskDefinition:
                 if limits.unique is not None and it.default is not it.empty:
                     defaults.append((key, pack_value(key, it.default)))
         positional = tuple(key for key, it in stored.items() if it.kind <= it.POSITIONAL_OR_KEYWORD)
-        return msgspec.structs.replace(limits, parameters=positional, defaults=tuple(defaults))
+        texts = self.signature.texts
+        return msgspec.structs.replace(limits, parameters=positional, defaults=tuple(defaults), texts=texts)
 
     def pause_s(self, errors: int) -> float:
         """Return the pause after a run that has raised, given the number of earlier errors."""

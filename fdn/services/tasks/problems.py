@@ -142,7 +142,7 @@ def _disagreements(queue: TaskQueue) -> Iterator[Problem]:
             hold_s=None,
         )
         return
-    options = [(msgspec.structs.replace(it.policy, parameters=(), defaults=()), it.node_name) for it in pulls]
+    options = [(msgspec.structs.replace(it.policy, parameters=(), defaults=(), texts=()), it.node_name) for it in pulls]
     if others := [node for policy, node in options if policy != options[-1][0]]:
         yield Problem(
             kind="task_options_differ",

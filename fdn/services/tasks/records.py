@@ -71,6 +71,7 @@ class QueuePolicy(msgspec.Struct, frozen=True, omit_defaults=True):
         shared: The name under which several names share `rate`, and `concurrency` without `per`.
         unique: The parameters whose values are the unique key; empty for all of them, and None without a key.
         defaults: The MessagePack of each parameter's default, if there is a unique key.
+        texts: The parameters that take only text.
     """
 
     parameters: tuple[str, ...] = ()
@@ -94,6 +95,7 @@ class QueuePolicy(msgspec.Struct, frozen=True, omit_defaults=True):
     defaults: tuple[tuple[str, bytes], ...] = ()
     debounce_s: float | None = None
     expires_s: float = 0.0
+    texts: tuple[str, ...] = ()
 
     @property
     def has_lanes(self) -> bool:

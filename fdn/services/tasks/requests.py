@@ -334,6 +334,7 @@ class TaskCounts(msgspec.Struct, frozen=True, kw_only=True):
         paused_at: When the name was paused, in seconds since 1970; 0 while it is not.
         schedules: The number of schedules that `tasks.schedule` has stored.
         options: The further declared options, such as `ordered` and `key_rate=5/s`.
+        texts: The position of each parameter that takes only text, by name; -1 for a keyword-only parameter.
     """
 
     name: str
@@ -356,6 +357,7 @@ class TaskCounts(msgspec.Struct, frozen=True, kw_only=True):
     paused_at: float = 0.0
     schedules: int = 0
     options: list[str] = []
+    texts: dict[str, int] = {}
 
     _columns = ("name", *STATES, "nodes")
 

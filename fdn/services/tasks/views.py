@@ -173,6 +173,7 @@ def counts_of(queue: TaskQueue, now: float) -> TaskCounts:
         paused_at=ledger.row.paused_at,
         schedules=ledger.row.schedules,
         options=options_of(policy),
+        texts={it: policy.parameters.index(it) if it in policy.parameters else -1 for it in policy.texts},
         **by_state,
     )
 

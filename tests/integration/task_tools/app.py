@@ -15,6 +15,11 @@ async def echo(value: Any = None, other: Any = None) -> Any:
 
 
 @app.task
+async def text(text: str | None) -> str | None:
+    return text
+
+
+@app.task
 async def fail(text: str) -> None:
     raise LookupError(text)
 

@@ -56,6 +56,8 @@ def test_submit_passes_values_as_typed(task, tmp_path):
     assert task("result", "large", "--bytes") == "x" * 100_000
     assert "`fdn task result` prints it" in task("show", "large")
     assert "other arguments" in task("submit", "echo", "1", "--id", "large", status=8)
+    for word, expected in (("12345", "12345"), ("text=1.10", "1.10"), ("true", "true"), ('"7"', "7")):
+        assert task("submit", "text", word, "--wait", "--json") == expected
 
 
 def test_filters_select_what_is_retried(task):

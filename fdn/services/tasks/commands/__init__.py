@@ -4,6 +4,7 @@ import contextlib
 import difflib
 import json
 import math
+import re
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -28,7 +29,16 @@ from fdn.values.units import format_duration, format_size
 if TYPE_CHECKING:
     from fdn.sync import Client
 
-__all__ = ("check_name", "command", "name_option", "note_if_no_node", "time_text", "value_of")
+__all__ = (
+    "arguments_of",
+    "check_name",
+    "command",
+    "name_option",
+    "note_if_no_node",
+    "text_parameters",
+    "time_text",
+    "value_of",
+)
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 _ERROR_WIDTH: Final = 80
@@ -346,13 +356,11 @@ def submit(
     """Store a task, and print its id.
 
     Each VALUE is one positional argument, and each NAME=VALUE is one keyword argument. A value is JSON if it parses as
-    JSON, and else text.
+    JSON, and else text. A parameter of the type `str` gets a number as text.
     """
-    args = [value_of(word) for word in words if not is_field(word)]
-    kwargs = fields_of([word for word in words if is_field(word)])
-    if file is not None:
-        args.insert(0, file.read())
+    first = [] if file is None else [file.read()]
     with connected(invocation, reconnect=wait) as client:
+        args, kwargs = arguments_of(client, name, words, first)
         task = client.tasks.submit(name, args, kwargs, id=task_id, **order)
         if task.is_merged:
             note(f"note: the unfinished task {task.id} stands for this submission")
@@ -365,6 +373,32 @@ def submit(
             invocation.emit({"id": task.id, "name": task.name})
         else:
             echo(task.id)
+
+
+def arguments_of(
+    client: "Client", name: str, words: Sequence[str], first: Sequence[Any] = ()
+) -> tuple[list[Any], dict[str, Any]]:
+    """Read a task's positional and keyword arguments, behind the arguments `first`."""
+    texts = text_parameters(client, name) if any(_is_scalar(it.rpartition("=")[2]) for it in words) else {}
+    args, fields = list(first), []
+    for word in words:
+        key, _, text = word.partition("=")
+        if not is_field(word):
+            args.append(word if len(args) in texts.values() and _is_scalar(word) else value_of(word))
+        else:
+            fields.append(f"{key}={json.dumps(text)}" if key in texts and _is_scalar(text) else word)
+    return args, fields_of(fields)
+
+
+def text_parameters(client: "Client", name: str) -> dict[str, int]:
+    """Return `TaskCounts.texts`, or nothing if the cluster does not tell."""
+    with contextlib.suppress(Denied, NotFound):
+        return {key: at for row in client.tasks.counts(name) for key, at in row.texts.items()}
+    return {}
+
+
+def _is_scalar(word: str) -> bool:
+    return re.fullmatch(r"-?\d[\d.eE+-]*|true|false", word) is not None
 
 
 def value_of(word: str) -> Any:

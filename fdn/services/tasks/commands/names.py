@@ -6,7 +6,6 @@ from typing import Any, TextIO
 
 import click
 
-from fdn.cli.arguments import fields_of, is_field
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.gathered import echo
@@ -14,7 +13,15 @@ from fdn.cli.options import Invocation, long_duration, output_options, target_op
 from fdn.cli.output import Column
 from fdn.errors import NotFound
 from fdn.port import plain
-from fdn.services.tasks.commands import check_name, command, note_if_no_node, time_text, value_of
+from fdn.services.tasks.commands import (
+    arguments_of,
+    check_name,
+    command,
+    note_if_no_node,
+    text_parameters,
+    time_text,
+    value_of,
+)
 from fdn.services.tasks.requests import STATES
 
 __all__ = ("group", "pause", "schedule", "schedules", "submit_many", "unschedule")
@@ -60,9 +67,8 @@ def pause(invocation: Invocation, /, name: str) -> None:
 @click.pass_obj
 def schedule(invocation: Invocation, /, name: str, words: Sequence[str], schedule_id: str, **times: Any) -> None:
     """Store a schedule that submits a task with these arguments."""
-    args = [value_of(word) for word in words if not is_field(word)]
-    kwargs = fields_of([word for word in words if is_field(word)])
     with connected(invocation) as client:
+        args, kwargs = arguments_of(client, name, words)
         client.tasks.schedule(name, args, kwargs, id=schedule_id, **times)
         note_if_no_node(client, name)
     _say(invocation, f"{name} has the schedule {schedule_id}", name=name, id=schedule_id)
@@ -118,8 +124,10 @@ def submit_many(invocation: Invocation, /, name: str, group_name: str, file: Tex
     """
     if not group_name.strip():
         raise click.UsageError("GROUP is empty")
-    values = (value_of(line.strip()) for line in file if line.strip())
     with connected(invocation) as client:
+        takes_text = 0 in text_parameters(client, name).values()
+        lines = (line.strip() for line in file if line.strip())
+        values = (it if takes_text and not it.startswith(("[", '"')) else value_of(it) for it in lines)
         ids = client.tasks.submit_many(name, (it if isinstance(it, list) else [it] for it in values), group=group_name)
         note_if_no_node(client, name)
     _say(invocation, f"the group {group_name} has {len(ids):,} task{'s' * (len(ids) != 1)}", ids=ids)
