@@ -123,5 +123,5 @@ def _bound(function: Callable[..., Any], givens: Mapping[type, object]) -> Calla
         else:
             kept.append(parameter)
     bound.__signature__ = signature.replace(parameters=kept)  # type: ignore[attr-defined]  # where `inspect` looks first
-    bound.__annotations__ = {name: hint for name, hint in hints.items() if name not in wanted}
+    annotations.annotate(bound, {name: hint for name, hint in hints.items() if name not in wanted})
     return bound

@@ -264,7 +264,7 @@ def signature_of(name: str, function: Callable[..., Any], *, strict: bool = True
     """
     try:
         hints = annotations.hints_of(function)  # with their `msgspec.Meta`
-        if not (hints or inspect.isroutine(function) or hasattr(function, "__annotations__")):  # as on Python 3.14
+        if not (hints or annotations.is_function(function) or hasattr(function, "__annotations__")):  # Python 3.14
             parameters = inspect.signature(function, eval_str=True).parameters.values()
             hints = {each.name: each.annotation for each in parameters if each.annotation is not each.empty}
         signature = Signature(name, annotations.signature(function).parameters, hints)

@@ -12,7 +12,7 @@ from typing import Annotated, Any
 
 from fdn.errors import ConfigError
 
-__all__ = ("hints_of", "signature", "unless_undefined")
+__all__ = ("annotate", "hints_of", "is_function", "signature", "unless_undefined")
 
 
 def hints_of(target: Any, *, include_extras: bool = True, needs_return: bool = False) -> dict[str, Any]:
@@ -27,11 +27,27 @@ def hints_of(target: Any, *, include_extras: bool = True, needs_return: bool = F
     try:
         return _resolved(typing.get_type_hints(target, include_extras=include_extras), include_extras)
     except NameError:
-        if needs_return or not inspect.isroutine(target):
+        if needs_return or not is_function(target):
             raise
     written = {key: it.annotation for key, it in signature(target).parameters.items() if it.annotation is not it.empty}
     holder, names = types.SimpleNamespace(__annotations__=written), getattr(inspect.unwrap(target), "__globals__", {})
     return _resolved(typing.get_type_hints(holder, names, include_extras=include_extras), include_extras)
+
+
+def is_function(target: object) -> bool:
+    """Return whether a callable has annotations of its own. From Python 3.14 on, a partial counts as a routine."""
+    return inspect.isroutine(target) and not isinstance(target, functools.partial)
+
+
+def annotate(target: Any, hints: dict[str, Any]) -> None:
+    """Give a callable annotations that `functools.wraps` passes on. From Python 3.14 on, it copies `__annotate__`."""
+    target.__annotations__ = hints
+    if sys.version_info >= (3, 14):
+        target.__annotate__ = functools.partial(_given, hints)
+
+
+def _given(hints: dict[str, Any], format: int) -> dict[str, Any]:
+    return dict(hints)
 
 
 def signature(function: Callable[..., Any]) -> inspect.Signature:

@@ -120,9 +120,9 @@ class PooledTarget:
             return await self._in_pool(method, [(arguments, keywords)], is_chunk=False)
 
         functools.update_wrapper(front, function)
-        if not inspect.isroutine(function):
+        if not annotations.is_function(function):
             parameters = inspect.signature(function, eval_str=True).parameters.values()
-            front.__annotations__ = {it.name: it.annotation for it in parameters if it.annotation is not it.empty}
+            annotations.annotate(front, {it.name: it.annotation for it in parameters if it.annotation is not it.empty})
         return front
 
 

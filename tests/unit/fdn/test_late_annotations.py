@@ -122,7 +122,7 @@ async def test_each_declaration_takes_aliases_and_types_from_below(late):
         await node.publish("event", {"id": 5})
         await node.spawn(late.child, order(6))
         await cluster.advance(3)
-        assert all(it in late.seen for it in (order(5), "n1", (order(6), "n1")))
+        assert [it for it in (order(5), "n1", (order(6), "n1")) if it not in late.seen] == []
 
 
 @pytest.mark.parametrize("kind", ["actor", "model", "child"])
