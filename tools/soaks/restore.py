@@ -127,6 +127,10 @@ def _round(events: int, before: int, after: int, *, is_drill: bool = False) -> d
                 return figures | measured | asyncio.run(_compare(new, events, acknowledged, numbers))
 
 
+def _target(cluster: ProcessCluster, node: NodeProcess) -> dict[str, str]:
+    return {"FDN_JOIN": node.endpoint, "FDN_CLUSTER": cluster.name}
+
+
 def _problem(node: NodeProcess, kind: str, word: str) -> str:
     """Wait for a problem whose id begins with `kind` and whose text has `word`, and return that text."""
 
@@ -144,9 +148,9 @@ def _problem(node: NodeProcess, kind: str, word: str) -> str:
 def _interrupt(cluster: ProcessCluster, file: Path) -> int:
     """Kill a restore's command and its node, and wait for the advice to repeat it. Return the number of such kills."""
     node = cluster.nodes[-1]
-    command = cluster.spawn("restore", str(file), "--join", node.endpoint, "--cluster", cluster.name)
+    command = cluster.spawn("restore", str(file), environment=_target(cluster, node))
     with cluster.nodes[0].client() as client:
-        eventually("the restore has written", lambda: _has_written(client), _COMMAND_S)
+        eventually("the restore has written", lambda: command.poll() is not None or _has_written(client), _COMMAND_S)
     command.kill()
     node.kill()
     node.start()
@@ -170,7 +174,7 @@ def _bring_back(old: ProcessCluster, new: ProcessCluster) -> int:
         node.wait_ready()
     with seed.client(_ADVICE_S) as client:
         client.kv.put("written/after/the/restore", "by the old majority")
-    old.command("join", new.nodes[0].endpoint, "--join", seed.endpoint, "--cluster", old.name)
+    old.spawn("join", new.nodes[0].endpoint, environment=_target(old, seed))
     advice = [_problem(node, _TWO_GROUPS, seed.name) for node in (seed, new.nodes[0])]
     return followed + sum(_follow(text, old, new) for text in advice)
 
@@ -287,8 +291,7 @@ def _measured(cluster: ProcessCluster, verb: str, file: Path) -> dict[str, Any]:
     say(f"soak: fdn {verb}")
     nodes, errors = [psutil.Process(node.pid) for node in cluster.nodes], cluster.folder / "errors"
     before, peak, growth = [it.memory_info().rss for it in nodes], 0, 0
-    target = {"FDN_JOIN": cluster.nodes[-1].endpoint, "FDN_CLUSTER": cluster.name}
-    process = cluster.spawn(verb, str(file), "--json", errors=errors, environment=target)
+    process = cluster.spawn(verb, str(file), "--json", errors=errors, environment=_target(cluster, cluster.nodes[-1]))
     command, ends_at = psutil.Process(process.pid), time.monotonic() + _COMMAND_S
     while process.poll() is None and time.monotonic() < ends_at:
         with contextlib.suppress(psutil.Error):
