@@ -5,6 +5,7 @@ import dataclasses
 import datetime
 import importlib
 import importlib.util
+import os
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
@@ -29,7 +30,10 @@ __all__ = (
     "tasks",
 )
 
-_IS_BACKPORT: Final = importlib.util.find_spec("django.tasks") is None or "django_tasks" in settings.INSTALLED_APPS
+_HAS_SETTINGS: Final = settings.configured or bool(os.environ.get("DJANGO_SETTINGS_MODULE"))
+_IS_BACKPORT: Final = importlib.util.find_spec("django.tasks") is None or (
+    _HAS_SETTINGS and "django_tasks" in settings.INSTALLED_APPS
+)
 _PACKAGE: Final = "django_tasks" if _IS_BACKPORT else "django.tasks"
 tasks: Any = importlib.import_module(_PACKAGE)
 base: Any = importlib.import_module(f"{_PACKAGE}.base")
