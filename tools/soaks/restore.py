@@ -28,7 +28,6 @@ from typing import Any, Final
 import psutil
 
 import fdn
-import fdn.sync
 from fdn.testing import ProcessCluster
 from fdn.testing.node_process import NodeProcess, eventually
 from tools.runs import NONE, SOME, RunParser, Targets, at_least, at_most, report, say
@@ -149,19 +148,19 @@ def _interrupt(cluster: ProcessCluster, file: Path) -> int:
     """Kill a restore's command and its node, and wait for the advice to repeat it. Return the number of such kills."""
     node = cluster.nodes[-1]
     command = cluster.spawn("restore", str(file), environment=_target(cluster, node))
-    with cluster.nodes[0].client() as client:
-        eventually("the restore has written", lambda: command.poll() is not None or _has_written(client), _COMMAND_S)
+    part = file.stat().st_size // 4
+
+    def has_written() -> bool:
+        return any(it.stat().st_size > part for it in cluster.folder.glob("*.data/streams.db*"))
+
+    eventually("the restore has written", lambda: command.poll() is not None or has_written(), _COMMAND_S)
+    if command.poll() is not None:
+        raise RuntimeError(f"fdn restore has ended with {command.returncode} before its interruption")
     command.kill()
     node.kill()
     node.start()
     cluster.settle()
     return int("repeat" in _problem(cluster.nodes[0], "restore_unfinished", "interrupted"))
-
-
-def _has_written(client: fdn.sync.Client) -> bool:
-    with contextlib.suppress(fdn.Error):
-        return client.streams.info("bulk").last > 0
-    return False
 
 
 def _bring_back(old: ProcessCluster, new: ProcessCluster) -> int:
