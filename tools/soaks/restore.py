@@ -30,7 +30,7 @@ import psutil
 import fdn
 from fdn.testing import ProcessCluster
 from fdn.testing.node_process import NodeProcess, eventually
-from tools.runs import NONE, SOME, RunParser, Targets, at_least, at_most, report, say
+from tools.runs import NONE, SOME, RunParser, Targets, at_most, report, say
 
 __all__ = ("Tally", "app", "run", "verdict")
 
@@ -72,8 +72,6 @@ verdict: Final = Targets(
         "restore_time_ratio": at_most(_TIME_RATIO_MAX),
         "command_growth_mib": at_most(_COMMAND_GROWTH_MIB_MAX),
         "node_growth_mib": at_most(_NODE_GROWTH_MIB_MAX),
-        "drill.interruptions": SOME,
-        "drill.advice_followed": at_least(2),
         "rounds.*.keys": SOME,
         "rounds.*.steps_during_backup": SOME,
     }
@@ -119,10 +117,10 @@ def _round(events: int, before: int, after: int, *, is_drill: bool = False) -> d
             with ProcessCluster(Path(folder) / "new", environment=environment) as new:
                 new.start(after, "--expect", str(after), app=f"{__name__}:app", names=[f"r{it}" for it in range(after)])
                 if is_drill:
-                    figures["interruptions"] = _interrupt(new, file)
+                    _interrupt(new, file)
                 figures |= _measured(new, "restore", file)
                 if is_drill:
-                    figures["advice_followed"] = _bring_back(old, new)
+                    _bring_back(old, new)
                 return figures | measured | asyncio.run(_compare(new, events, acknowledged, numbers))
 
 
@@ -144,8 +142,8 @@ def _problem(node: NodeProcess, kind: str, word: str) -> str:
     return text
 
 
-def _interrupt(cluster: ProcessCluster, file: Path) -> int:
-    """Kill a restore's command and its node, and wait for the advice to repeat it. Return the number of such kills."""
+def _interrupt(cluster: ProcessCluster, file: Path) -> None:
+    """Kill a restore's command and its node, and wait for the advice to repeat it."""
     node = cluster.nodes[-1]
     command = cluster.spawn("restore", str(file), environment=_target(cluster, node))
     part = file.stat().st_size // 4
@@ -160,14 +158,14 @@ def _interrupt(cluster: ProcessCluster, file: Path) -> int:
     node.kill()
     node.start()
     cluster.settle()
-    return int("repeat" in _problem(cluster.nodes[0], "restore_unfinished", "interrupted"))
+    _problem(cluster.nodes[0], "restore_unfinished", "repeat `fdn restore")
 
 
-def _bring_back(old: ProcessCluster, new: ProcessCluster) -> int:
-    """Let one old node meet the restored cluster, and then the others. Return how often fdn gave advice."""
+def _bring_back(old: ProcessCluster, new: ProcessCluster) -> None:
+    """Let one old node meet the restored cluster, and then the others."""
     first, seed, *others = old.nodes
     first.launch([new.nodes[0].endpoint])
-    followed = _follow(_problem(new.nodes[0], _TWO_GROUPS, first.name), old, new)
+    _follow(_problem(new.nodes[0], _TWO_GROUPS, first.name), old, new)
     for node in (seed, *others):
         node.launch([] if node is seed else [seed.endpoint])
         node.wait_ready()
@@ -175,18 +173,20 @@ def _bring_back(old: ProcessCluster, new: ProcessCluster) -> int:
         client.kv.put("written/after/the/restore", "by the old majority")
     old.spawn("join", new.nodes[0].endpoint, environment=_target(old, seed))
     advice = [_problem(node, _TWO_GROUPS, seed.name) for node in (seed, new.nodes[0])]
-    return followed + sum(_follow(text, old, new) for text in advice)
+    for text in advice:
+        _follow(text, old, new)
 
 
-def _follow(advice: str, *clusters: ProcessCluster) -> bool:
-    """Stop each node that the advice names, and move its directory aside. Return whether it names any."""
+def _follow(advice: str, *clusters: ProcessCluster) -> None:
+    """Stop each node that the advice names, and move its directory aside."""
     named = re.search(r"to keep \w+, restart ([^:]*):", advice)
+    if named is None:
+        raise RuntimeError(f"the advice names no node to restart: {advice}")
     for cluster in clusters:
-        for node in (it for it in cluster.nodes if named and it.name in named[1].split(", ")):
+        for node in (it for it in cluster.nodes if it.name in named[1].split(", ")):
             node.close()
             if (directory := cluster.folder / f"{node.name}.data").exists():
                 directory.rename(directory.with_suffix(".aside"))
-    return named is not None
 
 
 def _payload(number: int) -> bytes:
