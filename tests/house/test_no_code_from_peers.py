@@ -37,6 +37,7 @@ BY_NAME = {
     "fdn/discovery/strategies.py": "a kind of source that we know, from the settings",
     "fdn/hosting/loading.py": "the user's, on the command line",
     "fdn/hosting/processes/leash.py": "the one that we were started with",
+    "fdn/hosting/processes/prefork.py": "modules of ours, before the first fork",
     "fdn/sync/__init__.py": "a name of ours",
     "fdn/testing/__init__.py": "a name of ours",
     "fdn/types.py": "a name of ours",

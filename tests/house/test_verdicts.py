@@ -135,9 +135,9 @@ RUNS = {
     ),
     "soaks.tasks": (
         ones("results_compared resumed resumed_s_p50")
-        | zeros("lost two_results diverged")
+        | zeros("lost two_results diverged stuck out_of_order")
         | {"acknowledged": 1000, "faults": {"kill": 1}},
-        {"acknowledged": 999, "resumed": 0, "resumed_s_p50": 2.1, "lost": 1, "two_results": 1},
+        {"acknowledged": 999, "resumed": 0, "resumed_s_p50": 2.1, "lost": 1, "two_results": 1, "stuck": 1},
     ),
     "soaks.topologies": ({"writes": 9, "gaps_s": {"1 hyparview": 0}, "lost": 0}, {"writes": 0, "lost": 1}),
     "soaks.traces": (

@@ -153,7 +153,7 @@ class _TaskFaults(StoreFaults):
         return sorted(ask(client, ListPartitions()), key=lambda it: it.number != partition_of(NAMES[0]))
 
 
-_SAFETY: Final = {
+_TARGETS: Final = {
     "acknowledged": at_least(1000),
     "results_compared": SOME,
     "faults": SOME,
@@ -162,14 +162,15 @@ _SAFETY: Final = {
     "lost": NONE,
     "two_results": NONE,
     "diverged": NONE,
+    "stuck": NONE,
+    "out_of_order": NONE,
 }
-_PROGRESS: Final = {"stuck": NONE, "out_of_order": NONE}
-verdict: Final = Targets(_SAFETY)
+verdict: Final = Targets(_TARGETS)
 
 
 def run(arguments: Sequence[str]) -> int:
     """Run the soak and print its figures. Returns 1 if a guarantee was broken."""
-    return soak(arguments, "tasks", __doc__, _TaskFaults, _ENVIRONMENT, _judge, Targets(_SAFETY | _PROGRESS))
+    return soak(arguments, "tasks", __doc__, _TaskFaults, _ENVIRONMENT, _judge, verdict)
 
 
 def tally(
