@@ -323,6 +323,8 @@ class ShopCluster:
             time.sleep(min(0.2, wait_s))
             self._read_sent()
         self._looked_at = time.monotonic()
+        with contextlib.suppress(fdn.Unreachable, fdn.DeadlineExceeded):  # a busy machine can cost one look
+            return self._ask("fdn.dashboard.overview", {})
         return self._ask("fdn.dashboard.overview", {})
 
     def _read_sent(self) -> list[dict[str, Any]]:
