@@ -94,6 +94,7 @@ def _late_schedule(queue: TaskQueue, settings: TaskSettings, now: float) -> Iter
                 reason=f"its runs never overlap, and {last.id} {cause.removesuffix(' after ')}",
                 look=f"fdn task show {last.id} --name {name}",
                 numbers={"late_s": late_s},
+                causes=(f"node_gone:{last.node}",) if last.holder else (),
             )
             return
 
@@ -115,6 +116,7 @@ def _run_problems(queue: TaskQueue, settings: TaskSettings, now: float) -> Itera
             reason=f"{usual}; the oldest is {oldest.id} on {oldest.node}; timeout= would end it",
             look=f"fdn task show {oldest.id} --name {name}",
             numbers={"long_runs": count, "oldest_run_s": age_s},
+            causes=(f"node_gone:{oldest.node}",),
         )
     worst = max(ledger.held.values(), key=lambda it: it.crashes)
     if worst.strikes >= SUSPECT_FROM_STRIKES or (worst.crashes > settings.crashes_max and not worst.is_settled):
