@@ -1,12 +1,13 @@
 """The handle of one task or workflow."""
 
+import contextlib
 import uuid
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Generic, TypeVar
 
 import msgspec
 
-from fdn.errors import BadRequest, Cancelled, Conflict, DeadlineExceeded, NotFound, from_wire
+from fdn.errors import BadRequest, Cancelled, Conflict, DeadlineExceeded, Denied, NotFound, from_wire
 from fdn.handle import Handle
 from fdn.port import Port
 from fdn.runner.lending import with_lent_slot
@@ -242,7 +243,8 @@ class TaskRun(Handle, Generic[_R]):
     async def _steer(self, kind: type[CancelTasks | RetryTasks]) -> bool:
         if await self._sender.ask(kind(self.name, [self.id])):
             return True
-        await self.info()
+        with contextlib.suppress(Denied):  # steering needs no permission to read
+            await self.info()
         return False
 
 

@@ -14,7 +14,8 @@ from fdn.cli.gathered import echo
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import note, printable
 from fdn.errors import BadRequest, Conflict, Denied, NotFound
-from fdn.services.tasks.commands import check_name, command, name_option, value_of
+from fdn.services.tasks.commands import check_name, command, name_option, read_tasks, value_of
+from fdn.services.tasks.requests import TaskInfo
 
 if TYPE_CHECKING:
     from fdn.sync import Client
@@ -52,20 +53,24 @@ def resume(invocation: Invocation, /, ids: Sequence[str], name: str, every: bool
             return
         if every:
             check_name(client, name)
-            tasks = client.tasks.list(name, state="scheduled", error=_PARKED, limit=None)
-        else:
-            tasks = [client.tasks.get(each, name) for each in dict.fromkeys(ids)]
-        parked = [it for it in tasks if it.state == "scheduled" and it.error.startswith(_PARKED)]
-        if how["undo"]:
-            parked += [it for it in tasks if it.state == "cancelled"]
-        if ids and (other := next((it for it in tasks if it not in parked), None)):
+            found = client.tasks.list(name, state="scheduled", error=_PARKED, limit=None)
+            chosen = [(it.name, it.id) for it in found if _is_parked(it, how["undo"])]
+        elif (tasks := read_tasks(client, ids, name)) is None:
+            chosen = [(name, each) for each in dict.fromkeys(ids)]
+        elif other := next((it for it in tasks if not _is_parked(it, how["undo"])), None):
             hint = "`fdn task retry` runs a failed or cancelled task again"
             raise Conflict(f"nothing was resumed: {other.id} is {other.state}, and not parked", hint=hint)
-        count = sum(client.tasks.run(it.name, it.id).resume(**how) for it in parked)
+        else:
+            chosen = [(it.name, it.id) for it in tasks]
+        count = sum(client.tasks.run(*each).resume(**how) for each in chosen)
     if invocation.is_json:
         invocation.emit({"resumed": count})
     else:
         echo(f"{count} workflow{'s' * (count != 1)} resumed")
+
+
+def _is_parked(task: TaskInfo, is_undo: bool) -> bool:
+    return (task.state == "scheduled" and task.error.startswith(_PARKED)) or (is_undo and task.state == "cancelled")
 
 
 def _is_name(client: "Client", word: str) -> bool:
@@ -74,9 +79,9 @@ def _is_name(client: "Client", word: str) -> bool:
         if not (rows := client.tasks.counts(word)) or rows[0].paused_at:
             return bool(rows)
         client.tasks.get(word)
-    except (BadRequest, Denied, Conflict):
+    except (BadRequest, Conflict):
         return False
-    except NotFound:
+    except (Denied, NotFound):  # a key that may not search all names can only mean a name
         return True
     return False
 

@@ -35,6 +35,7 @@ __all__ = (
     "command",
     "name_option",
     "note_if_no_node",
+    "read_tasks",
     "text_parameters",
     "time_text",
     "value_of",
@@ -170,9 +171,11 @@ def _filters(client: "Client", options: dict[str, Any]) -> dict[str, Any]:
 
 
 def check_name(client: "Client", name: str) -> None:
-    """Raise `NotFound` for a name that no node has declared and no task has."""
+    """Raise `NotFound` for a name that no node has declared and no task has, if the key may read that."""
     if name and not _is_known(client, name):
-        names = [row.name for row in client.tasks.counts()]
+        names = []
+        with contextlib.suppress(Denied):
+            names = [row.name for row in client.tasks.counts()]
         near = difflib.get_close_matches(name, names, n=1)
         hint = f'did you mean "{near[0]}"?' if near else "`fdn task stats` lists the names"
         raise NotFound(f'no task is named "{name}"', hint=hint)
@@ -183,6 +186,18 @@ def _is_known(client: "Client", name: str) -> bool:
         return bool(client.tasks.counts(name))
     except NotFound:
         return False
+    except Denied:
+        return True
+
+
+def read_tasks(client: "Client", ids: Sequence[str], name: str) -> list[TaskInfo] | None:
+    """Read the tasks that a command is to change. Returns None if the key may not read them, and `name` is given."""
+    try:
+        return [client.tasks.get(each, name) for each in dict.fromkeys(ids)]
+    except Denied:
+        if name:
+            return None
+        raise
 
 
 @examples("fdn task stats", "fdn task ls --state failed --since 2h", "fdn task retry --all --error Timeout")
@@ -489,13 +504,16 @@ def _change(
         raise click.UsageError(f"a {wrong[0]} task cannot be {done}; --state takes {', '.join(possible)}")
     with connected(invocation) as client:
         if ids:
-            tasks = [client.tasks.get(each, options["name"]) for each in dict.fromkeys(ids)]
             if dry_run:
+                tasks = [client.tasks.get(each, options["name"]) for each in dict.fromkeys(ids)]
                 invocation.emit(plain([task for task in tasks if task.state in possible]), *_TASKS)
                 return
-            runs, given_step = [client.tasks.run(it.name, it.id) for it in tasks], {"step": step} if step else {}
-            kept = [task for task, run in zip(tasks, runs, strict=True) if not getattr(run, verb)(**given_step)]
-            count = len(tasks) - len(kept)
+            known = {task.id: task for task in read_tasks(client, ids, options["name"]) or ()}
+            runs = [client.tasks.run(options["name"] or known[each].name, each) for each in known or dict.fromkeys(ids)]
+            given_step = {"step": step} if step else {}
+            unchanged = [run.id for run in runs if not getattr(run, verb)(**given_step)]
+            kept = [f"{each} is {known[each].state}" if known else each for each in unchanged]
+            count = len(runs) - len(kept)
         else:
             filters, kept = {"state": usual} | _filters(client, options), []
             sample = client.tasks.list(limit=_SAMPLE_MAX + 1, **filters)
@@ -513,7 +531,7 @@ def _change(
     else:
         echo(f"{count} task{'s' * (count != 1)} {done}")
     if kept:
-        states = ", ".join(f"{task.id} is {task.state}" for task in kept)
+        states = ", ".join(kept)
         raise Conflict(f"not {done}: {states}", hint=f"a task can be {done} while it is {' or '.join(possible)}")
 
 
