@@ -4,11 +4,12 @@ import os
 import re
 import shutil
 import subprocess
+import sys
 
 import pytest
 
 from fdn.testing import ProcessCluster
-from tests.interop.peers import PATIENCE_S, PATIENT, ROOT, why_not
+from tests.interop.peers import HERE, PATIENCE_S, PATIENT, ROOT, why_not
 from tools.clients.typescript_build import PACKAGE, TSC
 
 pytestmark = [
@@ -84,3 +85,10 @@ def test_the_manuals_programs_run_on_the_packed_package(project, node):
             worker.kill()
     printed = run("node", "tour.js", cwd=project, env=environment(node))
     assert printed.splitlines() == ["5", "0", "1", "6", "{ at: 1970-01-01T00:00:00.000Z }"]
+
+
+def test_the_compiler_finds_ten_misuses_of_a_python_app(project):
+    run(sys.executable, "-m", "fdn.cli", "schema", APP, "--format", "typescript", "--out", project / "api.ts", cwd=ROOT)
+    program = shutil.copy(HERE / "typescript" / "misuses.ts", project)
+    assert (project / "misuses.ts").read_text().count("@ts-expect-error") == 10
+    run(TSC, *STRICT, "--noEmit", program, cwd=project)
