@@ -72,12 +72,16 @@ class _ModelNode:
         self.injected: Mapping[type, object] = {}
         self.runner = Runner()
         self.host = ActorHost(world.declared, _SETTINGS, self)
+        self.host.commits.busy_from = 1  # the scenario has few actors
         self.balancer = ActorBalancer({world.declared.name: self.host}, _SETTINGS, self)
         self.busy: Mapping[str, float] = self.balancer.busy
         self._balancing: asyncio.Task[Any] | None = None
 
     def wall(self) -> float:
         return self._world.loop.time()
+
+    def is_upgraded(self) -> bool:
+        return True
 
     def active(self) -> int:
         return len(self.host.active)

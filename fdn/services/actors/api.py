@@ -2,6 +2,7 @@
 
 import difflib
 import functools
+import itertools
 import os
 import sys
 import uuid
@@ -32,33 +33,47 @@ _FIND_S: Final = 1.0
 
 
 class CallIds:
-    """Ids for calls that may be repeated. A finished call's id is reused with the next number.
+    """Ids for calls that may be repeated. A finished call's id is reused with a higher number.
 
-    An actor therefore keeps one reply for each concurrent call of a caller, however many calls the caller makes.
+    An id matters only within one actor, so the first open call of every actor has the same id. An actor therefore keeps
+    one reply for each call that a caller has had open to it at once, however many calls the caller makes.
     """
 
     def __init__(self) -> None:
-        self._free: list[tuple[str, int]] = []
+        self._numbers = itertools.count(1)
+        self._reset()
+
+    def _reset(self) -> None:
+        self._shared = _new_id()
+        self._sharing: dict[str, ActorCall] = {}  # by key
+        self._free: list[str] = []
         self._pid = os.getpid()
 
     def assign(self, call: ActorCall) -> None:
         """Give a call an id and a number, beside a user's id, on any thread. `release` must follow."""
         if self._pid != os.getpid():
-            self._free, self._pid = [], os.getpid()
+            self._reset()
         try:
-            own = self._free.pop()
+            own_id = self._shared if self._sharing.setdefault(str(call.key), call) is call else self._free.pop()
         except IndexError:
-            own = os.urandom(10).hex(), 1
+            own_id = _new_id()
         if call.id:
-            call.handle = own
+            call.handle = own_id, next(self._numbers)
         else:
-            call.id, call.number = own
+            call.id, call.number = own_id, next(self._numbers)
 
     def release(self, call: ActorCall) -> None:
         """Free the id of a call that has ended. A call with several copies keeps its id, which bars the late ones."""
-        if not call.is_repeated:
-            own_id, number = call.handle or (call.id, call.number)
-            self._free.append((own_id, number + 1))
+        if self._sharing.get(key := str(call.key)) is call:
+            if call.is_repeated:
+                self._shared = _new_id()
+            del self._sharing[key]
+        elif not call.is_repeated:
+            self._free.append(call.handle[0] if call.handle else call.id)
+
+
+def _new_id() -> str:
+    return os.urandom(10).hex()
 
 
 class _ActorCaller:

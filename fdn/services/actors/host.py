@@ -39,6 +39,7 @@ from fdn.services.actors.messages import (
 )
 from fdn.services.actors.placement import ActorNode, home_of, overloaded
 from fdn.services.actors.requests import DirectActor, ProbeActors
+from fdn.services.actors.saving import CommitBatcher
 from fdn.services.actors.settings import ActorSettings
 
 __all__ = ("ActorHost", "ActorPeers")
@@ -69,6 +70,9 @@ class ActorPeers(Protocol):
 
     def wall(self) -> float:
         """Return the seconds since 1970."""
+
+    def is_upgraded(self) -> bool:
+        """Return whether the upgrade to version 0.3.0 is confirmed."""
 
     def active(self) -> int:
         """Return the number of actors of all classes in this node's memory."""
@@ -108,6 +112,7 @@ class ActorHost:
         self._is_closed = False
         self._holders: dict[str, str] = {}
         self._ids = CallIds()
+        self.commits = CommitBatcher(peers.ask_leader, self._ask_leader, peers.is_upgraded)
 
     # -- routing
 
@@ -261,6 +266,7 @@ class ActorHost:
     async def close(self) -> None:
         """End all activations without a release."""
         self._is_closed = True
+        self.commits.close()
         if tasks := [each.task for each in self.active.values()]:
             for task in tasks:
                 task.cancel()
@@ -364,7 +370,7 @@ class ActorHost:
 
     async def commit(self, commit: CommitActor) -> bool:
         """Store a commit. Returns False if the actor has another holder."""
-        return await self._ask_leader(commit.actor, pack(commit)) == b"\xc3"
+        return await self.commits.commit(commit.actor, pack(commit))
 
     async def _ask_leader(self, actor: str, request: bytes) -> bytes:
         """Repeat a request until it is decided, because the actor cannot go on without the decision."""

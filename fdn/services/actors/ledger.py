@@ -25,6 +25,7 @@ from fdn.services.actors.messages import (
     ActorRedirect,
     ClaimActor,
     CommitActor,
+    CommitActors,
     InspectActor,
     KeptReply,
     LedgerRequest,
@@ -41,6 +42,7 @@ _PAGE_BYTES: Final = 2**20
 _log = logging.getLogger(__name__)
 _encode = msgspec.msgpack.Encoder().encode
 _decode_request = msgspec.msgpack.Decoder(LedgerRequest).decode
+_decode_commit = msgspec.msgpack.Decoder(CommitActor).decode
 _decode_record = msgspec.msgpack.Decoder(ActorRecord).decode
 _decode_reply = msgspec.msgpack.Decoder(KeptReply).decode
 _LAST: Final = "\U0010ffff"
@@ -113,6 +115,8 @@ class ActorLedger:
         match asked := _decode_request(request):
             case CommitActor():
                 answer = self._commit(sender, asked, changes, outbox)
+            case CommitActors(commits):
+                answer = [self._commit_one(sender, _decode_commit(it), changes, outbox) for it in commits]
             case ClaimActor():
                 answer = self._claim(sender, asked, changes)
             case ScanActors(prefix, limit):
@@ -189,6 +193,15 @@ class ActorLedger:
         outbox += (OutboxEntry(*entry) for entry in commit.outbox)
         self._save(actor, record, due_before, changes)
         return True
+
+    def _commit_one(
+        self, sender: str, commit: CommitActor, changes: _Changes, outbox: list[OutboxEntry]
+    ) -> bool | None:
+        """Decide one commit of several. Its refusal comes before its first change, and spares the others."""
+        try:
+            return self._commit(sender, commit, changes, outbox)
+        except Error:
+            return None
 
     def _hand_to(self, record: ActorRecord, node: str) -> None:
         record.holder, record.token, record.number = node, (self._table.epoch, next(self._grants)), 0

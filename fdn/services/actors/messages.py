@@ -16,6 +16,7 @@ __all__ = (
     "CallOutcome",
     "ClaimActor",
     "CommitActor",
+    "CommitActors",
     "InspectActor",
     "KeptReply",
     "LedgerRequest",
@@ -177,6 +178,12 @@ class CommitActor(msgspec.Struct, tag="commit", omit_defaults=True):
     notes: bytes | None = None
 
 
+class CommitActors(msgspec.Struct, tag="commits"):
+    """The encoded `CommitActor`s of several actors. The answer lists their answers, with None for a refusal."""
+
+    commits: list[msgspec.Raw]
+
+
 class ScanActors(msgspec.Struct, tag="scan"):
     """Asks for the first records whose actor begins with `prefix`."""
 
@@ -197,7 +204,7 @@ class InspectActor(msgspec.Struct, tag="inspect"):
     actor: str
 
 
-LedgerRequest = ClaimActor | CommitActor | ScanActors | ScanStates | InspectActor
+LedgerRequest = ClaimActor | CommitActor | CommitActors | ScanActors | ScanStates | InspectActor
 
 
 def pack(value: Any, what: str = "the value") -> bytes:

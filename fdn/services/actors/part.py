@@ -210,6 +210,10 @@ class ActorsPart(Part):
         """Return the seconds since 1970."""
         return self.kernel.wall()
 
+    def is_upgraded(self) -> bool:
+        """Return whether the upgrade to version 0.3.0 is confirmed."""
+        return self.kernel.identity.may_write("0.3.0")
+
     def active(self) -> int:
         """Return the number of actors in memory."""
         return sum(len(host.active) for host in self.hosts.values())

@@ -16,6 +16,7 @@ import pytest
 
 import fdn
 from fdn.services.actors.state import LoadedState, StateCodec
+from fdn.services.actors.ledger import ActorLedger
 from fdn.testing import Cluster, virtual
 from tests.integration.actors.test_actors import kinds_of_problems
 
@@ -260,3 +261,27 @@ async def test_a_call_over_a_cut_link_is_repeated_over_the_relay_and_counts_once
         await asyncio.gather(*(it.book(1) for it in accounts))
         cluster.cut(cluster[0], cluster[1])
         assert await asyncio.gather(*(it.book(1) for it in accounts)) == [2] * 12
+
+
+@virtual
+async def test_many_actors_share_requests_and_one_reply_each_and_lose_nothing_in_a_failover(monkeypatch):
+    requests, answer = collections.Counter[str](), ActorLedger.answer
+
+    def counted(ledger: ActorLedger, sender: str, request: bytes) -> Any:
+        requests[msgspec.msgpack.decode(request)["type"]] += 1
+        return answer(ledger, sender, request)
+
+    monkeypatch.setattr(ActorLedger, "answer", counted)
+    async with Cluster(3, app=app) as cluster:
+        await cluster[0].actor(Account, "warm").book(1)
+        await cluster.advance(10)
+
+        async def count(key: int, times: int) -> list[int]:
+            return [await cluster[0].actor(Account, key, timeout=30).book(1) for _ in range(times)]
+
+        await asyncio.gather(*(count(key, 3) for key in range(120)))
+        assert 0 < requests["commits"] < 360 - requests["commit"]
+        held = cluster[0]._parts.get("actors").hosts["account"].active.values()
+        assert {len(it._replies._brief.replies) for it in held} == {1}
+        asyncio.get_running_loop().call_later(0.003, cluster.kill, cluster[1])
+        assert await asyncio.gather(*(count(key, 3) for key in range(120))) == [[4, 5, 6]] * 120
