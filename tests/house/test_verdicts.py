@@ -25,10 +25,12 @@ def ones(names):
 # By module: a good result that holds only judged figures, and changes of which each must fail.
 RUNS = {
     "soaks.actors": (
-        zeros("lost doubled")
+        zeros("lost doubled transfers_lost transfers_doubled transfers_failed sum_changed_cents refused_but_booked")
         | ones("calls moves unavailable_s_p50 busiest_to_mean pipeline_values")
+        | ones("transfers_accepted transfers_refused new_field_after_roll_back")
         | {"pipeline_is_equal": True},
-        {"calls": 0, "lost": 1, "doubled": 1, "unavailable_s_p50": 2.1, "pipeline_is_equal": False},
+        {"calls": 0, "lost": 1, "doubled": 1, "unavailable_s_p50": 2.1, "pipeline_is_equal": False}
+        | {"sum_changed_cents": 1, "refused_but_booked": 1, "transfers_refused": 0},
     ),
     "soaks.capacity": ({"kinds": [{"kind": "cpu", "error": 0.1}]}, {"kinds": [], "kinds.0.error": -0.3}),
     "soaks.cluster": (

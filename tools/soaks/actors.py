@@ -2,7 +2,8 @@
 
 Each counter has one caller at a time, so each reply must be the previous reply plus 1. `unavailable_s` is the longest
 call that a fault has met. A supervised pipeline of five stages runs once before the faults and once during them, and
-must give the same output. At the end, a few counters on one node become costly, and rebalancing must spread them.
+must give the same output. A bank makes and refuses transfers during the faults, a rollout and its roll-back, and
+must keep its sum. At the end, a few counters on one node become costly, and rebalancing must spread them.
 """
 
 import argparse
@@ -18,7 +19,8 @@ from typing import Any, Final
 import fdn
 from fdn.testing import ProcessCluster
 from tools.runs import NONE, SOME, RunParser, Targets, at_most, equal, report
-from tools.soaks.actors_app import SavedCounter, StageOutput, stage
+from tools.soaks.actors_app import NEW_RELEASE, SavedCounter, StageOutput, stage
+from tools.soaks.actors_bank import BankSoak
 
 __all__ = ("run", "verdict")
 
@@ -48,6 +50,7 @@ class _CounterSoak:
         pipeline = await self._pipeline("disturbed", count, _SOURCE_PAUSE_S)
         began, calls = time.monotonic(), self._figures["calls"]
         traffic = asyncio.gather(self._move(), *map(self._call, range(_CALLERS)))
+        bank = BankSoak(self._client, self._rng.getrandbits(32))
         waits: dict[str, list[float]] = {"kill": [], "freeze": []}
         for number in range(faults):
             kind = "freeze" if number % 2 else "kill"
@@ -55,6 +58,8 @@ class _CounterSoak:
         self._is_over = True
         await traffic
         rate = (self._figures["calls"] - calls) / (time.monotonic() - began)
+        await self._roll_out_and_back()
+        transfers = await bank.finish()
         await asyncio.gather(*(self._each(first, self._verify) for first in range(_CALLERS)))
         output, restarts = await self._output(pipeline, count)
         return {
@@ -66,6 +71,7 @@ class _CounterSoak:
             "pipeline_values": len(output),
             "pipeline_restarts": restarts,
             "pipeline_is_equal": output == expected and len(expected) == count,
+            **transfers,
             **await self._skew(),
         }
 
@@ -132,6 +138,14 @@ class _CounterSoak:
         await asyncio.sleep(max(1.0, ends_at - time.monotonic()))
         return round(self._longest_s, 2)
 
+    async def _roll_out_and_back(self) -> None:
+        marker = self._cluster.folder / NEW_RELEASE
+        for switch in (marker.touch, marker.unlink):
+            switch()
+            for node in self._cluster.nodes:
+                await asyncio.to_thread(node.restart)
+                await asyncio.to_thread(self._cluster.settle)
+
     async def _skew(self) -> dict[str, float]:
         """Make counters of one node costly. Returns the busiest node's share of the work, at first and at last."""
         await asyncio.to_thread(self._cluster.settle)
@@ -168,6 +182,10 @@ verdict: Final = Targets(
         "busiest_to_mean": at_most(1.25),
         "pipeline_values": SOME,
         "pipeline_is_equal": equal(True),
+        **dict.fromkeys(("transfers_accepted", "transfers_refused", "new_field_after_roll_back"), SOME),
+        **dict.fromkeys(("transfers_lost", "transfers_doubled", "transfers_failed"), NONE),
+        "sum_changed_cents": NONE,
+        "refused_but_booked": NONE,
     }
 )
 

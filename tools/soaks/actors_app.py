@@ -1,12 +1,28 @@
 """The app of `soak actors`, and of the actors in `bench work`."""
 
 import asyncio
+from pathlib import Path
+from typing import Final
 
 import msgspec
 
 import fdn
 
-__all__ = ("BriefCounter", "MemoryCounter", "SavedCounter", "StageOutput", "app", "stage")
+__all__ = (
+    "NEW_RELEASE",
+    "OPENING_CENTS",
+    "Account",
+    "BriefCounter",
+    "MemoryCounter",
+    "SavedCounter",
+    "StageOutput",
+    "app",
+    "deliver",
+    "stage",
+)
+
+OPENING_CENTS: Final = 1000
+NEW_RELEASE: Final = "new-release"  # a node that starts while its folder has this file runs the bank's second release
 
 app = fdn.App("counters")
 
@@ -48,6 +64,55 @@ class MemoryCounter:
         """Add 1, and return the new value."""
         self.count += 1
         return self.count
+
+
+class _Books(msgspec.Struct):
+    cents: int = OPENING_CENTS
+    debited: list[str] = []
+    credited: set[str] = set()
+
+
+class _NewBooks(_Books):
+    transfers: int = 0
+
+
+_Stored = _NewBooks if Path(NEW_RELEASE).exists() else _Books
+
+
+@app.actor("account")
+class Account:
+    """A balance, and the references of its transfers."""
+
+    state: _Stored  # type: ignore[valid-type]
+    me: fdn.ActorContext
+
+    async def transfer(self, reference: str, target: str, cents: int) -> None:
+        """Debit this account, and promise the credit. The check comes last, so a refusal must undo all of it."""
+        books: _Books = self.state
+        books.cents -= cents
+        books.debited.append(reference)
+        if isinstance(books, _NewBooks):
+            books.transfers += 1
+        self.me.submit(deliver, reference, target, cents)
+        if books.cents < 0:
+            raise ValueError("insufficient funds")
+
+    async def credit(self, reference: str, cents: int) -> None:
+        """Credit a transfer once."""
+        books: _Books = self.state
+        if reference not in books.credited:
+            books.credited.add(reference)
+            books.cents += cents
+
+    async def books(self) -> _Books:
+        """Return the state."""
+        return self.state
+
+
+@app.task(retries=100, backoff_max="2s")
+async def deliver(reference: str, target: str, cents: int, node: fdn.Node) -> None:
+    """Bring a transfer to its target."""
+    await node.actor(Account, target).credit(reference, cents)
 
 
 class _Written(msgspec.Struct):

@@ -31,6 +31,7 @@ KINDS: Final = (
     *("gateway_tokens", "backup_failed", "backup_old", "restore_unfinished"),
     *("restart_storm", "tree_failed", "child_without_node"),
     *("actor_mailbox_full", "actor_state_full", "actor_state_unreadable", "actor_node_full", "actor_alarm_failing"),
+    *("actor_state_inexact", "actor_state_undeclared"),
     *("queue_backlog", "queue_failed_items", "lock_held", "timer_failing", "events_dropped", "subscription_failing"),
 )
 
