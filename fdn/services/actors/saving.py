@@ -6,7 +6,7 @@ ones are under way. A node with few commits under way sends each at once.
 
 import asyncio
 import contextvars
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Final
 
 import msgspec
@@ -18,7 +18,7 @@ from fdn.services.partitions.tenant import partition_of
 __all__ = ("CommitBatcher",)
 
 _BUSY_COMMITS: Final = 8
-_WAIT_S_MAX: Final = 0.02  # so that a partition without a leader delays the others only briefly
+_WAIT_S_MAX: Final = 0.1  # for earlier commits, which then hold up no others: their partition may have no leader
 _COMMIT_BYTES_MAX: Final = 16 * 1024  # a larger commit travels alone
 _COMMITS_MAX: Final = 64  # in one request
 _decode_answers = msgspec.msgpack.Decoder(list[bool | None]).decode
@@ -48,24 +48,24 @@ class CommitBatcher:
         self._is_upgraded = is_upgraded
         self._loop = asyncio.get_running_loop()
         self.busy_from = _BUSY_COMMITS
-        self._under_way = 0
+        self._under_way: set[str] = set()  # the actors whose commits others wait for
         self._waiting: dict[int, list[_Waiting]] = {}  # by partition
         self._timer: asyncio.TimerHandle | None = None
         self._requests: set[asyncio.Task[None]] = set()
 
     async def commit(self, actor: str, request: bytes) -> bool:
         """Store an encoded `CommitActor`. Returns False if the actor has another holder."""
-        if self._under_way >= self.busy_from and len(request) <= _COMMIT_BYTES_MAX and self._is_upgraded():
+        if len(self._under_way) >= self.busy_from and len(request) <= _COMMIT_BYTES_MAX and self._is_upgraded():
             answer: asyncio.Future[bool | None] = self._loop.create_future()
             self._waiting.setdefault(partition_of(actor), []).append((actor, request, answer))
-            self._timer = self._timer or self._loop.call_later(_WAIT_S_MAX, self._flush)
+            self._timer = self._timer or self._loop.call_later(_WAIT_S_MAX, self._on_overdue)
             if (is_stored := await answer) is not None:
                 return is_stored
-        self._under_way += 1
+        self._under_way.add(actor)
         try:
             return await self._ask_until_decided(actor, request) == b"\xc3"
         finally:
-            self._on_ended(1)
+            self._on_ended((actor,))
 
     def close(self) -> None:
         """End the requests. The activations must be cancelled too."""
@@ -73,17 +73,21 @@ class CommitBatcher:
         for each in filter(None, (self._timer, *self._requests)):
             each.cancel()
 
-    def _on_ended(self, count: int) -> None:
-        self._under_way -= count
-        if self._waiting and self._under_way < self.busy_from:
+    def _on_ended(self, actors: Iterable[str]) -> None:
+        self._under_way.difference_update(actors)
+        if self._waiting and len(self._under_way) < self.busy_from:
             self._flush()
+
+    def _on_overdue(self) -> None:
+        self._under_way.clear()
+        self._flush()
 
     def _flush(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
         by_partition, self._waiting, self._timer = self._waiting, {}, None
         for waiting in by_partition.values():
-            self._under_way += len(waiting)
+            self._under_way.update(actor for actor, _, _ in waiting)
             for start in range(0, len(waiting), _COMMITS_MAX):
                 send = self._send(waiting[start : start + _COMMITS_MAX])
                 task = self._loop.create_task(send, name="fdn-actor-commits", context=contextvars.Context())
@@ -102,4 +106,4 @@ class CommitBatcher:
             for (_, _, future), answer in zip(batch, answers, strict=True):
                 if not future.done():
                     future.set_result(answer)
-            self._on_ended(len(batch))
+            self._on_ended(actor for actor, _, _ in batch)
