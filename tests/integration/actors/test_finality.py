@@ -15,8 +15,8 @@ import pydantic
 import pytest
 
 import fdn
-from fdn.services.actors.state import LoadedState, StateCodec
 from fdn.services.actors.ledger import ActorLedger
+from fdn.services.actors.state import LoadedState, StateCodec
 from fdn.testing import Cluster, virtual
 from tests.integration.actors.test_actors import kinds_of_problems
 
