@@ -25,7 +25,7 @@ PLACES = {
     "step": ("loop", "thread", "worker"),
     "actor": ("loop", "worker"),
     "child": ("loop", "worker"),
-    "model": ("loop", "thread"),
+    "model": ("loop", "thread", "worker"),
 }
 _OPTIONS: dict[str, dict[str, Any]] = {"loop": {}, "thread": {"threads": 1}, "worker": {"processes": 1}}
 hooked = contextvars.ContextVar[fdn.FunctionRun | None]("hooked", default=None)
@@ -200,6 +200,7 @@ class LoopModel:
         return [None]
 
 
+@app.model("model-worker", isolated=True)
 @app.model("model-thread")
 class ThreadModel:
     def run(self, orders: list[dict[str, Any]]) -> list[None]:
