@@ -141,6 +141,7 @@ class ConsensusMember:
             unanswered_max=own.requests_max,
             is_well=self._control.is_well,
             is_starved=self._control.is_starved,
+            is_unfounded=lambda: not self._identity.cluster_id,
         )
         self._detours = Detours(consensus, loop, rng, self.on_message, self.requester.on_lost)
         self._probes = VoterProbes(

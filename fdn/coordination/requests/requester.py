@@ -43,6 +43,7 @@ _HINTS_MAX: Final = 3  # that one question follows without a pause
 _ASKED_ANYBODY: Final = frozenset(
     {QuestionKind.LOCAL_READ, QuestionKind.WATCH, QuestionKind.COPY}
 )  # any holder of the log can answer
+_FOUNDING_S: Final = 120.0  # in which an operator starts the first nodes of a cluster, one after the other
 _RENEWALS: Final = 3  # of a session within its time
 _RENEW_TIMEOUT_S: Final = 5.0
 _GOODBYE_S: Final = 0.25  # to end the session of a node that stops; else it ends by itself
@@ -117,6 +118,7 @@ class Requester:
         unanswered_max: Questions under way; further ones are refused.
         is_well: Whether the user's loop turns: the session of a node that is wedged is not renewed.
         is_starved: Whether the machine lacks processors. Answers are then late, and repeating a question adds load.
+        is_unfounded: Whether this node has never heard of a group. An early failure is then no warning.
 
     Attributes:
         on_told: Called behind the `done`s of answers that came together.
@@ -139,6 +141,7 @@ class Requester:
         unanswered_max: int,
         is_well: Callable[[], bool],
         is_starved: Callable[[], bool] = bool,
+        is_unfounded: Callable[[], bool] = bool,
     ) -> None:
         self._is_starved = is_starved
         self._name = name
@@ -164,6 +167,8 @@ class Requester:
         self._closed = False
         self.on_told: Callable[[], None] = lambda: None
         self.on_overdue: Callable[[], None] = lambda: None
+        self._is_unfounded = is_unfounded
+        self._started_at = loop.time()
         self._logged = ""  # the reason of the latest `NoQuorum`
 
     # -- what is asked
@@ -419,9 +424,11 @@ class Requester:
         why_not = self._routes.why_not()
         hint = "it may yet be carried out" if maybe else "nothing was done"
         if why_not:
-            if why_not != self._logged:
-                self._logged = why_not
-                _log.warning("requests to consensus fail: %s", why_not)
+            is_early = self._is_unfounded() and self._loop.time() < self._started_at + _FOUNDING_S
+            said = f"{'wait' if is_early else 'fail'}: {why_not}"
+            if said != self._logged:
+                self._logged = said
+                _log.log(logging.INFO if is_early else logging.WARNING, "requests to consensus %s", said)
             error: Error = NoQuorum(f"no majority answers: {why_not}", hint=hint, maybe_carried_out=maybe)
         else:
             error = DeadlineExceeded("consensus did not answer in time", hint=hint, maybe_carried_out=maybe)

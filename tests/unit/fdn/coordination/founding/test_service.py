@@ -2,6 +2,7 @@ import asyncio
 
 import pytest
 
+from fdn.app import App
 from fdn.errors import NoQuorum
 from fdn.testing import Cluster, until, virtual
 
@@ -67,4 +68,21 @@ async def test_nodes_whose_join_lists_them_all_start_without_a_warning(caplog):
         join = [f"memory://{name}" for name in ("n1", "n2", "n3")]
         await asyncio.gather(*(cluster.start(name, join=join) for name in ("n1", "n2", "n3")))
         await cluster[0].kv.put("k", "v")
+        assert [it.getMessage() for it in caplog.records if it.levelname in ("WARNING", "ERROR")] == []
+
+
+@virtual
+async def test_nodes_that_are_started_by_hand_log_no_warning(caplog):
+    app = App("shop")
+
+    @app.task
+    async def ship() -> None: ...
+
+    async with Cluster(app=app, expect=3) as cluster:
+        starting = []
+        for _ in range(3):
+            starting.append(asyncio.create_task(cluster.start(join=("memory://n1",))))
+            await asyncio.sleep(25)
+        await asyncio.gather(*starting)
+        await (await cluster[0].submit(ship)).result()
         assert [it.getMessage() for it in caplog.records if it.levelname in ("WARNING", "ERROR")] == []
