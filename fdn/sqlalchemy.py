@@ -19,7 +19,7 @@ __all__ = ("TaskOutbox",)
 
 
 class TaskOutbox:
-    """Adds the table `fdn_outbox` to a schema. `docs/how-to/outbox.md` describes its use.
+    """Adds the table `fdn_outbox` to a schema. `docs/how-to/django-tasks.md` describes its use.
 
     Args:
         metadata: The schema, from which `create_all` or Alembic creates the table.

@@ -22,7 +22,7 @@ TASKS = [
     ("add a circuit breaker", "Retries and circuit breakers", "survive-failing-services", "breaker_share"),
     ("allow a slow call more time", "Timeouts", "timeouts", "calls.timeout_s"),
     ("share events among workers", "Publish and subscribe", "publish-and-subscribe", "## Consumer groups"),
-    ("run a cron job on one node", "Timers and cron jobs", "run-something-regularly", "singleton=True"),
+    ("run a cron job on one node", "Cron jobs, schedules and timers", "run-something-regularly", "singleton=True"),
     ("send a numpy array", "Large messages, numpy and files", "send-large-things", "numpy.ndarray"),
     ("take a lock", "Locks", "take-a-lock", "async with node.lock("),
     ("elect a leader", "Leader election", "elect-a-leader", "node.election("),

@@ -19,8 +19,10 @@ pytestmark = [
 
 SEARCHES = {
     "cron": "run-something-regularly",
-    "retry": "survive-failing-services",
-    "job queue": "queue-jobs",
+    "retry": "background-tasks",
+    "circuit breaker": "survive-failing-services",
+    "job queue": "background-tasks",
+    "rate limit": "task-limits",
     "backup": "backup",
 }
 RESULTS = "[...document.querySelectorAll('ul.search li > a')].map(link => link.pathname)"

@@ -1,6 +1,6 @@
 """The transactional outbox for Django: a task is stored if, and only if, its transaction commits.
 
-Add `"fdn.django.outbox"` to `INSTALLED_APPS`, and migrate. `docs/how-to/outbox.md` describes its use.
+Add `"fdn.django.outbox"` to `INSTALLED_APPS`, and migrate. `docs/how-to/django-tasks.md` describes its use.
 """
 
 import functools
