@@ -15,20 +15,35 @@ LINKS = dict(re.findall(r"\[([^\]]+)\]\(([^)#]+)", INDEX))
 # The reader's task, the link to click, the page that opens, and the answer on that page.
 TASKS = [
     ("compare fdn with Celery", "Is fdn for you?", "is-fdn-for-you", "| Celery |"),
-    ("write a service", "Services and RPC", "write-a-service", "@app.service("),
-    ("call from a script", "Clients and scripts", "call-from-a-script", "fdn.sync.Client("),
+    ("write a service", "Services, RPC and streaming calls", "write-a-service", "@app.service("),
+    ("call from a script", "Clients, scripts and the command line", "call-from-a-script", "fdn.sync.Client("),
     ("call from a Django view", "FastAPI and Django", "fastapi-and-django", "urlpatterns"),
-    ("balance load", "Load balancing", "spread-calls", "least-loaded"),
-    ("add a circuit breaker", "Retries and circuit breakers", "survive-failing-services", "breaker_share"),
-    ("allow a slow call more time", "Timeouts", "timeouts", "calls.timeout_s"),
+    (
+        "balance load",
+        "Retries, timeouts, circuit breakers and load balancing",
+        "survive-failing-services",
+        "least-loaded",
+    ),
+    (
+        "add a circuit breaker",
+        "Retries, timeouts, circuit breakers and load balancing",
+        "survive-failing-services",
+        "breaker_share",
+    ),
+    (
+        "allow a slow call more time",
+        "Retries, timeouts, circuit breakers and load balancing",
+        "survive-failing-services",
+        "calls.timeout_s",
+    ),
     ("share events among workers", "Publish and subscribe", "publish-and-subscribe", "## Consumer groups"),
     ("run a cron job on one node", "Cron jobs, schedules and timers", "run-something-regularly", "singleton=True"),
     ("send a numpy array", "Large messages, numpy and files", "send-large-things", "numpy.ndarray"),
-    ("take a lock", "Locks", "take-a-lock", "async with node.lock("),
-    ("elect a leader", "Leader election", "elect-a-leader", "node.election("),
-    ("limit concurrent work", "Semaphores", "limit-how-many", "node.semaphore("),
+    ("take a lock", "Locks, leader election, semaphores and barriers", "take-a-lock", "async with node.lock("),
+    ("elect a leader", "Locks, leader election, semaphores and barriers", "take-a-lock", "node.election("),
+    ("limit concurrent work", "Locks, leader election, semaphores and barriers", "take-a-lock", "node.semaphore("),
     ("retry failed jobs", "Job queues", "queue-jobs", "retry_failed()"),
-    ("watch a key", "Key-value store", "keep-shared-state", "kv.watch("),
+    ("watch a key", "Key-value store, counters and CRDTs", "keep-shared-state", "kv.watch("),
     ("test a partition", "Testing", "test-your-services", "cluster.partition("),
     ("deploy to Kubernetes", "Deployment", "deploy", "fdn deploy k8s"),
     ("why does my node not join", "Troubleshooting", "troubleshooting", "## A node does not start or join"),
@@ -69,8 +84,9 @@ def test_every_comparison_cell_cites_a_version_and_page():
     assert {key for keys in cited for key in keys} == versioned
 
 
-def test_timeouts_page_gives_the_real_defaults():
-    rows = re.findall(r"\| `([\w.]+)` \| ([\d.]+) s \|", (ROOT / "docs/how-to/timeouts.md").read_text(encoding="utf-8"))
+def test_table_of_time_limits_gives_the_real_defaults():
+    page = (ROOT / "docs/reference/calls.md").read_text(encoding="utf-8")
+    rows = re.findall(r"\| `([\w.]+)` \| ([\d.]+) s \|", page)
     assert rows
     assert rows == [(name, f"{operator.attrgetter(name)(fdn.Settings()):g}") for name, _ in rows]
 
