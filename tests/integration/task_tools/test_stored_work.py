@@ -30,7 +30,7 @@ async def report(customer: str = '') -> None: ...
 class Wallet(msgspec.Struct):
     cents: int = 0
 
-@app.actor
+@app.actor("Account")
 class Account:
     state: Wallet
 
