@@ -123,9 +123,9 @@ class ActorLedger:
                 self._check(sender, "admin", "actors.ls")
                 rows = self._table.scan(f"a/{prefix}", f"a/{prefix}{_LAST}", limit)
                 answer = {key[2:]: self._shown(_decode_record(value)) for key, value in rows}
-            case ScanStates(name, after):
+            case ScanStates(name, after, has_alarms):
                 self._check(sender, "read", f"fdn.actors/{name}/>")
-                answer = self._states(name, after)
+                answer = self._states(name, after, has_alarms)
             case InspectActor(actor):
                 self._check(sender, "read", f"fdn.actors/{actor}")
                 record = self._record(actor)
@@ -133,13 +133,15 @@ class ActorLedger:
         await self._table.write(changes, outbox)
         return _encode(answer)
 
-    def _states(self, name: str, after: str) -> list[tuple[str, int, bytes]]:
-        page, size, prefix = list[tuple[str, int, bytes]](), 0, f"a/{name}/"
+    def _states(self, name: str, after: str, has_alarms: bool) -> list[tuple[object, ...]]:
+        page, size, prefix = list[tuple[object, ...]](), 0, f"a/{name}/"
         for row, value in self._table.scan(prefix + after, prefix + _LAST, 500):
             if row != prefix + after and size < _PAGE_BYTES:
                 state = self._table.get(f"s/{row[2:]}") or b""
-                page.append((row.removeprefix(prefix), _decode_record(value).version, state))
-                size += len(state)
+                record = _decode_record(value)
+                alarms = [[(it.method, it.args) for it in record.alarms.values()]] * has_alarms
+                page.append((row.removeprefix(prefix), record.version, state, *alarms))
+                size += len(state) + len(value)
         return page
 
     # -- holding

@@ -192,10 +192,14 @@ class ScanActors(msgspec.Struct, tag="scan"):
 
 
 class ScanStates(msgspec.Struct, tag="states"):
-    """Asks for one page of a class's saved states, after the key `after`: each with its key and version."""
+    """Asks for one page of a class's saved states, after the key `after`: each with its key and version.
+
+    With `has_alarms`, the actor's alarms follow its state. Version 0.2.0 sends none.
+    """
 
     name: str
     after: str
+    has_alarms: bool = False
 
 
 class InspectActor(msgspec.Struct, tag="inspect"):

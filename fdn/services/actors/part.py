@@ -386,10 +386,13 @@ class ActorsPart(Part):
     async def _states(self, request: ReadActorStates) -> SavedStates:
         number, after = request.start
         if number >= PARTITIONS or not (partitions := await self._partitions()):
-            return SavedStates([], None)
-        answer = await partitions.ask(number, _TENANT, pack(ScanStates(request.name, after)))
-        page = msgspec.msgpack.decode(answer, type=list[tuple[str, int, bytes]])
-        return SavedStates([it for it in page if it[2]], (number, page[-1][0]) if page else (number + 1, ""))
+            return SavedStates([], None, [])
+        answer = await partitions.ask(number, _TENANT, pack(ScanStates(request.name, after, request.has_alarms)))
+        page = msgspec.msgpack.decode(answer)  # each row has a key, a version, a state, and perhaps alarms
+        states = [(key, version, state) for key, version, state, *_ in page if state]
+        has_alarms = all(len(it) > 3 for it in page)
+        alarms = [(it[0], method, args) for it in page for method, args in it[3]] if has_alarms else None
+        return SavedStates(states, (number, page[-1][0]) if page else (number + 1, ""), alarms)
 
     @answers(MoveActor)
     async def _move(self, request: MoveActor) -> str:

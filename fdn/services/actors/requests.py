@@ -110,10 +110,14 @@ class ShowActor(Request[ActorInfo]):
 
 
 class SavedStates(msgspec.Struct, frozen=True):
-    """Actors, each as its key, its version and the MessagePack of its state. `next` is None after the last page."""
+    """Actors, each as its key, its version and the MessagePack of its state. `next` is None after the last page.
+
+    `alarms` has the key, the method and the encoded arguments of each alarm. It is None if they were not read.
+    """
 
     states: list[tuple[str, int, bytes]]
     next: tuple[int, str] | None
+    alarms: list[tuple[str, str, list[bytes]]] | None = None
 
 
 @request("fdn.actors.states", Permission("read", "fdn.actors/{name}/>"))
@@ -122,6 +126,7 @@ class ReadActorStates(Request[SavedStates]):
 
     name: str
     start: tuple[Annotated[int, msgspec.Meta(ge=0)], str] = (0, "")
+    has_alarms: bool = False
 
 
 @request("fdn.actors.move", ADMIN, audited=True)

@@ -241,7 +241,8 @@ class TreeLedger:
         if isinstance(request, ListChildren):
             trees = [self._find(name)] if name else [self._trees[it] for it in sorted(self._trees)]
             listed = [*itertools.islice((it for tree in trees for it in tree.describe()), _LISTED_MAX)]
-            return ChildList(listed, sum(len(tree.entries) for tree in trees) - len(listed))
+            spec = trees[0].root.spec if name and request.has_tree else None
+            return ChildList(listed, sum(len(tree.entries) for tree in trees) - len(listed), spec)
         tree = self._find(name)
         if isinstance(request, ChangeTree | ScaleTree):
             self._change(tree, request)

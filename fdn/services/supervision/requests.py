@@ -90,6 +90,7 @@ class ChildList(msgspec.Struct):
 
     children: list[ChildInfo] = []
     omitted: int = 0
+    tree: ChildSpec | None = None
 
 
 class ChildDeath(msgspec.Struct, frozen=True, kw_only=True):
@@ -149,9 +150,10 @@ class ScaleTree(Request[None]):
 
 @request("fdn.child.ls", _READ)
 class ListChildren(Request[ChildList]):
-    """Lists one tree, or all trees."""
+    """Lists one tree, or all trees. `has_tree` adds the description of one tree, with its children's arguments."""
 
     name: str = ""
+    has_tree: bool = False
 
 
 @request("fdn.child.stop", Permission("write", "fdn.child/{name}"), audited=True)

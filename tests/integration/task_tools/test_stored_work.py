@@ -48,12 +48,18 @@ EDITS = {
     ("import asyncio", "import asyncio, os"): [],
     ('    await flow.step(pack, "tea")', '    await flow.step(pack, "tea"); await flow.step(pack, "cups")'): [],
     ("    cents: int = 0", "    cents: int = 0; note: str = ''"): [],
+    ("    cents: int = 0", "    pass"): [],
     ("-> int", "-> str"): ["histories fulfil"],
     ('"tea"', '"cups"'): ["histories fulfil"],
     ("pack", "wrap"): ["histories fulfil"],
     ("picked_up", "collected"): ["histories fulfil"],
     ('@app.task(cron="0 4 * * *")', ""): ["schedules report"],
     ("customer: str = ''", "customer: int = 0"): ["schedules report"],
+    ("cents", "balance"): ["actor states Account"],
+    ("remind", "notify"): ["alarms Account"],
+    ("remind(self)", "remind(self, text: str)"): ["alarms Account"],
+    ("watch", "observe"): ["children watch"],
+    ("port: int", "port: str"): ["children watch"],
 }
 
 
@@ -66,13 +72,13 @@ def test_each_edit_names_the_stored_work_that_it_breaks(tmp_path, monkeypatch, c
 
     with ProcessCluster() as cluster:
         (cluster.folder / "stored_shop.py").write_text(SHOP)
-        node = cluster.start(app="stored_shop:app")
+        (node,) = cluster.start(app="stored_shop:app")
         for name, value in (cluster.environment | {"FDN_JOIN": node.endpoint, "FDN_CLUSTER": "test"}).items():
             monkeypatch.setenv(name, value)
         with node.client() as client:
             order = client.submit("fulfil")
             client.actor("Account", "ann").open()
-            client.tasks.schedule("report", "ann", id="ann", cron="0 5 * * *")
+            client.tasks.schedule("report", ("ann",), id="ann", cron="0 5 * * *")
             client.spawn("watch", 80)
             eventually("the workflow waits", lambda: order.info().waits_for)
         for edit, expected in EDITS.items():

@@ -57,6 +57,10 @@ def compare(client: "Client", build: NewBuild, stored_max: int) -> BuildReport:
         if stored_max:
             check = StoredCheck(client, running, new, report, stored_max)
             check.run()
+            former = (it for each in members for it in each.children if _package(it.definition) in build.packages)
+            names = {app.name for app in apps}
+            replaced = {it.name for it in former if it.app in names or not (build.apps or build.only_module)}
+            check.children(replaced, {it.name: it for app in apps for it in app.children})
     served = {
         it.owner for each in members for it in each.contracts if not it.app and _package(it.definition) in packages
     }

@@ -4,16 +4,16 @@ import asyncio
 import contextlib
 import functools
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from fdn.cli.connection import ask
-from fdn.errors import BadRequest, Conflict, Error, NotFound
+from fdn.errors import BadRequest, Conflict, Denied, Error, NotFound
 from fdn.messages.encoding import encode_inline
-from fdn.messages.payloads import decode, signature_of
-from fdn.services.actors.requests import ReadActorStates
+from fdn.messages.payloads import PLAIN, decode, signature_of
+from fdn.services.actors.requests import ReadActorStates, SavedStates
 from fdn.services.code.breaks.findings import BuildBreak, BuildReport
 from fdn.services.code.breaks.handlers import payload_misfits
 from fdn.services.code.commands.asking import some_names
@@ -21,6 +21,7 @@ from fdn.services.code.contracts import Contract
 from fdn.services.code.lookup import reaches
 from fdn.services.code.shapes import misfits, shape_of_value
 from fdn.services.streams.consumers.requests import FindStreams, ListGroups
+from fdn.services.supervision.requests import ListChildren
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, CountTasks, ListTasks, TaskInfo
 
 if TYPE_CHECKING:
@@ -30,6 +31,7 @@ __all__ = ("StoredCheck",)
 
 _SHOWN_MAX: Final = 5  # examples, and distinct reasons
 _GONE: Final = "the new build does not have it"
+_TOO_OLD: Final = "a node of version 0.2.0 does not send them"
 _Verdict = tuple[str, str]  # a stored value's label, and why it does not fit; empty if it fits
 
 
@@ -67,7 +69,30 @@ class StoredCheck:
             )
         actors = {it.owner: actor for it, actor in self._new if it.kind == "actor"}
         for name in sorted({*actors, *(it.owner for it in self._running if it.kind == "actor")}):
-            self._tally("actor states", name, self._decoded_states(name, actors.get(name)))
+            alarms: list[_Verdict] = []
+            self._tally("actor states", name, self._decoded_states(name, actors.get(name), alarms))
+            self._tally("alarms", name, alarms, shows_none=False)
+
+    def children(self, replaced: Collection[str], declared: Mapping[str, Any]) -> None:
+        """Check the children of the stored trees whose functions the build replaces or declares, by name."""
+        verdicts: dict[str, list[_Verdict]] = {name: [] for name in sorted({*replaced, *declared})}
+        if not verdicts:
+            return
+        with self._noting_failure("children", "the supervision trees", refusals=Denied):
+            listed = ask(self._client, ListChildren())
+            if listed.omitted:
+                self._report.unchecked.append(f"{listed.omitted} children lie past the end of the list of trees")
+            for root in (
+                it.path for it in listed.children if "/" not in it.path and it.state not in ("ended", "failed")
+            ):
+                if (tree := ask(self._client, ListChildren(root, has_tree=True)).tree) is None:
+                    self._report.unchecked.append(f"the children of the tree {root}: {_TOO_OLD}")
+                for child in (it for it in (tree.leaves() if tree else ()) if it.function in verdicts):
+                    function = declared.get(child.function)
+                    reason = _refusal(functools.partial(function.arguments, child.arguments)) if function else _GONE
+                    verdicts[child.function].append((f"{child.name} of {root}", reason))
+        for name, found in verdicts.items():
+            self._tally("children", name, found, shows_none=False)
 
     def _decoded_tasks(
         self, name: str, declared: tuple[Contract, Any] | None, fitting: list[TaskInfo]
@@ -119,16 +144,30 @@ class StoredCheck:
                 packed = encode_inline((it.args, it.kwargs))
                 yield it.id, _refusal(functools.partial(declared.signature.read, packed)) if declared else _GONE
 
-    def _decoded_states(self, name: str, declared: Any) -> Iterator[_Verdict]:
-        start: tuple[int, str] | None = (0, "")
-        while start is not None:
-            page = ask(self._client, ReadActorStates(name, start))
+    def _decoded_states(self, name: str, declared: Any, alarms: list[_Verdict]) -> Iterator[_Verdict]:
+        """Judge each saved state, and add the verdicts on the actors' alarms to `alarms`."""
+        page = SavedStates([], (0, ""))
+        while page.next is not None:
+            page = ask(self._client, ReadActorStates(name, page.next, has_alarms=True))
+            if page.alarms is None:
+                self._report.unchecked.append(f"the alarms of {name}: {_TOO_OLD}")
+            for key, method, args in page.alarms or ():
+                alarms.append((key, _alarm_refusal(declared, method, args)))
             for key, version, state in page.states:
                 if declared is None or not declared.is_saved:
                     yield key, _GONE if declared is None else "the new class has no state"
                 else:
-                    yield key, _refusal(functools.partial(declared.read_state, name, state, version))
-            start = page.next
+                    yield key, _refusal(functools.partial(self._read_state, name, declared, state, version))
+
+    def _read_state(self, name: str, declared: Any, state: bytes, version: int) -> None:
+        """Raise if a state cannot be read, or if it would lose the value of a field that seems renamed."""
+        value, unknown = declared.read_state(name, state, version)
+        if unknown:
+            fields = getattr(value, "__struct_encode_fields__", None) or PLAIN.decode(encode_inline(value))
+            text = f"the stored field {min(map(str, unknown))} is neither declared nor migrated"
+            if not set(fields) <= set(PLAIN.decode(state)):
+                raise BadRequest(text)
+            self._report.notes.append(f"in the states of {name}, {text}; it is carried along")
 
     def _events(self) -> None:
         durable = [(it, handler) for it, handler in self._new if it.kind == "subscription" and it.owner]
@@ -192,6 +231,12 @@ def _task_refusal(task: TaskInfo, contract: Contract, declared: Any) -> str:
     given = dict(zip((it.name for it in contract.parameters), task.args, strict=False)) | task.kwargs
     small = (it for it in contract.parameters if given.get(it.name) is not None)
     return next((text for it in small for text in misfits(shape_of_value(given[it.name]), it.shape, it.name)), "")
+
+
+def _alarm_refusal(declared: Any, name: str, args: list[bytes]) -> str:
+    if declared is None or (method := declared.methods.get(name)) is None:
+        return f"the new build does not have the method {name}"
+    return _refusal(lambda: method.decode(method.name_arguments(args, {})))
 
 
 def _refusal(read: Callable[[], object]) -> str:
