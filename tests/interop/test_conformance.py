@@ -17,7 +17,7 @@ from tests.interop.peers import LANGUAGES, ROOT, Failure, Peer, why_not
 pytestmark = pytest.mark.timeout(600)
 
 HERE: Final = Path(__file__).parent
-PAGE: Final = ROOT / "docs" / "how-to" / "use-another-language.md"
+PAGE: Final = ROOT / "docs" / "reference" / "example-clients.md"
 
 
 @pytest.fixture(scope="module")
