@@ -423,7 +423,7 @@ class Caller(PendingCalls):
 
     def deduplicating_services(self, node: str) -> set[str]:
         """Return the services of a node that run a repeated call once, so that their callers repeat lost calls."""
-        return {it.service for it in self._directory.index.every() if it.node == node and "actor" in it.capabilities}
+        return self._directory.services_with(node, "actor")
 
     def checked_body(self, target: str, payload: Any) -> Any:
         """The encoded payload.

@@ -93,3 +93,6 @@ class Directory(Protocol):
             Unreachable: None of those that do takes calls now.
             BadRequest: The match cannot be read, or the target names a node.
         """
+
+    def services_with(self, node: str, capability: str) -> set[str]:
+        """Return the services of a node that declare a capability."""

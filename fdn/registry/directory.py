@@ -108,6 +108,10 @@ class RegistryDirectory:
         route = self.routes[target] = self._make(target, nodes)
         return route
 
+    def services_with(self, node: str, capability: str) -> set[str]:
+        """See `Directory.services_with`."""
+        return {it.service for it in self.index.every() if it.node == node and capability in it.capabilities}
+
     def route_matching(self, target: str, match: str) -> Route:
         """See `Directory`."""
         routes = self._matching.get(target)

@@ -61,7 +61,8 @@ def test_sends_nobody_to_strangers(document: Path):
     text = document.read_text(encoding="utf-8")
     # On the public index `fdn` is another project.
     assert not re.search(r"pip3? install (-\S+ )*['\"]?fdn\b", text)
-    assert {host.rstrip(".") for host in URL.findall(text)} <= HOSTS
+    hosts = {host.rstrip(".") for host in URL.findall(text)}
+    assert {host for host in hosts if not re.search(r"\bexample(\.org)?$", host)} <= HOSTS  # reserved for examples
 
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=name_of)

@@ -70,8 +70,10 @@ class CommitBatcher:
     def close(self) -> None:
         """End the requests. The activations must be cancelled too."""
         self._waiting.clear()
-        for each in filter(None, (self._timer, *self._requests)):
-            each.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
+        for request in list(self._requests):
+            request.cancel()
 
     def _on_ended(self, actors: Iterable[str]) -> None:
         self._under_way.difference_update(actors)

@@ -1,4 +1,4 @@
-"""The `fdn.schema.*` requests. Both need `admin schema`."""
+"""The `fdn.schema.*` requests. Both need `admin schema.get`."""
 
 from typing import Annotated, Any, Final
 
@@ -9,7 +9,7 @@ from fdn.port import Request, request
 
 __all__ = ("ClusterSchema", "DescribeCluster", "DescribeMember")
 
-_SCHEMA: Final = Permission("admin", "schema")
+_SCHEMA: Final = Permission("admin", "schema.get")
 
 
 class ClusterSchema(msgspec.Struct, frozen=True):
