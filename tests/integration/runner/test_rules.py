@@ -1,4 +1,4 @@
-"""Each rule of the runner, for each kind in each place. `docs/how-to/where-code-runs.md` has this table."""
+"""Each rule of the runner, for each kind in each place. `docs/reference/runner.md` lists the rules."""
 
 import json
 import os
