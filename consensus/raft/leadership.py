@@ -391,6 +391,8 @@ class Leadership:
         return self._replication.due_at
 
     def next_deadline(self) -> float:
+        if not self._replication.followers and self._transfer is None and self._change is None:
+            return self._state.disk_hangs_at  # a sole member has no use for heartbeats
         return min(
             self._replication.due_at,
             self._heartbeat_at,

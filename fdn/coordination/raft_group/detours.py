@@ -96,6 +96,11 @@ class Detours:
     def heard(self, peer: str) -> None:
         """Note that a consensus message of this peer has arrived."""
         self._silent_ticks.pop(peer, None)
+        if self._timer is None or self._silent_ticks or self._relays:
+            return
+        if self._timer.when() < self._loop.time() + self._consensus.settings.consensus.election_timeout_s / 2:
+            self._timer.cancel()  # the tick would find nothing; the next message sets a new timer
+            self._timer = None
 
     def close(self) -> None:
         """Stop probing and relaying. Idempotent."""

@@ -198,6 +198,8 @@ class Group:
                 case Heartbeat():  # its commit index is valid only for the log that the leader remembers
                     message = msgspec.structs.replace(message, commit_index=0)
         self._give(Received(sender, message))
+        if type(message) is Heartbeat and not self._closed:
+            self._look_early()
 
     def lost(self, peer: NodeId, detail: str = "") -> None:
         """The connection to a peer ended, or it is held dead."""
@@ -574,6 +576,12 @@ class Group:
         if self._timer is not None:
             self._timer.cancel()
         self._timer, self._timer_at = self._loop.call_at(at, self._on_time), at
+
+    def _look_early(self) -> None:
+        """Do now what a timer would do soon, which saves a follower the wake-up."""
+        if self._timer is not None and self._timer_at < self._loop.time() + self._settings.election_timeout_s / 2:
+            self._timer.cancel()
+            self._on_time()
 
     def _on_time(self) -> None:
         self._timer, self._timer_at = None, math.inf
