@@ -15,6 +15,7 @@ import msgspec
 from fdn.errors import Unreachable
 from fdn.parts import PartOf, Requests, resolve, typed_request
 from fdn.runtime.control.control_requests import Answer
+from fdn.runtime.loops.loop_call import run_there
 from fdn.runtime.membership.view import NodeState, View
 from fdn.runtime.parts.hand_over import PendingMove
 from fdn.runtime.parts.part import Part
@@ -346,7 +347,7 @@ class PartHost:
         loop = self._kernel.loop if plane == "data" else self._kernel.host.loop
         if loop is asyncio.get_running_loop():
             return await work
-        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, loop))
+        return await run_there(loop, work)
 
 
 def _report(part: Part, error: Exception) -> None:

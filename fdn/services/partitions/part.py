@@ -95,11 +95,11 @@ class PartitionsPart(LogsPart[LedPartition]):
         self.is_created = False
         limit = self.settings.requests_max
         self._batcher: MessageBatcher[TenantAsk] = MessageBatcher(
-            self._loop, lambda node, asks: self._send(node, TenantAsks(asks))
+            self._loop, lambda node, asks: self._pass(node, TenantAsks(asks))
         )
         late = functools.partial(self._late, hint="see `fdn partition ls` and `fdn problems`")
         self._asks = LeaderRequests(self._loop, self.leader_of, self._send_ask, self.watch.doubt, late, _WINDOW_BYTES)
-        self._host = TenantHost(self._loop, self._node, limit, self._tenant, self._send, self._ask_tenant, self._spawn)
+        self._host = TenantHost(self._loop, self._node, limit, self._tenant, self._pass, self._ask_tenant, self._spawn)
         self._steward = PartitionSteward(self)
         self._creating: asyncio.Task[None] | None = None
         folder = kernel.identity.folder
@@ -301,6 +301,10 @@ class PartitionsPart(LogsPart[LedPartition]):
         self._steward.changed.set()
 
     # -- messages
+
+    def _pass(self, node: str, message: TenantAsks | TenantAnswers) -> None:
+        """Send a batcher's message. This node takes its own at once, because the batcher has waited for a turn."""
+        (self._on_message if node == self._node else self._send)(node, message)
 
     def _on_message(self, sender: str, message: msgspec.Struct) -> None:
         if isinstance(message, TenantAsks):
