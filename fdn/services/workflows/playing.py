@@ -5,7 +5,7 @@ import dataclasses
 import heapq
 import math
 from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from fdn.failures import message_of
 from fdn.services.tasks.definition import TaskDefinition
@@ -13,6 +13,7 @@ from fdn.services.tasks.records import FORMER, StepRow
 from fdn.services.tasks.requests import NewTask
 from fdn.services.workflows.calls import Call
 from fdn.services.workflows.cursor import FlowCursor
+from fdn.services.workflows.rest import until_rest
 from fdn.services.workflows.shown import ShownState
 
 if TYPE_CHECKING:
@@ -20,7 +21,6 @@ if TYPE_CHECKING:
 
 __all__ = ("Body", "Pass", "Undo", "is_broken_code", "is_cause", "undo_key")
 
-_IDLE_TURNS: Final = 12  # of the loop; a result needs a few to pass through nested `gather` calls
 Body = Callable[["Pass"], Coroutine[Any, Any, Any]]  # calls the workflow's function, with arguments of its own
 
 
@@ -165,11 +165,7 @@ class Pass:
     async def _settle(self) -> None:
         """Let the workflow's tasks run until all of them wait, and give them the stored outcomes one by one."""
         while True:
-            turns = 0
-            while turns < _IDLE_TURNS:
-                self._stirred.clear()
-                await asyncio.sleep(0)
-                turns = 0 if self._stirred.is_set() else turns + 1
+            await until_rest(self._stirred)
             if not self._turns:
                 return
             if not (turn := heapq.heappop(self._turns)[-1]).done():
