@@ -45,13 +45,17 @@ class Granter:
 
     Args:
         requeue: Makes a parked task an ordinary waiting task.
+        leader: The id of this node.
 
     Attributes:
         pullers: The nodes that run the tasks, by node id.
         step_at: When `step` has work although no request arrives.
     """
 
-    def __init__(self, ledger: TaskLedger, settings: TaskSettings, requeue: Callable[[TaskRecord, float], None]):
+    def __init__(
+        self, ledger: TaskLedger, settings: TaskSettings, requeue: Callable[[TaskRecord, float], None], leader: str
+    ) -> None:
+        self._leader = leader
         self._ledger = ledger
         self._settings = settings
         self._requeue = requeue
@@ -156,6 +160,10 @@ class Granter:
         free = puller.pull.slots - self._by_holder[node]
         return free if puller.pull.room is None else min(free, puller.pull.room - len(puller.answer.grants))
 
+    def _load_of(self, node: str) -> tuple[float, bool, str]:
+        """Return a node's place in the order of granting. Among equals the leader is first: it needs no message."""
+        return self._by_holder[node] / self.pullers[node].pull.slots, node != self._leader, node
+
     def _route(self, now: float) -> bool:
         """Grant parked misfits to the nodes whose code has not tried them. Return whether one must wait for its key."""
         ledger, policy, has_requeued = self._ledger, self._ledger.row.policy, False
@@ -180,7 +188,7 @@ class Granter:
         ledger, policy = self._ledger, self._ledger.row.policy
         free = {node: room for node in self.pullers if (room := self._room_of(node)) > 0}
         room = min(sum(free.values()), self._allowance(now))
-        loads = [(self._by_holder[node] / self.pullers[node].pull.slots, node) for node in free]
+        loads = [self._load_of(node) for node in free]
         heapq.heapify(loads)
         size = looked = 0
         while room > 0 and looked < STEP_MAX:
@@ -192,13 +200,13 @@ class Granter:
                 record = ledger.get(task_id)
                 if record is None or record.is_blocked or (policy.per and self.keys.blocks(record)):
                     continue
-                node = heapq.heappop(loads)[1]
+                node = heapq.heappop(loads)[-1]
                 self._give(record, node, now)
                 size += len(record.packed)
                 room -= 1
                 free[node] -= 1
                 if free[node]:
-                    heapq.heappush(loads, (self._by_holder[node] / self.pullers[node].pull.slots, node))
+                    heapq.heappush(loads, self._load_of(node))
             looked += len(ids)
             if not ids or (len(ids) < limit and not policy.per):  # a key's next task may have joined the queue
                 break
@@ -219,4 +227,7 @@ class Granter:
             row.share.used += 1
         elif row.policy.rate_starts:
             row.next_start_at = row.policy.next_start_at(row.next_start_at, now)
-        puller.answer.grants.append(grant_of(record, self._settings))
+        grant = grant_of(record, self._settings)
+        grant.is_fresh = ledger.flows.find(record.id) is None
+        grant.has_bare_keys = record.has_bare_keys
+        puller.answer.grants.append(grant)

@@ -32,6 +32,7 @@ __all__ = ("TaskLeader",)
 _WRITE_BYTES_MAX: Final = 1024 * 1024
 _ANSWER_BYTES_MAX: Final = 512 * 1024
 _RECHECK_S: Final = 30.0  # the wall clock may be set while a timer waits
+_FINAL_S: Final = 1.0  # after a task's success, in which no other leader can have given its id to a new task
 _DROP_MAX: Final = 1000
 _SCHEDULES_MAX: Final = 50  # in one answer
 _LATER: Final = object()
@@ -48,6 +49,7 @@ class TaskLeader:
         allows: Returns whether a member may do an act to a subject. None in a cluster without keys.
         is_upgraded: Returns whether the upgrade to version 0.3.0 is confirmed.
         stopped_at: Returns when a member last said goodbye or was ordered to restart, or minus infinity.
+        node: The id of this node.
 
     Attributes:
         queues: The queue of each name.
@@ -63,7 +65,9 @@ class TaskLeader:
         allows: Callable[[str, str, str], bool] | None = None,
         is_upgraded: Callable[[], bool] = lambda: True,
         stopped_at: Callable[[str], float] = lambda node: -math.inf,
+        node: str = "",
     ) -> None:
+        self._node = node
         self._is_upgraded = is_upgraded
         self._stopped_at = stopped_at
         self._table, self._settings, self._wall = table, settings, wall
@@ -71,17 +75,20 @@ class TaskLeader:
         self._loop, self._context = asyncio.get_running_loop(), contextvars.Context()
         self._rows = PendingRows(table)
         names = [key.removeprefix("n/") for key in self._rows.scan("n/", end_of("n/"), 2**31)]
-        self.queues = {name: TaskQueue(name, self._rows, settings, self._checkpoint, is_upgraded) for name in names}
+        self.queues = {name: self._open(name) for name in names}
         self._limits = SharedLimits(self._rows)
         self._alive: frozenset[str] = frozenset()
         self._touched = dict.fromkeys(names)  # the names that the next turn steps
         self._step_at: dict[str, float] = {}
         self._replies: list[tuple[_Reply, bytes | Error]] = []
+        # Replies that hold under every later leader. They follow the latest write, and need no commit of their own.
+        self._lasting: list[tuple[_Reply, bytes | Error]] = []
         self._outbox: list[OutboxEntry] = []
         self._pulls: dict[str, dict[str, _Reply]] = {}  # by name and node
         self._watchers: dict[tuple[str, str], list[_Reply]] = {}  # by name and id; `SEPARATOR` follows for any change
         self._waits: dict[_Reply, tuple[asyncio.TimerHandle, str, list[str]]] = {}
         self._turn: asyncio.Handle | None = None
+        self._written: asyncio.Future[None] | None = None  # the commit of the latest write
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
         self._is_closed = False
@@ -131,7 +138,7 @@ class TaskLeader:
         for handle in (self._turn, self._timer, *(timer for timer, _, _ in self._waits.values())):
             if handle is not None:
                 handle.cancel()
-        for reply in [*self._waits, *(reply for reply, _ in self._replies)]:
+        for reply in [*self._waits, *(reply for reply, _ in self._replies + self._lasting)]:
             reply.cancel()
 
     def idle_s(self) -> float:
@@ -324,9 +331,12 @@ class TaskLeader:
                     f"the partition of task {name} has tasks.names_max={self._settings.names_max} names",
                     hint="put ids into id= instead of the name, and remove old names with tasks.forget",
                 )
-            self.queues[name] = TaskQueue(name, self._rows, self._settings, self._checkpoint, self._is_upgraded)
+            self.queues[name] = self._open(name)
             self.queues[name].ledger.is_changed, self._touched[name] = True, None
         return self.queues[name]
+
+    def _open(self, name: str) -> TaskQueue:
+        return TaskQueue(name, self._rows, self._settings, self._checkpoint, self._is_upgraded, self._node)
 
     def _is_alive(self, node: str, generation: int) -> bool:
         return node in self._alive and generation >= self._generation_of(node)
@@ -344,23 +354,30 @@ class TaskLeader:
             self._end_wait(former, PullAnswer())
         pulls[node] = reply
         wait_s = PULL_WAIT_S if pull.slots or pull.running else 0.0  # a leaving node waits for this answer
-        self._wait(reply, wait_s, pull.name, [], functools.partial(self._end_pull, pull.name, node))
+        self._wait(reply, wait_s, pull.name, [], functools.partial(self._end_pull, pull.name, node, wait_s > 0))
         return _LATER
 
-    def _end_pull(self, name: str, node: str) -> None:
+    def _end_pull(self, name: str, node: str, may_last: bool = False) -> None:
         queue, answer = self.queues.get(name), None
         if queue is not None and (puller := queue.pullers.get(node)) is not None:
             answer, puller.answer = puller.answer, None
             if answer is not None:
                 answer.waited_s = self._wall() - puller.opened_at
-        self._end_wait(self._pulls[name].pop(node), answer or PullAnswer())
+        is_empty = answer is not None and not answer.grants and not answer.revoked
+        self._end_wait(self._pulls[name].pop(node), answer or PullAnswer(), is_lasting=is_empty and may_last)
 
     def _await(self, queue: TaskQueue | None, message: messages.AwaitEnds, reply: _Reply) -> Any:
         ends: list[TaskEnd] = []
+        is_final = True
+        final_from = math.inf if queue is None else self._wall() - min(queue.policy.keep_s, _FINAL_S)
         for task_id in message.ids:
             record = None if queue is None else queue.ledger.get(task_id)
             if record is None or record.state in ENDED:
                 ends.append(TaskEnd(task_id, "unknown") if record is None else end_of_task(record))
+                is_final &= record is not None and record.state == "succeeded" and record.finished_at > final_from
+        if ends and is_final:
+            self._lasting.append((reply, _encode(_bounded(ends))))
+            return _LATER
         if ends or not message.wait_s:
             return _bounded(ends)
         ids = list(dict.fromkeys(message.ids))
@@ -382,14 +399,14 @@ class TaskLeader:
     def _wait(self, reply: _Reply, seconds: float, name: str, ids: list[str], expire: Callable[[], None]) -> None:
         self._waits[reply] = self._loop.call_later(seconds, expire, context=self._context), name, ids
 
-    def _end_wait(self, reply: _Reply, value: Any) -> None:
+    def _end_wait(self, reply: _Reply, value: Any, *, is_lasting: bool = False) -> None:
         timer, name, ids = self._waits.pop(reply)
         timer.cancel()
         for task_id in ids:
             self._watchers[name, task_id].remove(reply)
             if not self._watchers[name, task_id]:
                 del self._watchers[name, task_id]
-        self._replies.append((reply, _encode(value)))
+        (self._lasting if is_lasting else self._replies).append((reply, _encode(value)))
         self._wake()
 
     def _drop(self, queue: TaskQueue) -> bool:
@@ -478,11 +495,18 @@ class TaskLeader:
             self._commit()
 
     def _commit(self) -> None:
+        self._write()
+        if self._lasting:
+            lasting, self._lasting = self._lasting, []
+            self._written = self._written or self._table.write({})
+            self._written.add_done_callback(functools.partial(_deliver, lasting), context=self._context)
+
+    def _write(self) -> None:
         self._save()
         changes, replies, self._replies = self._rows.take(), self._replies, []
         outbox, self._outbox = self._outbox, []
         if changes or replies or outbox:
-            commit = self._table.write(changes, outbox)
+            commit = self._written = self._table.write(changes, outbox)
             commit.add_done_callback(functools.partial(_deliver, replies), context=self._context)
 
 

@@ -153,7 +153,12 @@ class PullTasks(_Message, tag="pull"):
 
 
 class TaskGrant(msgspec.Struct, array_like=True, gc=False):
-    """The right to run a task. Only a report with its `token` counts. After `probation_s`, the run is settled."""
+    """The right to run a task. Only a report with its `token` counts. After `probation_s`, the run is settled.
+
+    Attributes:
+        is_fresh: Whether the task has no history to load. Version 0.2.0 never says so.
+        has_bare_keys: With `is_fresh`, the value for the workflow's `FlowRow`.
+    """
 
     id: str
     token: int
@@ -168,6 +173,8 @@ class TaskGrant(msgspec.Struct, array_like=True, gc=False):
     submitted_at: float = 0.0
     start_at: float = 0.0
     probation_s: float = 0.0
+    is_fresh: bool = False
+    has_bare_keys: bool = False
 
 
 class PullAnswer(msgspec.Struct, array_like=True):

@@ -137,7 +137,14 @@ class TasksPart(Part):
             return kernel.allows is None or kernel.allows(node, act, subject)
 
         return TaskLeader(
-            table, self._settings, kernel.wall, self._generation_of, allows, self._is_upgraded, self._stopped_at
+            table,
+            self._settings,
+            kernel.wall,
+            self._generation_of,
+            allows,
+            self._is_upgraded,
+            self._stopped_at,
+            kernel.identity.node,
         )
 
     # -- self-tuning

@@ -38,6 +38,7 @@ class TaskQueue:
     Args:
         checkpoint: Called between the releases of tasks, where the driver may commit, so that no write grows too large.
         is_upgraded: Returns whether the upgrade to version 0.3.0 is confirmed.
+        leader: The id of this node.
 
     Attributes:
         pullers: The nodes that run the tasks, by node id.
@@ -54,9 +55,10 @@ class TaskQueue:
         settings: TaskSettings,
         checkpoint: Callable[[], None],
         is_upgraded: Callable[[], bool] = lambda: True,
+        leader: str = "",
     ) -> None:
         self.ledger = TaskLedger(name, rows, settings)
-        self.granter = Granter(self.ledger, settings, self._requeue)
+        self.granter = Granter(self.ledger, settings, self._requeue, leader)
         self.pullers = self.granter.pullers
         self.timetable = Timetable(self.ledger, settings, self._submit_scheduled)
         self.unique = UniqueKeys(self.ledger)

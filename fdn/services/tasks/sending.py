@@ -32,6 +32,7 @@ _REPEAT_S_MIN: Final = 1.0
 _PAUSE_S: Final = 0.1
 _POLLS_UNPACED: Final = 256
 _IDS_UNPACED: Final = 64
+_IDS_PER_END: Final = 4
 _PACE_S: Final = 0.02
 _BATCH_BYTES_MAX: Final = 512 * 1024
 _Waiters = dict[str, list["asyncio.Future[TaskEnd]"]]
@@ -191,10 +192,11 @@ class TaskSender:
         failure: Exception = Error("the wait for a task's result was interrupted")
         try:
             while ids := [task_id for task_id, each in waiters.items() if not all(it.done() for it in each)]:
-                for end in await self.poll(name, ids, math.inf, once=True):
+                for end in (ends := await self.poll(name, ids, math.inf, once=True)):
                     for future in waiters.pop(end.id, ()):
                         _settle(future, end)
-                if len(waiters) > _IDS_UNPACED:  # each poll makes the leader read all its tasks
+                # Each poll makes the leader read all its tasks, so pause after one that has brought few ends.
+                if len(waiters) > _IDS_UNPACED + _IDS_PER_END * len(ends):
                     await asyncio.sleep(_PACE_S)
         except Exception as error:
             failure = error

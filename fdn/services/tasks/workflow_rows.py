@@ -55,6 +55,7 @@ class FlowHistories:
     def __init__(self, name: str, rows: PendingRows, settings: TaskSettings) -> None:
         self._name, self._rows, self._settings = name, rows, settings
         self._is_used = bool(self._under("w", limit=1))  # spares plain tasks every read
+        self._marks = {it for it in "plxt" if self.marked(it, 1)}  # those that any workflow may have
         self.outbox: list[messages.ToTaskLeader] = []
         self.changed: set[str] = set()
 
@@ -92,7 +93,9 @@ class FlowHistories:
 
     def mark(self, mark: str, task_id: str, is_set: bool) -> None:
         """Set or clear a mark that `marked` reads."""
-        if (self._rows.get(key := self._key(mark, task_id)) is not None) != is_set:
+        if is_set:
+            self._marks.add(mark)
+        if mark in self._marks and (self._rows.get(key := self._key(mark, task_id)) is not None) != is_set:
             self._rows.put(key, b"" if is_set else None)
 
     def owners(self, key: str, limit: int) -> list[str]:
@@ -132,7 +135,7 @@ class FlowHistories:
             self._remove(task_id, head, returned)
             self._post(task_id, head, returned.name, returned.attempts, now, returned.packed)
         for step in message.steps:
-            known = self._step(task_id, step.key)
+            known = self._step(task_id, step.key) if head.steps else None
             if known is None or (known.state == "waiting" and step.attempts > known.attempts):
                 step.started_at = known.started_at if known else now - step.started_at
                 step.due_at = step.due_at and now + step.due_at

@@ -51,7 +51,9 @@ class Replay(Pass):
         ask: Callable[[messages.ToTaskLeader], Awaitable[Any]],
         limit_s: float = 0.0,
     ) -> None:
-        super().__init__(name, grant.id, build, FlowCursor(FlowRow(), (), build))
+        head = FlowRow(submitted_at=grant.submitted_at, has_bare_keys=grant.has_bare_keys)
+        super().__init__(name, grant.id, build, FlowCursor(head, (), build))
+        self._is_fresh = grant.is_fresh
         self._token = grant.token
         self._settings = settings
         self._ask = ask
@@ -105,7 +107,7 @@ class Replay(Pass):
         Raises:
             RunInterrupted: The workflow waits, is parked, restarts, or was cancelled.
         """
-        now = await self._load()
+        now = 0.0 if self._is_fresh and not self._limit_s else await self._load()
         head = self.history.head
         has_undone = bool(head.undoing_from) or any(it.kind == "undo" for it in self.history.steps.values())
         self._must_undo = has_undone or head.is_cancelling

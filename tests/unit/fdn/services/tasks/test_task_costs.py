@@ -1,0 +1,48 @@
+"""The commits and messages that lone work and idleness cost, in virtual time."""
+
+import asyncio
+
+import pytest
+
+import fdn
+from fdn.services.partitions.led import LedPartition
+from fdn.services.partitions.tenant import partition_of
+from fdn.testing import Cluster, virtual
+
+app = fdn.App()
+
+
+@app.task
+async def whose(node: fdn.Node) -> str:
+    return node.name
+
+
+@app.workflow
+async def three_steps(flow: fdn.Flow) -> str:
+    return [await flow.step(whose) for _ in range(3)][-1]
+
+
+@pytest.fixture
+def commits(monkeypatch):
+    made, append = [], LedPartition._append
+    monkeypatch.setattr(LedPartition, "_append", lambda self: made.append(self.number) or append(self))
+    return made
+
+
+@virtual
+async def test_lone_work_runs_on_its_leader_and_commits_only_changes(commits):
+    async with Cluster(3, app=app, expect=3) as cluster:
+        client = cluster.client()
+        await (await client.submit(whose)).result()
+        await asyncio.sleep(30)
+        rows = await client.call("fdn.partition.ls", {}, channel="coordination")
+        for function, expected in ((whose, 2), (three_steps, 5)):
+            commits.clear()
+            run = await client.submit(function)
+            await asyncio.sleep(0.5)
+            assert await run.result() == rows[partition_of(run.name)]["leader"]
+            assert len(commits) == expected
+        await asyncio.sleep(25)
+        assert len(commits) == 5, "an idle pull has made a commit"
+        await run.result()
+        assert len(commits) == 6, "an old result needs the proof of leadership"
