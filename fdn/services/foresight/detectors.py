@@ -1,7 +1,7 @@
 """Detectors of outliers, changes of level, unusual times of day, and odd siblings. Pure, online and bounded.
 
-A detector needs no training. An outlier lies far from the median of the recent past, in interquartile ranges. A change
-of level and an unusual time of day are smoothed values outside all of that past.
+A detector needs no training. An outlier lies far from the median of the recent past, in interquartile ranges, and that
+past has seldom gone as far. A change of level and an unusual time of day are smoothed values outside all of that past.
 `python3 -m tools eval anomaly` scores this code.
 """
 
@@ -20,6 +20,7 @@ WARM_UP: Final = 6  # observations before the first verdict
 
 _WINDOW_MAX: Final = 2000  # observations
 _SETTLED: Final = 24  # observations; the range of fewer is widened
+_HABIT_A_DAY: Final = 2  # values; a series that goes as far more often has a habit of spikes
 _RECORD: Final = 0.3  # ranges by which a smoothed value must leave the range
 _FLAT_SHARE: Final = 1 / 16  # of the range; it stands in for an interquartile range of 0
 _LEVEL_GAIN: Final = 1 / 4
@@ -53,10 +54,15 @@ class _Range(SortedWindow):
         super().__init__(size)
         self._floor = floor
 
-    def distance(self, value: float) -> float:
-        """Take a value. Return its distance from the earlier values' median, in their interquartile ranges."""
+    def distance(self, value: float, tail_share: float) -> float:
+        """Take a value. Return its distance from the earlier values' median, in their interquartile ranges.
+
+        The distance is 0 if more than `tail_share` of the earlier values have gone as far.
+        """
         ordered, distance = self.ordered, 0.0
-        if (count := len(ordered)) >= WARM_UP:
+        count = len(ordered)
+        tail = int(tail_share * count)
+        if count >= WARM_UP and not ordered[tail] <= value <= ordered[-1 - tail]:
             width = ordered[3 * count // 4] - ordered[count // 4] or _FLAT_SHARE * (ordered[-1] - ordered[0])
             distance = self._in_widths(value, ordered[count // 2], width)
         self.add(value)
@@ -87,6 +93,7 @@ class SeriesDetector:
 
     def __init__(self, step_s: float, floor: float = 0.0, outlier_iqrs: float = OUTLIER_IQRS) -> None:
         self._outlier_iqrs = outlier_iqrs
+        self._tail_share = min(1 / 4, _HABIT_A_DAY * step_s / DAY_S)
         size = max(_SETTLED, min(_WINDOW_MAX, int(MEMORY_S / step_s)))
         self._values = _Range(size, floor / 2 / outlier_iqrs)
         self._levels = _Range(size, floor)
@@ -104,7 +111,7 @@ class SeriesDetector:
         if self._since is None:
             self._since, self._level = at, value
         self._level += _LEVEL_GAIN * (value - self._level)
-        outlier = self._values.distance(value) / self._outlier_iqrs
+        outlier = self._values.distance(value, self._tail_share) / self._outlier_iqrs
         level = self._levels.excess(self._level) / _RECORD
         seasonal = 0.0
         slot = int(at % DAY_S / self._slot_s)

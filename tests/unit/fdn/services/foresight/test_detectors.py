@@ -41,6 +41,14 @@ def test_the_largest_departure_names_its_detector(levels, detector):
     assert (found and found.detector) == detector
 
 
+@pytest.mark.parametrize(("every", "peak", "is_found"), [(23, 90, False), (23, 200, True), (500, 90, True)])
+def test_a_spike_is_no_outlier_in_a_series_with_a_habit_of_such_spikes(every, peak, is_found):
+    detector = SeriesDetector(300)
+    for step, value in enumerate(noisy([50 if step % every else 95 for step in range(1500)])):
+        detector.add(300 * step, value)
+    assert bool(detector.add(300 * 1500, peak)) == is_found
+
+
 def test_an_episode_is_news_once_and_memory_stays_bounded():
     detector = SeriesDetector(10)
     values = [*noisy([50] * 10_000), math.nan, *[90.0] * 50]
