@@ -124,6 +124,7 @@ class ProblemBoard:
             dead[node] for node, age_s in kernel.control.gone_s().items() if node in dead and age_s < _JUST_LOST_S
         ]
         just_lost += self._crashes()
+        just_lost += outages.halted_nodes(members, self._silent, self._since, kernel.wall() - _JUST_LOST_S)
 
         now, alive = self._now(), {name for name, it in members.items() if it.status == "alive"}
 
@@ -181,7 +182,7 @@ class ProblemBoard:
         died = {f"node_gone:{name}": now - ages_s[it.node] for name, it in members.items() if it.node in ages_s}
         self._since = {it.id: known.get(it.id) or it.since or died.get(it.id, now) for it in found}
         self._judged_at = self._now()
-        return [replace(each, since=self._since[each.id]) for each in found]
+        return outages.with_levels_of_effects([replace(each, since=self._since[each.id]) for each in found])
 
     def _crashes(self) -> dict[str, float]:
         """Return the time of each recent restart after a crash, by member name."""

@@ -5,6 +5,8 @@ import shlex
 from collections.abc import Iterator, Mapping, MutableMapping, Sequence
 from typing import Final
 
+from msgspec.structs import replace
+
 from fdn.messages.offers import decode_offers
 from fdn.problems import Problem
 from fdn.registry.instance import Health, Instance, instance_of, why_not
@@ -17,16 +19,19 @@ __all__ = (
     "crashes_behind",
     "gone_nodes",
     "gone_services",
+    "halted_nodes",
     "impaired_services",
     "instances_in",
     "members_by_name",
     "remember_services",
     "unwell_nodes",
+    "with_levels_of_effects",
 )
 
 _STATUSES: Final = ("dead", "left", "suspect", "alive")  # of members with one name, the last status counts
 _HOSTS_MAX: Final = 3
 _SERVICES_MAX: Final = 1000
+_NOTICED_S: Final = 15.0  # by which errors may seem older than the halt that causes them
 _Instances = Mapping[str, list[Instance]]
 
 
@@ -145,6 +150,28 @@ def unwell_nodes(
             hold_s=None,
             causes=("partition",) * _is_cut_off(member) + (f"crash_loop:{name}", f"loop_stalls:{name}"),
         )
+
+
+def halted_nodes(
+    members: Mapping[str, Member], silent: Mapping[str, str], since: Mapping[str, float], after: float
+) -> list[str]:
+    """Name the members that have held their calls only since the time `after`. `since` dates the known problems."""
+    living = {name: it for name, it in members.items() if it.status != "dead"}
+    found = (*gone_nodes(living, 0.0), *unwell_nodes(living, silent))
+    return [it.node for it in found if it.node and since.get(it.id, after) >= after]
+
+
+def with_levels_of_effects(problems: Sequence[Problem]) -> list[Problem]:
+    """Make an unwell member critical if it explains critical errors, so that it leads them. Older errors stay apart."""
+    began = {it.id: it.since for it in problems if it.kind == "node_unwell"}
+    blamed = {
+        cause
+        for it in problems
+        if it.kind == "error_budget" and it.level == "critical"
+        for cause in it.causes
+        if cause in began and began[cause] - it.since < _NOTICED_S
+    }
+    return [replace(it, level="critical") if it.id in blamed else it for it in problems]
 
 
 def gone_services(

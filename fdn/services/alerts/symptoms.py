@@ -135,7 +135,7 @@ def _present(windows: list[_Window], spans_s: list[float], recent_share: float) 
 def symptoms(
     vitals: Mapping[str, Vitals], settings: AlertSettings, now: float = 0.0, just_lost: Collection[str] = ()
 ) -> list[Problem]:
-    """Return the problems that the vitals of the members, by name, show. `just_lost` names members that just died."""
+    """Return the problems that the vitals of the members, by name, show. `just_lost` have just died or halted."""
     services: dict[str, _Reports] = collections.defaultdict(list)
     subjects: dict[str, _Reports] = collections.defaultdict(list)
     methods: dict[str, dict[str, CallBatch]] = collections.defaultdict(dict)

@@ -4,11 +4,14 @@ import asyncio
 import contextlib
 
 import pytest
+from msgspec.structs import replace
 
 import fdn
 from fdn.runtime.diagnostics.journal import AFTER_CRASH, AFTER_SILENCE, ORDERED_TO_RESTART, JournalEntry
 from fdn.runtime.diagnostics.stall_watch import LoopStall
+from fdn.runtime.membership.view import NodeState
 from fdn.runtime.parts.trends import Backlog
+from fdn.services.alerts import outages
 from fdn.services.alerts.recurrences import crash_loops, leader_changes, loop_stalls
 from fdn.services.dashboard.verdicts import lost_instances, status_of
 from fdn.settings import ConsensusSettings
@@ -340,3 +343,25 @@ async def test_the_errors_of_a_crash_name_the_crash_also_after_the_restart():
         first, *rest = await cluster[0].problems.ls()
         assert first.sentence.startswith("n2 crashed and restarted")
         assert [(each.id, each.under) for each in rest] == [("error_budget:pay", first.id)]
+
+
+@pytest.mark.parametrize(
+    ("state", "faults", "cause"),
+    [
+        (NodeState.STALLED, set(), "node_unwell:n2"),
+        (NodeState.WEDGED, set(), "node_gone:n2"),
+        (NodeState.STALLED, {"fails"}, ""),
+        (NodeState.STALLED, {"old"}, ""),
+    ],
+)
+@virtual
+async def test_a_blocked_node_explains_only_new_time_outs(state, faults, cause, monkeypatch):
+    def with_n2_blocked(view):
+        return {it.name: replace(it, state=state) if it.name == "n2" else it for it in view.members.values()}
+
+    async with Cluster(2, app=shop(faults)) as cluster:
+        await call_for(cluster[0], 30 if "old" in faults else 5, "pay", timeout=1 if "fails" in faults else 0.001)
+        monkeypatch.setattr(outages, "members_by_name", with_n2_blocked)
+        await cluster.advance(2)
+        found = {each.id: each.under for each in await cluster[0].problems.ls()}
+        assert found["error_budget:pay"] == cause
