@@ -373,10 +373,12 @@ class FlowHistories:
                 self._put(task_id, head, child, child.finished_at, child)
             return ended
         events = [(it.due_at, place, "") for place, it in enumerate(steps) if 0 < it.due_at <= now + 1e-6]
-        for place, it in enumerate(steps):
-            for number in self._under("g", task_id, it.name, limit=1) if it.kind == "signal" else ():
-                key = self._key("g", task_id, it.name, number)
-                events.append((_decode_signal(self._rows.get(key) or b"")[0], place, key))
+        signals = ((place, it.name) for place, it in enumerate(steps) if it.kind == "signal")
+        unread = [(number, place) for place, name in signals for number in self._under("g", task_id, name, limit=1)]
+        if unread:  # the numbers tell the order, because a batch or a retry gives signals one time
+            number, place = min(unread)
+            key = self._key("g", task_id, steps[place].name, number)
+            events.append((_decode_signal(self._rows.get(key) or b"")[0], place, key))
         if not events:
             return []
         _, place, key = min(events)

@@ -210,6 +210,18 @@ async def test_a_cancellation_refunds_under_changed_code(old, new):
 
 
 @virtual
+async def test_a_race_takes_signals_in_their_order_also_after_a_retry():
+    loop = "while (it := await flow.race(flow.signal('go'), flow.signal('add')))[0]: await flow.step(do, it[1])"
+    async with Cluster(1, app=app_of(f"charge, 1, undo=refund; {loop}; raise ValueError")) as cluster:
+        run = await cluster[0].submit("order")
+        await asyncio.gather(run.signal("add", 1), run.signal("add", 2), run.signal("go"))
+        await cluster.advance(2)
+        await run.retry()
+        await cluster.advance(2)
+    assert effects == ["charge", 1, 2, "refund payment"] * 2
+
+
+@virtual
 async def test_skipped_undos_are_named_and_can_run_later():
     async with rollout(*MISFITS["arguments"]) as (cluster, run):
         await run.signal("go")
