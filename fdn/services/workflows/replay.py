@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Container
 from typing import Any, Final
 
 import msgspec
@@ -12,7 +12,7 @@ from fdn.errors import DeadlineExceeded, Error, to_wire
 from fdn.services.tasks import messages
 from fdn.services.tasks.messages import RunReport, StepPage, TaskGrant
 from fdn.services.tasks.misfits import parking
-from fdn.services.tasks.records import FlowRow, StepRow, owed_undos
+from fdn.services.tasks.records import BEFORE, FlowRow, StepRow, owed_undos
 from fdn.services.tasks.requests import STEP_BYTES_MAX, NewTask
 from fdn.services.tasks.runner import RunInterrupted
 from fdn.services.tasks.settings import TaskSettings
@@ -210,6 +210,7 @@ class Replay(Pass):
             registered = rehearsal.undos | registered
         undos = {call.row.key: undo for call, undo in registered.items() if call.row.key in steps}
         children = [it for it in steps.values() if it.kind == "child" and it.is_open]
+        undos |= dict.fromkeys(_replaced(steps, undos), _REPLACED)
         for step in (*owed_undos(steps.values()), *(it for it in children if it.has_undo)):
             if (key := undo_key(step)) in undos:
                 undos[step.key] = undos[key]
@@ -233,7 +234,7 @@ class Replay(Pass):
             for child in [it for it in steps.values() if it.kind == "child" and it.is_open]:
                 await self.wait(Call(child, "", ""))
         done = [steps[key] for key in undos if steps[key].state == "succeeded"]
-        for step in sorted(done, key=lambda it: it.sequence, reverse=True):
+        for step in sorted(done, key=lambda it: (undos[it.key] is not _REPLACED, it.sequence), reverse=True):
             assert self.flow is not None
             await self.flow._undo(undos[step.key], step)
 
@@ -401,6 +402,25 @@ class Replay(Pass):
         if (answer := await self._ask(message)) is None:  # the grant is revoked
             raise RunInterrupted(RunReport(self._token, "stopped"))
         return msgspec.convert(answer, list[StepRow])
+
+
+async def _replaced_undo() -> None:
+    """Stand in the history for the second undo of one step."""
+
+
+_REPLACED: Final = Undo(define_step(_replaced_undo, "replaced"), None)
+
+
+def _replaced(steps: dict[str, StepRow], registered: Container[str]) -> list[str]:
+    """Return the entries whose undo would be a step's second, after a change between `undo=` and `undo_before=`."""
+    done = {key for key, it in steps.items() if it.state == "succeeded"}
+    found = []
+    for before in (it for it in done if it.startswith(BEFORE) and it.removeprefix(BEFORE) in done):
+        pair = (before, before.removeprefix(BEFORE))
+        chosen = [it for it in pair if f"undo/{it}" in done] or [it for it in pair if it in registered] or pair
+        others = (it for it in pair if it != chosen[0])
+        found += [it for it in others if it in registered or steps[it].has_undo]
+    return found
 
 
 def _error_of(code: "asyncio.Task[Any]") -> BaseException | None:

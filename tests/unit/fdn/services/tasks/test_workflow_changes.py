@@ -209,6 +209,19 @@ async def test_a_cancellation_refunds_under_changed_code(old, new):
         assert (effects, await run.status()) == (["charge", "refund payment"], "cancelled")
 
 
+@pytest.mark.parametrize(("old", "new"), [("undo", "undo_before"), ("undo_before", "undo")])
+@virtual
+async def test_a_step_is_undone_once_after_its_kind_of_undo_has_changed(old, new):
+    lines = "charge, 1, {0}=refund; await flow.signal('go'); raise ValueError('{0}')"
+    async with rollout(lines.format(old), lines.format(new)) as (cluster, run):
+        await run.signal("go")
+        await cluster.advance(2)
+        await run.retry()
+        await cluster.advance(2)
+        assert (await run.info()).error.startswith("ValueError")
+    assert [it.split()[0] for it in effects] == ["charge", "refund"] * 2
+
+
 @virtual
 async def test_a_race_takes_signals_in_their_order_also_after_a_retry():
     loop = "while (it := await flow.race(flow.signal('go'), flow.signal('add')))[0]: await flow.step(do, it[1])"
