@@ -134,6 +134,8 @@ class FlowCursor:
             if self._has_lost(it) and _digest_of(it) != call.digest:  # a loser stops at an added step
                 continue
             if it.sequence > accepted and (is_inserted or it.sequence > call.position):
+                if not it.key.startswith(call.stem) and _digest_of(it) == call.digest:
+                    return f"the code has moved the {it.kind} {name} into, out of or within a race"
                 what = "another function" if not _fits(it, call.row) else "other arguments"
                 return f"the code calls the step {name} with {what} than its history has"
         if renamed := next((it for it in self._renamed(call) if it.sequence > accepted), None):

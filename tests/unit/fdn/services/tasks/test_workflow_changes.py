@@ -222,6 +222,14 @@ async def test_a_step_is_undone_once_after_its_kind_of_undo_has_changed(old, new
     assert [it.split()[0] for it in effects] == ["charge", "refund"] * 2
 
 
+@pytest.mark.parametrize("new", ["await flow.race(flow.signal('stop'), flow.signal('go'))", ""])
+@virtual
+async def test_a_call_that_has_moved_in_a_race_is_named_so(new):
+    async with rollout("await flow.race(flow.signal('go'))", new) as (_, run):
+        with pytest.raises(AssertionError, match="has moved the signal go into, out of or within a race"):
+            replay(app_of(new), await run.export())
+
+
 @virtual
 async def test_a_race_takes_signals_in_their_order_also_after_a_retry():
     loop = "while (it := await flow.race(flow.signal('go'), flow.signal('add')))[0]: await flow.step(do, it[1])"
