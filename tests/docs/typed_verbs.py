@@ -84,6 +84,8 @@ async def types_of_workflows(client: fdn.Client, blocking: fdn.sync.Client, flow
     assert_type(await flow.step(lambda: 1.5), float)
     assert_type(await flow.child(order, "ann", undo=print), bytes)
     assert_type(await flow.child("order", 1, b=2), Any)
+    assert_type(await flow.signal("paid", type=list[int]), list[int])
+    assert_type(await flow.signal("paid"), Any)
     # Each of these is an error, or mypy would report the comment as unused.
     await client.submit(add, 1, 2, afterr="1h")  # type: ignore
     await client.submit(add, a="1", b=2)  # type: ignore

@@ -3,7 +3,7 @@
 import contextlib
 import uuid
 from collections.abc import Callable, Sequence
-from typing import Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, overload
 
 import msgspec
 
@@ -35,9 +35,13 @@ from fdn.services.tasks.submission import new_task, new_task_id, valid_task_id
 from fdn.services.tasks.values import pack_value
 from fdn.values.durations import Duration, to_seconds
 
+if TYPE_CHECKING:
+    from typing_extensions import TypeForm
+
 __all__ = ("TaskRun",)
 
 _R = TypeVar("_R")
+_T = TypeVar("_T")
 _ANSWER_S_MAX: Final = 20.0  # of one request
 
 
@@ -147,6 +151,28 @@ class TaskRun(Handle, Generic[_R]):
         signal_id, packed = new_task_id() if id is None else valid_task_id(id), pack_value(f"the signal {name}", value)
         await self._sender.ask(SignalWorkflow(self.name, self.id, name, signal_id, packed, self._start(start)))
 
+    @overload
+    async def update(
+        self,
+        name: str,
+        value: Any = None,
+        *,
+        id: str | int | uuid.UUID | None = None,
+        start: Sequence[Any] | None = None,
+        returns: "TypeForm[_T]",
+        timeout: Duration | None = None,
+    ) -> _T: ...
+    @overload
+    async def update(
+        self,
+        name: str,
+        value: Any = None,
+        *,
+        id: str | int | uuid.UUID | None = None,
+        start: Sequence[Any] | None = None,
+        returns: Any = Any,
+        timeout: Duration | None = None,
+    ) -> Any: ...
     async def update(
         self,
         name: str,
@@ -178,6 +204,10 @@ class TaskRun(Handle, Generic[_R]):
         hint = f"the update stays stored; repeat it with id={update_id!r} to get its answer"
         return await with_lent_slot(self._answer(request, f"the update {name}", returns, timeout, hint))
 
+    @overload
+    async def query(self, name: str, *, returns: "TypeForm[_T]", timeout: Duration | None = None) -> _T: ...
+    @overload
+    async def query(self, name: str, *, returns: Any = Any, timeout: Duration | None = None) -> Any: ...
     async def query(self, name: str, *, returns: Any = Any, timeout: Duration | None = None) -> Any:
         """Return a value that the workflow shows with `flow.expose`, also after the workflow's end.
 

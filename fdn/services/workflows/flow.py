@@ -6,7 +6,7 @@ import functools
 import inspect
 import time
 from collections.abc import Callable, Coroutine, Mapping
-from typing import Any, Final, Literal, NamedTuple, NoReturn, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, NoReturn, TypeVar, overload
 
 import msgspec
 
@@ -29,6 +29,9 @@ from fdn.services.workflows.steps import StepWorkers, define_step, step_signatur
 from fdn.services.workflows.timers import owner_var
 from fdn.values.durations import Duration, refuse_months, to_seconds
 from fdn.values.units import format_size
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeForm
 
 __all__ = ("Flow",)
 
@@ -128,6 +131,10 @@ class Flow:
         call.returns_nothing = True
         self._history.deliver(call, await self._waited(call))
 
+    @overload
+    async def signal(self, name: str, *, timeout: Duration | None = None, type: "TypeForm[_R]") -> _R: ...
+    @overload
+    async def signal(self, name: str, *, timeout: Duration | None = None, type: Any = Any) -> Any: ...
     async def signal(self, name: str, *, timeout: Duration | None = None, type: Any = Any) -> Any:
         """Wait without a worker for the next signal of this name, and return its value as `type`.
 
