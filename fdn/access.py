@@ -90,7 +90,7 @@ class Access:
         return why
 
     def guard(self, node: str) -> AccessGuard:
-        """What stands before messaging."""
+        """Return the access guard for messaging."""
         return AccessGuard(node, self.permissions.objection)
 
     def follow(
@@ -114,7 +114,7 @@ class Access:
 
         def judge() -> None:
             control.links.judge_keys()
-            with contextlib.suppress(RuntimeError):  # the loop is closed: nobody is left to tell
+            with contextlib.suppress(RuntimeError):  # the loop is closed, so there is no receiver
                 self._loop.call_soon_threadsafe(on_changed)
 
         watch = KeyWatch(self.keyring, loop, judge)

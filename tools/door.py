@@ -1,6 +1,6 @@
-"""The verbs, and the way into the environment they run in.
+"""The verbs of `python3 -m tools`, and the switch into the environment that they run in.
 
-A verb runs inside `.venv`. Started by any other Python, the door first sees to it that `.venv` is there and complete,
+A verb runs inside `.venv`. Started by any other Python, this module first ensures that `.venv` is there and complete,
 then becomes that interpreter (`exec`: signals, exit status and the terminal are then the verb's own).
 """
 
@@ -43,7 +43,7 @@ class Verb:
 
 
 def demo(root: Path, arguments: Sequence[str]) -> int:
-    """Become `fdn up 3 --demo`. Returns only in a test's hands."""
+    """Replace this process with `fdn up 3 --demo`. It returns only in tests."""
     del root
     command = [str(Path(sys.prefix, "bin", "fdn")), "up", "3", "--demo", *arguments]
     os.execv(command[0], command)

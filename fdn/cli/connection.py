@@ -1,4 +1,4 @@
-"""How a command reaches the cluster: through the first of its targets that answers, and from there to any member."""
+"""Connects a command to the cluster: to the first of its targets that answers, and from there to any member."""
 
 import contextlib
 import difflib

@@ -1,4 +1,4 @@
-"""The life of a call or cast that runs on a worker: queued, begun, ended or cancelled, and answered.
+"""The life cycle of a call or cast that runs on a worker: queued, begun, ended or cancelled, and answered.
 
 Work whose deadline has passed, or that was cancelled while it waited, is dropped before it begins, and counted.
 """
@@ -279,7 +279,7 @@ class QueuedJobs:
                 job.admitted_at, job.deadline_at, job.envelope.deadline_ms / 1000, self._now()
             )
         if job.cancelled:
-            pass  # nobody waits for an answer
+            pass  # no caller waits for an answer
         elif error is None:
             if is_call and result is not STREAMED:
                 try:

@@ -1,4 +1,4 @@
-"""How nodes with `expect=N` choose one founder, however many they are and whatever each of them sees. Pure.
+"""The election of one founder among nodes with `expect=N`, however many they are and whatever each of them sees. Pure.
 
 The node with the lowest id stands as a candidate. Every other node backs one candidacy at a time, on disk and in its
 record, until the candidate withdraws. A candidate founds when its backers, itself included, are

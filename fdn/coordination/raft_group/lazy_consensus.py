@@ -44,7 +44,8 @@ class LazyConsensus:
         first_voters: The voters of a new group. They travel with its id, so that they can elect without the founder.
         is_retiring: Whether this node hands its votes and copies over.
         foreign: Members that belong to a cluster with another id.
-        restrict: Why a member may not do an act to something; None for who may do everything. Without it all may.
+        restrict: Returns a member's access check, or None for an unrestricted member. Without it, all members are
+            unrestricted.
     """
 
     def __init__(

@@ -40,7 +40,7 @@ _DIRECT_BYTES_MAX = 128 * 1024  # of an answer there; any frame limit is higher
 NEWCOMER_FEATURE = "newcomer"  # in HELLO: the node has no member list yet, and can wait for one
 _CORE = int(Kind.CORE)
 _ASIDES_MAX = 64
-_SILENT_MAX = 1024  # addresses of which we remember why nobody answers
+_SILENT_MAX = 1024  # silent addresses for which the reason is remembered
 _PASSING_MAX = 1024  # links to members that are no neighbours, for a request or a probe
 _PASSING_S = 2.5  # without a message, after which such a link is closed
 

@@ -158,7 +158,7 @@ class ControlPlane:
         self._load_due_at = loop.time()
         self._closed = self._is_in_touch = self._is_newcomer = self._was_overloaded = False
 
-    # -- life
+    # -- life cycle
 
     def start(self, identity: Identity, offers: bytes) -> None:
         """Begin, once all endpoints are known.
@@ -471,7 +471,7 @@ class ControlPlane:
             _log.warning("message from %s dropped: %s", peer, error, extra={"peer": peer})
 
     def _on_piece(self, sender: NodeId, body: msgspec.Raw) -> None:
-        if not is_live(self._claims.get(sender)):  # nobody would ever tell us to forget what it sends
+        if not is_live(self._claims.get(sender)):  # no later event would make us forget what it sends
             raise RemoteProtocolError(f"bulk from {sender}, which is not a living member")
         self.bulk.on_message(sender, body)
 

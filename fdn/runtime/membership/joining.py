@@ -36,7 +36,7 @@ class Joining:
         self._has_key = has_key
         self._outcomes: dict[str, Identity | Refused | ConnectionEvent] = {}  # the latest, by seed
         self._heard: dict[str, str] = dict.fromkeys(seeds, "no answer yet")
-        self._nobody_else: set[str] = set()  # seeds where nobody listens, and our own
+        self._nobody_else: set[str] = set()  # seeds without a listener, and our own address
         self.names_us = False
         self.answered: set[str] = set()  # node ids
         self._started = now

@@ -1,4 +1,4 @@
-"""What one node knows of the cluster, as immutable snapshots that are swapped by reference.
+"""The cluster view: one node's knowledge of all members, as immutable snapshots that are swapped by reference.
 
 The control plane makes them; the data plane, the user and the command line read them without a lock.
 """

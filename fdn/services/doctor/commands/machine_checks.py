@@ -1,4 +1,4 @@
-"""What `fdn doctor` looks at: each check answers one question about this machine, and never raises."""
+"""The machine checks of `fdn doctor`. Each answers one question about this machine, and never raises."""
 
 import enum
 import importlib
