@@ -1,4 +1,4 @@
-"""`fdn up`: start the nodes of this machine's cluster, show it, keep it, and end it in good order."""
+"""`fdn up`: starts a cluster on this machine, shows its state, and stops its nodes gracefully."""
 
 import asyncio
 import concurrent.futures

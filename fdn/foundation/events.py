@@ -1,4 +1,4 @@
-"""`Foundation.Events` and `EventStore`.
+"""The event store of Foundation 1.x: `Foundation.Events` and `EventStore`.
 
 As in 1.x, the store is a table in this process, and needs no disk. Each stored event is also published on
 `foundation.stored.TYPE`, so a subscriber or a durable stream can take over from the table.

@@ -1,4 +1,4 @@
-"""`Foundation.Infrastructure.CircuitBreaker`.
+"""The circuit breakers of Foundation 1.x: `Foundation.Infrastructure.CircuitBreaker`.
 
 A 1.x breaker counts the failures of any function, and closes again without a trial. `fdn.Policy` has the breaker for
 calls, which judges their share of failures.

@@ -24,9 +24,9 @@ class _ParentOfLastingThreads(threading.Thread):
 
 
 class WorkerThreads:
-    """As many threads as there were acts at once; whoever submits bounds them.
+    """A pool that grows to the largest number of concurrent jobs. The submitter limits that number.
 
-    They are daemons: a program that ends does not wait for a handler that does not.
+    The threads are daemons, so a blocked handler does not keep the process alive.
 
     Args:
         name: Of the threads.

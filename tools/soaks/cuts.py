@@ -34,7 +34,7 @@ def run(arguments: Sequence[str]) -> int:
 
 
 def cut(cluster: ProcessCluster, count: int, lasts_s: Sequence[float]) -> dict[str, Any]:
-    """Part the nodes in every way, for so many seconds each."""
+    """Partition the nodes in every way, for each duration in `lasts_s`."""
     nodes = cluster(count)
     names = [node.name for node in nodes]
     wanted = [node.id for node in nodes]

@@ -58,7 +58,7 @@ def run(arguments: Sequence[str]) -> int:
 
 
 def lose_half(cluster: ProcessCluster, count: int, seconds: float, *, cut: bool = False) -> dict[str, Any]:
-    """Start so many nodes, use them, kill half, go on for a while, start those again, and compare. See the module.
+    """Start `count` nodes, kill half under traffic, restart them after `seconds`, and compare their data.
 
     Returns:
         `meanwhile`: of each kind of use how often it was `ok` with half of the nodes gone, and the longest `gap_s`;

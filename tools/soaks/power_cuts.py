@@ -36,7 +36,7 @@ def run(arguments: Sequence[str]) -> int:
 
 
 def cut(nodes: Sequence[NodeProcess], rounds: int) -> dict[str, int]:
-    """Kill all at once under load, so many times, and start them again.
+    """Kill all nodes at once under load, and start them again, `rounds` times.
 
     Returns:
         `rounds`; `writes` that were acknowledged; and how many of these were `lost`.

@@ -27,7 +27,7 @@ __all__ = ("LoadedState", "StateCodec", "read_notes")
 _CONTAINERS: Final = (collections.deque, collections.Counter, collections.defaultdict, collections.OrderedDict)
 _LOOSE: Final = (msgspec.inspect.AnyType, msgspec.inspect.CustomType, msgspec.inspect.DateTimeType)
 _TIMESTAMPS: Final = (b"\xd6\xff", b"\xd7\xff", b"\xc7\x0c\xff")  # how the three forms of MessagePack begin
-_THOROUGH: Final = 64  # a class compares so many states part by part, and then every such state
+_THOROUGH: Final = 64  # a class compares its first 64 states part by part, and then every 64th
 _SMALL_BYTES: Final = 1024  # up to which a change of types alone is noticed
 
 

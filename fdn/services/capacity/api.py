@@ -1,4 +1,4 @@
-"""`node.capacity` and `client.capacity`."""
+"""`node.capacity` and `client.capacity`, which estimate how much load a service can take."""
 
 from fdn.errors import BadRequest
 from fdn.port import Port

@@ -1,4 +1,4 @@
-"""The `fdn.capacity.*` requests."""
+"""The `fdn.capacity.*` requests, which ask for estimates of capacity."""
 
 from typing import Annotated, Literal, TypeAlias
 

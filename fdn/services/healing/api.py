@@ -1,4 +1,4 @@
-"""`node.healing` and `client.healing`."""
+"""`node.healing` and `client.healing`, which show and steer the remedies of the healer."""
 
 from typing import Final
 

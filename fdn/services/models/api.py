@@ -1,4 +1,4 @@
-"""`node.models` and `client.models`."""
+"""`node.models` and `client.models`, the handle for the models that the cluster serves."""
 
 from fdn.handle import Handle
 from fdn.port import Port

@@ -1,4 +1,4 @@
-"""The `fdn.partition.*` requests."""
+"""The `fdn.partition.*` requests, which list, create and recover the partitions."""
 
 from typing import Final
 

@@ -1,4 +1,4 @@
-"""`node.tuning` and `client.tuning`."""
+"""`node.tuning` and `client.tuning`, which show and steer self-tuning."""
 
 from fdn.handle import Handle
 from fdn.port import Port

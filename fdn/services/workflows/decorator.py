@@ -1,4 +1,4 @@
-"""`@app.workflow`, a method of `fdn.App`."""
+"""`@app.workflow`, the method of `fdn.App` that declares a workflow."""
 
 import dataclasses
 import inspect

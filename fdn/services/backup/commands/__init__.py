@@ -1,3 +1,3 @@
-"""`fdn backup` and `fdn restore`."""
+"""The commands `fdn backup` and `fdn restore`."""
 
 __all__ = ()

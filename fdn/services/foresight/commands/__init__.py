@@ -1,3 +1,3 @@
-"""`fdn forecast`, `fdn anomalies` and `fdn advise`."""
+"""The commands `fdn forecast`, `fdn anomalies` and `fdn advise`."""
 
 __all__ = ()
