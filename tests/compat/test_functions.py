@@ -27,7 +27,7 @@ def test_every_function_is_offered_and_documented():
 
 
 def test_the_manual_maps_every_function():
-    page = (ROOT / "docs/how-to/move-from-foundation.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/reference/foundation.md").read_text(encoding="utf-8")
     sections = [(re.findall(r"[\w.]+", part.partition("\n")[0]), part) for part in page.split("\n### ")]
     rows = {module: "".join(part for title, part in sections if module in title) for module, _, _ in FUNCTIONS}
     assert not [(module, name) for module, name, _ in FUNCTIONS if f"`{name}`" not in rows[module]]
