@@ -47,12 +47,12 @@ TASKS = [
     ("test a partition", "Testing", "test-your-services", "cluster.partition("),
     ("deploy to Kubernetes", "Deployment", "deploy", "fdn deploy k8s"),
     ("why does my node not join", "Troubleshooting", "troubleshooting", "## A node does not start or join"),
-    ("open the firewall", "Ports, disk and logs", "operations", "| 7403 |"),
-    ("back up the data", "Backup and restore", "backup", "fdn backup verify"),
-    ("upgrade without downtime", "Upgrades", "upgrade", "fdn upgrade run"),
-    ("encrypt the traffic", "Encryption and keys", "run-with-keys", "fdn keys init"),
-    ("restrict a client", "Permissions", "say-who-may-do-what", "fdn acl set allow"),
-    ("list refused connections", "Audit log", "see-who-was-refused", "fdn audit tail"),
+    ("open the firewall", "Nodes, apps, settings and ports", "run-a-node", "| 7403 |"),
+    ("back up the data", "Backup, restore and repair", "backup", "fdn backup verify"),
+    ("upgrade without downtime", "Upgrades and retiring nodes", "upgrade", "fdn upgrade run"),
+    ("encrypt the traffic", "Keys, permissions and audit log", "run-with-keys", "fdn keys init"),
+    ("restrict a client", "Keys, permissions and audit log", "run-with-keys", "fdn acl set allow"),
+    ("list refused connections", "Keys, permissions and audit log", "run-with-keys", "fdn audit tail"),
     ("look up the word wedged", "Glossary", "glossary", "[wedged]"),
 ]
 
