@@ -15,6 +15,8 @@ if TYPE_CHECKING:
 __all__ = ("drop_own_frames", "exc_info", "log_failure", "message_of", "printable", "release_frames", "traceback_text")
 
 _LINKED_MAX: Final = 64
+_PRINTED_MAX: Final = 256 * 1024  # characters of a traceback with its causes
+_MESSAGE_MAX: Final = 4096  # characters that a plain exception keeps
 _OWN_MODULES: Final = ("fdn.", "concurrent.futures.", "asyncio.")
 # The descriptors of the base class, which no subclass can intercept.
 _TRACEBACK, _CAUSE, _CONTEXT = (vars(BaseException)[name] for name in ("__traceback__", "__cause__", "__context__"))
@@ -33,16 +35,17 @@ def message_of(error: BaseException) -> str:
 
 
 def printable(error: BaseException) -> BaseException:
-    """Return `error` if it can be formatted, or else a plain exception with its name, message and traceback."""
-    try:
-        traceback.format_exception(error)
-        str(error), repr(error), bool(error)  # a log handler may do each of these
-    except BaseException:
-        kind = type(error)
-        names = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
-        plain: Exception = type(kind.__name__, (Exception,), names)(message_of(error))
-        return plain.with_traceback(_TRACEBACK.__get__(error))
-    return error
+    """Return `error` if it fits into a log, or else a plain exception with its name, message and traceback."""
+    with contextlib.suppress(BaseException):
+        if sum(map(len, traceback.format_exception(error))) <= _PRINTED_MAX:
+            str(error), repr(error), bool(error)  # a log handler may do each of these
+            return error
+    kind, message = type(error), message_of(error)
+    if len(message) > _MESSAGE_MAX:
+        message = message[:_MESSAGE_MAX] + "..."
+    names = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
+    plain: Exception = type(kind.__name__, (Exception,), names)(message)
+    return plain.with_traceback(_TRACEBACK.__get__(error))
 
 
 def exc_info(error: BaseException) -> tuple[type[BaseException], BaseException, types.TracebackType | None]:

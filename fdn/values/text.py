@@ -83,7 +83,11 @@ def indented(text: str) -> str:
     if text.isprintable():
         return text
     lines = text.replace("\r\n", "\n").replace("\t", "    ").split("\n")
-    return "\n    ".join("".join(it if it.isprintable() else "\ufffd" for it in line) for line in lines)
+    return "\n    ".join(line if line.isprintable() else _replaced(line) for line in lines)
+
+
+def _replaced(line: str) -> str:
+    return "".join(it if it.isprintable() else "\ufffd" for it in line)
 
 
 def unprintable(text: str) -> str:

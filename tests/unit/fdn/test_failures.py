@@ -10,6 +10,7 @@ import weakref
 import pytest
 
 import fdn
+from fdn.failures import log_failure
 from fdn.testing import Cluster, virtual
 
 
@@ -148,6 +149,16 @@ async def test_the_next_message_is_handled_and_no_memory_stays(shop, way, tmp_pa
                 assert way == "timer" or not pictures, (name, number)
         await asyncio.sleep(2)
         assert (done, list(pictures), escaped) == ([numbers[-1]] * len(handlers), [], [])
+
+
+@pytest.mark.parametrize("is_cause", [False, True])
+def test_a_huge_message_is_logged_shortened(is_cause, caplog):
+    error = ValueError("x" * 1_000_000)
+    if is_cause:
+        error.__cause__, error.args = KeyError(*error.args), ("xxx",)
+    log_failure(logging.getLogger("fdn"), error, "failed")
+    assert "ValueError: xxx" in caplog.text
+    assert len(caplog.text) < 5000
 
 
 def ticking(handler, numbers):
