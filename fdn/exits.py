@@ -9,12 +9,12 @@ import itertools
 import opcode
 import signal
 import types
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Coroutine
 from typing import Any, Final, TypeVar
 
 from fdn.scopes.context import callees_var, scope_var
 
-__all__ = ("ends_task", "from_signal", "run_loop")
+__all__ = ("contained", "ends_task", "from_signal", "run_loop")
 
 T = TypeVar("T")
 _RAISE: Final = opcode.opmap["RAISE_VARARGS"]
@@ -45,6 +45,18 @@ def ends_task(error: BaseException) -> bool:
     if isinstance(error, GeneratorExit):  # closing raises it at an `await`, and a handler at a `raise`
         return not (entries := _entries(error)) or not _is_raise(entries[-1])
     return from_signal(error)
+
+
+async def contained(work: Awaitable[T]) -> T:
+    """Await user code, and turn what it raises past `except Exception` into a `RuntimeError`. Cancellation passes."""
+    try:
+        return await work
+    except (Exception, asyncio.CancelledError):
+        raise
+    except BaseException as error:
+        if ends_task(error):
+            raise
+        raise RuntimeError(f"the function raised {error!r}") from error
 
 
 def run_loop(main: Coroutine[Any, Any, T]) -> T:

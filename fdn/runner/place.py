@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import Cancelled, Error, WorkerTimeout
+from fdn.exits import contained
 from fdn.messages.interceptors import FunctionRun
 from fdn.messages.payloads import is_async_handler
 from fdn.runner.clock import outside_the_loop
@@ -190,7 +191,7 @@ class Place:
                 result = await self._outcome(call, began, holding, limits)
             if not inspect.iscoroutine(result):
                 return result
-            work = loop.create_task(result, context=call.context)
+            work = loop.create_task(contained(result), context=call.context)
             if limits.timeout_s is None:
                 return await work
             return await self._within(began + limits.timeout_s - holding.time(), work, limits)

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from fdn.errors import BadRequest, Cancelled, Conflict, Corrupt, DeadlineExceeded, Error, Overloaded, VersionMismatch
+from fdn.exits import contained
 from fdn.runner.admission import CallAdmission, refusal
 from fdn.scopes.context import Context, Scope, get_scope, new_span, new_trace, scope_var
 from fdn.services.actors.context import TurnEffects
@@ -373,17 +374,13 @@ class Activation:
         version = self.record.version
         given = TurnInput(turn.method, turn.arguments, self.state, self._notes, version, now, chain, turn.context)
         try:
-            effects = await self._instance(given)
+            effects = await contained(self._instance(given))
         except asyncio.CancelledError:
             raise Cancelled(f"{self.actor}.{turn.method} was cancelled, or has missed its deadline") from None
         except (Corrupt, VersionMismatch) as error:
             if error.facts.get("actor") == self.actor:
                 self._host.note("state_unreadable", self.actor, error.message)
             raise
-        except (Exception, KeyboardInterrupt, GeneratorExit):
-            raise
-        except BaseException as error:
-            raise RuntimeError(f"the method raised {error!r}") from None
         finally:
             if self.task.cancelling():
                 raise asyncio.CancelledError

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from fdn.errors import BadRequest, Error, Overloaded, Unreachable
+from fdn.exits import contained
 from fdn.failures import message_of
 from fdn.messages.interceptors import FunctionRun
 from fdn.messages.payloads import decode, encode, wire
@@ -309,7 +310,7 @@ class ModelReplica:
 
     async def _invoke(self, function: Callable[..., Any], *arguments: Any) -> Any:
         """Run a coroutine function on the loop, and any other function on the model's thread."""
-        return await self._place.run(None, function, arguments)
+        return await contained(self._place.run(None, function, arguments))
 
     # -- batches
 
@@ -356,7 +357,7 @@ class ModelReplica:
         self.counts.update(batches=1, batched=len(jobs), tokens=sum(job.size for job in jobs), padded_tokens=padded)
         self.counts["batch_max"] = max(self.counts["batch_max"], len(jobs))
         try:
-            await (self._generate(jobs) if self._streams else self._run(jobs))
+            await contained(self._generate(jobs) if self._streams else self._run(jobs))
         except Exception as error:
             _clear_frames(error)
             if len(jobs) == 1:

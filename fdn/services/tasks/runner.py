@@ -23,6 +23,7 @@ from fdn.errors import (
     WorkerDied,
     to_wire,
 )
+from fdn.exits import ends_task
 from fdn.failures import drop_own_frames, log_failure, release_frames, traceback_text
 from fdn.messages.interceptors import FunctionRun, RunKind
 from fdn.messages.meters import Meter
@@ -446,7 +447,7 @@ class TaskRunner:
         except RunInterrupted as end:
             return end.report
         except BaseException as error:
-            if isinstance(error, GeneratorExit | KeyboardInterrupt):
+            if not isinstance(error, asyncio.CancelledError) and ends_task(error):
                 raise
             if run.is_ending or self._is_closed:
                 return RunReport(grant.token, "stopped")

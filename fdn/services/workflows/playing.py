@@ -7,6 +7,7 @@ import math
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from fdn.exits import contained
 from fdn.failures import message_of
 from fdn.services.tasks.definition import TaskDefinition
 from fdn.services.tasks.records import FORMER, StepRow
@@ -136,7 +137,7 @@ class Pass:
     def _begin(self, body: Body) -> "asyncio.Task[Any]":
         async def play() -> Any:
             self.history.begin()
-            return await body(self)
+            return await contained(body(self))
 
         self._body = asyncio.ensure_future(play())
         return self._body

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from fdn.errors import BadRequest, from_wire, to_wire
+from fdn.exits import contained
 from fdn.messages.interceptors import FunctionRun
 from fdn.messages.payloads import is_async_handler
 from fdn.runner.lending import holding_var
@@ -79,7 +80,7 @@ class StepWorkers:
                 await holding.take(self._host.slots)
             limits = limits_of("step", step, holding, functools.partial(setattr, context, "is_cancelled", True))
             about = FunctionRun("step", step.name, context.id, context.attempt)
-            return await place.run(about, step.function, args, kwargs, limits)
+            return await contained(place.run(about, step.function, args, kwargs, limits))
         except asyncio.CancelledError as error:
             if (task := asyncio.current_task()) is None or task.cancelling():
                 raise

@@ -60,3 +60,62 @@ def test_a_hook_of_the_wrong_form_is_named(hook: Any, fault: str):
     interceptor = type("Hooked", (fdn.Interceptor,), {"on_run": hook})()
     with pytest.raises(fdn.ConfigError, match=f"the hook {hook.__name__} {fault}"):
         entered(Runner([interceptor]).hooks, fdn.FunctionRun("task", "work"))
+
+
+class NoException(BaseException):
+    pass
+
+
+@pytest.mark.parametrize("kind", ["task", "wrapped", "step", "workflow", "actor", "model"])
+@virtual
+async def test_an_exit_of_the_function_fails_only_its_run(kind: str):
+    app, errors = fdn.App(), (KeyboardInterrupt, SystemExit, GeneratorExit, NoException)
+
+    async def work(number: int) -> int:
+        await asyncio.sleep(0.01)
+        if number < len(errors):
+            raise errors[number]
+        return number
+
+    @app.workflow(name="step")
+    async def order(flow: fdn.Flow, number: int) -> int:
+        try:
+            return await flow.step(work, number, retries=0)
+        except fdn.RemoteError as error:
+            raise ValueError(f"caught {error}") from None
+
+    @app.workflow
+    async def workflow(flow: fdn.Flow, number: int) -> int:
+        if number < len(errors):
+            raise errors[number]
+        return number
+
+    @app.task(retries=0)
+    def wrapped(number: int) -> Any:
+        return work(number)
+
+    @app.actor("actor")
+    class Actor:
+        async def run(self, number: int) -> int:
+            return await work(number)
+
+    @app.model("model")
+    class Model:
+        async def run(self, numbers: list[int]) -> list[int]:
+            return [await work(it) for it in numbers]
+
+    app.task(name="task", retries=0)(work)
+    async with Cluster(1, app=app) as cluster:
+
+        async def run(number: int) -> Any:
+            if kind == "actor":
+                return await cluster[0].actor("actor", "key").run(number)
+            if kind == "model":
+                return await cluster[0].call("model", number)
+            return await (await cluster[0].submit(kind, number)).result(timeout=60)
+
+        await cluster.advance(5)
+        for number, error in enumerate(errors):
+            with pytest.raises(fdn.RemoteError, match=("caught.*" if kind == "step" else "") + error.__name__):
+                await run(number)
+        assert await run(len(errors)) == len(errors)
