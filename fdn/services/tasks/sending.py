@@ -7,14 +7,27 @@ import math
 from collections.abc import Coroutine, Iterator, Sequence
 from typing import Any, Final, Self, TypeVar
 
-from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Error, NoQuorum, NotLeader, Overloaded, Unreachable
+from fdn.errors import (
+    BadRequest,
+    Conflict,
+    DeadlineExceeded,
+    Error,
+    NoQuorum,
+    NotFound,
+    NotLeader,
+    Overloaded,
+    Unreachable,
+)
 from fdn.port import Port, Request
 from fdn.services.tasks.requests import (
     INLINE_BYTES_MAX,
     PAGE_MAX,
     AwaitTasks,
     EnqueueTasks,
+    ListGroup,
     NewTask,
+    PauseTasks,
+    PutSchedule,
     PutTaskChunk,
     ReadTaskChunk,
     StoredFile,
@@ -35,6 +48,7 @@ _IDS_UNPACED: Final = 64
 _IDS_PER_END: Final = 4
 _PACE_S: Final = 0.02
 _BATCH_BYTES_MAX: Final = 512 * 1024
+_NEED_UPGRADE: Final = (EnqueueTasks, PauseTasks, PutSchedule, ListGroup)  # version 0.2.0 lacks these requests
 _Waiters = dict[str, list["asyncio.Future[TaskEnd]"]]
 
 
@@ -64,6 +78,11 @@ class TaskSender:
                 if (timeout_s := ends_at - self._port.wall()) < _REPEAT_S_MIN:
                     raise
                 continue
+            except NotFound as error:
+                if isinstance(request, _NEED_UPGRADE) and error.message.startswith("this node does not answer"):
+                    hint = "if it runs version 0.2.0, upgrade all nodes, and run `fdn upgrade confirm`"
+                    raise Conflict(error.message, hint=hint) from None
+                raise
             except Unreachable as error:
                 if not error.transient or tries > 3:
                     raise
