@@ -50,10 +50,11 @@ class TaskGroup(Handle, Generic[_R]):
         Raises:
             RemoteError: A task has failed. The errors are those of `TaskRun.result`, for the first such task.
             DeadlineExceeded: A task has not ended within `timeout`.
+            NotFound: A task was merged or has passed `keep`, so the later results would take wrong places.
         """
         timeout_s = to_seconds("timeout", timeout)
         ends_at = self._port.wall() + (math.inf if timeout_s is None else timeout_s)
-        ids = list(await self._states() if isinstance(self._members, str) else self._members)
+        ids = await self._numbered(self._members) if isinstance(self._members, str) else list(self._members)
         ends: dict[str, TaskEnd] = {}
         for start in range(0, len(ids), PAGE_MAX):
             while left := [it for it in ids[start : start + PAGE_MAX] if it not in ends]:
@@ -70,6 +71,15 @@ class TaskGroup(Handle, Generic[_R]):
     async def retry(self) -> int:
         """Run the failed tasks again, and return their number."""
         return await self._steer(RetryTasks, [key for key, it in (await self._states()).items() if it == "failed"])
+
+    async def _numbered(self, group: str) -> list[str]:
+        """Return the ids of a named group, each at the place of its number."""
+        ids = list(await self._states())
+        for place, task_id in enumerate(ids):
+            if not task_id.endswith(f"/{place}"):
+                hint = "it has passed keep=, or was merged; for merged tasks, pass the ids that submit_many returns"
+                raise NotFound(f"the group lacks task {self.name} {group}/{place}", hint=hint)
+        return ids
 
     async def _steer(self, kind: type[CancelTasks | RetryTasks], ids: list[str]) -> int:
         pages = (ids[start : start + PAGE_MAX] for start in range(0, len(ids), PAGE_MAX))

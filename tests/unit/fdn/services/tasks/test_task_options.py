@@ -12,6 +12,7 @@ import pytest
 import fdn
 from fdn.runtime.membership.identity import NodeIdentity
 from fdn.services.partitions.tenant import partition_of
+from fdn.services.tasks.requests import ListGroup
 from fdn.testing import Cluster, until, virtual
 
 
@@ -388,3 +389,27 @@ async def test_the_new_options_wait_for_the_confirmed_upgrade(monkeypatch: pytes
 def test_a_wrong_option_fails_at_the_decorator(options: dict[str, Any], text: str):
     with pytest.raises(fdn.ConfigError, match=text):
         fdn.App().task(name="work", **options)(lambda user: None)
+
+
+@pytest.mark.parametrize(("options", "missing"), [({"unique": True}, 1), ({"keep": "1m", "rate": "1/10m"}, 0)])
+@virtual
+async def test_a_group_with_a_gap_shifts_no_result(options: dict[str, Any], missing: int):
+    app = fdn.App()
+
+    @app.task(**options)
+    async def echo(number: int) -> int:
+        return number
+
+    async with Cluster(1, app=app) as cluster:
+        await cluster[0].tasks.submit_many(echo, [(5,), (5,), (6,)], group="all")
+        await cluster.advance(200)
+        with pytest.raises(fdn.NotFound, match=f"lacks task echo all/{missing}"):
+            await cluster[0].tasks.group(echo, "all").results()
+
+
+@virtual
+async def test_a_client_of_an_old_node_is_told_to_upgrade(monkeypatch: pytest.MonkeyPatch):
+    async with Cluster(1) as cluster:
+        monkeypatch.setattr(ListGroup, "NAME", "fdn.task.unknown")
+        with pytest.raises(fdn.Conflict, match="fdn upgrade confirm"):
+            await cluster.client().tasks.group("echo", "all").progress()
