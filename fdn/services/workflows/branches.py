@@ -44,6 +44,10 @@ class RaceOwners:
         """Return the tasks that have called an operation."""
         return [it for it in self._owners if it is not None]
 
+    def forget_tasks(self) -> None:
+        """Release the tasks of a pass that has ended."""
+        self._owners.clear()
+
     def tag(self, contenders: Iterable[Any]) -> str:
         """Return the tag of a race that the present task begins."""
         self.note_branch()

@@ -147,13 +147,19 @@ class Pass:
         for each in (*tasks, *self.working, *self._futures):
             each.cancel()
         await asyncio.gather(*tasks, *self.working, return_exceptions=True)
+        # Without these cycles, the pass needs no garbage collection.
+        self.flow = self._body = None
+        self.history.races.forget_tasks()
 
     def _future(self) -> "asyncio.Future[None]":
         self.check()
         self._futures.add(future := asyncio.get_running_loop().create_future())
-        future.add_done_callback(self._futures.discard)
-        future.add_done_callback(self.stir)
+        future.add_done_callback(self._on_done)
         return future
+
+    def _on_done(self, future: "asyncio.Future[None]") -> None:
+        self._futures.discard(future)
+        self._stirred.set()
 
     def _take_turn(
         self, place: float, sequence: int, future: "asyncio.Future[None] | None" = None

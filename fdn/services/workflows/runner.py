@@ -38,9 +38,9 @@ class WorkflowRunner(TaskRunner):
 
         async def play(replay: Pass) -> Any:
             def supply(kind: type) -> object:
-                return flow if kind is Flow else self._supply(run, scope, kind)
+                return replay.flow if kind is Flow else self._supply(run, scope, kind)
 
-            flow = replay.flow = Flow(replay, self._definition, self._steps, supply)
+            replay.flow = Flow(replay, self._definition, self._steps, supply)
             result = await self._call(run, self._signature.read(packed), supply)
             if replay.undos:  # a result that cannot be stored fails the workflow while it can still undo
                 size = len(pack_value(f"the result of task {self._name}", result))
