@@ -6,6 +6,7 @@ import shlex
 import subprocess
 import sys
 import threading
+import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import IO
@@ -108,7 +109,9 @@ class Stage:
 
     def _environment(self, command: str) -> dict[str, str]:
         """A command's default address moves with the ports. Nodes and programs get only what their page gives them."""
-        has_default = re.match(r"fdn (?!run|node run)", command) and not (self.folder / "fdn.toml").exists()
+        settings = self.folder / "fdn.toml"
+        has_join = settings.exists() and "join" in tomllib.loads(settings.read_text(encoding="utf-8"))
+        has_default = re.match(r"fdn (?!run|node run)", command) and not has_join
         return self._env | {"FDN_JOIN": f"127.0.0.1:{self.base_port}"} if has_default else self._env
 
     def _command(self, command: str) -> list[str]:

@@ -97,3 +97,11 @@ def test_dependencies_page_names_every_library():
     required = "\n".join([setup["options"]["install_requires"], *setup["options.extras_require"].values()])
     page = (ROOT / "docs/explanation/dependencies.md").read_text(encoding="utf-8")
     assert set(re.findall(r"^[\w-]+", required, re.MULTILINE)) - set(re.findall(r"[\w-]+", page)) == {"fdn-cluster"}
+
+
+def test_the_guides_stay_short_and_speak_to_users_of_the_wheel():
+    listed = re.findall(r"^- .*\]\((.+\.md)\)$", INDEX.partition("## Reference")[0], re.MULTILINE)
+    guides = {ROOT / "docs" / path for path in listed} | {*ROOT.glob("docs/runbooks/*.md")}
+    texts = {name_of(guide): guide.read_text(encoding="utf-8") for guide in guides}
+    assert sum(len(text.split()) for text in texts.values()) <= 55_000
+    assert [name for name, text in texts.items() if re.search("-m tools|30fc6cd|2b81f31b|453d22a0", text)] == []
