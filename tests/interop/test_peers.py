@@ -4,7 +4,8 @@ They talk to nodes that run as processes. `README.md` tells how the programs are
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator
+import subprocess
+from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any
 
 import pytest
@@ -13,7 +14,7 @@ import fdn
 import fdn.sync
 from fdn.testing import NodeProcess, ProcessCluster, eventually
 from tests.interop.conftest import APP, StartPeer
-from tests.interop.peers import Failure, Peer
+from tests.interop.peers import HERE, PATIENCE_S, Failure, Peer
 from tests.interop.test_vectors import VECTORS, fields
 
 pytestmark = pytest.mark.slow
@@ -442,3 +443,12 @@ def test_its_service_goes_with_it_when_it_is_killed(peer: Peer, script: fdn.sync
     name = serve(peer, script, "forever")
     peer.process.kill()
     eventually("its service is withdrawn", lambda: not offered(script, name))
+
+
+@pytest.mark.parametrize("method", ["publish", "cast", "call", "subscribe"])
+def test_the_node_example_refuses_an_option_that_it_lacks(prepared: Callable[[str], object], method: str) -> None:
+    prepared("node")
+    program = f"import {{ Client }} from './fdn.js'; await new Client([]).{method}('a', null, {{ id: 'first' }});"
+    command = ["node", "--input-type=module", "--eval", program]
+    done = subprocess.run(command, cwd=HERE / "node", capture_output=True, text=True, timeout=PATIENCE_S, check=False)
+    assert "FdnError: this client has no option id" in done.stderr

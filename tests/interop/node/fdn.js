@@ -75,11 +75,14 @@ export class Client extends EventEmitter {
   }
 
   /** Like a call that nobody answers. Resolves once it is handed to ZeroMQ. */
-  async cast(to, body = null, { headers } = {}) {
+  async cast(to, body = null, { headers, ...others } = {}) {
+    refuse(others);
     await this.send("data", { kind: Kind.CAST, to, meta: metaOf({ headers }), body });
   }
 
-  async publish(subject, body = null, { headers } = {}) {
+  /** At most once: resolves when the event is handed to ZeroMQ. The package fdn-client has `id` and `durable`. */
+  async publish(subject, body = null, { headers, ...others } = {}) {
+    refuse(others);
     await this.send("events", { kind: Kind.EVENT, to: subject, meta: metaOf({ headers }), body });
   }
 
@@ -93,7 +96,8 @@ export class Client extends EventEmitter {
    *
    * Resolves to { id, unaware }: the names of members that do not know yet, and publish past us so far.
    */
-  async subscribe(pattern, onEvent, { queue = "", timeoutMs = CALL_MS } = {}) {
+  async subscribe(pattern, onEvent, { queue = "", timeoutMs = CALL_MS, ...others } = {}) {
+    refuse(others);
     const body = { queue, timeout_ms: timeoutMs };
     const [id, unaware] = await this.register({ channel: "events", to: pattern, body, onEvent });
     return { id, unaware };
@@ -136,9 +140,11 @@ export class Client extends EventEmitter {
   }
 
   /** Send a CALL, or a SUBSCRIBE, which is answered like one. */
-  async begin(to, body, { timeoutMs, headers, items, signal, window, channel = "data", kind = Kind.CALL, id }) {
+  async begin(to, body, options, kind = Kind.CALL, id = this.newId()) {
+    const { timeoutMs, headers, items, signal, window, channel = "data", ...others } = options;
+    refuse(others);
     const deadlineAt = performance.now() + timeoutMs;
-    const call = new Call(id ?? this.newId(), to);
+    const call = new Call(id, to);
     call.limit(timeoutMs, signal);
     try {
       const session = await Promise.race([this.session, call.broken]);
@@ -164,7 +170,7 @@ export class Client extends EventEmitter {
 
   async subscribeAgain(id) {
     const { channel, to, body } = this.registrations.get(id);
-    const call = await this.begin(to, body, { kind: Kind.SUBSCRIBE, channel, id, timeoutMs: 2 * CALL_MS });
+    const call = await this.begin(to, body, { channel, timeoutMs: 2 * CALL_MS }, Kind.SUBSCRIBE, id);
     try {
       return (await call.reply.next()).value;
     } finally {
@@ -219,6 +225,14 @@ export class Client extends EventEmitter {
 /** A key as the socket wants it, from hexadecimal digits. */
 const z85 = (hex) =>
   hex.match(/.{8}/g).map((part) => [4, 3, 2, 1, 0].map((power) => Z85[Math.floor(parseInt(part, 16) / 85 ** power) % 85]).join("")).join("");
+
+/** Throw for the options that this client does not implement, so that no caller relies on one. */
+function refuse(options) {
+  const names = Object.keys(options).join(", ");
+  if (!names) return;
+  const hint = "check the spelling, or use the package fdn-client";
+  throw new FdnError({ code: "bad_request", message: `this client has no option ${names}`, hint });
+}
 
 function metaOf({ headers, window, items }) {
   const meta = new Map();
