@@ -97,8 +97,14 @@ class GatewayOperations:
 
     async def call(self, asked: GatewayRequest) -> Any:
         target = self._target(asked)
-        payload = await self._typed("services", target.partition("@")[0], asked.body)
-        return await self._node.call(target, payload, timeout=asked.query.timeout_s)
+        name = target.partition("@")[0]
+        payload = await self._typed("services", name, asked.body)
+        try:
+            return await self._node.call(target, payload, timeout=asked.query.timeout_s)
+        except BadRequest as error:
+            if name in self._document["streams"] and name not in self._document["services"]:
+                raise BadRequest(error.message, hint=f"read its stream with POST /v1/calls/{name}/items") from None
+            raise
 
     async def stream(self, asked: GatewayRequest) -> Events:
         target = self._target(asked)
@@ -111,6 +117,7 @@ class GatewayOperations:
     async def submit(self, asked: GatewayRequest) -> dict[str, str]:
         name = asked.path["name"]
         task = NewTask(asked.idempotency_key, **msgspec.structs.asdict(asked.query))
+        task.at = asked.query.at.timestamp() if asked.query.at else 0.0
         task.unique = {"true": True, "false": False}.get(asked.query.unique, task.unique)
         request = self._allowed(asked, SubmitTasks(name, [task]))
         task.packed = pack_arguments(name, *_arguments(await self._typed("tasks", name, asked.body)))

@@ -1,5 +1,6 @@
 """The gateway's paths and query parameters, for the server and the OpenAPI document. Pure."""
 
+import datetime
 import re
 import urllib.parse
 from collections.abc import Mapping
@@ -36,11 +37,16 @@ class _Submitting(msgspec.Struct):
     """Fields of `NewTask`."""
 
     after_s: _Seconds = 0.0
-    at: Annotated[float, msgspec.Meta(ge=0, le=1e10)] = 0.0
+    at: Annotated[datetime.datetime, msgspec.Meta(tz=True)] | None = None
     priority: Annotated[int, msgspec.Meta(ge=-1000, le=1000)] | None = None
     unique: str = "false"
     debounce_s: _Seconds | None = None
     expires_s: _Seconds = 0.0
+
+    def __post_init__(self) -> None:
+        # A date such as 20261227 reads as Unix seconds of 1970, and would start the task at once.
+        if self.at is not None and not 1e9 <= self.at.timestamp() <= 1e10:
+            raise ValueError(f"`at` is in the year {self.at.year}; send Unix seconds, or 2030-12-27T04:30:00Z")
 
 
 class GatewayRoute(NamedTuple):

@@ -51,6 +51,8 @@ def test_a_request_gets_its_result(gateway, line, body, result):
         ("GET /v1/events/fdn.%3E", None, 400, "system's"),
         ("POST /v1/tasks/bill?after=5", None, 400, "'after' is unknown"),
         ("POST /v1/tasks/bill?after_s=nan", None, 400, "after_s"),
+        ("POST /v1/tasks/bill?at=20261227", None, 400, "year 1970"),
+        ("POST /v1/tasks/bill?at=2030-12-27T04:30:00", None, 400, "timezone"),
         ("POST /v1/tasks/bill", 5, 400, "not an object"),
         ("POST /v1/calls/nothing", None, 404, "nothing"),
         ("POST /v1/calls/nothing/items", None, 404, "nothing"),
@@ -82,6 +84,18 @@ def test_a_task_is_read_at_its_location(gateway, target, body, result):
         assert response.status == 202
     status, task = gateway.ask(f"GET {response.headers['Location']}?wait_s=50")
     assert (status, task["state"], task["result"]) == (200, "succeeded", result)
+
+
+@pytest.mark.parametrize("at", ["4102444800", "2100-01-01T00:00:00Z", "2100-01-01T01:00:00%2B01:00"])
+def test_a_start_is_unix_seconds_or_a_time_with_its_zone(gateway, at):
+    _, stored = gateway.ask(f"POST /v1/tasks/repeat?at={at}", ["a", 1])
+    _, task = gateway.ask(f"GET /v1/tasks/repeat/{stored['id']}")
+    assert (task["state"], task["due_at"]) == ("scheduled", 4102444800)
+
+
+def test_a_call_of_a_stream_names_the_route_for_streams(gateway):
+    status, error = gateway.ask("POST /v1/calls/math.count", 2)
+    assert (status, error["hint"]) == (400, "read its stream with POST /v1/calls/math.count/items")
 
 
 def test_a_repeated_request_takes_effect_once(gateway):
