@@ -8,7 +8,16 @@ import { type ConsumeOptions, type DurableEvent, Inbox, type SubscribeOptions, t
 import { type Keys, readKeys } from "./keys.js";
 import { Kv } from "./kv.js";
 import { acquire, type Lock, type LockOptions } from "./locks.js";
-import { checkedTarget, type MessageOptions, metaOf, type SendOptions } from "./options.js";
+import {
+  checkedTarget,
+  checkOptions,
+  LIMITS,
+  MESSAGE,
+  type MessageOptions,
+  metaOf,
+  SEND,
+  type SendOptions,
+} from "./options.js";
 import { type Context, type Handle, Served } from "./serving.js";
 import { BACKLOG_MAX, encodeBody } from "./streams.js";
 import { newTaskId, type SubmitOptions, TaskRun, Tasks } from "./tasks.js";
@@ -84,6 +93,7 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
   #closing: Promise<void> | undefined;
 
   private constructor(options: ConnectOptions) {
+    checkOptions(options, ["nodes", "cluster", "name", "keyFile", "keys", "timeout", "discover"]);
     const { env } = process;
     const { nodes = env.FDN_JOIN || "tcp://127.0.0.1:7400", keyFile = env.FDN_KEY_FILE } = options;
     const seeds = typeof nodes === "string" ? nodes.split(/[\s,]+/).filter(Boolean) : nodes;
@@ -138,6 +148,7 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
     name: Name,
     ...[input, options = {}]: Arguments<A["services"][Name]["input"], SendOptions>
   ): Promise<A["services"][Name]["result"]> {
+    checkOptions(options, SEND);
     return this.#connection.request(this.#request("data", name, input, options));
   }
 
@@ -151,6 +162,7 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
     name: Name,
     ...[input, options = {}]: Arguments<A["streams"][Name]["input"], SendOptions>
   ): AsyncGenerator<A["streams"][Name]["result"]> {
+    checkOptions(options, SEND);
     const request = this.#request("data", name, input, { timeout: Number.POSITIVE_INFINITY, ...options });
     const { answer, close } = await this.#connection.open({ ...request, readsStream: true });
     try {
@@ -165,6 +177,7 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
     name: Name,
     ...[input, options = {}]: Arguments<A["services"][Name]["input"], SendOptions>
   ): Promise<void> {
+    checkOptions(options, SEND);
     await this.#post(Kind.CAST, "data", name, input, options);
   }
 
@@ -174,6 +187,7 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
     handler: Handler<A["services"], Name, Context>,
     options: ServeOptions = {},
   ): Promise<Handle> {
+    checkOptions(options, [...LIMITS, "concurrency", "version", "capabilities"]);
     const { version, capabilities, concurrency = 64 } = options;
     if (name.startsWith("fdn."))
       throw new FdnError("config", `${name} cannot be served`, { hint: "use work or consume" });
@@ -200,6 +214,7 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
     subject: Subject,
     ...[payload, options = {}]: Arguments<PayloadOf<A, Subject>, PublishOptions>
   ): Promise<void> {
+    checkOptions(options, [...SEND, "durable", "id"]);
     if (!/^(?!fdn(\.|$))[^\s\p{Cc}.*>]+(\.[^\s\p{Cc}.*>]+)*$/u.test(subject)) {
       throw new FdnError("bad_request", `${subject} is not a subject`, {
         hint: "join words with dots, without wildcards",
@@ -217,6 +232,7 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
     pattern: Pattern,
     options: SubscribeOptions = {},
   ): Promise<Subscription<PayloadOf<A, Pattern>>> {
+    checkOptions(options, [...LIMITS, "queue", "queueMax"]);
     const inbox = new Inbox<PayloadOf<A, Pattern>>(this.#connection, checkedTarget(pattern), options);
     inbox.unconfirmed = ((await inbox.start(options)) ?? []) as string[];
     return inbox;
@@ -256,6 +272,7 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
   /** Returns the methods of one actor. A call is repeated through a failover, and takes effect once. */
   actor<Name extends keyof A["actors"] & string>(name: Name, key: string | number): Actor<A["actors"][Name]> {
     const invoke = async (method: string, args?: unknown, options: ActorCallOptions = {}) => {
+      checkOptions(options, [...MESSAGE, "id"]);
       let hasFailed = false;
       const isLost = (error: unknown) => {
         const { code, details } = error as FdnError;

@@ -3,6 +3,7 @@
 import type { Connection } from "./connection.js";
 import { FdnError } from "./errors.js";
 import type { Lock } from "./locks.js";
+import { checkOptions, LIMITS } from "./options.js";
 import { type Duration, type Limits, seconds } from "./time.js";
 import { encode } from "./values.js";
 
@@ -92,7 +93,9 @@ export class Kv {
   }
 
   /** Yields each change, through any failover. Rejects with `conflict` if the store has forgotten some. */
-  async *watch(key: string, { prefix = false, since = 0, signal }: WatchOptions = {}): AsyncGenerator<Change> {
+  async *watch(key: string, options: WatchOptions = {}): AsyncGenerator<Change> {
+    checkOptions(options, ["prefix", "since", "signal"]);
+    const { prefix = false, since = 0, signal } = options;
     type Answer = { changes: WireChange[]; next: number; compacted: number };
     for (let next = since; ; ) {
       const fields = { key, prefix, since: next, wait_s: next && POLL_S };
@@ -116,6 +119,7 @@ export class Kv {
     operation: { op: string; key: string; [field: string]: unknown },
     options: WriteOptions,
   ): Promise<Row[]> {
+    checkOptions(options, [...LIMITS, "ifVersion", "lock", "ttl"]);
     const { ifVersion, lock, ttl } = options;
     const { key } = operation;
     const fields = new Map<string, unknown>([["then", [operation]]]); // as an object, it would look like a promise

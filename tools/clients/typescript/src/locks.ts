@@ -2,6 +2,7 @@
 
 import type { Connection } from "./connection.js";
 import { FdnError } from "./errors.js";
+import { checkOptions, LIMITS } from "./options.js";
 import { type Duration, deadlineOf, type Limits, milliseconds, sleep } from "./time.js";
 
 const POLL_S = 20;
@@ -31,6 +32,7 @@ export async function acquire(
   options: LockOptions,
   held: Set<Lock>,
 ): Promise<Lock> {
+  checkOptions(options, [...LIMITS, "ttl"]);
   const ttlMs = milliseconds(options.ttl ?? "15s");
   const deadline = deadlineOf(options.timeout ?? FOREVER);
   const limits = (): Limits => ({ timeout: Math.max(0, deadline - performance.now()), signal: options.signal });

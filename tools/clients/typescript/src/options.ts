@@ -16,6 +16,19 @@ export interface SendOptions extends MessageOptions {
   key?: string | Uint8Array;
 }
 
+export const LIMITS = ["timeout", "signal"];
+export const MESSAGE = [...LIMITS, "headers", "trace"];
+export const SEND = [...MESSAGE, "key"];
+
+/** Refuses an unknown option. In JavaScript, a misspelt `id` or `ifVersion` would otherwise drop its guarantee. */
+export function checkOptions(options: object, known: readonly string[]): void {
+  const unknown = Object.keys(options).find((it) => !known.includes(it));
+  if (unknown === undefined) return;
+  throw new FdnError("bad_request", `the option ${unknown} is unknown`, {
+    hint: `the options are ${known.join(", ")}`,
+  });
+}
+
 /** Returns the trace id, the span id and the flags of a `traceparent`. */
 export function traceOf(traceparent: string | undefined): [Buffer, Buffer, number] | undefined {
   if (!traceparent) return undefined;

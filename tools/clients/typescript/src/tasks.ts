@@ -3,7 +3,7 @@
 import { randomBytes } from "node:crypto";
 import type { Connection } from "./connection.js";
 import { FdnError, fromWire, isTransient } from "./errors.js";
-import { type MessageOptions, snakeCase, traceOf } from "./options.js";
+import { checkOptions, LIMITS, type MessageOptions, snakeCase, traceOf } from "./options.js";
 import { WHOLE_BYTES_MAX } from "./streams.js";
 import { type Duration, deadlineOf, type Limits, seconds, sleep, within } from "./time.js";
 import { decode, encode } from "./values.js";
@@ -199,6 +199,7 @@ export class TaskRun<Result = unknown> {
 
   /** Waits for the end, through any failover. Rejects with the task's error. The task outlives a timeout. */
   async result(limits: Limits = {}): Promise<Result> {
+    checkOptions(limits, LIMITS);
     return (await this.#tasks.result(this.name, this.id, limits)) as Result;
   }
 
@@ -218,12 +219,14 @@ export class TaskRun<Result = unknown> {
 
   /** Stores a signal for the workflow's `flow.signal`. A signal with a known `id` changes nothing. */
   async signal(name: string, value?: unknown, options: Limits & { id?: string } = {}): Promise<void> {
+    checkOptions(options, [...LIMITS, "id"]);
     const signal = { signal: name, signal_id: options.id ?? newTaskId(), packed: encode(value) };
     await this.#tasks.connection.ask("fdn.task.signal", { name: this.name, id: this.id, ...signal }, options);
   }
 
   /** Sends an update to the workflow, and waits for its answer. An update with a known `id` gets the first answer. */
   async update(name: string, value?: unknown, options: Limits & { id?: string } = {}): Promise<unknown> {
+    checkOptions(options, [...LIMITS, "id"]);
     const update = { update: name, update_id: options.id ?? newTaskId(), packed: encode(value) };
     return this.#answer("fdn.task.update", update, options);
   }

@@ -205,6 +205,29 @@ describe("with a cluster", { skip: !process.env.FDN_JOIN && "FDN_JOIN names no n
     }
   });
 
+  test("a misspelt option is refused", async () => {
+    const typo = { ID: "a" } as never;
+    const run = client.task("count_words", "a");
+    for (const request of [
+      () => connect(typo),
+      () => client.call("math.add", { a: 1, b: 2 }, typo),
+      () => client.stream("math.count", 1, typo).next(),
+      () => client.cast("math.add", { a: 1, b: 2 }, typo),
+      () => client.serve("ts.typo", () => 1, typo),
+      () => client.publish("typo", 1, typo),
+      () => client.subscribe("typo", typo),
+      async () => client.actor("cart", "typo").add?.({ count: 1 }, typo),
+      () => client.lock("typo", typo),
+      () => client.kv.put("typo", "1", typo),
+      () => client.kv.watch("typo", typo).next(),
+      () => run.result(typo),
+      () => run.signal("a", 1, typo),
+      () => run.update("a", 1, typo),
+    ]) {
+      await assert.rejects(request, { code: "bad_request", message: "the option ID is unknown" });
+    }
+  });
+
   test("a lock excludes, and fences the writes of its former holder", async () => {
     const first = await client.lock("till");
     await assert.rejects(client.lock("till", { timeout: 300 }), { code: "deadline_exceeded" });
