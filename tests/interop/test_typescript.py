@@ -3,12 +3,13 @@
 import os
 import re
 import shutil
+import signal
 import subprocess
 import sys
 
 import pytest
 
-from fdn.testing import ProcessCluster
+from fdn.testing import ProcessCluster, eventually
 from tests.interop.peers import HERE, PATIENCE_S, PATIENT, ROOT, why_not
 from tools.clients.typescript_build import PACKAGE, TSC
 
@@ -85,6 +86,42 @@ def test_the_manuals_programs_run_on_the_packed_package(project, node):
             worker.kill()
     printed = run("node", "tour.js", cwd=project, env=environment(node))
     assert printed.splitlines() == ["5", "0", "1", "6", "{ at: 1970-01-01T00:00:00.000Z }"]
+
+
+WORKERS = {
+    "worker.mjs": """
+import { connect } from "fdn-client";
+await (await connect({ timeout: "60s" })).work("say_mjs", ({ text }) => console.log(text));
+""",
+    "worker.py": """
+import fdn.sync
+@fdn.App("worker").task
+def say_py(text: str) -> None:
+    print(text, flush=True)
+fdn.sync.Client(timeout=60).work(say_py).wait()
+""",
+}
+
+
+@pytest.mark.parametrize(("program", "suffix"), [("node", "mjs"), (sys.executable, "py")], ids=["typescript", "python"])
+def test_a_thawed_worker_begins_no_run_that_it_has_lost(project, node, program, suffix):
+    name, file = f"say_{suffix}", f"worker.{suffix}"
+    (project / file).write_text(WORKERS[file])
+    with (
+        subprocess.Popen([program, file], cwd=project, env=environment(node), stdout=subprocess.PIPE) as worker,
+        node.client() as client,
+    ):
+        try:
+            client.submit(name, text="before").result(PATIENCE_S)
+            worker.send_signal(signal.SIGSTOP)
+            stale = client.submit(name, text="stale")
+            eventually("the node gives the worker up", lambda: stale.info().crashes)
+            assert stale.cancel()
+            worker.send_signal(signal.SIGCONT)
+            client.submit(name, text="after").result(PATIENCE_S)
+        finally:
+            worker.kill()
+        assert worker.stdout.read().split() == [b"before", b"after"]
 
 
 def test_the_compiler_finds_ten_misuses_of_a_python_app(project):

@@ -12,7 +12,7 @@ import msgspec
 
 from fdn.client.serving import ClientJob, ServedName
 from fdn.client.verbs import END, Steps, resolved
-from fdn.errors import ConfigError, Error, from_wire, to_wire
+from fdn.errors import Cancelled, ConfigError, Error, from_wire, to_wire
 from fdn.messages.interceptors import FunctionRun
 from fdn.messages.payloads import is_async_handler
 from fdn.parts import TASK_PREFIX
@@ -34,6 +34,7 @@ from fdn.sync.blocking import at_once
 __all__ = ("TaskWorker",)
 
 _WHOLE_BYTES_MAX: Final = 1024 * 1024  # a larger result leaves in pieces
+_FRESH_S: Final = 2.0  # well below the silence after which a node gives a client up
 
 
 class TaskWorker(ServedName):
@@ -68,6 +69,7 @@ class TaskWorker(ServedName):
         self.wish["parameters"] = definition.policy().parameters
         self.wish["packed"] = True
         self._client = client
+        self._confirmed_at = -math.inf
         self._definition = definition
         self._function = function_of(definition)
         self._place = Place(Runner(), name, function=self._function)
@@ -96,6 +98,7 @@ class TaskWorker(ServedName):
     async def _run(self, job: ClientJob) -> msgspec.Raw | None:
         client, definition = self._client, self._definition
         body = job.payload if job.request is None else await self._joined(job)
+        await self._confirm(job)
         try:
             values = definition.signature.read(body["packed"])
         except Error as error:
@@ -125,6 +128,16 @@ class TaskWorker(ServedName):
             await resolved(client._do(client._verbs.put_reply(job, piece)))
         client._now(client._core.end_reply, job, client._clock())
         return None
+
+    async def _confirm(self, job: ClientJob) -> None:
+        """Wait for a recent answer of the node. A thawed process may read a run before it learns of its loss."""
+        client = self._client
+        if (now := client._clock()) - self._confirmed_at > _FRESH_S:
+            with contextlib.suppress(Error):  # a lost connection also ends the job
+                await resolved(client.call("fdn.node.ping", channel="coordination"))
+                self._confirmed_at = now
+        if job.over or job.is_cancelled:
+            raise Cancelled(f"task {self._definition.name} has lost its run")
 
     async def _joined(self, job: ClientJob) -> Any:
         client, joined = self._client, bytearray()

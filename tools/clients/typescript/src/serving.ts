@@ -7,9 +7,10 @@ import { Offer } from "./offer.js";
 import { BACKLOG_MAX, encodeBody, Inflow, Outflow, WHOLE_BYTES_MAX } from "./streams.js";
 import { Changes } from "./time.js";
 import { encode } from "./values.js";
-import { type Incoming, Kind, Meta } from "./wire.js";
+import { type Incoming, Kind, Meta, NIL } from "./wire.js";
 
 const PROGRESS_MS = 100;
+const FRESH_MS = 2000; // well below the silence after which a node gives a client up
 const WAITING_MAX = 1024; // jobs beyond the limit of one offer
 
 /** What every handler knows of its call. */
@@ -128,6 +129,8 @@ export class Served extends Offer implements Handle {
   #held = 0;
   #running = 0;
   #isStopping = false;
+  #askedAt = Number.NEGATIVE_INFINITY;
+  #answered: Promise<unknown> | undefined;
 
   /** `limit` also counts the handlers that go on after a change of node. */
   constructor(
@@ -155,6 +158,7 @@ export class Served extends Offer implements Handle {
     while (this.#running >= this.#limit) await this.#changes.until(() => this.#running < this.#limit);
     this.#running += 1;
     try {
+      if (!this.failsOnUnsubscribe) await this.#confirm();
       job.context.signal.throwIfAborted();
       await this.#run(job);
     } catch (error) {
@@ -175,5 +179,16 @@ export class Served extends Offer implements Handle {
 
   [Symbol.asyncDispose](): Promise<void> {
     return this.stop();
+  }
+
+  /** Waits for a recent answer of the node. A thawed process may read a run before it learns that it has lost it. */
+  async #confirm(): Promise<void> {
+    if (performance.now() - this.#askedAt > FRESH_MS) {
+      const ping = { to: "fdn.node.ping", channel: "coordination", body: NIL } as const;
+      this.#askedAt = performance.now();
+      // A lost connection ends the request, and cancels the jobs.
+      this.#answered = this.connection.request({ ...ping, deadline: Number.POSITIVE_INFINITY }).catch(() => {});
+    }
+    await this.#answered;
   }
 }
