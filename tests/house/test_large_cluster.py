@@ -7,8 +7,9 @@ import pytest
 from tools.soaks import cluster
 
 
-def test_a_small_cluster_forms_and_agrees(capsys):
-    assert cluster.run(["--nodes", "3", "--preset", "local", "--settle", "0", "--idle", "100ms", "--json"]) == 0
+@pytest.mark.parametrize("start", ["", "--fork"])
+def test_a_small_cluster_forms_and_agrees(capsys, start):
+    assert cluster.run(f"--nodes 3 --preset local --settle 0 --idle 100ms --json {start}".split()) == 0
     result = json.loads(capsys.readouterr().out)
     assert (result["nodes"], result["killed"]) == (3, 1)
     assert None not in (result["formed_s"], result["agreed_s"], result["idle_cpu"])

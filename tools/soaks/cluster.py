@@ -12,12 +12,13 @@ import json
 import os
 import re
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
 import time
 import urllib.request
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -25,12 +26,15 @@ import psutil
 
 import fdn
 from fdn.errors import Error
+from fdn.hosting.processes import prefork
 from fdn.values.durations import to_seconds
 from tools.runs import MEASURED, NONE, SOME, RunParser, Targets, report, say
+from tools.soaks import cluster_nodes
 from tools.soaks.cluster_nodes import Crowd
 
 __all__ = ("run", "verdict")
 
+_ROOT: Final = Path(__file__).parents[2]
 _POLL_S: Final = 0.25
 _PROCESS_BYTES: Final = 32e6  # not shared with other processes
 _NODE_BYTES: Final = 4e6  # of each further node in a process
@@ -45,21 +49,34 @@ _FIGURES: Final = (
 
 
 class _Host:
-    """One process with the nodes `numbers`."""
+    """One process with the nodes `numbers`: a new interpreter, or the forked process behind `spare`."""
 
-    def __init__(self, folder: Path, numbers: range, seed: str, options: argparse.Namespace) -> None:
+    def __init__(
+        self, folder: Path, numbers: range, seed: str, options: argparse.Namespace, spare: socket.socket | None = None
+    ) -> None:
         self.numbers = numbers
         self._report = folder / f"n{numbers[0]}.jsonl"
         self.log = self._report.with_suffix(".log")
         nodes = [_settings(folder, number, seed, options) for number in numbers]
         plan = {"features": options.features, "nodes": nodes}
-        environment = {name: value for name, value in os.environ.items() if not name.startswith("FDN_")}
-        environment.pop("PYTHONDONTWRITEBYTECODE", None)  # otherwise every process compiles fdn
-        environment |= {"HOME": str(folder), "XDG_STATE_HOME": str(folder)}
-        command = [sys.executable, "-P", str(Path(__file__).with_name("cluster_nodes.py")), json.dumps(plan)]
+        environment = _environment(folder)
+        command = [sys.executable, "-m", cluster_nodes.__name__, json.dumps(plan)]
         with self.log.open("w") as log, self._report.open("w") as views:
-            streams = {"stdin": subprocess.DEVNULL, "stdout": views, "stderr": log}
-            self.process = psutil.Popen(command, env=environment, cwd=folder, **streams)
+            if spare is None:
+                streams = {"stdin": subprocess.DEVNULL, "stdout": views, "stderr": log}
+                self.process = psutil.Popen(command, env=environment, cwd=folder, **streams)
+            else:
+                self.process = psutil.Process(int(spare.recv(32)))
+                order = json.dumps([command, environment, [1, 2]]).encode()
+                socket.send_fds(spare, [order[:1]], [views.fileno(), log.fileno()])
+                spare.sendall(order[1:])
+                spare.close()
+
+    def runs(self) -> bool:
+        """Whether the process lives."""
+        with contextlib.suppress(psutil.NoSuchProcess):
+            return bool(self.process.status() != psutil.STATUS_ZOMBIE)
+        return False
 
     def report(self) -> dict[str, Any]:
         """Return what the nodes see; nothing until they have started."""
@@ -72,9 +89,27 @@ class _Host:
         Raises:
             AssertionError: The process has ended.
         """
-        assert self.process.poll() is None, f"n{self.numbers[0]} has ended: {self.log.read_text()[-1000:]}"
+        assert self.runs(), f"n{self.numbers[0]} has ended: {self.log.read_text()[-1000:]}"
         view = self.report()
         return bool(view) and view["whole"] and set(view["seen"]) == {count}
+
+
+def _environment(folder: Path) -> dict[str, str]:
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("FDN_")}
+    environment.pop("PYTHONDONTWRITEBYTECODE", None)  # otherwise every process compiles fdn
+    return environment | {"HOME": str(folder), "XDG_STATE_HOME": str(folder), "PYTHONPATH": str(_ROOT)}
+
+
+@contextlib.contextmanager
+def _spares(folder: Path, count: int) -> Iterator[list[socket.socket]]:
+    """Fork processes from one import, as `fdn up` does. An unused one ends with the block."""
+    with contextlib.ExitStack() as stack:
+        pairs = [tuple(map(stack.enter_context, socket.socketpair())) for _ in range(count)]
+        numbers = [theirs.fileno() for _, theirs in pairs]
+        command = [sys.executable, "-m", prefork.__name__, *map(str, numbers)]
+        streams: dict[str, Any] = {"stdin": subprocess.DEVNULL, "stdout": subprocess.DEVNULL, "pass_fds": numbers}
+        subprocess.run(command, env=_environment(folder), cwd=folder, check=True, **streams)
+        yield [ours for ours, _ in pairs]
 
 
 def _settings(folder: Path, number: int, seed: str, options: argparse.Namespace) -> dict[str, Any]:
@@ -102,7 +137,7 @@ verdict: Final = Targets(
 def run(arguments: Sequence[str]) -> int:
     """Print the result. Returns 1 if a time limit was missed, a feature failed, or a living node was declared dead."""
     options = _parse(arguments)
-    result: dict[str, Any] = {key: getattr(options, key) for key in ("nodes", "per_process", "topology", "preset")}
+    result = {key: getattr(options, key) for key in ("nodes", "per_process", "fork", "topology", "preset")}
     result |= {"killed": options.kill, "load_average": round(psutil.getloadavg()[0], 1), **dict.fromkeys(_FIGURES)}
     hosts: list[_Host] = []
     former = signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
@@ -123,11 +158,12 @@ def _measure(folder: Path, hosts: list[_Host], options: argparse.Namespace, resu
     hosts.append(seed := _Host(folder, range(1), "", options))
     _wait("the first node's start", lambda: seed.sees(1), 60.0)
     firsts = range(1, options.nodes, options.per_process)
-    result["start_cpu_s"] = round(_cpu_s(hosts) * (len(firsts) + 1), 1)
+    result["start_cpu_s"] = None if options.fork else round(_cpu_s(hosts) * (len(firsts) + 1), 1)
     _say(f"starting {options.nodes - 1} nodes in {len(firsts)} processes at once")
     began, endpoint = time.monotonic(), seed.report()["endpoint"]
     groups = (range(first, min(first + options.per_process, options.nodes)) for first in firsts)
-    hosts.extend(_Host(folder, numbers, endpoint, options) for numbers in groups)
+    with _spares(folder, len(firsts)) if options.fork else contextlib.nullcontext([None] * len(firsts)) as spares:
+        hosts.extend(_Host(folder, it, endpoint, options, spare) for it, spare in zip(groups, spares, strict=True))
     try:
         _wait_agreed("formation", hosts, options.timeout - (time.monotonic() - began))
         result |= {"formed_s": round(time.monotonic() - began, 1), "formed_cpu_s": round(_cpu_s(hosts), 1)}
@@ -192,7 +228,8 @@ def _kill(hosts: Sequence[_Host]) -> None:
         with contextlib.suppress(psutil.NoSuchProcess):
             host.process.kill()
     for host in hosts:
-        host.process.wait()
+        if isinstance(host.process, psutil.Popen):  # a forked process is no child
+            host.process.wait()
 
 
 def _wait(what: str, is_done: Callable[[], bool], limit_s: float) -> None:
@@ -244,6 +281,7 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--kill", type=int, metavar="N", help="number of nodes to kill, in whole processes (a quarter)")
     parser.option("--topology", "auto", "of the cluster", choices=("auto", "hyparview", "full-mesh"))
     parser.option("--preset", "lan", "of the failure detector", choices=("local", "lan", "wan"))
+    parser.option("--fork", False, "fork the processes from one import, as `fdn up` does")
     parser.option("--features", False, "try tasks, streams, configuration and the dashboard")
     parser.option("--settle", "10s", "pause before the idle measurement", type=duration)
     parser.option("--idle", "10s", "length of the idle measurement", type=duration)
