@@ -151,10 +151,10 @@ RUNS = {
         {"loads": [], "loads.0.is_worse": True, "gain_mean": 0.1},
     ),
     "soaks.upgrade": (
-        {kind: {"acknowledged": 1} for kind in ("calls", "keys", "jobs", "events")}
+        {kind: {"acknowledged": 1} for kind in ("calls", "keys", "jobs", "events", "tasks", "workflows", "actors")}
         | ones("client_calls restarts")
-        | zeros("lost stored_twice failed_calls"),
-        {"jobs.acknowledged": 0, "client_calls": 0, "lost": 1, "failed_calls": 1},
+        | zeros("lost stored_twice doubled failed_calls"),
+        {"jobs.acknowledged": 0, "client_calls": 0, "lost": 1, "doubled": 1, "failed_calls": 1},
     ),
     "soaks.witness": ({"rows": [{"writes": 9}], "lost": 0}, {"rows": [], "rows.0.writes": 0, "lost": 1}),
     "benches.against": (

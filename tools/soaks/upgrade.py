@@ -1,10 +1,12 @@
 """`soak upgrade`: a rolling upgrade from a released commit, the way back, and the upgrade again, under traffic.
 
-`fdn upgrade run` drives every restart. Three nodes make calls, write keys, work off a job queue, and publish to a
-stream with a consumer group. A client calls with `retry`. The configuration gets a release after each direction. The
-last upgrade is confirmed, and followed by one more restart.
+`fdn upgrade run` drives every restart. Three nodes make calls, write keys, work off a job queue, publish to a stream
+with a consumer group, submit tasks and workflows, and call busy actors that set alarms. A client calls with `retry`.
+Across each direction, workflows wait for a signal, and an actor's call is repeated under its id. The configuration gets
+a release after each direction. The last upgrade is confirmed, and followed by one more restart.
 """
 
+import collections
 import contextlib
 import json
 import shutil
@@ -20,11 +22,13 @@ from fdn.sync import Client
 from fdn.testing import NodeProcess, ProcessCluster, eventually
 from tools.benches.against import unpacked
 from tools.runs import NONE, SOME, RunParser, Targets, report, say
+from tools.soaks.upgrade_app import BOOKS, Book, book_of, effects, order
 
 __all__ = ("run", "verdict")
 
 _ROOT: Final = Path(__file__).parents[2]
-_KINDS: Final = ("calls", "keys", "jobs", "events")
+_KINDS: Final = ("calls", "keys", "jobs", "events", "tasks", "workflows", "actors")
+_ORDERS: Final = 4  # that begin to wait before each direction; half of them wait until the end
 _WAIT_S: Final = 90.0
 # The operator's command asks this process, which owns the nodes, and waits until the node runs again.
 _RESTART: Final = "echo {node} > asked && mv asked restart && while [ -e restart ]; do sleep 0.1; done"
@@ -37,33 +41,37 @@ verdict: Final = Targets(
         "restarts": SOME,
         "lost": NONE,
         "stored_twice": NONE,
+        "doubled": NONE,
         "failed_calls": NONE,
     }
 )
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Run the soak and print its figures. Returns 1 for a loss, an event stored twice, or a failed call."""
+    """Run the soak and print its figures. Returns 1 for a loss, anything stored or done twice, or a failed call."""
     parser = RunParser("soak upgrade", __doc__)
     parser.option("--against", "453d22a0", "the commit of the former version")
     parser.option("--seconds", 2.0, "that health is watched after each restart")
+    parser.add_argument("--ignore", action="append", default=[], metavar="ID", help="passed to `fdn upgrade run`")
     parser.new_folder()
     options = parser.parse_args(arguments)
     with unpacked(_ROOT, options.against) as old, ProcessCluster(options.folder) as cluster:
-        result = _Rollout(cluster, old, options.seconds).run()
+        result = _Rollout(cluster, old, options.seconds, options.ignore).run()
     return report(options.json, result, verdict(result))
 
 
 class _Rollout:
     """One run. A step that cannot be completed raises `AssertionError`."""
 
-    def __init__(self, cluster: ProcessCluster, old: Path, traffic_s: float) -> None:
+    def __init__(self, cluster: ProcessCluster, old: Path, traffic_s: float, ignored: Sequence[str]) -> None:
         self._cluster = cluster
         self._trees = {"old": str(old), "new": cluster.environment["PYTHONPATH"]}
         self._traffic_s = traffic_s
+        self._ignores = [f"--ignore={it}" for it in ignored]
         self._restarts = 0
         self._answered = 0
         self._failures: list[str] = []
+        self._waiting: list[str] = []
 
     def run(self) -> dict[str, Any]:
         cluster = self._cluster
@@ -79,10 +87,13 @@ class _Rollout:
         states = [self._state()]
         with self._calling():
             for tree, version in (("new", fdn.__version__), ("old", FIRST_VERSION), ("new", fdn.__version__)):
-                self._roll(tree, "--to", version)
+                with self._waiting_across():
+                    self._roll(tree, "--to", version)
                 states.append(self._state())
-            self._command("upgrade", "confirm", "--yes")
-            self._roll("new", "--node", cluster[0].name)
+            with self._waiting_across():
+                self._command("upgrade", "confirm", "--yes")
+                self._roll("new", "--node", cluster[0].name)
+            self._wake(self._waiting)
         states.append(self._state())
         assert states[:2] == states[2:4] != states[3:], f"the versions did not change as planned: {states}"
         pause.touch()
@@ -110,10 +121,37 @@ class _Rollout:
                 is_over.set()
                 thread.join()
 
+    @contextlib.contextmanager
+    def _waiting_across(self) -> Iterator[None]:
+        """Let workflows wait during the block, and repeat an actor's call after it."""
+
+        def enter() -> object:
+            with self._cluster[0].client() as client:
+                return client.actor(Book.enter, book_of(names[0]), id=names[0], timeout=_WAIT_S)(names[0])
+
+        names = [f"waits-{self._restarts}-{number}" for number in range(_ORDERS)]
+        with self._cluster[0].client() as client:
+            for name in names:
+                client.submit(order, name, id=name).signal("early", "ter")
+        first_steps = {f"{name}/before" for name in names}
+        eventually("the workflows wait", lambda: first_steps <= {*self._lines("workflows.done")}, _WAIT_S)
+        place = enter()
+        yield
+        assert enter() == place, f"the repeated call {names[0]} got another reply"
+        self._wake(names[: _ORDERS // 2])
+        self._waiting += names[_ORDERS // 2 :]
+
+    def _wake(self, names: Sequence[str]) -> None:
+        with self._cluster[0].client() as client:
+            for name in names:
+                client.tasks.run(order, name).signal("go", "af")
+        wanted = {effect for name in names for effect in effects(name)}
+        eventually(f"{', '.join(names)} end", lambda: wanted <= {*self._lines("workflows.done")}, _WAIT_S)
+
     def _roll(self, tree: str, *selection: str) -> None:
         cluster, asked, log = self._cluster, self._cluster.folder / "restart", self._cluster.folder / "upgrade.log"
         options = ("--watch", str(self._traffic_s), "--timeout", "30s", "--join", cluster[0].endpoint, "--json")
-        command = cluster.spawn("upgrade", "run", *options, *selection, "--", _RESTART, errors=log)
+        command = cluster.spawn("upgrade", "run", *options, *self._ignores, *selection, "--", _RESTART, errors=log)
         while command.poll() is None:
             if asked.exists():
                 self._restart(cluster[asked.read_text("utf-8").strip()], tree)
@@ -141,7 +179,9 @@ class _Rollout:
                 _WAIT_S,
             )
         eventually(
-            "all traffic flows", lambda: all(len(self._lines(f"{it}.acknowledged")) > before[it] for it in before)
+            "all traffic flows",
+            lambda: all(len(self._lines(f"{it}.acknowledged")) > before[it] for it in before),
+            _WAIT_S,
         )
 
     def _settle(self) -> None:
@@ -164,24 +204,39 @@ class _Rollout:
         return file.read_text("utf-8").split("\n")[:-1] if file.exists() else []
 
     def _undone(self, kind: str) -> set[str]:
-        return {*self._lines(f"{kind}.acknowledged")} - {*self._lines(f"{kind}.done")}
+        wanted = {*self._lines(f"{kind}.acknowledged")}
+        if kind == "workflows":
+            wanted = {effect for name in wanted for effect in effects(name)}
+        return wanted - {*self._lines(f"{kind}.done")}
 
     def _tally(self) -> dict[str, Any]:
         time.sleep(self._traffic_s)  # for the requests under way
         give_up_at = time.monotonic() + _WAIT_S
-        while (self._undone("jobs") or self._undone("events")) and time.monotonic() < give_up_at:
+        while any(self._undone(kind) for kind in _KINDS if kind != "keys") and time.monotonic() < give_up_at:
             time.sleep(0.2)
         acknowledged = {kind: {*self._lines(f"{kind}.acknowledged")} for kind in _KINDS}
         with self._cluster[0].client() as client:
             keys = {row.value.decode() for row in client.kv.list("soak/")}
             stored = [event.payload for event in client.replay("orders.>")]
+            books = [client.actor(Book.entries, key)() for key in BOOKS]
+        entered, rung = [it for book in books for it in book.entered], [it for book in books for it in book.rung]
+        steps = self._lines("workflows.done")
+        doubled = [it for kind in ("tasks", "actors") for it in _repeated(self._lines(f"{kind}.done"))]
+        doubled += _repeated(entered) + _repeated(rung) + _repeated(steps)
+        doubled += [step for step in steps if step not in effects(step.split("/")[0])]
         lost = {kind: self._undone(kind) for kind in _KINDS} | {"keys": acknowledged["keys"] - keys}
         lost["events"] |= acknowledged["events"] - {*stored}
+        lost["actors"] |= acknowledged["actors"] - ({*entered} & {*rung})
         figures = {
             kind: {"acknowledged": len(names), "lost": len(lost[kind]), "refused": len(self._lines(f"{kind}.failed"))}
             for kind, names in acknowledged.items()
         }
-        return {"lost": sum(map(len, lost.values())), "stored_twice": len(stored) - len({*stored}), **figures}
+        totals = {"lost": sum(map(len, lost.values())), "stored_twice": len(_repeated(stored)), "doubled": len(doubled)}
+        return totals | figures | {"doubles": doubled[:5]}
+
+
+def _repeated(names: Sequence[str]) -> list[str]:
+    return [*(collections.Counter(names) - collections.Counter({*names})).elements()]
 
 
 def _is_whole(info: Any) -> bool:
