@@ -97,7 +97,7 @@ from fdn.services.tasks.groups import _R as _R__
 from fdn.services.tasks.requests import GroupProgress, StepInfo, TaskCounts, TaskInfo, TaskSchedule, TaskState
 from fdn.services.tasks.submission import StartTime
 from fdn.services.tasks.task_run import _R as _R_
-from fdn.services.tasks.task_run import TaskRun
+from fdn.services.tasks.task_run import _T, TaskRun
 from fdn.services.tuning.api import SelfTuning
 from fdn.services.tuning.requests import TuningStatus
 from fdn.services.workflows.decorator import H as H__
@@ -1831,6 +1831,19 @@ class BlockingTaskRun(Generic[_R_]):
         self, name: str, value: Any = ..., *, id: str | int | uuid.UUID | None = ..., start: Sequence[Any] | None = ...
     ) -> None:
         """Store a signal for the workflow's `flow.signal`. A signal with a known `id` changes nothing."""
+    @overload
+    def update(
+        self,
+        name: str,
+        value: Any = ...,
+        *,
+        id: str | int | uuid.UUID | None = ...,
+        start: Sequence[Any] | None = ...,
+        returns: TypeForm[_T],
+        timeout: Duration | None = ...,
+    ) -> _T:
+        """Send a value to the workflow's `flow.answer`, and return the handler's result or raise its refusal."""
+    @overload
     def update(
         self,
         name: str,
@@ -1842,6 +1855,10 @@ class BlockingTaskRun(Generic[_R_]):
         timeout: Duration | None = ...,
     ) -> Any:
         """Send a value to the workflow's `flow.answer`, and return the handler's result or raise its refusal."""
+    @overload
+    def query(self, name: str, *, returns: TypeForm[_T], timeout: Duration | None = ...) -> _T:
+        """Return a value that the workflow shows with `flow.expose`, also after the workflow's end."""
+    @overload
     def query(self, name: str, *, returns: Any = ..., timeout: Duration | None = ...) -> Any:
         """Return a value that the workflow shows with `flow.expose`, also after the workflow's end."""
     def export(self) -> bytes:
