@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import Any, Final
 
 import fdn
-from fdn.runtime.membership.view import FIRST_VERSION
 from fdn.sync import Client
 from fdn.testing import NodeProcess, ProcessCluster, eventually
 from tools.benches.against import unpacked
@@ -85,8 +84,9 @@ class _Rollout:
         self._settle()
         pause.unlink()
         states = [self._state()]
+        former = states[0].split()[0]
         with self._calling():
-            for tree, version in (("new", fdn.__version__), ("old", FIRST_VERSION), ("new", fdn.__version__)):
+            for tree, version in (("new", fdn.__version__), ("old", former), ("new", fdn.__version__)):
                 with self._waiting_across():
                     self._roll(tree, "--to", version)
                 states.append(self._state())
