@@ -297,6 +297,8 @@ def definition_of(task: Callable[..., Any] | str) -> tuple[str, TaskDefinition |
     if isinstance(task, str):
         return valid_task_name(task.strip()), None
     if not isinstance(definition := getattr(task, _ATTRIBUTE, None), TaskDefinition):
+        if isinstance(path := getattr(task, "module_path", None), str):
+            raise BadRequest(f"{path} is a task of Django", hint="pass its name as text, as `fdn task stats` shows it")
         hint = "decorate the function with @app.task, and pass it without calling it; or pass the task's name"
         raise BadRequest(f"{getattr(task, '__qualname__', None) or repr(task)[:80]} is not a task", hint=hint)
     return definition.name, definition

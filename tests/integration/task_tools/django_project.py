@@ -164,6 +164,8 @@ def check(node_pid):
 def check_options():
     counts = {it.name: it for it in fdn.django.client().tasks.counts()}
     assert [name for name, it in counts.items() if it.schedule] == ["night"]
+    with pytest.raises(fdn.BadRequest, match="add is a task of Django"):
+        fdn.django.client().submit(add, 1)
     assert fdn.django.client().tasks.get(finished(nightly.enqueue()).id).priority == 500
 
     queues = ("default", "slow") * 2

@@ -5,6 +5,7 @@ import subprocess
 
 import pytest
 
+import fdn.sync
 from fdn.cli.root import run
 from fdn.testing import ProcessCluster, eventually
 from tests.integration.dashboard.test_page import MARKUP, Page
@@ -101,6 +102,19 @@ def test_commands_pause_schedule_and_group(task, tmp_path):
     task("unschedule", "echo", "acme")
     assert "has no schedule" in task("unschedule", "echo", "acme", status=4)
     assert task("submit", "doze", "--wait", "--json") == "cleaned up"
+
+
+def test_the_list_of_schedules_points_at_the_declared_ones(capfd):
+    app = fdn.App()
+
+    @app.task(cron="@yearly")
+    async def report() -> None:
+        pass
+
+    with fdn.sync.Node(app, bind="tcp://127.0.0.1:0") as node:
+        eventually("the schedule is known", lambda: any(it.schedule for it in node.tasks.counts()), 60)
+        assert run(("task", "schedules", "--join", node.endpoint)) == 0
+    assert "`fdn task stats` shows the schedules" in capfd.readouterr().err
 
 
 def test_node_js_submits_a_task_and_reads_its_result(cluster):

@@ -10,7 +10,7 @@ from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.gathered import echo
 from fdn.cli.options import Invocation, long_duration, output_options, target_options
-from fdn.cli.output import Column
+from fdn.cli.output import Column, note
 from fdn.errors import NotFound
 from fdn.port import plain
 from fdn.services.tasks.commands import (
@@ -99,7 +99,8 @@ def schedules(invocation: Invocation, /, name: str) -> None:
     """List the stored schedules. `fdn task stats` shows the declared ones."""
     with connected(invocation) as client:
         check_name(client, name)
-        found = [it for row in client.tasks.counts(name) if row.schedules for it in client.tasks.schedules(row.name)]
+        counts = client.tasks.counts(name)
+        found = [it for row in counts if row.schedules for it in client.tasks.schedules(row.name)]
     invocation.emit(
         plain(found),
         *map(Column, ("id", "name", "schedule")),
@@ -107,6 +108,8 @@ def schedules(invocation: Invocation, /, name: str) -> None:
         *(Column(key, show=lambda it: json.dumps(it, default=str) if it else "-") for key in ("args", "kwargs")),
         Column("last_id", "LAST TASK", wide=True),
     )
+    if any(row.schedule for row in counts):
+        note("note: `fdn task stats` shows the schedules that the code declares")
 
 
 @examples("fdn task submit-many add sums pairs.jsonl", "fdn task submit-many send_mail welcome - < users.jsonl")
