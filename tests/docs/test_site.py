@@ -18,6 +18,7 @@ pytestmark = [
 ]
 
 SEARCHES = {
+    "install": "../first-task",
     "cron": "run-something-regularly",
     "retry": "background-tasks",
     "circuit breaker": "survive-failing-services",
@@ -46,7 +47,7 @@ def test_the_site_has_every_page_and_a_search(tmp_path):
             for query, page in SEARCHES.items():
                 browser.open(f"{url}/search.html?q={urllib.parse.quote(query)}")
                 first = browser.wait(f"{RESULTS}.length >= 3 && {RESULTS}")[:3]
-                if f"/docs/how-to/{page}.html" not in first:
+                if urllib.parse.urljoin("/docs/how-to/", f"{page}.html") not in first:
                     missed[query] = first
             browser.emulate(390, 800)
             for page in ("index", "docs/how-to/background-tasks"):
