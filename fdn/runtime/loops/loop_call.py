@@ -49,7 +49,11 @@ async def run_there(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T
         if not task.cancelled():
             task.exception()  # the caller may have stopped waiting
         with contextlib.suppress(RuntimeError):  # the caller's loop has ended
-            here.call_soon_threadsafe(lambda: ended.done() or ended.set_result(task))
+            here.call_soon_threadsafe(finish, task)
+
+    def finish(task: "asyncio.Task[T]") -> None:
+        if not ended.done():
+            ended.set_result(task)
 
     loop.call_soon_threadsafe(start)
     try:
