@@ -194,7 +194,8 @@ def _signature(function: Callable[..., Any]) -> Any:
     overloads = typing.get_overloads(function)
     if overloads and parameters[-1].kind is inspect.Parameter.VAR_KEYWORD:
         return inspect.signature(overloads[-1])  # it spells the options out
-    if not overloads and parameters[-1].kind is inspect.Parameter.KEYWORD_ONLY:
+    is_variadic = any(it.kind is it.VAR_POSITIONAL for it in parameters)
+    if (is_variadic or not overloads) and parameters[-1].kind is inspect.Parameter.KEYWORD_ONLY:
         parameters.append(inspect.Parameter("options", inspect.Parameter.VAR_KEYWORD))
     return inspect.Signature(parameters)
 
