@@ -348,8 +348,10 @@ def test_batch_is_atomic():
 def test_unencodable_data_is_stored():
     cycle = []
     cycle.append(cycle)
-    for data in (print, threading.Lock(), cycle, "\ud800"):
+    for data in (print, threading.Lock(), "\ud800"):
         assert Events.get(Events.store(event("any type.*", data)).value).value.data is data
+    copied = Events.get(Events.store(event("cycle", cycle)).value).value.data
+    assert copied[0] is copied is not cycle
 
 
 def test_any_data_survives_the_store():

@@ -16,11 +16,16 @@ Programs = dict[str, str]  # text by the name of its file
 
 
 def programs(document: Path) -> Programs:
-    return {
-        block.name if block.mark == "file" else f"program_{DOCUMENTS.index(document)}_{block.line}.py": block.text
-        for block in blocks(document)
-        if block.language == "python" and block.mark in ("file", "program")
-    }
+    found: Programs = {}
+    for block in blocks(document):
+        if block.language == "python" and block.mark == "append":
+            found[block.name] += block.text
+        elif block.language == "python" and block.mark in ("file", "program"):
+            name = block.name if block.mark == "file" else f"program_{DOCUMENTS.index(document)}_{block.line}.py"
+            found[name] = block.text
+        elif generated := re.search(r"--out (\w+\.py)", block.text):  # the tests of `fdn schema` check its types
+            found[generated[1]] = "from typing import Any\ndef __getattr__(name: str) -> Any: ...\n"
+    return found
 
 
 # The specification is written for every language, not for Python's types.

@@ -10,6 +10,7 @@ import shutil
 import subprocess
 import sys
 import time
+import urllib.error
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
@@ -118,9 +119,14 @@ class Pods:
         (port,) = (port["containerPort"] for port in node["ports"] if port["name"] == "http")
         while True:
             probe = f"http://{self._addresses[pod]}:{port}{path}"
-            with contextlib.suppress(OSError), urllib.request.urlopen(probe, timeout=5) as answer:
-                assert answer.status == 200
-                return
+            try:
+                with urllib.request.urlopen(probe, timeout=5) as answer:
+                    assert answer.status == 200
+                    return
+            except urllib.error.HTTPError as refusal:
+                refusal.close()
+            except OSError:
+                pass
             log = (self._folder / f"shop-{pod}" / "log").read_text()
             assert self._running[pod].poll() is None, log
             time.sleep(0.05)

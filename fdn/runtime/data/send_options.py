@@ -48,6 +48,7 @@ class SendOptions:
         match: The expression that selects instances.
         clusters: The names of the clusters that the message passed through, in order.
         reply_ms: The deadline of a stream call if its handler returns a single reply; 0 for none.
+        is_counted: Whether this node's metrics count the call.
     """
 
     __slots__ = ("clusters", "key", "latest", "match", "priority", "refuse", "reply_ms")

@@ -10,7 +10,7 @@ from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.gathered import ask_members
-from fdn.cli.options import Invocation, target_options
+from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import note, printable
 from fdn.services.schema.requests import DescribeCluster
 
@@ -22,6 +22,7 @@ __all__ = ("command",)
 )
 @click.command("schema")
 @target_options
+@output_options
 @click.option(
     "--format",
     "form",
@@ -38,6 +39,8 @@ def command(invocation: Invocation, /, apps: tuple[str, ...], form: str, out: Pa
     With apps, the command imports them and runs no handler. Without apps, it asks the cluster. Exit status 9 when a
     member has not answered, or when members differ in a signature.
     """
+    if invocation.is_json and form != "json":
+        raise click.UsageError(f"--json contradicts --format {form}")
     from fdn.services.schema.stubs import to_python
     from fdn.services.schema.typescript import to_typescript
 

@@ -60,6 +60,7 @@ STORED = (("stream", "create", "audit", "--copies", "1"), ("pub", "audit.login",
 CONSUMED = (*STORED, ("sub", "audit.>", "--durable", "mail", "--count", "1"))
 DELAYED = (("task", "submit", "later", "--id", "t1", "--after", "1h"),)
 DOUBLER = (("task", "submit", "doubler", "--id", "w1"),)
+HOURLY = ("task", "schedule", "square", "3", "--id", "hourly", "--every", "1h")
 BACKUP = str(Path(__file__).parents[2] / "unit/fdn/services/backup/testdata/format-1.fdn")
 KEYS = (("keys", "init"), ("keys", "issue", "n1"))
 TOPOLOGIES = Path(__file__).parents[2] / "unit/fdn/discovery/testdata/libcluster/epmd.exs"
@@ -181,6 +182,13 @@ PLANS = {
     "task update": Plan(("w1", "double", "4"), before=DOUBLER, missing=("nobody", "double")),
     "task query": Plan(("w1", "factor"), before=DOUBLER, missing=("nobody", "factor")),
     "task export": Plan(("w1", "w1.history"), before=DOUBLER, missing=("nobody", "w1.history")),
+    "task pause": Plan(("paused",), before=(("task", "submit", "paused", "--after", "1h"),)),
+    "task submit-many": Plan(("square", "squares", "-"), given="[2]\n[3]\n"),
+    "task group": Plan(("square", "few"), before=(("task", "submit-many", "square", "few", "NUMBERS"),)),
+    "task schedule": Plan(HOURLY[2:]),
+    "task schedules": Plan(),
+    "task unschedule": Plan(("square", "hourly"), before=(HOURLY,)),
+    "schema": Plan(),
     "task forget": Plan(
         ("old", "--yes"),
         before=(("task", "submit", "old"), ("task", "cancel", "--name", "old", "--yes")),
@@ -261,7 +269,8 @@ PLANS = {
     "code running": Plan(missing=("nobody",)),
     **dict.fromkeys(("code find", "code callers", "code source"), Plan(("math.add",), missing=("nobody",))),
     "code index": Plan(),
-    "code breaks": Plan((str(Path(__file__).parents[1] / "apps.py"),), missing=("nobody",)),
+    # Other tests may have left work for which that file has no function.
+    "code breaks": Plan((str(Path(__file__).parents[1] / "apps.py"),), statuses=(0, 9), missing=("nobody",)),
     "actor ls": Plan(),
     "actor tree": Plan(missing=("nothing",)),
     **dict.fromkeys(
@@ -375,7 +384,10 @@ def words(here: ProcessCluster, *parts: str) -> list[str]:
     if "STOPPED" in parts:
         stopped.mkdir()
         (stopped / "identity.json").write_text('{"node": "n9-0", "name": "n9", "generation": 1}')
+    if "NUMBERS" in parts:
+        (here.folder / "NUMBERS").write_text("[2]\n[3]\n")
     meant = {"SEED": here.nodes[0].endpoint, "STOPPED": str(stopped), "TOPOLOGIES": str(TOPOLOGIES)}
+    meant["NUMBERS"] = str(here.folder / "NUMBERS")
     return [meant.get(part, part) for part in parts]
 
 

@@ -27,7 +27,7 @@ ONLY_NODES = {
     "a member's local state": "facts offers registry stats metrics ask ask_all withdraw",
     "large objects": "blob shared_array shared_buffer",
     "a member's send queues": "call.policy call.when_full stream.when_full cast.when_full cast.latest "
-    "publish.when_full publish.latest proxy.policy proxy.balance",
+    "cast_many publish.when_full publish.latest proxy.policy proxy.balance",
     "a member's delivery state": "cast.delivery cast.confirm publish.confirm publish.causal",
     "a member's workers": "subscribe.policy subscribe.queue_max subscribe.concurrency subscribe.ordered_by "
     "serve.target serve.mailbox_max serve.threads serve.retries serve.labels serve.weight serve.endpoint serve.checks",

@@ -23,7 +23,7 @@ def divide(by: int) -> int:
 
 def test_the_index_survives_a_kill_and_each_planted_change_is_judged(tmp_path: Path):
     with ProcessCluster(tmp_path) as cluster:
-        figures = code_index.soak(cluster, "json,urllib", ["urlparse", "json.dumps"])
+        figures = code_index.soak(cluster, "email,json,urllib", ["urlparse", "json.dumps"])
     assert code_index.verdict(figures) == {}
     assert figures["rows_compared"] > 5
 

@@ -2,7 +2,6 @@
 
 import os
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -197,7 +196,7 @@ def test_a_generated_client_submits_a_task_and_reads_its_result(gateway, tmp_pat
         f"{generate} --config config.json --output-path shop_client".split(),
         ["-c", CLIENT, gateway.url],
     ):
-        command = [sys.executable, *arguments]
+        command = [ROOT / ".venv/bin/python", *arguments]  # the interpreter that has installed the generator
         done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stdout + done.stderr
     assert done.stdout.split() == ["generated", "6", "3", "not_found"]
