@@ -5,7 +5,6 @@ import contextlib
 import json
 import os
 import subprocess
-import sys
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
@@ -141,7 +140,9 @@ async def kmock(folder: Path) -> AsyncIterator[str]:
     if missing:
         pytest.skip(missing)
     log = folder / "kmock.log"
-    with process([sys.executable, "-c", _KMOCK], log, os.environ | {"PYTHONPATH": str(ROOT / components.KMOCK)}):
+    with process(
+        [str(ROOT / ".venv/bin/python"), "-c", _KMOCK], log, os.environ | {"PYTHONPATH": str(ROOT / components.KMOCK)}
+    ):
         while not log.read_text().startswith("http"):
             assert "Error" not in log.read_text(), log.read_text()
             await asyncio.sleep(0.05)
