@@ -204,6 +204,9 @@ async def test_an_error_keeps_its_class_its_text_and_its_plain_attributes():
             for name in ("code", "errno", "filename", "pos", "start", "hint"):
                 assert getattr(raised.value, name, None) == getattr(expected, name, None)
             assert not isinstance(expected, fdn.Error) or raised.value.facts["limit"] == 3
+            for error in (expected, raised.value):
+                if "_closer" in vars(error):  # an HTTPError is a file too
+                    error.close()
         assert pool.stats()["started"] == 1
 
 
