@@ -67,7 +67,7 @@ _weighed = msgspec.msgpack.Decoder(_Weighed)
 
 _VERSION = bytes((WIRE_VERSION,))
 # All that msgspec raises for bytes that are not what the type says: UnicodeDecodeError is a ValueError, deep nesting
-# a RecursionError (raised by a depth counter, not by an exhausted stack), an unhashable map key a TypeError.
+# a RecursionError (raised before the stack is exhausted), an unhashable map key a TypeError.
 _UNREADABLE = (msgspec.MsgspecError, ValueError, TypeError, OverflowError, RecursionError)
 
 

@@ -47,6 +47,8 @@ class GatewayPart(Part):
         """
         kernel = self.kernel
         settings = kernel.settings.section("gateway")
+        if not settings.listen:
+            return
         if settings.tokens_file:
             self._tokens = GatewayTokens(settings.tokens_file)
         elif kernel.access is not None or not parse_listen(settings.listen).base.is_loopback:
@@ -69,7 +71,8 @@ class GatewayPart(Part):
             await self._server.listener.close()
 
     def stats(self) -> GatewayStats:
-        assert self._server is not None
+        if self._server is None:
+            return GatewayStats("", 0, {})
         answered = {str(status): count for status, count in sorted(self._server.answered.items())}
         return GatewayStats(self._server.listener.address, self.unfinished(), answered)
 

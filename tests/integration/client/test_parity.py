@@ -35,7 +35,7 @@ ONLY_NODES = {
     f"serve.timeout {POOLED}",
     "a client pings its node": "ping.node",
 }
-ONLY_CLIENTS = "connect connections node timeout claim call.channel lock.shared serve.handler"
+ONLY_CLIENTS = "connect connections node timeout work claim call.channel lock.shared serve.handler"
 names = (f"name{number}" for number in itertools.count())
 
 

@@ -112,7 +112,7 @@ def schedules(invocation: Invocation, /, name: str) -> None:
         note("note: `fdn task stats` shows the schedules that the code declares")
 
 
-@examples("fdn task submit-many add sums pairs.jsonl", "fdn task submit-many send_mail welcome - < users.jsonl")
+@examples("fdn task submit-many add sums - < pairs.jsonl", "fdn task submit-many send_mail welcome - < users.jsonl")
 @command.command("submit-many")
 @output_options
 @target_options

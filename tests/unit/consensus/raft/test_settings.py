@@ -1,4 +1,5 @@
 import dataclasses
+import inspect
 from typing import Any
 
 import pytest
@@ -8,7 +9,7 @@ from fdn.consensus.raft import RaftSettings
 
 @pytest.mark.parametrize("field", [field.name for field in dataclasses.fields(RaftSettings)])
 def test_each_setting_is_explained(field: str):
-    assert f"        {field}: " in (RaftSettings.__doc__ or "")
+    assert f"\n    {field}: " in inspect.getdoc(RaftSettings)
 
 
 @pytest.mark.parametrize(

@@ -24,7 +24,8 @@ def test_keeps_the_later_ones_over_a_restart(tmp_path):
     ]
     again.write([Forget("own", b"a", (1, 0)), Forget("own", b"b", (2**63 - 1, 0))])
     again.close()
-    assert [copy.key for copy in CopyStorage(tmp_path / "copies").open()] == [b"a", b"a"], "a later one came meanwhile"
+    with contextlib.closing(CopyStorage(tmp_path / "copies")) as last:
+        assert [copy.key for copy in last.open()] == [b"a", b"a"], "a later one came meanwhile"
 
 
 def test_says_what_is_wrong(tmp_path):

@@ -23,6 +23,7 @@ from fdn.consensus.storage import (
 
 ME = NodeId("a")
 FOUNDING = Snapshot(LogIndex(0), Term(0), Configuration((ME,)))
+DISKS: list["Disk"] = []
 
 
 class Disk:
@@ -31,6 +32,7 @@ class Disk:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.storage = SqliteStorage(path, ME, FOUNDING)
+        DISKS.append(self)
         self.opened = self.storage.open()
 
     def reopen(self) -> Opened:
@@ -60,9 +62,9 @@ def persist(first: int, last: int, term: int = 1, vote: str | None = None) -> Pe
 
 @pytest.fixture
 def disk(tmp_path: Path) -> Iterator[Disk]:
-    made = Disk(tmp_path / "raft")
-    yield made
-    made.storage.close()
+    yield Disk(tmp_path / "raft")
+    while DISKS:
+        DISKS.pop().storage.close()
 
 
 def log(opened: Opened) -> list[tuple[int, int]]:

@@ -59,7 +59,7 @@ def test_committed_edited_and_new_files_differ_from_main(root):
 
 
 def test_arguments_keep_the_workers_and_may_override_them(root, monkeypatch):
-    monkeypatch.setattr(checks, "become_pytest", lambda _, arguments: arguments)
+    monkeypatch.setattr(checks, "become_pytest", lambda _, arguments, python: arguments)
     arguments = checks.test(root, ["--no-check", "-k", "slow", "-n0"], lambda: None)
     assert (arguments[0], arguments[-3:]) == ("--numprocesses", ["-k", "slow", "-n0"])
 

@@ -72,7 +72,6 @@ async def test_an_overtaken_founder_does_not_lead_under_the_winners_id(tmp_path,
         await (await open_log(identity, founding, "own", print))[0].close()
         identity.belong("winner", has_log=False)
     opening = asyncio.create_task(open_log(identity, Configuration() if crashes else founding, "own", print))
-    await asyncio.sleep(0)
     identity.belong("winner", has_log=False)
     thread, opened, _ = await opening
     await thread.close()

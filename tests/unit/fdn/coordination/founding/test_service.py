@@ -30,6 +30,7 @@ async def test_a_seed_founds_after_its_wait_and_rejoins_after_a_crash():
 
 @virtual
 async def test_an_address_list_needs_expect(caplog):
+    caplog.set_level("INFO", "fdn.coordination")
     async with Cluster() as cluster:
         node = await cluster.start(join=("memory://n1", "memory://n2"))
         for _ in range(2):

@@ -116,6 +116,9 @@ class Plane:
     def where(self) -> str:
         return "spin (user.py:7)"
 
+    def holder(self) -> tuple[str, bool]:
+        return "", False
+
 
 async def pair(network: MemoryNetwork, **settings: Any) -> tuple[Plane, Plane]:
     """Two that are one cluster."""

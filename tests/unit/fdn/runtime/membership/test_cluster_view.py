@@ -88,4 +88,5 @@ def test_a_record_is_decoded_once_and_its_predecessor_is_released():
     assert records.adapts(A)
     held[A] = Record(A, (1, 2), msgspec.msgpack.encode(NodeRecord()))
     assert records.adapts(A) is False
-    assert sys.getrefcount(first) == 2  # the variable and the argument
+    unshared = object()
+    assert sys.getrefcount(first) == sys.getrefcount(unshared)
