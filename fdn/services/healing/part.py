@@ -62,6 +62,7 @@ class HealingPart(Part):
         self._readers = PathReaders(kernel)
         self._policy: HealingPolicy | None = None
         self._is_watching = asyncio.Event()
+        self._announced: bool | None = None  # what the members have been told; a policy may come before `on_ready`
         self._is_ready = False
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._marking = asyncio.Lock()
@@ -209,14 +210,15 @@ class HealingPart(Part):
         await self._store.follow_policy(self._take_policy)
 
     def _take_policy(self, policy: HealingPolicy | None) -> None:
-        is_first, was_watching, self._policy = self._policy is None, self._is_watching.is_set(), policy
+        self._policy = policy
         is_watching = policy is not None and policy.watching
         for kind, remedy in self._remedies.items():
             if policy is None or kind not in policy.enabled:
                 remedy.on_disabled()
         (self._is_watching.set if is_watching else self._is_watching.clear)()
         self._follow()
-        if (is_watching != was_watching or is_first) and self._tasks:
+        if is_watching != self._announced and self._tasks:
+            self._announced = is_watching
             self.publish_record(b"\x01" * is_watching)
             self._spawn(f"mark {is_watching}", self._mark)
 

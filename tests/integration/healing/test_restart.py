@@ -1,10 +1,12 @@
 """`fdn restart` with real processes."""
 
+import asyncio
 import json
 
 import pytest
 
 import fdn
+from fdn.services.healing.part import HealingPart
 from fdn.testing import Cluster, ProcessCluster, eventually, virtual
 
 
@@ -30,6 +32,16 @@ async def test_an_embedded_node_refuses():
     async with Cluster(1) as cluster:
         with pytest.raises(fdn.Conflict, match="nothing would start it again"):
             await cluster[0].ask("n1", "fdn.restart.begin", {"force": True})
+
+
+@virtual
+async def test_healing_that_is_enabled_before_its_part_is_ready_gets_a_healer(monkeypatch):
+    on_ready = HealingPart.on_ready
+    monkeypatch.setattr(HealingPart, "on_ready", lambda part: asyncio.get_running_loop().call_later(5, on_ready, part))
+    async with Cluster(1) as cluster:
+        await cluster[0].healing.enable("restart")
+        await cluster.advance(10)
+        assert (await cluster[0].healing.plan()).healer == "n1"
 
 
 _POISON = """
