@@ -5,16 +5,19 @@ import subprocess
 from pathlib import Path
 from typing import Final
 
-from tools.testing.components import TYPESCRIPT_FOLDER
+from tools.testing.components import TYPESCRIPT_FOLDER, install_node
 
 __all__ = ("PACKAGE", "TSC", "build")
 
-PACKAGE: Final = Path(__file__).parents[2] / TYPESCRIPT_FOLDER
+_ROOT: Final = Path(__file__).parents[2]
+PACKAGE: Final = _ROOT / TYPESCRIPT_FOLDER
 TSC: Final = PACKAGE / "node_modules" / ".bin" / "tsc"
 
 
 def build(folder: Path, *programs: Path) -> list[Path]:
     """Install the package in `folder`, copy the programs there, and return their new paths."""
+    if not TSC.exists():
+        install_node(_ROOT, TYPESCRIPT_FOLDER)
     installed = folder / "node_modules" / "fdn-client"
     subprocess.run([TSC, "-p", PACKAGE, "--outDir", installed / "dist"], check=True, timeout=300)
     shutil.copy(PACKAGE / "package.json", installed)

@@ -24,6 +24,7 @@ __all__ = (
     "WAGTAIL",
     "ensure",
     "ensure_library",
+    "install_node",
     "missing_c",
     "missing_library",
     "missing_node",
@@ -209,7 +210,7 @@ def ensure(root: Path, *, install_system: bool | None = None) -> str:
         _install_debian(root, packages)
     states = dict.fromkeys(("Node.js with zeromq", "C with libzmq"), "found")
     for place in node:
-        _install_node(root, place)
+        install_node(root, place)
         states["Node.js with zeromq"] = _outcome(missing_node(root) or missing_typescript(root))
     if c:
         states["C with libzmq"] = _outcome(missing_c(root))
@@ -249,7 +250,8 @@ def _outcome(missing: str) -> str:
     return f"MISSING, its tests are skipped: {missing}" if missing else "installed"
 
 
-def _install_node(root: Path, place: Path) -> None:
+def install_node(root: Path, place: Path) -> None:
+    """Install the npm packages of the folder `place`."""
     if shutil.which("npm") is None:
         return
     # The addon comes ready made inside its package, so nothing of a package has to be run.
