@@ -12,11 +12,13 @@ import importlib
 import json
 import operator
 import os
+import platform
 import signal
 import statistics
 import subprocess
 import sys
 import tempfile
+import time
 import traceback
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -85,6 +87,9 @@ def run(arguments: Sequence[str]) -> int:
     result["measured"] = [it for it in parts if it not in result["failed"]]
     result |= {name: _medians(found) for name, found in runs.items() if found}
     result |= _ratios(result)
+    result["measured_at"] = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+    result["versions"] = {"fdn": fdn.__version__, "python": platform.python_version()}
+    result["versions"] |= {name: result[name]["version"] for name in _PEERS if name in result}
     return report(options.json, result, verdict(result))
 
 

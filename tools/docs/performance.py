@@ -33,6 +33,15 @@ RESULTS: Final = Path("docs", "explanation", "results")
 _BLOCK: Final = re.compile(r"<!-- figures: ([a-z-]+) -->\n.*?<!-- end -->", re.DOTALL)
 _KIB: Final = 1024
 _MIB: Final = 1024 * _KIB
+_SYSTEMS: Final = {"fdn": "fdn, 3 copies", "fdn_1": "fdn, 1 copy", "taskiq": "taskiq on Redis", "restate": "Restate"}
+_WORK: Final = {
+    "tasks a second": ("loaded", "per_s"),
+    "lone task, ms": ("lone", "p50_ms"),
+    "workflows of three steps a second": ("workflow", "loaded", "per_s"),
+    "lone workflow, ms": ("workflow", "lone", "p50_ms"),
+    "saved calls a second, over 256 actors": ("actor", "loaded", "per_s"),
+    "lone actor call, ms": ("actor", "lone", "p50_ms"),
+}
 
 Results = Mapping[str, Any]  # by the name of the file: what it holds
 Makers = Mapping[str, Callable[[Results], list[str]]]  # by the name of a block: the lines in it
@@ -272,29 +281,23 @@ def _events(results: Results) -> list[str]:
     return [*_table(("subscriptions", "read by", *names, "ratio"), rows), "", f"Lost: {lost}."]
 
 
-def _forms(results: Results) -> list[str]:
-    events, stream = results["forms"], results["stream"]
-    found = {(row["form"], row["subscribers"]): row for row in events["rows"]}
-    forms = ("iterator", "callback", "function")
-    counts = list(dict.fromkeys(row["subscribers"] for row in events["rows"]))
-    rows = [
-        [f"events a second, {n} subscription{'s' if n > 1 else ''}"]
-        + [f"{found[form, n]['events_per_s']:,.0f}" for form in forms]
-        for n in counts
-    ]
-    most = max(counts)
-    used = (f"{found[form, most]['subscriber_us']:.1f}" for form in forms)
-    rows.append([f"processor time of the subscriber for one of {most}, in us", *used])
-    parts = {"iterator": stream, "callback": stream["callback"], "function": stream["function"]}
-    rows.append(["items of a stream a second", *(f"{parts[form]['items_per_s']:,.0f}" for form in forms)])
-    return _table(("", "`async for`", "`async def`", "plain `def`"), rows)
-
-
 def _size(size: int) -> str:
     for unit, name in ((1024 * _MIB, "GiB"), (_MIB, "MiB"), (_KIB, "KiB")):
         if size >= unit:
             return f"{size // unit} {name}"
     return f"{size} B"
+
+
+def _work(results: Results) -> list[str]:
+    def cell(system: str, path: Sequence[str]) -> str:
+        figure = results["work"][system]
+        for key in path:
+            if (figure := figure.get(key)) is None:
+                return "-"
+        return f"{figure:,.0f}" if path[-1] == "per_s" else f"{figure:.1f}"
+
+    rows = ([title, *(cell(system, path) for system in _SYSTEMS)] for title, path in _WORK.items())
+    return _table(("", *_SYSTEMS.values()), rows)
 
 
 def _headline(results: Results) -> list[str]:
@@ -317,7 +320,7 @@ def _headline(results: Results) -> list[str]:
         [title, *(f"{values[name]:,.0f}" if name in values else "-" for name in columns)]
         for title, values in figures.items()
     )
-    return _table(("", *columns.values()), rows)
+    return [*_work(results), "", *_table(("", *columns.values()), rows)]
 
 
 HEADLINE: Final[Makers] = {"headline": _headline}
@@ -336,5 +339,5 @@ FIGURES: Final[Mapping[str, Callable[[Results], list[str]]]] = {
     "load": _load,
     "grid": _grid,
     "events": _events,
-    "forms": _forms,
+    "work": lambda results: [_conditions(results["work"]), "", *_work(results)],
 }
