@@ -1,4 +1,4 @@
-"""What each route does in the cluster, with the permissions of the requester's key."""
+"""The operations that the routes run in the cluster, with the permissions of the requester's key."""
 
 import asyncio
 import dataclasses

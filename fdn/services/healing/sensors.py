@@ -1,4 +1,4 @@
-"""What only the healer measures: drift, frozen processes, and the readers of a path."""
+"""The healer's own measurements: drift, frozen processes, and the readers of a path."""
 
 import asyncio
 import contextlib
