@@ -57,6 +57,14 @@ def test_no_name_parameter_flag_or_setting_changed():
     assert_passes(SECOND / "make_api.py", "--compare", *files)
 
 
-def test_no_name_request_route_or_metric_of_453d22a0_changed():
-    assert len((THIRD / "api.txt").read_text().splitlines()) == 3883
-    assert_passes(THIRD / "make_api.py", "--compare", THIRD / "api.txt")
+def test_no_name_request_route_or_metric_of_453d22a0_changed(tmp_path):
+    lines = (THIRD / "api.txt").read_text().splitlines()
+    assert len(lines) == 3883
+    if sys.version_info >= (3, 14):
+        # `Result` is a union. Before 3.14, Python gives a union a signature, although each call raises TypeError.
+        lines = [
+            it for it in lines if not it.startswith(("fdn.foundation.Result needs", "fdn.foundation.Result takes"))
+        ]
+        assert len(lines) == 3880
+    (tmp_path / "api.txt").write_text("\n".join(lines))
+    assert_passes(THIRD / "make_api.py", "--compare", tmp_path / "api.txt")

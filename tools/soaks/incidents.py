@@ -364,8 +364,10 @@ def run(arguments: Sequence[str]) -> int:
         signal.signal(number, _interrupt)
     real = [name for name in chosen if name != "quiet_days"]
     of_work = [name for name in real if _needs_work(name)]
-    others = [name for name in real if name not in of_work and not (name == "idle" and of_work == real[1:] != [])]
-    lanes = _spread(others, options.clusters) + _spread([it for it in real if it not in others], options.clusters)
+    others = [name for name in real if name not in of_work]
+    if of_work and others == ["idle"]:  # every cluster idles first, so this needs no cluster of its own
+        of_work.append(others.pop())
+    lanes = _spread(others, options.clusters) + _spread(of_work, options.clusters)
     parts = _run_lanes(lanes) if len(lanes) > 1 else [_run_cluster(lane) for lane in lanes]
     found = {name: it for part in parts for name, it in part.items()}
     if "quiet_days" in chosen:
