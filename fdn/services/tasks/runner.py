@@ -399,9 +399,9 @@ class TaskRunner:
 
     async def _run_alone(self, run: HeldRun) -> RunReport:
         """Run a suspect. No other suspect begins during its probation, unless it waits for a task."""
-        if not self._host.quarantine.free:
-            self._on_progress(run, 0, None, "waits for its turn, because its nodes have died")
+        self._on_progress(run, 0, None, "waits for its turn, because its nodes have died")
         async with run.holding.lend():
+            await asyncio.sleep(self._host.settings.probation_s)  # a task that came with it may kill the node first
             await run.holding.take(self._host.quarantine)
         run.progress = None
         if await self._is_revoked(RunReport(run.grant.token, "begun")):

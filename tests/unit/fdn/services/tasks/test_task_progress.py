@@ -83,6 +83,33 @@ async def test_a_task_that_kills_its_nodes_late_still_fails():
 
 
 @virtual
+async def test_a_second_task_that_kills_nodes_does_not_fail_a_suspect():
+    app, killed = fdn.App(), list[str]()
+
+    @app.task
+    async def poison(node: fdn.Node) -> None:
+        await asyncio.sleep(0.5)
+        killed.append(node.name)
+        cluster.kill(node)
+        await asyncio.Event().wait()
+
+    @app.task
+    async def healthy() -> None:
+        await asyncio.sleep(60)
+
+    async with Cluster(1) as cluster:
+        run = await cluster[0].submit(healthy)
+        for number in range(1, 6):
+            await cluster[0].tasks.cancel_all(poison)
+            await cluster[0].submit(poison)
+            await cluster.start(f"w{number}", app, data_dir="")
+            await until(lambda: len(killed) == number, timeout_s=20)  # noqa: B023
+        await cluster[0].tasks.cancel_all(poison)
+        await cluster.start("last", app, data_dir="")
+        await run.result(90)
+
+
+@virtual
 async def test_a_suspect_that_waits_for_its_suspected_children_lets_them_run():
     app, begun, go = fdn.App(), list[str](), asyncio.Event()
 
@@ -92,7 +119,7 @@ async def test_a_suspect_that_waits_for_its_suspected_children_lets_them_run():
         ids = await node.tasks.submit_many(tree, [(0,)] * 2 * depth, group=task.id)
         await (node.tasks.group(tree, ids).results() if depth else go.wait())
 
-    async with Cluster(1, parts={"tasks": {"probation_s": "1h"}}) as cluster:
+    async with Cluster(1, parts={"tasks": {"probation_s": 12}}) as cluster:
         run = await cluster[0].submit(tree, 1)
         for name in ("w1", "w2", "w3"):
             await cluster.start(name, app, data_dir="")
