@@ -10,7 +10,7 @@ import itertools
 import logging
 import math
 import uuid
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence, Sized
 from typing import Any, ParamSpec, TypedDict, TypeVar, TypeVarTuple, Unpack, overload
 
 from fdn.errors import BadRequest, Denied
@@ -276,6 +276,9 @@ class Tasks(NameControls):
         stored, left = builtins.list[str](), zip(calls, chosen, strict=False)
         while batch := builtins.list(itertools.islice(left, PAGE_MAX)):
             tasks = [make(valid_arguments(it), {}, self._port.wall, id=id) for it, id in batch]
+            if group:
+                for new in tasks:
+                    new.group_size = len(calls) if isinstance(calls, Sized) else len(stored) + len(tasks)
             stored += await self._sender.submit_all(name, tasks)
         return stored
 

@@ -1,22 +1,35 @@
 """The handle of several tasks of one name."""
 
 import collections
+import itertools
+import logging
 import math
 from collections.abc import Callable, Sequence
-from typing import Any, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 from fdn.errors import DeadlineExceeded, NotFound
 from fdn.handle import Handle
 from fdn.port import Port
 from fdn.runner.lending import with_lent_slot
-from fdn.services.tasks.requests import ENDED, PAGE_MAX, CancelTasks, GroupProgress, ListGroup, RetryTasks, TaskEnd
+from fdn.services.tasks.requests import (
+    ENDED,
+    PAGE_MAX,
+    CancelTasks,
+    GroupPage,
+    GroupProgress,
+    ListGroup,
+    RetryTasks,
+    TaskEnd,
+)
 from fdn.services.tasks.sending import TaskSender
 from fdn.services.tasks.task_run import TaskRun
 from fdn.values.durations import Duration, to_seconds
 
-__all__ = ("TaskGroup", "progress_of")
+__all__ = ("TaskGroup", "progress_of", "size_of")
 
+_log = logging.getLogger(__name__)
 _R = TypeVar("_R")
+_GAP_HINT: Final = "it has passed keep=, was merged, or was not submitted; submit_many returns the ids of merged tasks"
 
 
 class TaskGroup(Handle, Generic[_R]):
@@ -32,17 +45,22 @@ class TaskGroup(Handle, Generic[_R]):
         self._sender = TaskSender.of(port)
         self._members = members
         self._run_of = run_of
+        self._has_warned = False
 
     def __repr__(self) -> str:
         return f"<TaskGroup {self.name} {self._members if isinstance(self._members, str) else len(self._members)}>"
 
     async def progress(self) -> GroupProgress:
-        """Count the group's tasks by state.
+        """Count the group's tasks by state. The first call that finds a member `missing` logs a warning.
 
         Raises:
             NotFound: No task of the group is stored.
         """
-        return progress_of(list((await self._states()).values()))
+        states, size = await self._read()
+        if len(states) < size and not self._has_warned:
+            self._has_warned = True
+            _log.warning("%s; %s", self._gap(states), _GAP_HINT)
+        return progress_of(list(states.values()), size)
 
     async def results(self, timeout: Duration | None = None) -> list[_R]:
         """Wait until all tasks have ended, and return their results in the order of submission.
@@ -50,11 +68,11 @@ class TaskGroup(Handle, Generic[_R]):
         Raises:
             RemoteError: A task has failed. The errors are those of `TaskRun.result`, for the first such task.
             DeadlineExceeded: A task has not ended within `timeout`.
-            NotFound: A task was merged or has passed `keep`, so the later results would take wrong places.
+            NotFound: A task was merged, has passed `keep` or was not submitted, so the list would be wrong.
         """
         timeout_s = to_seconds("timeout", timeout)
         ends_at = self._port.wall() + (math.inf if timeout_s is None else timeout_s)
-        ids = await self._numbered(self._members) if isinstance(self._members, str) else list(self._members)
+        ids = await self._numbered() if isinstance(self._members, str) else list(self._members)
         ends: dict[str, TaskEnd] = {}
         for start in range(0, len(ids), PAGE_MAX):
             while left := [it for it in ids[start : start + PAGE_MAX] if it not in ends]:
@@ -72,42 +90,57 @@ class TaskGroup(Handle, Generic[_R]):
         """Run the failed tasks again, and return their number."""
         return await self._steer(RetryTasks, [key for key, it in (await self._states()).items() if it == "failed"])
 
-    async def _numbered(self, group: str) -> list[str]:
+    async def _numbered(self) -> list[str]:
         """Return the ids of a named group, each at the place of its number."""
-        ids = list(await self._states())
-        for place, task_id in enumerate(ids):
-            if not task_id.endswith(f"/{place}"):
-                hint = "it has passed keep=, or was merged; for merged tasks, pass the ids that submit_many returns"
-                raise NotFound(f"the group lacks task {self.name} {group}/{place}", hint=hint)
-        return ids
+        states, size = await self._read()
+        if len(states) < size:
+            raise NotFound(self._gap(states), hint=_GAP_HINT)
+        return list(states)
+
+    def _gap(self, states: dict[str, str]) -> str:
+        """Name the first member that is not stored."""
+        ids = (f"{self._members}/{it}" for it in itertools.count()) if isinstance(self._members, str) else self._members
+        return f"the group lacks task {self.name} {next(it for it in ids if it not in states)}"
 
     async def _steer(self, kind: type[CancelTasks | RetryTasks], ids: list[str]) -> int:
         pages = (ids[start : start + PAGE_MAX] for start in range(0, len(ids), PAGE_MAX))
         return sum([len(await self._sender.ask(kind(self.name, page))) for page in pages])
 
     async def _states(self) -> dict[str, str]:
-        """Return the state of each stored task, in the order of submission."""
+        return (await self._read())[0]
+
+    async def _read(self) -> tuple[dict[str, str], int]:
+        """Return the state of each stored task in the order of submission, and the number of members."""
         states: dict[str, str] = {}
+        size = 0
         if isinstance(self._members, str):
             request = ListGroup(self.name, self._members)
             while True:
                 page = await self._sender.ask(request)
                 states |= page.states
+                size = max(size, size_of(page))
                 if not page.next:
                     break
                 request.after = page.next
             states = dict(sorted(states.items(), key=lambda it: (len(it[0]), it[0])))
         else:
+            size = len(set(self._members))
             for start in range(0, len(self._members), PAGE_MAX):
                 ids = list(self._members[start : start + PAGE_MAX])
                 states |= (await self._sender.ask(ListGroup(self.name, ids=ids))).states
         if self._members and not states:
             group = f" {self._members!r}" if isinstance(self._members, str) else ""
             raise NotFound(f"no task {self.name} belongs to the group{group}", hint="a finished task is kept for keep=")
-        return states
+        return states, size
 
 
-def progress_of(states: Sequence[str]) -> GroupProgress:
-    """Count the states of a group's tasks."""
+def size_of(page: GroupPage) -> int:
+    """Return the least number of members of the named group with this page."""
+    return max([page.size, *(int(it.rpartition("/")[2]) + 1 for it in page.states)])
+
+
+def progress_of(states: Sequence[str], size: int = 0) -> GroupProgress:
+    """Count the states of a group's stored tasks. The group has `size` members."""
     counts: dict[str, Any] = collections.Counter(states)
+    counts["missing"] = max(0, size - len(states))
     return GroupProgress(total=len(states), done=sum(counts[it] for it in ENDED), **counts)

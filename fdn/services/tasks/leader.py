@@ -272,7 +272,9 @@ class TaskLeader:
             numbers = (key[len(prefix) :].partition(SEPARATOR)[0] for key in keys)
             ids = [f"{message.group}/{it}" for it in numbers if it.isdecimal()]
             following = keys[-1][len(prefix) :] if len(keys) == PAGE_MAX else ""
-        return GroupPage({it.id: it.state for it in map(queue.ledger.get, ids) if it is not None}, following)
+        records = [it for it in map(queue.ledger.get, ids) if it is not None]
+        size = max((it.group_size for it in records), default=0)
+        return GroupPage({it.id: it.state for it in records}, following, size)
 
     def _apply_to_flow(self, sender: str, queue: TaskQueue, message: messages.ToTaskLeader, now: float) -> Any:
         name, flows = message.name, queue.ledger.flows

@@ -12,7 +12,7 @@ from fdn.errors import BadRequest
 from fdn.port import plain
 from fdn.services.dashboard.details.queries import Parameters, SystemAsk, ask_typed, history, selection
 from fdn.services.tasks.definition import read_span
-from fdn.services.tasks.groups import progress_of
+from fdn.services.tasks.groups import progress_of, size_of
 from fdn.services.tasks.requests import (
     PAGE_MAX,
     STATES,
@@ -92,13 +92,15 @@ async def task_schedules(ask: SystemAsk, parameters: Parameters) -> dict[str, An
 async def task_group(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     """The progress of the group `group` of the task `name`. `is_whole` is false for a group that is too large."""
     request, states = ListGroup(parameters["name"], parameters["group"]), list[str]()
+    size = 0
     for _ in range(_CHANGED_PAGES_MAX):
         page = await ask_typed(ask, request)
         states += page.states.values()
+        size = max(size, size_of(page))
         request.after = page.next
         if not page.next:
             break
-    return {**plain(progress_of(states)), "is_whole": not request.after}
+    return {**plain(progress_of(states, 0 if request.after else size)), "is_whole": not request.after}
 
 
 async def task_runs(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:

@@ -488,6 +488,7 @@ class TaskQueue:
         record.has_bare_keys = is_upgraded
         record.schedule = schedule
         record.start_at = task.at
+        record.group_size = task.group_size
         due_at, twin = max(now + task.after_s, task.at), None
         if policy.shapes_submissions or (task.needs_upgrade and (is_upgraded or not is_promised)):
             complete_options(task, policy)

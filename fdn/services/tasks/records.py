@@ -204,6 +204,7 @@ class TaskRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
         due_at: The earliest start of a task that waits for another task with its unique key.
         schedule: The id of the stored schedule that has submitted the task, or empty.
         start_at: The `at` of the submission, or 0.
+        group_size: The `group_size` of the submission.
     """
 
     id: str
@@ -243,6 +244,7 @@ class TaskRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
     unique: str = ""
     due_at: float = 0.0
     schedule: str = ""
+    group_size: int = 0
 
 
 class ParentLink(msgspec.Struct, frozen=True, array_like=True):

@@ -97,6 +97,7 @@ class NewTask(msgspec.Struct, omit_defaults=True):
         debounce_s: The pause after the key's latest submission. None takes the declared pause.
         expires_s: The time after the first due time in which a run may begin. 0 takes the declared time.
         expires_at: The time from which no run begins, in seconds since 1970.
+        group_size: The number of tasks that the submitter knew of in this task's named group.
     """
 
     id: str = ""
@@ -114,6 +115,7 @@ class NewTask(msgspec.Struct, omit_defaults=True):
     debounce_s: _Seconds | None = None
     expires_s: _Seconds = 0.0
     expires_at: _Seconds = 0.0
+    group_size: Annotated[int, msgspec.Meta(ge=0)] = 0
 
     @property
     def needs_upgrade(self) -> bool:
@@ -160,7 +162,7 @@ class GroupProgress(msgspec.Struct, frozen=True, kw_only=True):
     """The stored tasks of a group.
 
     Attributes:
-        total: All tasks.
+        total: All stored tasks.
         done: Tasks that have succeeded, failed or been cancelled.
         scheduled: Tasks that are delayed, or pause before a retry.
         waiting: Tasks that are ready to start.
@@ -168,6 +170,7 @@ class GroupProgress(msgspec.Struct, frozen=True, kw_only=True):
         succeeded: Tasks with a result.
         failed: Tasks that have failed for good.
         cancelled: Tasks that were cancelled, or have expired.
+        missing: Further members that are not stored: they have passed `keep`, were merged, or were not submitted.
     """
 
     total: int = 0
@@ -178,13 +181,20 @@ class GroupProgress(msgspec.Struct, frozen=True, kw_only=True):
     succeeded: int = 0
     failed: int = 0
     cancelled: int = 0
+    missing: int = 0
 
 
 class GroupPage(msgspec.Struct):
-    """The states of tasks by id. `next` is the `after` of the following page, or empty after the last page."""
+    """The states of tasks by id.
+
+    Attributes:
+        next: The `after` of the following page, or empty after the last page.
+        size: The greatest `group_size` of these tasks.
+    """
 
     states: dict[str, str] = {}
     next: str = ""
+    size: int = 0
 
 
 class TaskProgress(msgspec.Struct, frozen=True):

@@ -154,4 +154,4 @@ def group(invocation: Invocation, /, name: str, group_name: str, retry: bool, ca
         if retry or cancel:
             (handle.retry if retry else handle.cancel)()
         progress = plain(handle.progress())
-    invocation.emit(progress if invocation.is_json else [progress], *map(Column, ("total", "done", *STATES)))
+    invocation.emit(progress if invocation.is_json else [progress], *map(Column, ("total", "done", *STATES, "missing")))

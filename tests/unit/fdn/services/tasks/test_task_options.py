@@ -391,9 +391,19 @@ def test_a_wrong_option_fails_at_the_decorator(options: dict[str, Any], text: st
         fdn.App().task(name="work", **options)(lambda user: None)
 
 
-@pytest.mark.parametrize(("options", "missing"), [({"unique": True}, 1), ({"keep": "1m", "rate": "1/10m"}, 0)])
+@pytest.mark.parametrize(
+    ("options", "calls", "missing"),
+    [
+        ({"unique": True}, [(5,), (5,), (6,)], 1),
+        ({"unique": True}, [(5,), (6,), (6,)], 2),
+        ({"unique": True}, iter([(5,), (6,), (6,)]), 2),
+        ({"keep": "1m", "rate": "1/10m"}, [(5,), (5,), (6,)], 0),
+    ],
+)
 @virtual
-async def test_a_group_with_a_gap_shifts_no_result(options: dict[str, Any], missing: int):
+async def test_a_group_names_a_missing_member(
+    options: dict[str, Any], calls: Any, missing: int, caplog: pytest.LogCaptureFixture
+):
     app = fdn.App()
 
     @app.task(**options)
@@ -401,10 +411,15 @@ async def test_a_group_with_a_gap_shifts_no_result(options: dict[str, Any], miss
         return number
 
     async with Cluster(1, app=app) as cluster:
-        await cluster[0].tasks.submit_many(echo, [(5,), (5,), (6,)], group="all")
+        tasks, text = cluster[0].tasks, f"lacks task echo all/{missing}"
+        await tasks.submit_many(echo, calls, group="all")
         await cluster.advance(200)
-        with pytest.raises(fdn.NotFound, match=f"lacks task echo all/{missing}"):
-            await cluster[0].tasks.group(echo, "all").results()
+        for members in ("all", ["all/0", "all/1", "all/2", "all/2"]):
+            group = tasks.group(echo, members)
+            assert [(it.total, it.missing) for it in [await group.progress(), await group.progress()]] == [(2, 1)] * 2
+        assert caplog.text.count(text) == 2
+        with pytest.raises(fdn.NotFound, match=text):
+            await tasks.group(echo, "all").results()
 
 
 @virtual
