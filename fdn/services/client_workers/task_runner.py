@@ -125,7 +125,7 @@ class ClientTaskRunner(TaskRunner):
             self.stop_pulling()
             return
         self._definition = staying[-1].definition
-        self._policy = self._definition.policy()
+        self._policy = msgspec.structs.replace(self._definition.policy(), takes=None)
         self._host = dataclasses.replace(self._host, started_at=staying[-1].began_at)
         self._takes_more = True
         self._renew_pull()

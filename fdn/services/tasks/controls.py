@@ -1,16 +1,21 @@
 """The verbs of `node.tasks` that act on a whole name: pauses, and schedules as data."""
 
 import builtins
+import contextlib
+import difflib
+import logging
 import uuid
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from fdn.errors import BadRequest, ConfigError
+from fdn.errors import BadRequest, ConfigError, Denied, Error
 from fdn.handle import Handle
 from fdn.port import Port
 from fdn.services.tasks.definition import definition_of, read_timing
+from fdn.services.tasks.parameters import fits_parameters
 from fdn.services.tasks.requests import (
     INLINE_BYTES_MAX,
+    CountTasks,
     DeleteSchedule,
     ListSchedules,
     NewSchedule,
@@ -24,6 +29,8 @@ from fdn.values.durations import Duration
 
 __all__ = ("NameControls",)
 
+_log = logging.getLogger(__name__)
+
 
 class NameControls(Handle):
     """The base class of `Tasks`."""
@@ -31,6 +38,7 @@ class NameControls(Handle):
     def __init__(self, port: Port) -> None:
         self._port = port
         self._sender = TaskSender.of(port)
+        self._checked_call: object = None
 
     async def pause(self, name: Callable[..., Any] | str) -> bool:
         """Start no task of a name until `resume`. Running tasks finish, and submissions are stored.
@@ -61,6 +69,7 @@ class NameControls(Handle):
         """Store a schedule that submits a task with these arguments, or replace the schedule with this `id`.
 
         Its runs never overlap, and missed runs are made up by one run. A repeated call keeps the next due time.
+        For a name, a warning is logged if no node runs the task, or if its function has other parameters.
 
         Args:
             task: The task's function or name.
@@ -85,6 +94,10 @@ class NameControls(Handle):
             raise BadRequest(f"the arguments of a schedule of {name} exceed 16 KiB", hint="pass a key to the data")
         given = NewSchedule(valid_task_id(id), new.packed, timing.cron, timezone, timing.every_s, new.is_checked)
         await self._sender.ask(PutSchedule(name, given))
+        if definition is None and (call := (name, len(args), sorted(kwargs or ()))) != self._checked_call:
+            self._checked_call = call
+            with contextlib.suppress(Error):  # the schedule is stored, and the key may lack the right to read
+                await self._warn_if_unfit(*call)
 
     async def unschedule(self, task: Callable[..., Any] | str, id: str | int | uuid.UUID) -> bool:
         """Delete a schedule, and return whether there was one. A task that it has submitted stays."""
@@ -97,3 +110,15 @@ class NameControls(Handle):
             found += page
             request.after = page[-1].id
         return found
+
+    async def _warn_if_unfit(self, name: str, positional: int, keywords: builtins.list[str]) -> None:
+        """Log what a schedule's first run would show much later. It is no error, because a fitting node may follow."""
+        for row in await self._sender.ask(CountTasks(name)):
+            if not row.nodes:
+                names: builtins.list[str] = []
+                with contextlib.suppress(Denied):
+                    names = [it.name for it in await self._sender.ask(CountTasks()) if it.nodes]
+                guess = "".join(f'; did you mean "{it}"?' for it in difflib.get_close_matches(name, names, n=1))
+                _log.warning("note: no node runs %s now, so the schedule's tasks wait%s", name, guess)
+            elif row.takes is not None and not fits_parameters(row.takes, positional, keywords):
+                _log.warning("note: the schedule's arguments do not fit task %s(%s)", name, ", ".join(row.takes))

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 import msgspec
 
 from fdn.errors import BadRequest, ConfigError, Error
+from fdn.services.tasks.parameters import outline_parameters
 from fdn.services.tasks.records import QueuePolicy
 from fdn.services.tasks.schedules import first_due
 from fdn.services.tasks.values import pack_value
@@ -124,8 +125,13 @@ class TaskDefinition:
                 if limits.unique is not None and it.default is not it.empty:
                     defaults.append((key, pack_value(key, it.default)))
         positional = tuple(key for key, it in stored.items() if it.kind <= it.POSITIONAL_OR_KEYWORD)
-        texts = self.signature.texts
-        return msgspec.structs.replace(limits, parameters=positional, defaults=tuple(defaults), texts=texts)
+        return msgspec.structs.replace(
+            limits,
+            parameters=positional,
+            defaults=tuple(defaults),
+            texts=self.signature.texts,
+            takes=outline_parameters(self.signature.stored),
+        )
 
     def pause_s(self, errors: int) -> float:
         """Return the pause after a run that has raised, given the number of earlier errors."""

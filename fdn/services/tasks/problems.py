@@ -53,6 +53,16 @@ def queue_problems(queue: TaskQueue, settings: TaskSettings, now: float, led_s: 
                 look=f"fdn task ls {name} --state waiting",
                 numbers=numbers,
             )
+        elif counts.schedules and not queue.ledger.row.policy_at:
+            yield Problem(
+                kind="task_without_node",
+                subject=name,
+                sentence=f"no node has ever declared task {name}, which has {counted(counts.schedules, 'schedule')}",
+                reason="start a node whose app declares the task, or delete the schedules if the name is misspelt",
+                look=f"fdn task schedules {name}",
+                numbers=numbers,
+                hold_s=None,
+            )
     elif age_s >= settings.backlog_s:
         limits = [f"{counts.running:,} of {counted(counts.slots, 'slot')} are busy"]
         limits += [f"concurrency is {counts.concurrency}{counts.per and f' per {counts.per}'}"] * bool(
@@ -144,7 +154,10 @@ def _disagreements(queue: TaskQueue) -> Iterator[Problem]:
             hold_s=None,
         )
         return
-    options = [(msgspec.structs.replace(it.policy, parameters=(), defaults=(), texts=()), it.node_name) for it in pulls]
+    options = [
+        (msgspec.structs.replace(it.policy, parameters=(), defaults=(), texts=(), takes=None), it.node_name)
+        for it in pulls
+    ]
     if others := [node for policy, node in options if policy != options[-1][0]]:
         yield Problem(
             kind="task_options_differ",

@@ -72,6 +72,7 @@ class QueuePolicy(msgspec.Struct, frozen=True, omit_defaults=True):
         unique: The parameters whose values are the unique key; empty for all of them, and None without a key.
         defaults: The MessagePack of each parameter's default, if there is a unique key.
         texts: The parameters that take only text.
+        takes: The function's parameters, as in `TaskCounts`.
     """
 
     parameters: tuple[str, ...] = ()
@@ -96,6 +97,7 @@ class QueuePolicy(msgspec.Struct, frozen=True, omit_defaults=True):
     debounce_s: float | None = None
     expires_s: float = 0.0
     texts: tuple[str, ...] = ()
+    takes: tuple[str, ...] | None = None
 
     @property
     def has_lanes(self) -> bool:

@@ -345,6 +345,7 @@ class TaskCounts(msgspec.Struct, frozen=True, kw_only=True):
         schedules: The number of schedules that `tasks.schedule` has stored.
         options: The further declared options, such as `ordered` and `key_rate=5/s`.
         texts: The position of each parameter that takes only text, by name; -1 for a keyword-only parameter.
+        takes: The function's parameters, such as `user`, `*args`, or `size=` with a default; None if they are unknown.
     """
 
     name: str
@@ -368,6 +369,7 @@ class TaskCounts(msgspec.Struct, frozen=True, kw_only=True):
     schedules: int = 0
     options: list[str] = []
     texts: dict[str, int] = {}
+    takes: list[str] | None = None
 
     _columns = ("name", *STATES, "nodes")
 

@@ -70,7 +70,6 @@ def schedule(invocation: Invocation, /, name: str, words: Sequence[str], schedul
     with connected(invocation) as client:
         args, kwargs = arguments_of(client, name, words)
         client.tasks.schedule(name, args, kwargs, id=schedule_id, **times)
-        note_if_no_node(client, name)
     _say(invocation, f"{name} has the schedule {schedule_id}", name=name, id=schedule_id)
 
 

@@ -3,6 +3,7 @@
 import asyncio
 import collections
 import datetime
+import inspect
 import itertools
 import time
 from typing import Any
@@ -12,6 +13,7 @@ import pytest
 import fdn
 from fdn.runtime.membership.identity import NodeIdentity
 from fdn.services.partitions.tenant import partition_of
+from fdn.services.tasks.parameters import fits_parameters, outline_parameters
 from fdn.services.tasks.requests import ListGroup
 from fdn.testing import Cluster, until, virtual
 
@@ -428,3 +430,36 @@ async def test_a_client_of_an_old_node_is_told_to_upgrade(monkeypatch: pytest.Mo
         monkeypatch.setattr(ListGroup, "NAME", "fdn.task.unknown")
         with pytest.raises(fdn.Conflict, match="fdn upgrade confirm"):
             await cluster.client().tasks.group("echo", "all").progress()
+
+
+@virtual
+async def test_a_schedule_by_name_warns_of_an_unknown_name_and_of_unfit_arguments(caplog: pytest.LogCaptureFixture):
+    app = fdn.App()
+    app.task(name="report")(lambda customer, pages=1: None)
+    async with Cluster(1, app=app) as cluster:
+        tasks = cluster.client().tasks
+        await asyncio.sleep(3)
+        for name, args in [("report", ["a"]), ("report", []), ("reprot", ["a"]), ("reprot", ["b"])]:
+            await tasks.schedule(name, args, id="a", cron="@monthly")
+        assert [it for it in caplog.messages if it.startswith("note")] == [
+            "note: the schedule's arguments do not fit task report(customer, pages=)",
+            'note: no node runs reprot now, so the schedule\'s tasks wait; did you mean "report"?',
+        ]
+        await asyncio.sleep(3)
+        assert [it.id for it in await cluster[0].problems.ls()] == ["task_without_node:reprot"]
+        await tasks.unschedule("reprot", "a")
+        await asyncio.sleep(15)
+        assert not await cluster[0].problems.ls()
+
+
+@pytest.mark.parametrize(
+    "function", [lambda: 0, lambda a, b=1: 0, lambda a, *, b: 0, lambda a, *rest, b=1: 0, lambda a=1, **rest: 0]
+)
+def test_an_outline_of_parameters_takes_the_calls_that_python_takes(function: Any):
+    words = outline_parameters(inspect.signature(function))
+    for count, keywords in itertools.product(range(4), ("", "a", "b", "ab", "c")):
+        try:
+            fits = function(*range(count), **dict.fromkeys(keywords)) == 0
+        except TypeError:
+            fits = False
+        assert fits_parameters(words, count, list(keywords)) == fits, (count, keywords)

@@ -1,0 +1,31 @@
+"""A function's parameters as words, so that a program without the function can check the form of a call. Pure."""
+
+import inspect
+from collections.abc import Collection, Sequence
+
+__all__ = ("fits_parameters", "outline_parameters")
+
+
+def outline_parameters(signature: inspect.Signature) -> tuple[str, ...]:
+    """Return words such as `user`, `size=`, `*args`, `**kwargs`, and the `*` before keyword-only parameters."""
+    words: list[str] = []
+    for it in signature.parameters.values():
+        if it.kind is it.KEYWORD_ONLY and not any(word.startswith("*") for word in words):
+            words.append("*")
+        stars = "*" * (it.kind is it.VAR_POSITIONAL) + "**" * (it.kind is it.VAR_KEYWORD)
+        words.append(stars + it.name + "=" * (it.default is not it.empty))
+    return tuple(words)
+
+
+def fits_parameters(words: Sequence[str], positional: int, keywords: Collection[str]) -> bool:
+    """Return whether a function with this outline takes a number of positional arguments, and these keywords."""
+    places = next((place for place, it in enumerate(words) if it.startswith("*")), len(words))
+    takes_any_number = any(it.count("*") == 1 and it != "*" for it in words)
+    takes_any_keyword = any(it.startswith("**") for it in words)
+    if positional > places and not takes_any_number:
+        return False
+    names = [it.removesuffix("=") for it in words]
+    filled = min(positional, places)
+    if any(it in names[:filled] or (it not in names and not takes_any_keyword) for it in keywords):
+        return False
+    return all(it.startswith("*") or it.endswith("=") or it in keywords for it in words[filled:])
