@@ -6,7 +6,7 @@ from typing import Annotated, Any, Final, TypeVar, overload
 
 from fdn.declarations import AppContents, is_rerun
 from fdn.errors import ConfigError
-from fdn.services.tasks.definition import TaskDefinition, define_task
+from fdn.services.tasks.definition import TaskDefinition, define_task, refuse_unknown_options
 
 __all__ = (
     "declare_with",
@@ -48,6 +48,7 @@ def task(self: AppContents, function: Any = None, /, **options: Any) -> Any:
     Raises:
         ConfigError: An option is invalid, or the app declares the name twice.
     """
+    refuse_unknown_options("@app.task", options)
     return declare_with(self, define_task, function, options)
 
 

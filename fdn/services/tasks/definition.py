@@ -2,12 +2,13 @@
 
 import contextlib
 import dataclasses
+import difflib
 import functools
 import inspect
 import math
 import re
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 
@@ -32,6 +33,7 @@ __all__ = (
     "definition_of",
     "read_span",
     "read_timing",
+    "refuse_unknown_options",
     "task_stub",
     "valid_priority",
     "valid_task_name",
@@ -261,6 +263,15 @@ def task_stub(function: Any = None, /, *, name: str = "") -> Any:
         return function
 
     return mark if function is None else mark(function)
+
+
+def refuse_unknown_options(owner: str, options: Iterable[str]) -> None:
+    """Raise `ConfigError` for an option that `define_task` lacks."""
+    known = list(define_task.__kwdefaults__ or ())
+    if unknown := [it for it in options if it not in known]:
+        near = difflib.get_close_matches(unknown[0], known, n=1)
+        hint = f"did you mean {near[0]}=?" if near else f"it takes {', '.join(known)}"
+        raise ConfigError(f"{owner} has no option {unknown[0]}=", hint=hint)
 
 
 def read_timing(cron: str, timezone: str, every: Duration | None, owner: str = "the schedule") -> QueuePolicy:
