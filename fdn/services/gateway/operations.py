@@ -16,7 +16,7 @@ from fdn.messages.payloads import decode
 from fdn.messages.subjects import valid_pattern, valid_subject
 from fdn.port import Request
 from fdn.scopes.context import current_scope
-from fdn.services.gateway.bodies import typed
+from fdn.services.gateway.bodies import typed, write_json
 from fdn.services.gateway.openapi import openapi_of
 from fdn.services.schema.document import merge
 from fdn.services.schema.json_schema import Schema
@@ -134,7 +134,9 @@ class GatewayOperations:
         info = await whole_task(await self._kernel.load("tasks"), request)
         self.check(asked)  # the rules may have changed during the wait
         result = decode(info.result) if info.state == "succeeded" else None
-        return msgspec.structs.replace(info, result=result, args=[], kwargs={}, traceback="")
+        args = [_shown(it) for it in info.args]
+        kwargs = {key: _shown(it) for key, it in info.kwargs.items()}
+        return msgspec.structs.replace(info, result=result, args=args, kwargs=kwargs, traceback="")
 
     async def cancel(self, asked: GatewayRequest) -> dict[str, bool]:
         request = self._allowed(asked, CancelTasks(asked.path["name"], [valid_task_id(asked.path["id"])]))
@@ -249,3 +251,12 @@ def _matches(pattern: str, subject: str) -> bool:
     wanted, tokens = pattern.split("."), subject.split(".")
     fits = len(tokens) >= len(wanted) if wanted[-1] == ">" else len(tokens) == len(wanted)
     return fits and all(it in ("*", ">", token) for it, token in zip(wanted, tokens, strict=False))
+
+
+def _shown(argument: Any) -> Any:
+    """Return a task's argument, or None if JSON cannot hold it. The task's state and result stay readable."""
+    try:
+        write_json(argument)
+    except Error:
+        return None
+    return argument

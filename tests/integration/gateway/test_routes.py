@@ -83,6 +83,7 @@ def test_a_task_is_read_at_its_location(gateway, target, body, result):
         assert response.status == 202
     status, task = gateway.ask(f"GET {response.headers['Location']}?wait_s=50")
     assert (status, task["state"], task["result"]) == (200, "succeeded", result)
+    assert len(task["args"]) + len(task["kwargs"]) == len(body)
 
 
 @pytest.mark.parametrize("at", ["4102444800", "2100-01-01T00:00:00Z", "2100-01-01T01:00:00%2B01:00"])
@@ -90,6 +91,7 @@ def test_a_start_is_unix_seconds_or_a_time_with_its_zone(gateway, at):
     _, stored = gateway.ask(f"POST /v1/tasks/repeat?at={at}", ["a", 1])
     _, task = gateway.ask(f"GET /v1/tasks/repeat/{stored['id']}")
     assert (task["state"], task["due_at"]) == ("scheduled", 4102444800)
+    assert task["args"] == ["a", 1]
 
 
 def test_a_call_of_a_stream_names_the_route_for_streams(gateway):
