@@ -5,6 +5,7 @@ import dataclasses
 import difflib
 import functools
 import inspect
+import logging
 import math
 import re
 import sys
@@ -31,6 +32,7 @@ __all__ = (
     "TaskDefinition",
     "define_task",
     "definition_of",
+    "note_if_date",
     "read_span",
     "read_timing",
     "refuse_unknown_options",
@@ -39,11 +41,14 @@ __all__ = (
     "valid_task_name",
 )
 
+_log = logging.getLogger(__name__)
 _F = TypeVar("_F", bound=Callable[..., Any])
 _ATTRIBUTE: Final = "__fdn_task__"
 _NAME: Final = re.compile(r"[\w-]+(\.[\w-]+)*")
 _NAME_CHARACTERS_MAX: Final = 200
 _PRIORITY_MAX: Final = 1000
+_DATE: Final = re.compile(r"20\d\d(0[1-9]|1[0-2])(0[1-9]|[12]\d|3[01])")
+_NOTES_MAX: Final = 256
 _PERIODS_S: Final = {"second": 1.0, "sec": 1.0, "minute": 60.0, "min": 60.0, "hour": 3600.0, "day": 86_400.0}
 
 
@@ -305,6 +310,12 @@ def read_span(key: str, value: Duration, least_s: float) -> float:
         raise BadRequest(error.message, hint=error.hint) from None
 
 
+def note_if_date(key: str, seconds: float) -> None:
+    """Log a duration whose digits are those of a date, such as 20261227."""
+    if _DATE.fullmatch(digits := f"{seconds:.0f}"):
+        _note(f"{key}={digits} is not a date, but {seconds / 86_400:.0f} days in seconds; write a unit, as in 30d")
+
+
 def definition_of(task: Callable[..., Any] | str) -> tuple[str, TaskDefinition | None]:
     """Return the name of a task, and its definition if the caller has the function.
 
@@ -344,9 +355,16 @@ def _seconds(key: str, value: Duration, least_s: float) -> float:
     except BadRequest as error:
         raise ConfigError(error.message) from None
     seconds = min(to_seconds(key, value, error=ConfigError, longest=None, required=True), 3e9)
+    note_if_date(key, seconds)
     if seconds < least_s:
         raise ConfigError(f"{key}={value!r}", hint=f"expected at least {least_s:g} s")
     return seconds
+
+
+@functools.lru_cache(_NOTES_MAX)
+def _note(text: str) -> None:
+    """Tell once how a value with two readings is read. Programs with such a value run, so it is no error."""
+    _log.warning("note: %s", text)
 
 
 def _plain_cron(expression: str) -> str:
@@ -368,6 +386,8 @@ def _read_rate(key: str, rate: str | float | None) -> tuple[str, float, float]:
             raise ValueError("expected more than 0")
     except ValueError as error:
         raise ConfigError(f"{key}={rate!r}: {error}", hint='such as "50/s", "100/m" or "5/10m"') from None
+    if re.fullmatch(r"[\d\s.,]*M", unit):
+        _note(f"{key}={rate!r} counts minutes; write m for minutes, or 30d for a month")
     return rate.strip() if isinstance(rate, str) else f"{rate:g}/s", starts, period_s
 
 

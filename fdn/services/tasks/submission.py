@@ -12,7 +12,7 @@ from typing import Any, Final, TypeAlias
 from fdn.errors import BadRequest
 from fdn.scopes.context import scope_var
 from fdn.services.tasks.arguments import complete_options
-from fdn.services.tasks.definition import TaskDefinition, definition_of, read_span, valid_priority
+from fdn.services.tasks.definition import TaskDefinition, definition_of, note_if_date, read_span, valid_priority
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, NewTask
 from fdn.services.tasks.values import pack_arguments
 from fdn.values.durations import Duration, refuse_months, to_seconds
@@ -94,6 +94,7 @@ def new_task(
     if after is not None:
         refuse_months("after", after)
         task.after_s = max(0.0, to_seconds("after", after, longest=None))
+        note_if_date("after", task.after_s)
         if task.after_s >= _EPOCH_MIN:
             raise BadRequest(f"after={after!r} is more than 30 years", hint="pass a point in time as at=")
     if at is not None:

@@ -465,3 +465,21 @@ def test_an_outline_of_parameters_takes_the_calls_that_python_takes(function: An
         except TypeError:
             fits = False
         assert fits_parameters(words, count, list(keywords)) == fits, (count, keywords)
+
+
+@pytest.mark.parametrize(
+    ("options", "notes"),
+    [
+        ({"rate": "5/M"}, ["rate='5/M' counts minutes"]),
+        ({"per": "user", "key_rate": "5 per 6M"}, ["key_rate='5 per 6M' counts minutes"]),
+        ({"expires": "20261227"}, ["expires=20261227 is not a date, but 235 days in seconds"]),
+        ({"keep": 20270101}, ["keep=20270101 is not a date, but 235 days in seconds"]),
+        ({"rate": "5/m", "keep": "235d", "expires": 20_261_327}, []),
+    ],
+)
+def test_a_value_with_two_readings_gets_one_note(
+    options: dict[str, Any], notes: list[str], caplog: pytest.LogCaptureFixture
+):
+    for _ in range(2):
+        fdn.App().task(name="work", **options)(lambda user: None)
+    assert [it.partition(";")[0] for it in caplog.messages] == [f"note: {it}" for it in notes]
