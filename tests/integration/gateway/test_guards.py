@@ -2,7 +2,6 @@
 
 import contextlib
 import socket
-import time
 
 import pytest
 
@@ -10,6 +9,7 @@ import fdn
 from fdn.keys.authorized import AuthorizedKey
 from fdn.keys.files import KeyFolder
 from fdn.keys.rules import Rule
+from fdn.testing import eventually
 from fdn.transports.zmq.keypair import new_keypair
 from tests.integration.gateway.conftest import PATIENCE_S, events, gateway_of
 
@@ -27,13 +27,6 @@ def bearer(name):
 
 def write_tokens(path, *names):
     path.write_text("".join(f"{name} {name * 5}  # a comment\n" for name in names))
-
-
-def until(condition):
-    ends_at = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < ends_at
-        time.sleep(0.01)
 
 
 @pytest.fixture(scope="module")
@@ -183,7 +176,7 @@ def test_an_unsafe_gateway_does_not_start(keys, settings, has_keys, text):
     ],
 )
 def test_a_body_is_refused_without_its_end(narrow, rest, status):
-    until(lambda: not narrow.stats.open)
+    eventually("no request is open", lambda: not narrow.stats.open, PATIENCE_S)
     with narrow.connect() as connection:
         connection.sendall(ADD.encode() + HEAD + rest)
         assert int(connection.recv(100).split()[1]) == status
@@ -191,25 +184,29 @@ def test_a_body_is_refused_without_its_end(narrow, rest, status):
 
 @pytest.mark.parametrize("line", ["POST /v1/calls/math.hang?timeout_s=600", "GET /v1/events/a"])
 def test_a_full_gateway_refuses_until_a_client_leaves(narrow, line):
-    until(lambda: not narrow.stats.open)
+    eventually("no request is open", lambda: not narrow.stats.open, PATIENCE_S)
     with narrow.connect() as connection:
         connection.sendall(line.encode() + HEAD + b"\r\n")
-        until(lambda: narrow.stats.open)
+        eventually("the request is open", lambda: narrow.stats.open, PATIENCE_S)
         with narrow.open(line) as response:
             assert (response.status, response.headers["Retry-After"]) == (429, "1")
-    until(lambda: not narrow.stats.open)
+    eventually("no request is open", lambda: not narrow.stats.open, PATIENCE_S)
 
 
 @pytest.mark.parametrize(
     "request_", [b"POST /v1/calls/math.pad%bContent-Length: 7\r\n\r\n9000000", b"GET /v1/events/a%b\r\n"]
 )
 def test_a_client_that_does_not_read_is_dropped(narrow, request_):
-    until(lambda: not narrow.stats.open)
+    eventually("no request is open", lambda: not narrow.stats.open, PATIENCE_S)
     with narrow.connect() as connection:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 65536)
         connection.sendall(request_ % HEAD)
         assert connection.recv(12) == b"HTTP/1.1 200"
-        until(lambda: narrow.node.publish("a", "x" * 200_000) == 0 and not narrow.stats.open)
+        eventually(
+            "the reader is dropped",
+            lambda: narrow.node.publish("a", "x" * 200_000) == 0 and not narrow.stats.open,
+            PATIENCE_S,
+        )
 
 
 def test_a_connection_above_the_limit_is_closed_and_a_stream_does_not_delay_the_stop():

@@ -129,7 +129,7 @@ def notify(user="all"):
 def spin():
     with contextlib.suppress(fdn.SoftTimeout):
         while True:
-            time.sleep(0.01)
+            pass
     return "cleaned up"
 
 
