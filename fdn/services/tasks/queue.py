@@ -12,13 +12,14 @@ import msgspec
 from fdn.errors import BadRequest, Cancelled, Conflict, Error, NotFound, Overloaded, from_wire, to_wire
 from fdn.services.tasks import messages
 from fdn.services.tasks.arguments import complete_options, conflicting_id, has_arguments, key_of
+from fdn.services.tasks.child_ends import tell_parent
 from fdn.services.tasks.crashes import SUSPECT_FROM_STRIKES, acquit, count_death, grant_of
 from fdn.services.tasks.granting import STEP_MAX, Granter, Puller
 from fdn.services.tasks.ledger import EXPIRY_TIMER, KEY_TIMER, TaskLedger
 from fdn.services.tasks.messages import PullAnswer, PullTasks, RunReport
 from fdn.services.tasks.misfits import is_misfit, parking
 from fdn.services.tasks.records import NEVER, FlowRow, QueuePolicy, TaskRecord, stamp_of
-from fdn.services.tasks.requests import ENDED, INLINE_BYTES_MAX, STEP_BYTES_MAX, NewTask, TaskState
+from fdn.services.tasks.requests import ENDED, INLINE_BYTES_MAX, NewTask, TaskState
 from fdn.services.tasks.rows import PendingRows
 from fdn.services.tasks.settings import TaskSettings
 from fdn.services.tasks.timetable import Timetable
@@ -274,7 +275,7 @@ class TaskQueue:
         if (record := self.ledger.get(task_id)) is None:
             self.add([message.task], now, None, is_promised=True)
         elif record.state == "succeeded":
-            self._tell_parent(record, head)
+            tell_parent(self.ledger, record, head)
         elif record.state in ENDED:
             self.retry(task_id, now)
 
@@ -385,21 +386,8 @@ class TaskQueue:
         flows.save(record.id, head)
         self._misfits.forget(record.id)
         if not record.holder:  # otherwise the parent learns of the end when the run has stopped
-            self._tell_parent(record, head)
+            tell_parent(self.ledger, record, head)
         self._keys.unblock(key)
-
-    def _tell_parent(self, record: TaskRecord, head: FlowRow) -> None:
-        if head.parent is None:
-            return
-        what, file = f"the child {self.ledger.name} {record.id}", record.result_file
-        end = messages.EndChild(head.parent.name, head.parent, "failed", record.error)
-        if record.state == "cancelled":
-            end.packed = _encode(to_wire(Cancelled(f"{what} was cancelled")))
-        elif file is not None and file.size > STEP_BYTES_MAX:
-            end.packed = _encode(to_wire(BadRequest(f"the result of {what} exceeds {STEP_BYTES_MAX // 1024} KiB")))
-        elif record.state == "succeeded":
-            end.state, end.packed = "succeeded", record.result if file is None else self.ledger.files.read(file, 0)
-        self.ledger.flows.outbox.append(end)
 
     # -- time
 
@@ -561,7 +549,7 @@ class TaskQueue:
             self._put_in(record)
         else:
             if record.state in ENDED and (head := self.ledger.flows.find(record.id)) is not None:
-                self._tell_parent(record, head)
+                tell_parent(self.ledger, record, head)
             self._enter(record, state if record.state == "running" else record.state, now, due_at)
         self._keys.unblock(record.key)
         self._checkpoint()
