@@ -2231,7 +2231,7 @@ class BlockingEventualMap:
 class BlockingTaskGroup(Generic[_R__]):
     name: str
     def progress(self) -> GroupProgress:
-        """Count the group's tasks by state."""
+        """Count the group's tasks by state. The first call that finds a member `missing` logs a warning."""
     def results(self, timeout: Duration | None = ...) -> list[_R__]:
         """Wait until all tasks have ended, and return their results in the order of submission."""
     def cancel(self) -> int:
