@@ -100,7 +100,7 @@ if TYPE_CHECKING:
     from fdn.services.tasks.context import RetryAfter, SoftTimeout, TaskContext
     from fdn.services.tasks.definition import task_stub
     from fdn.services.tasks.groups import TaskGroup
-    from fdn.services.tasks.requests import GroupProgress, StepInfo, TaskCounts, TaskInfo, TaskProgress, TaskSchedule
+    from fdn.services.tasks.infos import GroupProgress, StepInfo, TaskCounts, TaskInfo, TaskProgress, TaskSchedule
     from fdn.services.tasks.task_run import TaskRun
     from fdn.services.tuning.api import SelfTuning
     from fdn.services.workflows.flow import Flow
@@ -300,7 +300,7 @@ _HOMES: Final = {
     "EventualMap": "fdn.coordination.eventual",
     "EventualSet": "fdn.coordination.eventual",
     "Fact": "fdn.runtime.diagnostics.facts",
-    "GroupProgress": "fdn.services.tasks.requests",
+    "GroupProgress": "fdn.services.tasks.infos",
     "PendingMove": "fdn.runtime.parts.hand_over",
     "RetireReport": "fdn.runtime.parts.hand_over",
     "Gap": "fdn.events.queue",
@@ -327,7 +327,7 @@ _HOMES: Final = {
     "Secret": "fdn.services.config.declaring",
     "SoftTimeout": "fdn.services.tasks.context",
     "TaskGroup": "fdn.services.tasks.groups",
-    "TaskSchedule": "fdn.services.tasks.requests",
+    "TaskSchedule": "fdn.services.tasks.infos",
     "in_share": "fdn.services.config.declaring",
     "option": "fdn.services.config.declaring",
     "Lock": "fdn.coordination.locks.lock",
@@ -364,11 +364,11 @@ _HOMES: Final = {
     "Subscription": "fdn.events.subscriptions",
     "Supervisor": "fdn.services.supervision.api",
     "Flow": "fdn.services.workflows.flow",
-    "StepInfo": "fdn.services.tasks.requests",
+    "StepInfo": "fdn.services.tasks.infos",
     "TaskContext": "fdn.services.tasks.context",
-    "TaskCounts": "fdn.services.tasks.requests",
-    "TaskInfo": "fdn.services.tasks.requests",
-    "TaskProgress": "fdn.services.tasks.requests",
+    "TaskCounts": "fdn.services.tasks.infos",
+    "TaskInfo": "fdn.services.tasks.infos",
+    "TaskProgress": "fdn.services.tasks.infos",
     "TaskRun": "fdn.services.tasks.task_run",
     "Actors": "fdn.services.actors.api",
     "ProblemReader": "fdn.services.alerts.api",
