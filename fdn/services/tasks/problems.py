@@ -21,6 +21,7 @@ __all__ = ("deadlock_problem", "queue_problems", "refusal_problem")
 
 _WITHOUT_NODE_S: Final = 10.0  # a restart or a failover is shorter
 _ERRORS_IN_A_ROW_MIN: Final = 10
+_EXPIRY_LEAD_MIN: Final = 10
 _COUNTED_MAX: Final = 1000
 _LATE_S_MIN: Final = 30.0
 _LATE_PERIODS: Final = 2
@@ -78,7 +79,7 @@ def queue_problems(queue: TaskQueue, settings: TaskSettings, now: float, led_s: 
             look=f"fdn task ls {name} --state waiting",
             numbers=numbers,
         )
-    if (failures := _failures(queue, settings.failure_window_s, now)) is not None:
+    if failures := _failures(queue, settings.failure_window_s, now) or _expiries(queue, settings.backlog_s, now):
         yield failures
     yield from _late_schedule(queue, settings, now)
     yield from _run_problems(queue, settings, now)
@@ -272,3 +273,22 @@ def _failures(queue: TaskQueue, window_s: float, now: float) -> Problem | None:
             numbers={"failed_runs": queue.errors_in_a_row},
         )
     return None
+
+
+def _expiries(queue: TaskQueue, window_s: float, now: float) -> Problem | None:
+    """Report a name whose tasks mostly expire. They leave the queue too early to show as a backlog."""
+    if queue.expiry_lead < _EXPIRY_LEAD_MIN or now - queue.expired_at > window_s:
+        return None
+    name = queue.ledger.name
+    cause = "their nodes or limits are too slow for expires=" if queue.granter.pulls() else "no node runs the task"
+    if queue.ledger.row.paused_at:
+        cause = "the name is paused"
+    elif queue.errors_in_a_row:
+        cause = f"the last error is {error_text(queue.last_error)}"
+    return Problem(
+        kind="task_failures",
+        subject=name,
+        sentence=f"tasks named {name} mostly expire, the last {rough_duration(now - queue.expired_at)} ago",
+        reason=cause,
+        look=f"fdn task ls {name} --state cancelled --error expired",
+    )

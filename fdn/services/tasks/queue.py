@@ -29,6 +29,7 @@ from fdn.services.tasks.values import outline_of
 __all__ = ("TaskQueue",)
 
 _EXPIRY_BATCH_S: Final = 0.25
+_EXPIRY_LEAD_MAX: Final = 20
 _USUAL_FADE: Final = 0.999
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -47,6 +48,8 @@ class TaskQueue:
         ended: The tasks that have ended since the driver last emptied this list.
         errors_in_a_row: The number of the latest runs that have all raised.
         last_error: The wire form of the latest of those errors, as MessagePack.
+        expiry_lead: By how many the latest expiries outnumber the successes.
+        expired_at: When a task last expired.
     """
 
     def __init__(
@@ -66,6 +69,8 @@ class TaskQueue:
         self.waits: dict[str, dict[int, list[tuple[str, str]]]] = {}
         self.ended: list[TaskRecord] = []
         self.errors_in_a_row, self.last_error = 0, b""
+        self.expiry_lead = 0
+        self.expired_at = 0.0
         self._settings, self._checkpoint = settings, checkpoint
         self._is_upgraded = is_upgraded
         self._keys = self.granter.keys
@@ -429,6 +434,8 @@ class TaskQueue:
                 error = Cancelled(f"task {self.ledger.name} {key} has expired", hint="retry() runs it", expired=True)
                 self.cancel(key, now, error=error)
                 self.ledger.tally("expired")
+                self.expiry_lead = min(self.expiry_lead + 1, _EXPIRY_LEAD_MAX)
+                self.expired_at = now
             elif kind == KEY_TIMER:
                 self._keys.end_rest(key)
             else:
@@ -562,6 +569,7 @@ class TaskQueue:
             self.ledger.files.claim(report.file)
         record.runs, record.result, record.result_file, record.error = record.runs + 1, report.packed, report.file, b""
         self.errors_in_a_row = 0
+        self.expiry_lead -= self.expiry_lead > 0
         self.ledger.row.usual_s = max(now - record.started_at, self.ledger.row.usual_s * _USUAL_FADE, 1e-3)
         self._end(record, "succeeded", report, now)
 

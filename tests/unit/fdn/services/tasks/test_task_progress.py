@@ -195,6 +195,26 @@ async def test_a_late_schedule_and_a_run_far_older_than_its_kind_are_problems():
 
 
 @virtual
+async def test_tasks_that_mostly_expire_are_a_problem_and_some_expiries_are_none():
+    app = fdn.App()
+
+    async def locate() -> None: ...
+
+    app.task(name="starved", rate="1/m")(locate)
+    app.task(name="busy", rate="3/4s")(locate)
+    async with Cluster(1, app=app, parts={"tasks": {"backlog_s": 20}}) as cluster:
+        node = cluster[0]
+        for _ in range(70):
+            for name in ("starved", "busy", "misspelt"):
+                await node.tasks.submit(name, expires="2s")
+            await asyncio.sleep(1)
+        assert (await node.tasks.counts("busy"))[0].totals["expired"] > 10
+        assert await problems(node) == ["task_failures:misspelt", "task_failures:starved"]
+        await asyncio.sleep(30)
+        assert await problems(node) == []
+
+
+@virtual
 async def test_a_grant_that_arrives_late_is_confirmed_before_its_run_begins():
     app, begun, thaw = fdn.App(), list[str](), asyncio.Event()
 
