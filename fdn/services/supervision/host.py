@@ -12,7 +12,7 @@ import msgspec
 
 from fdn.errors import Error, WorkerDied
 from fdn.exits import ends_task
-from fdn.failures import log_failure
+from fdn.failures import log_failure, message_of
 from fdn.messages.interceptors import FunctionRun
 from fdn.runner.place import Place
 from fdn.runner.runner import Runner
@@ -157,7 +157,8 @@ class ChildHost:
         except BaseException as error:
             if ends_task(error):
                 raise
-            self._end(run, RunEnd("raised", redacted(f"{type(error).__name__}: {error}")[:_REASON_MAX]))
+            reason = redacted(f"{type(error).__name__}: {message_of(error)}")[:_REASON_MAX]
+            self._end(run, RunEnd("raised", reason.encode(errors="replace").decode()))  # a report must be UTF-8
             log_failure(_log, error, "the child %s failed", wanted.path, child=wanted.path)
         else:
             self._end(run, RunEnd("returned", "it has returned"))

@@ -76,6 +76,25 @@ async def test_a_death_restarts_what_the_strategy_says(strategy, restart, error,
         assert not crew.running
 
 
+class Mute(Exception):
+    def __str__(self):
+        raise RuntimeError("no text")
+
+
+@pytest.mark.parametrize(
+    ("error", "reason"),
+    [(lambda _: OSError("caf\udce9"), "OSError: caf?"), (Mute, "Mute: <Mute whose __str__ raised RuntimeError>")],
+)
+@virtual
+async def test_a_child_whose_error_has_no_valid_text_is_restarted_and_named(error, reason):
+    crew = Crew()
+    async with Cluster(1, app=crew.app) as cluster:
+        tree = await cluster[0].spawn(fdn.Supervisor("t", *crew.children("a")))
+        await cluster.advance(1)
+        assert await crew.end("a", error) == "-a +a"
+        assert (await tree.children())[1].reason == reason
+
+
 @virtual
 async def test_a_change_stops_and_starts_only_the_children_that_differ(tmp_path):
     crew = Crew()
