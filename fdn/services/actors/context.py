@@ -2,6 +2,8 @@
 
 import contextvars
 import datetime
+import functools
+import logging
 import os
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final
@@ -11,13 +13,14 @@ import msgspec
 from fdn.errors import BadRequest, ConfigError
 from fdn.scopes.context import get_scope
 from fdn.services.actors.messages import ActorAlarm, pack
-from fdn.values.durations import Duration, to_seconds
+from fdn.values.durations import Duration, refuse_months, to_seconds
 
 if TYPE_CHECKING:
     from fdn.services.actors.declaration import ActorClass
 
 __all__ = ("ActorContext", "TurnEffects", "chain_var")
 
+_log = logging.getLogger(__name__)
 chain_var: Final = contextvars.ContextVar[tuple[tuple[str, str, int], ...]]("fdn_actor_chain", default=())
 
 
@@ -95,6 +98,8 @@ class ActorContext:
             hint = 'pass after="5m", or at= a datetime with a time zone'
             raise BadRequest(f"alarm(after={after!r}, at={at!r})", hint=hint)
         due = at.timestamp() if at else effects.now + to_seconds("after", after or 0.0)
+        if isinstance(after, str):
+            _warn_of_months(self.name, after)
         packed = [pack(each, f"an argument of {declared.target}") for each in args]
         declared.decode(declared.name_arguments(packed, {}))
         headers = dict(scope.headers) if (scope := get_scope()) is not None and scope.headers else None
@@ -148,6 +153,15 @@ class ActorContext:
             hint = "call it in a method of the actor, not in its constructor or in a background task"
             raise BadRequest(f"{verb}() of actor {self.name}/{self.key} is used outside a call", hint=hint)
         return self._effects
+
+
+@functools.lru_cache(maxsize=256)  # each text is logged once
+def _warn_of_months(actor: str, after: str) -> None:
+    """Log a delay such as "6M". A refusal would make the calls of a working program fail."""
+    try:
+        refuse_months("after", after)
+    except BadRequest as error:
+        _log.warning("an alarm of actor %s takes its delay as minutes: %s", actor, error.message)
 
 
 def _name_of(method: Callable[..., Any] | str) -> str:
