@@ -11,6 +11,7 @@ import contextlib
 import json
 import re
 import signal
+import statistics
 import subprocess
 import sys
 import time
@@ -24,7 +25,7 @@ from fdn.values.units import parse_duration
 from tools.runs import MEASURED, NONE, SOME, Misses, RunParser, Targets, at_most, report, say
 from tools.soaks.quiet_days import quiet_days
 
-__all__ = ("FAULTS", "Fault", "ShopCluster", "run", "summary", "verdict")
+__all__ = ("FAULTS", "Fault", "ShopCluster", "lanes_of", "run", "summary", "verdict")
 
 _ROOT: Final = Path(__file__).parents[2]
 _SHOPS: Final = ("n1", "n2", "n3")
@@ -310,8 +311,9 @@ class ShopCluster:
         if (stated := re.search(service + _SHARE, text)) is None:
             return None
         starts = at - parse_duration(stated[2]), max(began + 2, at - 10)
-        shares = (self._client.call("truth", {"start": start, "end": at}) for start in starts)
-        return max((abs(float(stated[1]) / 100 - share) for share in shares if share is not None), default=None)
+        outcomes = [line.split() for line in (self._cluster.folder / "outcomes").read_text().split("\n")[:-1]]
+        windows = ([int(failed) for ended, failed in outcomes if start <= float(ended) <= at] for start in starts)
+        return max((abs(float(stated[1]) / 100 - statistics.fmean(it)) for it in windows if it), default=None)
 
     def _backlog(self, name: str) -> int:
         sent, done = ("queued", "invoiced") if name == "queue_grows" else ("published", "billed")
@@ -356,18 +358,13 @@ def run(arguments: Sequence[str]) -> int:
     parser = RunParser("soak incidents", __doc__)
     names = [*FAULTS, *_QUIET]
     parser.add_argument("--only", action="append", choices=names, metavar="FAULT", help=f"one of {', '.join(names)}")
-    parser.option("--clusters", 3, "that run side by side, for each of the two apps", least=1)
+    parser.option("--clusters", 2, "for each of the two apps; each takes a third of a core", least=1)
     parser.option("--days", 30.0, "of simulated quiet", least=0.01)
     options = parser.parse_args(arguments)
     chosen, began = [name for name in names if name in (options.only or names)], time.monotonic()
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, _interrupt)
-    real = [name for name in chosen if name != "quiet_days"]
-    of_work = [name for name in real if _needs_work(name)]
-    others = [name for name in real if name not in of_work]
-    if of_work and others == ["idle"]:  # every cluster idles first, so this needs no cluster of its own
-        of_work.append(others.pop())
-    lanes = _spread(others, options.clusters) + _spread(of_work, options.clusters)
+    lanes = lanes_of([name for name in chosen if name != "quiet_days"], options.clusters)
     parts = _run_lanes(lanes) if len(lanes) > 1 else [_run_cluster(lane) for lane in lanes]
     found = {name: it for part in parts for name, it in part.items()}
     if "quiet_days" in chosen:
@@ -408,6 +405,15 @@ def summary(found: dict[str, Any]) -> dict[str, Any]:
     quiet: dict[str, Any] = {name: found[name] for name in _QUIET if name in found}
     result = {"faults": faults, **quiet, **totals, "figure_error": figure_error}
     return result | {"ok": not verdict(result)}
+
+
+def lanes_of(names: list[str], clusters: int) -> list[list[str]]:
+    """Return the names for each cluster. Every cluster idles first, so `idle` needs no cluster of its own."""
+    of_work = [name for name in names if _needs_work(name)]
+    others = [name for name in names if name not in of_work]
+    if of_work and others == ["idle"]:
+        of_work.append(others.pop())
+    return _spread(others, clusters) + _spread(of_work, clusters)
 
 
 def _needs_work(name: str) -> bool:

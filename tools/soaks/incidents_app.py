@@ -29,7 +29,6 @@ shop = fdn.App("shop")
 edge = fdn.App("edge")
 planted: set[str] = set()
 _counts: collections.Counter[str] = collections.Counter()
-_orders: collections.deque[tuple[float, bool]] = collections.deque(maxlen=600 * _ORDERS_PER_S)
 _leaked: list[bytes] = []
 _opened: list[int] = []
 
@@ -141,23 +140,19 @@ async def work(node: fdn.Node) -> AsyncIterator[None]:
     task.cancel()
 
 
-@edge.service("truth")
-def truth(start: float, end: float) -> float | None:
-    """Return the failed share of the orders that ended in a period."""
-    outcomes = [failed for at, failed in _orders if start <= at <= end]
-    return sum(outcomes) / len(outcomes) if outcomes else None
-
-
 @edge.lifespan
 async def load(node: fdn.Node) -> AsyncIterator[None]:
-    """Send orders at a constant rate once `load` is planted, with events and jobs, and use a lock."""
+    """Send orders at a constant rate once `load` is planted, with events and jobs, and use a lock.
+
+    The orders' outcomes go to a file, because calls that fetched them would be traffic that starts and stops.
+    """
 
     async def order(number: int) -> None:
         failed = True
         with contextlib.suppress(fdn.Error):
             await node.call("orders", number)
             failed = False
-        _orders.append((time.time(), failed))
+        outcomes.write(f"{time.time()} {failed:d}\n")
         with contextlib.suppress(fdn.Error):
             if number % _EVENT_EVERY == 0:
                 await node.publish("orders.placed", number)
@@ -196,7 +191,8 @@ async def load(node: fdn.Node) -> AsyncIterator[None]:
                 if "hot_actor" in planted or (has_begun and number % 8 == 0):
                     calls.create_task(add(str(number % 30), 0.01))
 
-    tasks = [asyncio.create_task(it()) for it in (send, close_books, fill_carts)]
-    yield
-    for task in tasks:
-        task.cancel()
+    with open("outcomes", "a", buffering=1) as outcomes:  # noqa: ASYNC230
+        tasks = [asyncio.create_task(it()) for it in (send, close_books, fill_carts)]
+        yield
+        for task in tasks:
+            task.cancel()

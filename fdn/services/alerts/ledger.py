@@ -214,6 +214,8 @@ class AlertLedger(msgspec.Struct):
             self._on_absent(alert, is_unknown(alert), now, settings)
         for key, (new, hold_s, _) in found.items():
             alert = self.alerts.get(key) or replace(new, since=now)
+            if alert.state == "firing" and alert.absent_since and not alert.told_at:  # it may have a new cause
+                alert = replace(new, since=now, acked_by=alert.acked_by)
             since = min(alert.since, now)  # the clock may have been set back
             present = {field: getattr(new, field) for field in _PRESENT}
             alert = replace(alert, **present, since=since, absent_since=0.0)

@@ -82,7 +82,8 @@ class _Failures:
         counts = [(it.direction, *(it.present or (BURN_WINDOWS_S[0], *it.windows[0]))) for _, it in reports]
         shortest = _Window.of(counts)._replace(span_s=max(count[1] for count in counts))
         longer = [self.windows[span_s] for span_s in BURN_WINDOWS_S[: 3 if self.burn else 2]]
-        self.present = _present([shortest, *longer], [shortest.span_s, *BURN_WINDOWS_S], self.windows[300].share)
+        spans_s = [shortest.span_s, *BURN_WINDOWS_S]
+        self.present = _present([shortest, *longer], spans_s, self.windows[300].share, self.failing_s)
         if _are_over([it for _, it in reports if it.windows[2][1]]):
             self.present = None
 
@@ -115,7 +116,7 @@ def _failing_s(reports: list[ServiceErrors]) -> float:
     return report.failing_s
 
 
-def _present(windows: list[_Window], spans_s: list[float], recent_share: float) -> _Window | None:
+def _present(windows: list[_Window], spans_s: list[float], recent_share: float, failing_s: float) -> _Window | None:
     """Choose the shortest window with enough errors, or the next one if it gives the same share with less noise."""
     index = next((index for index, it in enumerate(windows) if it.errors >= _PRESENT_ERRORS_MIN), None)
     if index is None:
@@ -128,7 +129,8 @@ def _present(windows: list[_Window], spans_s: list[float], recent_share: float) 
             return None
     if index == 0 and windows[1].span_s > chosen.span_s:
         noise = math.sqrt(chosen.share * (1 - chosen.share) / max(1.0, chosen.calls))
-        return windows[1] if abs(windows[1].share - chosen.share) <= 2 * noise else chosen
+        deviations = 2 if failing_s >= windows[1].span_s else 1  # calls from before the fault dilute the share
+        return windows[1] if abs(windows[1].share - chosen.share) <= deviations * noise else chosen
     return chosen
 
 
@@ -175,12 +177,18 @@ def _failing_services(
 ) -> Iterator[Problem]:
     failing = _failing(services, settings)
     recent_errors = {f"error_budget:{name}": failures.windows[30].errors for name, (failures, _) in failing.items()}
+    beginning = {  # with errors at this moment, but too few for a problem
+        f"error_budget:{name}"
+        for name, reports in services.items()
+        if name not in failing and any(it.present and it.present[2] for _, it in reports)
+    }
     for service, (failures, present) in failing.items():
         short, long = failures.windows[30], failures.windows[failures.burn or 300]
         is_critical = present.share >= failures.threshold(_CRITICAL_BURN)
         if failures.burn:  # errors that come in short bursts never last, and their second burst fires at once
             is_repeat = failures.windows[300].errors >= short.errors + _ERRORS_MIN
-            hold_s = 0.0 if is_repeat else min(_SETTLE_S, settings.gone_s)
+            may_be_effect = not beginning.isdisjoint(broken_callees(service, vitals))
+            hold_s = 0.0 if is_repeat and not may_be_effect else min(_SETTLE_S, settings.gone_s)
         else:
             is_fast = present.share >= failures.threshold(_BURNS[0][2]) and short.errors >= _ERRORS_MIN
             hold_s = _FAST_BURN_S if is_fast else _SLOW_BURN_S

@@ -13,7 +13,7 @@ from fdn.services.log.records import StreamRow, node_of
 if TYPE_CHECKING:
     from fdn.services.log.logs import LogsPart
 
-__all__ = ("absent_nodes", "outage", "shortfall", "store_fault", "store_problems", "stream_problems")
+__all__ = ("absent_nodes", "is_joining", "outage", "shortfall", "store_fault", "store_problems", "stream_problems")
 
 _STREAMS_MAX: Final = 100  # with a problem of each level, in one node's report
 _HOLD_S: Final = 10.0  # longer than a restart or a failover
@@ -65,11 +65,17 @@ def outage(part: "LogsPart[Any]", row: StreamRow) -> str:
     return ""
 
 
+def is_joining(part: "LogsPart[Any]") -> bool:
+    """Return whether this node has only just started, and so cannot tell which copies run."""
+    return len(part.health.up) <= 1 and part.kernel.loop.time() - part.kernel.started_at < _HOLD_S
+
+
 def absent_nodes(part: "LogsPart[Any]", copies: Sequence[str]) -> list[str]:
     """Return the ids of the problems that would explain the copies that are down or silent."""
     down = [part.name_of(it) for it in copies if it not in part.health.up]
     silent = [part.name_of(it) for it in copies if it in part.health.up and node_of(it) in part.watch.silent]
-    return [*(f"node_gone:{name}" for name in down + silent), *(f"node_unwell:{name}" for name in silent)]
+    lost = [f"{kind}:{name}" for kind in ("node_gone", "crash_loop") for name in down + silent]
+    return [*lost, *(f"node_unwell:{name}" for name in silent)]
 
 
 def store_problems(node: str, disk: StreamDisk, holder: CopyHolder[Any] | None, failure: str) -> Iterator[Problem]:
@@ -100,7 +106,7 @@ def store_problems(node: str, disk: StreamDisk, holder: CopyHolder[Any] | None, 
 def stream_problems(part: "LogsPart[Any]") -> Iterator[Problem]:
     """Yield the problems of the streams that this node holds, cannot reach, or knows without a running copy."""
     me, health, left = part.kernel.identity.node, part.health, {"critical": _STREAMS_MAX, "warning": _STREAMS_MAX}
-    for row in part.catalog.rows.values():
+    for row in () if is_joining(part) else part.catalog.rows.values():
         if health.fit.issuperset(row.copies) and len(row.copies) >= row.policy.copies and not part.watch.silent:
             continue
         nodes = [node_of(it) for it in row.copies]

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Final
 
 from fdn.problems import Problem
-from fdn.services.log.problems import absent_nodes, outage, shortfall
+from fdn.services.log.problems import absent_nodes, is_joining, outage, shortfall
 from fdn.services.partitions.hosting import HostedPartition
 
 if TYPE_CHECKING:
@@ -18,6 +18,8 @@ _LOOK: Final = "fdn partition ls"
 
 def copy_problems(part: "PartitionsPart") -> Iterator[Problem]:
     """Yield at most one problem for the partitions that have stopped, and one for those that lack a copy."""
+    if is_joining(part):
+        return
     rows = [row for row in part.rows() if row.uid and shortfall(part, row)]
     stopped = [row for row in rows if outage(part, row)]
     for some in filter(None, (stopped, [row for row in rows if row not in stopped])):

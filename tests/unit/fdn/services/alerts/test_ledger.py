@@ -88,3 +88,13 @@ def test_a_gap_in_the_evidence_does_not_restart_the_wait_of_an_alert_that_is_ove
     update(update(ledger, 130, unknown=True), 140)
     assert not update(ledger, 170).alerts
     assert [each.event for each in ledger.history.values()] == ["firing", "resolved"]
+
+
+def test_an_untold_alert_that_returns_waits_for_its_new_cause():
+    ledger = firing(found("a"), found("b", causes=["node_gone:a"]))
+    update(ledger, 110)
+    assert due(update(ledger, 140, found("b", hold_s=5))) == ["firing a"]
+    assert due(update(ledger, 150, found("c"), found("b", hold_s=5, causes=["node_gone:c"]))) == [
+        "firing a",
+        "firing c",
+    ]

@@ -121,6 +121,22 @@ async def test_the_alert_of_a_missing_copy_stays_open_while_the_stream_has_no_ma
 
 
 @virtual
+async def test_a_node_that_has_just_started_does_not_judge_the_other_copies(tmp_path):
+    async with Cluster(consensus=_CALM) as cluster:
+        for name in ("n1", "n2", "n3"):
+            await cluster.start(name, data_dir=str(tmp_path / name))
+        await cluster.advance(20)
+        await cluster[0].streams.create("orders", ["orders.>"])
+        await cluster.advance(2)
+        for name in ("n1", "n2", "n3"):
+            cluster.kill(name)
+        node = await cluster.start("n1")
+        assert "stream_majority:orders" not in await ids(node)
+        await cluster.advance(12)
+        assert "stream_majority:orders" in await ids(node)
+
+
+@virtual
 async def test_background_work_that_stands_still_is_listed_until_it_moves(tmp_path):
     app, faults = fdn.App("shop"), {"all"}
 

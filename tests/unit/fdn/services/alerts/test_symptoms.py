@@ -114,3 +114,17 @@ def test_a_key_that_takes_most_of_an_instances_time_is_blamed_in_its_place():
     assert [(it.id, it.node) for it in judge(Vitals(batches={"shop": it}) for it in batches)] == [
         ("hot_key:shop/sale", "")
     ]
+
+
+@pytest.mark.parametrize(("callee_errors", "hold_s"), [(0, 0), (2, 5)])
+def test_a_second_burst_waits_while_a_callee_begins_to_fail(callee_errors, hold_s):
+    shop = ServiceErrors("shop", "in", [(600, 300), *[(2000, 900)] * 4], (5, 100, 50))
+    stock = ServiceErrors("stock", "in", [(6000, callee_errors)] * 5, (5, 100, callee_errors))
+    [problem] = judge([Vitals([shop, stock], callees={"shop": ["stock"]})])
+    assert (problem.id, problem.hold_s) == ("error_budget:shop", hold_s)
+
+
+@pytest.mark.parametrize(("failing_s", "share"), [(24, 0.45), (40, 0.37)])
+def test_calls_from_before_a_fault_do_not_dilute_its_share(failing_s, share):
+    shop = ServiceErrors("shop", "in", [(600, 222)] * 5, (5, 100, 45), failing_s=failing_s)
+    assert [it.numbers["error_share"] for it in judge([Vitals([shop])])] == [share]
