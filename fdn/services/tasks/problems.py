@@ -176,8 +176,8 @@ def deadlock_problem(name: str, task_id: str, awaited: tuple[str, str]) -> Probl
         kind="task_deadlock",
         subject=name,
         sentence=f"task {name} {task_id} waits for {' '.join(awaited)}, which cannot end because all its runs wait too",
-        reason="a waiting run keeps its share of concurrency=, slots=, threads= and processes=; "
-        "raise that limit, give the children another name, or use a workflow",
+        reason="a waiting run keeps its share of concurrency=, slots=, threads= and processes=, and its key of "
+        "unique= or ordered=; raise that limit, give the children another key or name, or use a workflow",
         look=f"fdn task ls {name} --state running,waiting",
     )
 
