@@ -25,6 +25,7 @@ _EXPIRY_LEAD_MIN: Final = 10
 _COUNTED_MAX: Final = 1000
 _LATE_S_MIN: Final = 30.0
 _LATE_PERIODS: Final = 2
+_WAKING_S: Final = 2.0
 _LONG_S_MIN: Final = 60.0
 _LONG_FACTOR: Final = 10.0  # of the usual time of a run
 
@@ -85,6 +86,7 @@ def queue_problems(queue: TaskQueue, settings: TaskSettings, now: float, led_s: 
     yield from _run_problems(queue, settings, now)
     yield from _disagreements(queue)
     yield from _flow_problems(queue, settings)
+    yield from _retrying_steps(queue, now)
 
 
 def _late_schedule(queue: TaskQueue, settings: TaskSettings, now: float) -> Iterator[Problem]:
@@ -233,6 +235,29 @@ def _flow_problems(queue: TaskQueue, settings: TaskSettings) -> Iterator[Problem
             reason=f"tasks.steps_max is {settings.steps_max:,}; flow.restart continues with an empty history",
             look=f"fdn task show {long[0]} --name {name}",
             numbers={"long_workflows": len(long)},
+        )
+
+
+def _retrying_steps(queue: TaskQueue, now: float) -> Iterator[Problem]:
+    """Report the steps that keep failing. A workflow that rests beyond a retry's time has given that step up."""
+    ledger, name = queue.ledger, queue.ledger.name
+    retrying = [
+        (task_id, step)
+        for task_id, step in ledger.flows.retrying()
+        if (record := ledger.get(task_id)) and (record.state != "scheduled" or now < step.due_at + _WAKING_S)
+    ]
+    if retrying:
+        task_id, worst = max(retrying, key=lambda it: it[1].attempts)
+        count = len(dict(retrying))
+        amount = "at least " * (len(retrying) >= _COUNTED_MAX) + counted(count, "workflow")
+        yield Problem(
+            kind="workflow_retrying",
+            subject=name,
+            sentence=f"a step keeps failing in {amount} named {name}",
+            reason=f"the {worst.kind} {worst.name} of {task_id} has failed {worst.attempts:,} times in "
+            f"{rough_duration(now - worst.started_at)}; the last error is {error_text(worst.packed)}",
+            look=f"fdn task show {task_id} --name {name}",
+            numbers={"workflows": count, "failed_attempts": worst.attempts},
         )
 
 

@@ -35,6 +35,8 @@ _PAGE_ROWS_MAX: Final = 500
 _PAGE_BYTES_MAX: Final = 256 * 1024
 _ORIGINS_MAX: Final = 100  # each write of a step also writes them
 _AWAITED_MAX: Final = 5
+_RETRYING_FROM_ATTEMPTS: Final = 5
+_RETRYING_MAX: Final = 1000
 _WARNING_SHARE: Final = 0.8
 _SIGNAL_IDS_KEEP_S: Final = 3600.0
 _encode = msgspec.msgpack.Encoder().encode
@@ -58,6 +60,7 @@ class FlowHistories:
         self._marks = {it for it in "plxt" if self.marked(it, 1)}  # those that any workflow may have
         self.outbox: list[messages.ToTaskLeader] = []
         self.changed: set[str] = set()
+        self._retrying: dict[tuple[str, str], None] = {}  # by id and key; the next failed attempt tells a new leader
 
     def find(self, task_id: str) -> FlowRow | None:
         """Return a task's row, or None for a plain task."""
@@ -86,6 +89,10 @@ class FlowHistories:
         """Return the names of a workflow's steps whose undo has not succeeded."""
         head = self.find(task_id)
         return [it.name for it in owed_undos(self._steps(task_id))] if head is not None and head.has_undo else []
+
+    def retrying(self) -> list[tuple[str, StepRow]]:
+        """Return the steps and undos that have failed several times and wait for a retry, with their workflows' ids."""
+        return [(task_id, step) for task_id, key in self._retrying if (step := self._step(task_id, key)) is not None]
 
     def has_signal(self, message: messages.DeliverSignal) -> bool:
         """Return whether a signal is a repetition."""
@@ -244,6 +251,8 @@ class FlowHistories:
         head.is_suspended = head.is_cancelling = False
         head.undoing_from = 0
         head.began_at = 0.0  # a retry gets the whole time limit
+        if self._retrying:
+            self._retrying = {it: None for it in self._retrying if it[0] != task_id}
         for mark in "plt":
             self.mark(mark, task_id, False)
 
@@ -340,12 +349,17 @@ class FlowHistories:
         head.has_undo |= step.has_undo
         head.has_children |= step.kind == "child"
         self._rows.put(self._key("s", task_id, step.key), _encode(step))
+        if step.state != "waiting":
+            self._retrying.pop((task_id, step.key), None)
+        elif step.attempts >= _RETRYING_FROM_ATTEMPTS and len(self._retrying) < _RETRYING_MAX:
+            self._retrying[task_id, step.key] = None
         if max(head.steps / self._settings.steps_max, head.size / self._settings.history_bytes_max) >= _WARNING_SHARE:
             self.mark("l", task_id, True)
 
     def _remove(self, task_id: str, head: FlowRow, step: StepRow) -> None:
         head.steps, head.size = head.steps - 1, head.size - len(step.packed)
         self._rows.put(self._key("s", task_id, step.key), None)
+        self._retrying.pop((task_id, step.key), None)
         if step.kind == "child" and step.state == "waiting":
             self.outbox.append(messages.CancelChild(step.name, step.child_id, step.sequence))
 

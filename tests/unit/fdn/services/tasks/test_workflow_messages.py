@@ -162,3 +162,45 @@ async def test_an_error_arrives_as_its_own_class_on_request_in_each_replay():
     async with Cluster(1, app=app) as cluster:
         await (await cluster[0].submit(order)).result(10)
     assert seen == [(Stolen, "43: stolen"), (fdn.RemoteError, False), (fdn.RemoteError, False)] * 2
+
+
+@pytest.mark.parametrize("end", ["mended", "cancelled", "lost race", "given up"])
+@virtual
+async def test_a_step_that_keeps_failing_is_a_problem_until_that_is_over(end):
+    app, broken = fdn.App(), {"ann"}
+
+    async def pay(user: str) -> None:
+        if user in broken:
+            raise OSError("bank down")
+
+    @app.workflow
+    async def order(user: str, flow: fdn.Flow) -> None:
+        paying = flow.step(pay, user, retries=1000, backoff=1, backoff_max=2)
+        if end == "given up":
+            task = asyncio.ensure_future(paying)
+            await flow.signal("stop")
+            task.cancel()
+        else:
+            await flow.race(paying, flow.signal("stop"))
+        await flow.signal("never")
+
+    async def problems(after_s: float) -> list[fdn.Problem]:
+        await cluster.advance(after_s)
+        return [it for it in await cluster[0].problems.ls() if it.kind.startswith(("task", "workflow"))]
+
+    async with Cluster(1, app=app) as cluster:
+        for _ in range(2):
+            broken.add("ann")
+            run = await cluster[0].submit(order, "ann")
+            assert not await problems(4)
+            await cluster[0].submit(order, "bob")
+            for after_s in (7, 1, 1, 1):
+                (problem,) = await problems(after_s)
+                assert (problem.id, problem.numbers["workflows"]) == ("workflow_retrying:order", 1)
+            assert f"the step pay of {run.id} has failed" in problem.reason
+            assert problem.reason.endswith("OSError: bank down")
+            if end == "mended":
+                broken.clear()
+            else:
+                await (run.cancel() if end == "cancelled" else run.signal("stop"))
+            assert not await problems(7)
