@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import math
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
@@ -148,6 +149,7 @@ class RollbackRemedy(_ConfigRemedy):
     def __init__(self, kernel: "Kernel", settings: HealingSettings) -> None:
         super().__init__(kernel, settings)
         self._mild: dict[str, tuple[float, float]] = {}  # by problem: the last look that found it mild, and its share
+        self._node_fault_at = -math.inf  # the last look that found a node's fault
 
     async def precondition(self, situation: Situation) -> list[HealingStep]:
         regressions, last = [it for it in self._dated(situation) if self._is_unexplained(it, situation)], None
@@ -187,7 +189,11 @@ class RollbackRemedy(_ConfigRemedy):
         await self.ask(RollbackConfig(base=int(action.basis), author=AUTHOR, why=why))
 
     def obsolete(self, action: HealingAction, situation: Situation) -> str:
-        return f"release {situation.release} came" if situation.release > int(action.basis) + 1 else ""
+        if situation.release > int(action.basis) + 1:
+            return f"release {situation.release} came"
+        # The errors that such a fault causes would undo the rollback of a bad release.
+        faults = (it for it in situation.of_kind(*_NODE_FAULTS) if it.level == "critical" and it.since > action.at)
+        return next((f"{it.id} came" for it in faults if not self.check(action, situation)), "")
 
     def check(self, action: HealingAction, situation: Situation) -> bool | None:
         """Mild errors may have been there before the release, so they may stay."""
@@ -198,6 +204,11 @@ class RollbackRemedy(_ConfigRemedy):
 
     async def relapse(self, action: HealingAction, situation: Situation) -> str:
         if situation.release != int(action.basis) + 1 or situation.now - action.ended_at > self.settings.check_s:
+            return ""
+        # A problem that never left the list keeps its old date, so the dates cannot show a coincidence here.
+        if any(it.since > action.at for it in situation.of_kind(*_NODE_FAULTS)):
+            self._node_fault_at = situation.now
+        if situation.now - self._node_fault_at < _COINCIDENT_S:
             return ""
         back = (it for key in action.problems if (it := situation.problems.get(key)))
         return next((it.sentence for it in back if self._is_unexplained(it, situation)), "")

@@ -1,5 +1,7 @@
 """The remedies' evidence and the shared limits, as tables."""
 
+import asyncio
+
 import pytest
 from msgspec.structs import replace
 
@@ -7,6 +9,7 @@ from fdn.problems import Problem
 from fdn.services.healing.evidence import BlockedNode, hang_explanations, instance_explanations, leak_explanations
 from fdn.services.healing.planning import Situation, halt_problem, plan_of
 from fdn.services.healing.requests import HealingAction, HealingPolicy, HealingStep
+from fdn.services.healing.service_remedies import RollbackRemedy
 from fdn.services.healing.settings import REMEDY_KINDS, HealingSettings
 
 SETTINGS = HealingSettings()
@@ -106,3 +109,15 @@ def test_only_outages_of_many_nodes_hold_a_certain_fault_back(kind, remedy, acts
     situation = replace(NOW, problems={it.id: it for it in (problem(kind, name) for name in NOW.members)})
     plan = plan_of([HealingStep(remedy=remedy, target="n1", **TEXTS)], situation, SETTINGS)
     assert (not plan.steps[0].obstacle, not plan.stopped, halt_problem(plan) is None) == (acts,) * 3
+
+
+@pytest.mark.parametrize(("fault_at", "is_undone"), [(None, True), (500, True), (995, False)])
+def test_the_errors_of_a_nodes_new_fault_undo_no_rollback(fault_at, is_undone):
+    remedy = RollbackRemedy(None, SETTINGS)
+    action = done("rollback", "release 3", 980, basis="3", problems=("error_budget:pay",))
+    errors = replace(problem("error_budget", "pay", level="critical", since=900), sentence="pay fails")
+    faults = [problem("node_unwell", "n3", level="critical", since=fault_at)] if fault_at else []
+    situation = replace(NOW, release=4, problems={it.id: it for it in (errors, *faults)})
+    restarted = replace(situation, now=1010, problems={errors.id: errors})
+    assert [bool(asyncio.run(remedy.relapse(action, it))) for it in (situation, restarted)] == [is_undone] * 2
+    assert bool(remedy.obsolete(action, situation)) != is_undone
