@@ -25,6 +25,7 @@ from fdn.services.log.problems import outage, shortfall, store_problems
 from fdn.services.log.records import StreamRow, node_of
 from fdn.services.log.replication import StreamCopy
 from fdn.services.partitions.hosting import TenantHost
+from fdn.services.partitions.knowledge import would_know
 from fdn.services.partitions.led import WRITE_BYTES_MAX, LedPartition
 from fdn.services.partitions.messages import (
     MessageBatcher,
@@ -58,6 +59,7 @@ if TYPE_CHECKING:
 __all__ = ("PartitionStats", "PartitionsPart")
 
 _INFO_S: Final = 3.0
+_PATIENCE: Final = 0.8  # of `calls.timeout_s`, so that the caller still gets the reason
 _GONE: Final = ("dead", "left")
 _WINDOW_BYTES: Final = 8 * 1024 * 1024  # of unanswered requests for one partition; further requests wait
 
@@ -93,6 +95,7 @@ class PartitionsPart(LogsPart[LedPartition]):
         self.own_settings: PartitionSettings = kernel.settings.section(declared.name)
         self.on_leader: list[Callable[[int], None]] = []
         self.is_created = False
+        self._is_informed = asyncio.Event()  # set while `exists` has an answer
         limit = self.settings.requests_max
         self._batcher: MessageBatcher[TenantAsk] = MessageBatcher(
             self._loop, lambda node, asks: self._pass(node, TenantAsks(asks))
@@ -139,7 +142,17 @@ class PartitionsPart(LogsPart[LedPartition]):
         return self.is_created and not any(is_volatile(copy) for row in self.rows() for copy in row.copies)
 
     async def exists(self) -> bool:
-        """Return whether this node or a member knows the partitions. This creates nothing."""
+        """Return whether the cluster has partitions. This creates nothing.
+
+        Raises:
+            Unreachable: This node has met no member that could tell.
+        """
+        try:
+            if not (self.is_created or self._is_informed.is_set()):
+                await asyncio.wait_for(self._is_informed.wait(), _PATIENCE * self.kernel.settings.calls.timeout_s)
+        except TimeoutError:
+            text = f"node {self.kernel.identity.name} has not met its cluster, and cannot know its tasks and actors"
+            raise Unreachable(text, hint="start the other nodes; see `fdn members`") from None
         return self.is_created or self._catch_up.wanted > 0
 
     async def ask(self, partition: int, tenant: str, request: bytes, *, timeout: float | None = None) -> bytes:
@@ -296,6 +309,10 @@ class PartitionsPart(LogsPart[LedPartition]):
 
     def on_view(self, view: View) -> None:
         super().on_view(view)
+        if self.is_created or self._catch_up.wanted or would_know(view, self.kernel.settings):
+            self._is_informed.set()
+        else:
+            self._is_informed.clear()
         self._store.log_bytes = 0 if self._disk and self._disk.problem else self.own_settings.log_bytes
         self._host.on_members({node: it.incarnation[0] for node, it in view.members.items() if it.status not in _GONE})
         self._steward.changed.set()

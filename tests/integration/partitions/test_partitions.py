@@ -239,3 +239,33 @@ async def test_partitions_in_memory_go_on_after_most_of_their_nodes_have_ended(c
         cluster.kill(2)
         assert await ask(cluster[0], 0, "scan") == {"a": b"1"}
         assert "may be lost" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("shared", "own"),
+    [({"expect": 3}, {"data_dir": ""}), ({}, {"data_dir": ""}), ({}, {"stateless": True})],
+)
+@virtual
+async def test_a_node_that_restarts_alone_without_the_rows_does_not_say_that_there_are_none(shared, own):
+    async with Cluster(2, **shared) as cluster:
+        await cluster.start("x", **own)
+        await ask(cluster[0], 0, "put", {"a": b"1"})
+        await cluster.advance(3)
+        for name in ("x", "n1", "n2"):
+            cluster.kill(name)
+        node = await cluster.start("x", join=("memory://n1", "memory://n2", "memory://x"))
+        looks = node.actors.ls(), node.actors.show("cart", "a"), node.children.tree("crew").children()
+        for found in await asyncio.gather(*looks, node.tasks.list(), listing(node), return_exceptions=True):
+            assert isinstance(found, fdn.Unreachable)
+            assert "has not met its cluster" in str(found)
+        waiting = asyncio.create_task((await part_of(node)).exists())
+        await cluster.start("n1")
+        assert await waiting
+
+
+@pytest.mark.parametrize(("count", "settings"), [(1, {}), (1, {"data_dir": ""}), (3, {}), (3, {"expect": 3})])
+@virtual
+async def test_a_new_cluster_says_at_once_that_it_has_no_partitions(count, settings):
+    async with Cluster(count, **settings) as cluster, asyncio.timeout(1):
+        for node in cluster.nodes:
+            assert await listing(node) == []
