@@ -77,7 +77,7 @@ class _PlainSignature(TaskSignature):
             return self._outer.bind(*self._context, *args, **kwargs).arguments
         except TypeError as error:
             hint = f"it takes {self.stored}"
-            raise BadRequest(f"the arguments do not fit task {self._name}: {error}", hint=hint) from None
+            raise BadRequest(f"the arguments do not fit {self._title}: {error}", hint=hint) from None
 
     def call_with(self, values: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
         return tuple(values["args"]), values["kwargs"] | {key: values[key] for key in _SUPPLIED}

@@ -309,6 +309,7 @@ class TaskLeader:
                 if (refusal := self._table.refusal) is not None:
                     raise refusal
                 queue.signal(message, now)
+                return flows.has_other_update(message) or None
             case messages.RewindFlow():
                 self._check(sender, "write", f"fdn.task/{name}")
                 return queue.retry(message.id, now, message)

@@ -336,8 +336,9 @@ class TasksPart(Part):
         name, signal = valid_task_name(request.name), UPDATE + valid_task_name(request.update)
         task_id, update_id = valid_task_id(request.id), UPDATE + valid_task_id(request.update_id)
         packed = _encode((update_id, msgspec.Raw(request.packed)))
-        await self._deliver(messages.DeliverSignal(name, task_id, signal, update_id, packed), request.start)
-        return await self._answer(messages.AwaitAnswer(name, task_id, update_id), request.wait_s)
+        is_other = await self._deliver(messages.DeliverSignal(name, task_id, signal, update_id, packed), request.start)
+        answer = await self._answer(messages.AwaitAnswer(name, task_id, update_id), request.wait_s)
+        return msgspec.structs.replace(answer, is_of_other_update=is_other)
 
     @answers(requests.QueryWorkflow)
     async def _query(self, request: requests.QueryWorkflow) -> requests.FlowAnswer:
@@ -364,11 +365,12 @@ class TasksPart(Part):
 
     # -- how
 
-    async def _deliver(self, message: messages.DeliverSignal, start: NewTask | None) -> None:
+    async def _deliver(self, message: messages.DeliverSignal, start: NewTask | None) -> bool:
+        """Store a signal or an update. Return whether another update has its id."""
         if start is not None:
             start.id = message.id
             message.start = await self._normalised(message.name, start)
-        await self._send(message)
+        return msgspec.msgpack.decode(await self._send(message)) is True
 
     async def _answer(self, message: messages.AwaitAnswer, wait_s: float) -> requests.FlowAnswer:
         """Ask again after each change of a workflow, until it has answered or the time is over."""

@@ -161,10 +161,12 @@ class FlowAnswer(msgspec.Struct, frozen=True):
     Attributes:
         state: `pending` until the workflow has answered. A pending query may already have an older value.
         packed: The MessagePack of the value, or of the body of an ERROR.
+        is_of_other_update: Whether an earlier update has the same id, and another name or value. It has this answer.
     """
 
     state: Literal["pending", "succeeded", "failed"] = "pending"
     packed: bytes = b""
+    is_of_other_update: bool = False
 
 
 class TaskPage(msgspec.Struct):

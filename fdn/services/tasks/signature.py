@@ -26,6 +26,9 @@ __all__ = ("TaskSignature",)
 class TaskSignature:
     """The parameters of a task's function, split into the stored ones and those that fdn supplies.
 
+    Args:
+        noun: What errors call the function: `task`, `step` or `update`.
+
     Attributes:
         stored: The signature that a submitter sees.
         supplied: The annotation of each parameter that fdn supplies, by name.
@@ -35,14 +38,14 @@ class TaskSignature:
         ConfigError: An annotation cannot be read, or names a type that cannot be stored.
     """
 
-    def __init__(self, name: str, function: Callable[..., Any]) -> None:
-        self._name = name
+    def __init__(self, name: str, function: Callable[..., Any], noun: str = "task") -> None:
+        self._title = f"{noun} {name}"
         try:
             hints = annotations.hints_of(function, needs_return=True)
             self._whole = annotations.signature(function)
         except (TypeError, NameError, ValueError) as error:
             hint = "import the types that its annotations name"
-            raise ConfigError(f"task {name} cannot be read: {error}", hint=hint) from error
+            raise ConfigError(f"{self._title} cannot be read: {error}", hint=hint) from error
         parameters = self._whole.parameters
         self.supplied = {key: kind for key in parameters if (kind := _supplied_kind(hints.get(key))) is not None}
         self.stored = self._whole.replace(parameters=[it for it in parameters.values() if it.name not in self.supplied])
@@ -124,7 +127,7 @@ class TaskSignature:
             return self._result.decode(packed)
         except MISFITS as error:
             hint = "correct the return annotation, or read the plain value with tasks.run(NAME, ID)"
-            raise BadRequest(f"the result of task {self._name} does not fit: {error}", hint=hint) from None
+            raise BadRequest(f"the result of {self._title} does not fit: {error}", hint=hint) from None
 
     def _decoder(self, key: str, kind: Any) -> Any:
         try:
@@ -132,10 +135,10 @@ class TaskSignature:
                 raise TypeError(f"fdn cannot decode the class {foreign.__qualname__}")
             return PLAIN if kind is object or kind is typing.NoReturn else decoder_of(kind)
         except TypeError as error:
-            raise ConfigError(f"task {self._name} cannot store its {key!r}: {error}", hint=HINT) from None
+            raise ConfigError(f"{self._title} cannot store its {key!r}: {error}", hint=HINT) from None
 
     def _misfit(self, cause: str) -> BadRequest:
-        return BadRequest(f"the arguments do not fit task {self._name}: {cause}", hint=f"it takes {self.stored}")
+        return BadRequest(f"the arguments do not fit {self._title}: {cause}", hint=f"it takes {self.stored}")
 
 
 def _is_text(kind: Any) -> bool:

@@ -1,6 +1,7 @@
 """The handle of one task or workflow."""
 
 import contextlib
+import logging
 import uuid
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, overload
@@ -40,6 +41,7 @@ if TYPE_CHECKING:
 
 __all__ = ("TaskRun",)
 
+_log = logging.getLogger(__name__)
 _R = TypeVar("_R")
 _T = TypeVar("_T")
 _ANSWER_S_MAX: Final = 20.0  # of one request
@@ -188,7 +190,7 @@ class TaskRun(Handle, Generic[_R]):
         Args:
             name: The update's name.
             value: The handler's argument.
-            id: An update with a known id changes nothing, and gets the first answer.
+            id: An update with a known id changes nothing, and gets the first answer. Another value logs a warning.
             start: The arguments with which the workflow is submitted if it does not exist.
             returns: The type of the result.
             timeout: The longest wait. The default is the timeout of calls.
@@ -263,6 +265,9 @@ class TaskRun(Handle, Generic[_R]):
             if request.wait_s < _ANSWER_S_MAX:
                 text = f"workflow {self.name} {self.id} has not answered {what} within {timeout_s:g} s"
                 raise DeadlineExceeded(text, hint=hint)
+        if answer.is_of_other_update:
+            text = "workflow %s %s ignores %s, and gives the answer to another update with its id; give each its own id"
+            _log.warning(text, self.name, self.id, what)
         if answer.state == "failed":
             raise from_wire(_plain(answer.packed))
         try:

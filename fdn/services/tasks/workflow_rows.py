@@ -6,6 +6,7 @@
 | `s/NAME ID KEY` | a `StepRow` |
 | `g/NAME ID SIGNAL SEQUENCE` | the arrival time and the value of an unread signal |
 | `d/NAME ID SIGNAL_ID` | the arrival time of a signal, so that a repeated signal is dropped |
+| `d/NAME ID SIGNAL_ID CHECKSUM` | the same for an update, with the checksum of its name and value |
 | `a/NAME ID SIGNAL_ID` | the `FlowAnswer` to an update |
 | `k/NAME KEY ID` | none; a workflow that keeps its `per` key while it waits |
 | `p/NAME ID`, `l/NAME ID` | none; a parked workflow, and a workflow near the limit of its history |
@@ -16,6 +17,7 @@ The rows belong to the store of tasks, because every node may lead it, also a no
 """
 
 import math
+import zlib
 from collections.abc import Iterable
 from typing import Final
 
@@ -23,7 +25,17 @@ import msgspec
 
 from fdn.errors import Conflict, DeadlineExceeded, NotFound, Overloaded, to_wire
 from fdn.services.tasks import messages
-from fdn.services.tasks.records import BEFORE, FORMER, SEPARATOR, FlowRow, ParentLink, StepRow, end_of, owed_undos
+from fdn.services.tasks.records import (
+    BEFORE,
+    FORMER,
+    SEPARATOR,
+    UPDATE,
+    FlowRow,
+    ParentLink,
+    StepRow,
+    end_of,
+    owed_undos,
+)
 from fdn.services.tasks.requests import ENDED, FlowAnswer, TaskState
 from fdn.services.tasks.rows import PendingRows
 from fdn.services.tasks.settings import TaskSettings
@@ -97,6 +109,11 @@ class FlowHistories:
     def has_signal(self, message: messages.DeliverSignal) -> bool:
         """Return whether a signal is a repetition."""
         return self._rows.get(self._key("d", message.id, message.signal_id)) is not None
+
+    def has_other_update(self, message: messages.DeliverSignal) -> bool:
+        """Return whether an update with another name or value has the id of this one."""
+        known = self._under("d", message.id, message.signal_id, limit=1) if message.signal.startswith(UPDATE) else []
+        return bool(known) and known[0] != _checksum(message)
 
     def mark(self, mark: str, task_id: str, is_set: bool) -> None:
         """Set or clear a mark that `marked` reads."""
@@ -195,6 +212,8 @@ class FlowHistories:
                 hint=f"`fdn task show {task_id}` shows what the workflow waits for",
             )
         self._rows.put(self._key("d", task_id, message.signal_id), _encode(now))
+        if message.signal.startswith(UPDATE):
+            self._rows.put(self._key("d", task_id, message.signal_id, _checksum(message)), _encode(now))
         head.sequence += 1
         head.is_behind = bool(head.exposed)
         self._post(task_id, head, message.signal, head.sequence, now, message.packed)
@@ -409,6 +428,10 @@ class FlowHistories:
             step.state, step.packed = "failed", _encode(to_wire(late))
         self._put(task_id, head, step, now, known)
         return [step]
+
+
+def _checksum(message: messages.DeliverSignal) -> str:
+    return f"{zlib.crc32(_encode((message.signal, message.packed))):08x}"
 
 
 def _in_words(step: StepRow) -> str:

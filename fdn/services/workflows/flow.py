@@ -173,7 +173,7 @@ class Flow:
         Raises:
             DeadlineExceeded: No update has arrived within `timeout`.
         """
-        signature = step_signature(valid_task_name(name), handler)
+        signature = step_signature(valid_task_name(name), handler, "update")
         signature.bind([None], {})
         while True:
             if not (packed := (await self._received(UPDATE + name, timeout))[1]):  # a rehearsal lacks the value

@@ -49,10 +49,10 @@ def _plain_step(name: str) -> TaskDefinition:
 
 
 @functools.lru_cache(maxsize=1024)
-def step_signature(name: str, function: Callable[..., Any]) -> TaskSignature:
+def step_signature(name: str, function: Callable[..., Any], noun: str = "step") -> TaskSignature:
     """Return the signature of a step's function. A built-in function takes any arguments."""
     is_plain = inspect.isfunction(function) or inspect.ismethod(function)
-    return TaskSignature(name, function if is_plain else lambda *args, **kwargs: None)
+    return TaskSignature(name, function if is_plain else lambda *args, **kwargs: None, noun)
 
 
 class StepWorkers:

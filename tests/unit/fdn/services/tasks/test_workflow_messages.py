@@ -57,7 +57,7 @@ def shop(effects: list[Any]) -> fdn.App:
 
 
 @virtual
-async def test_an_update_gets_one_answer_or_refusal_and_a_query_sees_it():
+async def test_an_update_gets_one_answer_or_refusal_and_a_query_sees_it(caplog):
     effects: list[Any] = []
     async with Cluster(3, app=shop(effects)) as cluster, cluster.client() as client:
         run = client.tasks.run("cart", "ann")
@@ -65,9 +65,13 @@ async def test_an_update_gets_one_answer_or_refusal_and_a_query_sees_it():
             await run.update("add", Item("tea"))
         assert await run.update("add", Item("tea"), id=1, start=("ann",)) == 1
         assert await run.update("add", Item("cups"), start=("other",)) == 2
-        for value, refusal in ((Item("tea"), fdn.RemoteError), (7, fdn.BadRequest)):
-            with pytest.raises(refusal):
-                await run.update("add", value)
+        for name, item, warnings in (("add", "tea", 0), ("add", "jam", 1), ("drop", "tea", 2)):
+            assert await run.update(name, Item(item), id=1) == 1
+            assert caplog.text.count("the answer to another update") == warnings
+        with pytest.raises(fdn.RemoteError):
+            await run.update("add", Item("tea"))
+        with pytest.raises(fdn.BadRequest, match="do not fit update add"):
+            await run.update("add", 7)
         with pytest.raises(fdn.DeadlineExceeded, match="has not answered the update ad"):
             await run.update("ad", timeout=2)
         assert await run.query("items", returns=tuple[str, ...]) == ("tea", "cups")
