@@ -14,7 +14,7 @@ import msgspec
 
 from fdn.messages.meters import OTHER, Meter
 from fdn.metrics.distribution import Distribution
-from fdn.metrics.error_share import CALLERS_FAULT
+from fdn.metrics.error_share import is_callers_fault
 from fdn.metrics.query import MetricSeries
 from fdn.problems import Problem
 from fdn.runtime.parts.trends import Samples
@@ -443,7 +443,7 @@ def _has_no_descriptor_left() -> bool:
 
 
 def _counts(error: str, key: tuple[str, str]) -> bool:
-    return key[1] == "event" or error not in CALLERS_FAULT  # an event has no caller that could learn of its fault
+    return key[1] == "event" or not is_callers_fault(error)  # an event has no caller that could learn of its fault
 
 
 def _service_of(target: str, services: Collection[str]) -> str:

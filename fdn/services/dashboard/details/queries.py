@@ -10,7 +10,7 @@ from typing import Any, Final, Protocol, TypeAlias
 import msgspec
 
 from fdn.errors import BadRequest, Error
-from fdn.metrics.error_share import CALLERS_FAULT
+from fdn.metrics.error_share import is_callers_fault
 from fdn.metrics.query import QUERY, MetricPoint, MetricsResult
 from fdn.port import A, Request
 
@@ -84,7 +84,7 @@ async def call_figures(ask: SystemAsk, parameters: Parameters, by: str, **where:
     series = (await metrics(ask, parameters, names, where=where, by=[by, "error"])).series
     counts, times = ({each.labels[by]: each for each in series if each.name == name} for name in names[::2])
     errors: dict[str, float] = collections.defaultdict(float)
-    for each in (it for it in series if it.name == names[1] and it.labels["error"] not in CALLERS_FAULT):
+    for each in (it for it in series if it.name == names[1] and not is_callers_fault(it.labels["error"])):
         errors[each.labels[by]] += each.value
     return {
         label: {
