@@ -127,6 +127,12 @@ SAFE = {
     "added to a loser": (LOSER.format("", ""), LOSER.format("await flow.step(do, 'b');", "do, 'c'; "), ["a", "c"]),
     "added": ("charge, 1", "screen; charge, 1", ["charge", "screen"]),
     "removed": ("screen; charge, 1", "charge, 1", ["screen", "charge"]),
+    "one removed and one added": ("async def bill(amount): await charge(1); bill, 1", "pay, 2", ["charge"] * 2),
+    "function and arguments behind a marker": (
+        "charge, 1",
+        "await (flow.step(pay, 2) if await flow.patched('pay') else flow.step(charge, 1))",
+        ["charge"],
+    ),
     "reordered": ("screen; charge, 1", "charge, 1; screen", ["screen", "charge"]),
     "namesake": ("Payments.create, 'a'", "Screenings.create, 'a'; Payments.create, 'a'", ["charge", "screen"]),
     "lambda": ("lambda:effects.append(1)", "lambda:effects.append(2); lambda:effects.append(1)", [1, 2]),
@@ -157,6 +163,7 @@ MISFITS = {
     "pydantic value": ("charge, Cart(items={'a'})", "charge, Cart(items={'b'})"),
     "renamed": ("async def bill(amount): await charge(1); bill, 1", "pay, 1"),
     "arguments": ("charge, 1, undo=refund", "charge, 2, undo=refund"),
+    "function and arguments with name=": ("charge, 1", "pay, 2, name='charge'"),
     "arguments behind an added wait": ("charge, 1", "await flow.sleep(1); charge, 2"),
     "another function": ("Payments.create, 'a'", "Screenings.create, 'a'"),
     "early error": ("charge, 1, undo=refund", "charge, 1, undo=refund; raise ValueError"),
@@ -176,6 +183,16 @@ async def test_a_misfit_parks_without_an_effect_and_goes_on_when_a_fitting_build
         await cluster.advance(3)
         assert (await run.info()).error.startswith("Error: parked")
         await cluster.start("old")
+        await run.result(10)
+        assert effects == ["charge"]
+
+
+@virtual
+async def test_a_step_with_its_old_name_keeps_its_result_for_another_function_and_other_arguments():
+    async with rollout(*MISFITS["function and arguments with name="]) as (cluster, run):
+        await run.signal("go")
+        await cluster.advance(1)
+        await run.resume(keep=True)
         await run.result(10)
         assert effects == ["charge"]
 
