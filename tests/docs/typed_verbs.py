@@ -86,6 +86,13 @@ async def types_of_workflows(client: fdn.Client, blocking: fdn.sync.Client, flow
     assert_type(await flow.child("order", 1, b=2), Any)
     assert_type(await flow.signal("paid", type=list[int]), list[int])
     assert_type(await flow.signal("paid"), Any)
+    ended = await flow.race(flow.signal("paid", type=int), flow.step(charge, "ann"), flow.sleep("1h"))
+    assert_type(ended[1], int | str | None)
+    if ended[0] == 1:
+        assert_type(ended[1], str)
+    if (untyped := await flow.race(flow.signal("paid"), flow.child(order, "ann")))[0] == 1:
+        assert_type(untyped[1], bytes)
+    assert_type(await flow.race(*(flow.step(add, 1, it) for it in range(9))), tuple[int, int])
     # Each of these is an error, or mypy would report the comment as unused.
     await client.submit(add, 1, 2, afterr="1h")  # type: ignore
     await client.submit(add, a="1", b=2)  # type: ignore

@@ -1,17 +1,33 @@
 # mypy: disable-error-code="overload-cannot-match, overload-overlap"
-"""The signatures of `flow.step` and `flow.child` for type checkers."""
+"""The signatures of `flow.step`, `flow.child` and `flow.race` for type checkers."""
 
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from typing import Any, ParamSpec, Protocol, TypeAlias, TypedDict, TypeVar, TypeVarTuple, Unpack, cast, overload
+from typing import (
+    Any,
+    Literal,
+    ParamSpec,
+    Protocol,
+    TypeAlias,
+    TypedDict,
+    TypeVar,
+    TypeVarTuple,
+    Unpack,
+    cast,
+    overload,
+)
 
 from fdn.services.tasks.call_types import Keyword, KeywordCall, Option, Supplied
 from fdn.values.durations import Duration
 
-__all__ = ("typed_as_child", "typed_as_step")
+__all__ = ("typed_as_child", "typed_as_race", "typed_as_step")
 
 _R = TypeVar("_R")
+_S = TypeVar("_S")
+_T = TypeVar("_T")
+_U = TypeVar("_U")
 _P = ParamSpec("_P")
 _Ts = TypeVarTuple("_Ts")
+_Branch: TypeAlias = Coroutine[Any, Any, _R]
 _Errors: TypeAlias = type[BaseException] | Sequence[type[BaseException]]
 
 
@@ -184,6 +200,31 @@ class _Child(Protocol):
     ) -> _R: ...
     @overload
     async def __call__(self, task: str, /, *args: Any, **kwargs: Any) -> Any: ...
+
+
+class _Race(Protocol):
+    # No two of these take the same number of branches, or an `Any` in a branch's type would make the result `Any`.
+    @overload
+    async def __call__(self, a: _Branch[_R], /) -> tuple[Literal[0], _R]: ...
+    @overload
+    async def __call__(self, a: _Branch[_R], b: _Branch[_S], /) -> tuple[Literal[0], _R] | tuple[Literal[1], _S]: ...
+    @overload
+    async def __call__(
+        self, a: _Branch[_R], b: _Branch[_S], c: _Branch[_T], /
+    ) -> tuple[Literal[0], _R] | tuple[Literal[1], _S] | tuple[Literal[2], _T]: ...
+    @overload
+    async def __call__(
+        self, a: _Branch[_R], b: _Branch[_S], c: _Branch[_T], d: _Branch[_U], /
+    ) -> tuple[Literal[0], _R] | tuple[Literal[1], _S] | tuple[Literal[2], _T] | tuple[Literal[3], _U]: ...
+    @overload
+    async def __call__(
+        self, a: _Branch[_R], b: _Branch[_R], c: _Branch[_R], d: _Branch[_R], e: _Branch[_R], /, *more: _Branch[_R]
+    ) -> tuple[int, _R]: ...
+
+
+def typed_as_race(method: Callable[..., Any]) -> _Race:
+    """Return the method unchanged."""
+    return cast(_Race, method)
 
 
 def typed_as_step(method: Callable[..., Any]) -> _Step:

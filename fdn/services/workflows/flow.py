@@ -20,7 +20,7 @@ from fdn.services.tasks.requests import INLINE_BYTES_MAX, STEP_BYTES_MAX, NewTas
 from fdn.services.tasks.running import mark_running
 from fdn.services.tasks.submission import new_task
 from fdn.services.tasks.values import pack_arguments, pack_value
-from fdn.services.workflows.call_types import typed_as_child, typed_as_step
+from fdn.services.workflows.call_types import typed_as_child, typed_as_race, typed_as_step
 from fdn.services.workflows.calls import Call, digests_of, tag_of
 from fdn.services.workflows.playing import Pass, Undo, is_broken_code
 from fdn.services.workflows.shown import shown_arguments
@@ -234,6 +234,7 @@ class Flow:
             self._register(call, undo, read, {})
         return await self._outcome(call, await self._waited(call, child), read)
 
+    @typed_as_race
     async def race(self, *branches: Coroutine[Any, Any, Any]) -> tuple[int, Any]:
         """Return the position and the result of the branch that ends first, and cancel the other branches.
 
