@@ -185,9 +185,10 @@ def _failing_services(
     for service, (failures, present) in failing.items():
         short, long = failures.windows[30], failures.windows[failures.burn or 300]
         is_critical = present.share >= failures.threshold(_CRITICAL_BURN)
+        losses = _losses(just_lost if present.at_callers or failures.error in _OF_LOSS else ())
         if failures.burn:  # errors that come in short bursts never last, and their second burst fires at once
             is_repeat = failures.windows[300].errors >= short.errors + _ERRORS_MIN
-            may_be_effect = not beginning.isdisjoint(broken_callees(service, vitals))
+            may_be_effect = losses or not beginning.isdisjoint(broken_callees(service, vitals))
             hold_s = 0.0 if is_repeat and not may_be_effect else min(_SETTLE_S, settings.gone_s)
         else:
             is_fast = present.share >= failures.threshold(_BURNS[0][2]) and short.errors >= _ERRORS_MIN
@@ -216,11 +217,7 @@ def _failing_services(
             service=service,
             sources=failures.sources,
             hold_s=hold_s,
-            causes=(
-                f"service_gone:{service}",
-                *callees,
-                *_losses(just_lost if present.at_callers or failures.error in _OF_LOSS else ()),
-            ),
+            causes=(f"service_gone:{service}", *callees, *losses),
         )
 
 

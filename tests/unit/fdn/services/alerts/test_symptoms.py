@@ -128,3 +128,8 @@ def test_a_second_burst_waits_while_a_callee_begins_to_fail(callee_errors, hold_
 def test_calls_from_before_a_fault_do_not_dilute_its_share(failing_s, share):
     shop = ServiceErrors("shop", "in", [(600, 222)] * 5, (5, 100, 45), failing_s=failing_s)
     assert [it.numbers["error_share"] for it in judge([Vitals([shop])])] == [share]
+
+
+def test_a_second_burst_waits_while_a_node_has_just_halted():
+    cart = ServiceErrors("cart", "out", [(600, 300), *[(2000, 900)] * 4], (5, 100, 50))
+    assert [it.hold_s for it in symptoms({"n1": Vitals([cart])}, AlertSettings(), just_lost=["n2"])] == [5]
