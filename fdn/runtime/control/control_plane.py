@@ -324,6 +324,10 @@ class ControlPlane:
         """Which code holds the user's loop right now, for people."""
         return self._data_side.where()
 
+    def watch_stalls(self, on_stall: Callable[[], None]) -> None:
+        """Call `on_stall` on this plane's loop when the user's loop stands still. Either loop may ask for that."""
+        self._own.on_stall.append(on_stall)
+
     def holder(self) -> tuple[str, bool]:
         """Return a name for the work that has wedged the user's loop, if any, and whether no caller waits for it."""
         return ("", False) if self._own.is_well else self._data_side.holder()

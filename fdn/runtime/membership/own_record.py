@@ -37,6 +37,7 @@ class OwnRecord:
 
     Attributes:
         watch: Times the user's loop. It has its own timer, because a beat concerns no other core.
+        on_stall: Called when the user's loop has become stalled or wedged, also on a machine that lacks processors.
     """
 
     def __init__(
@@ -51,6 +52,7 @@ class OwnRecord:
         self._adapts = adapts
         self._rest_s = _IDLE_INTERVALS * settings.beat_interval_s
         self.watch = StallWatch(settings.beat_interval_s, settings.stall_warn_s, settings.stall_max_s)
+        self.on_stall: list[Callable[[], None]] = []
         self._loop = loop
         self._data_side = data_side
         self._publish = publish
@@ -164,6 +166,8 @@ class OwnRecord:
         )
         self._data_side.fact(facts.DataPlaneLagging(now, lag, self.watch.state, where))
         self.publish()
+        for callback in self.on_stall:
+            callback()
 
     def _set_timer(self) -> None:
         if self._timer is not None:

@@ -104,6 +104,7 @@ class ActorsPart(Part):
         self._balancing: asyncio.Task[None] | None = None
         self._nodes: dict[str, tuple[int, dict[str, ActorNode]]] = {}  # by class, with the registry's revision
         self._waits: dict[asyncio.Timeout, tuple[str, Sequence[str] | None]] = {}  # with a node's id and relays
+        self._stuck: set[str] = set()  # nodes that a hanging disk has stopped; they count as suspect
         self._lookups = asyncio.Semaphore(_LOOKUPS_MAX)
         self.busy: Mapping[str, float] = self._balancer.busy
 
@@ -146,7 +147,8 @@ class ActorsPart(Part):
         """Return the tenant of a partition that this node has begun to lead."""
 
         def serves(node: str, name: str) -> bool:
-            return any(it.node == node and it.status == "alive" for it in self.kernel.directory.index.instances(name))
+            instances = () if node in self._stuck else self.kernel.directory.index.instances(name)
+            return any(it.node == node and it.status == "alive" for it in instances)
 
         async def wake(actor: str) -> None:
             name, _, key = actor.partition("/")
@@ -157,8 +159,12 @@ class ActorsPart(Part):
     # -- life cycle
 
     def on_view(self, view: View) -> None:
+        partitions: PartitionsPart | None = self.kernel.started("partitions")
+        if partitions is not None and (stuck := partitions.stuck(view)) != self._stuck:
+            self._stuck = stuck
+            self._nodes.clear()
         for wait, (node, via) in self._waits.items():
-            member = view.members.get(node)
+            member = None if node in self._stuck else view.members.get(node)
             if not wait.expired() and (member is None or member.status != "alive" or via not in (None, member.via)):
                 wait.reschedule(0)
 
@@ -235,7 +241,8 @@ class ActorsPart(Part):
                     tagged = msgspec.structs.replace(it, labels=members[it.node].tags)
                     score = 0 if match is None else match.score(tagged) if match.test(tagged) else -1
                     version = int(it.version) if it.version.isdecimal() else 0
-                    facts = version, it.weight, score if it.ready else -1, it.status != "alive"
+                    is_suspect = it.status != "alive" or it.node in self._stuck
+                    facts = version, it.weight, score if it.ready else -1, is_suspect
                     nodes[it.node] = ActorNode(it.node, it.node_name, *facts)
             self._nodes[declared.name] = index.revision, nodes
         return nodes

@@ -23,7 +23,7 @@ class ActorNode:
 
     Attributes:
         score: The number of the class's wishes that the node fulfils; -1 if the node must get no actor.
-        is_suspect: Whether the node has stopped answering probes.
+        is_suspect: Whether the node has stopped answering probes, or a hanging disk has blocked its loop.
     """
 
     node: str

@@ -9,7 +9,7 @@ import contextvars
 import logging
 import math
 import secrets
-from collections.abc import Coroutine, Sequence
+from collections.abc import Coroutine, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic
 
@@ -70,6 +70,7 @@ class _StoreRecord(msgspec.Struct, array_like=True, frozen=True):
     stores: bool  # its setting `streaming.stores`
     planned: int  # a digest of the streams that its settings are about to create, or 0
     fault: int = 0  # a `StoreFault`
+    is_stuck: bool = False  # whether its user's loop hangs in a read
 
 
 class LogsPart(Part, Generic[Led]):
@@ -336,17 +337,28 @@ class LogsPart(Part, Generic[Led]):
             self.publish_record(_encode(record) if record.serial or record.planned or record.fault else b"")
             self._review()
 
+    def _gossip_stuck(self) -> None:
+        """Announce a hanging disk from the control plane's loop, while the user's loop stands still."""
+        record = msgspec.structs.replace(self._record(), is_full=True, fault=StoreFault.HANGING, is_stuck=True)
+        self.publish_record(_encode(record))
+
+    def stuck(self, view: View) -> set[str]:
+        """Return the ids of the other members whose user's loop hangs in a read of their store."""
+        return {node for node, it in self._decoded(self.records(view), view) if it.is_stuck and node != self._node}
+
+    def _decoded(self, records: dict[str, bytes], view: View) -> Iterator[tuple[str, _StoreRecord]]:
+        for node, data in records.items():
+            with contextlib.suppress(ValueError):
+                if node in view.members and self._is_trusted(node):
+                    yield node, msgspec.msgpack.decode(data, type=_StoreRecord)
+
     def _review(self) -> None:
         if not self._is_closed:
             self.on_view(self.kernel.view())
 
     def on_view(self, view: View) -> None:
         self._pieces.keep(view.members)
-        records = {}
-        for node, data in {**self.records(view), self._node: _encode(self._record())}.items():
-            with contextlib.suppress(ValueError):
-                if node in view.members and self._is_trusted(node):
-                    records[node] = msgspec.msgpack.decode(data, type=_StoreRecord)
+        records = dict(self._decoded({**self.records(view), self._node: _encode(self._record())}, view))
         serving = {node for node in records if view.members[node].status == "alive"}
         retiring = {node for node, member in view.members.items() if is_retiring(member)}
         serving = {node for node in serving - retiring if view.members[node].state is NodeState.SERVING}

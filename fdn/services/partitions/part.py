@@ -37,6 +37,7 @@ from fdn.services.partitions.messages import (
 )
 from fdn.services.partitions.placement import adjusted_health
 from fdn.services.partitions.problems import copy_problems, tenant_problems
+from fdn.services.partitions.read_watch import ReadWatch, stuck_problems
 from fdn.services.partitions.requests import (
     NAMES,
     AwaitPartitions,
@@ -114,6 +115,10 @@ class PartitionsPart(LogsPart[LedPartition]):
         await self._begin(self._store if self._may_store(self._store.path) and not is_needless else None)
         self._gossip()
         self._spawn(self._steward.run())
+        if self._holder is not None:
+            is_reading = self._store.reading.locked
+            watch = ReadWatch(self._loop, self.settings.hang_after_s, is_reading, self._gossip_stuck, self._gossip)
+            self.kernel.control.watch_stalls(watch.on_stall)
 
     async def close(self) -> None:
         self._asks.close(self._stopped)
@@ -125,6 +130,7 @@ class PartitionsPart(LogsPart[LedPartition]):
     def problems(self) -> Iterator[Problem]:
         if self._disk is not None:
             yield from store_problems(self.kernel.identity.name, self._disk, self._holder, self._open_failure)
+        yield from stuck_problems(map(self.name_of, self.stuck(self.kernel.view())))
         yield from copy_problems(self)
         yield from tenant_problems(self._host.hosted.values())
 

@@ -55,6 +55,7 @@ class PartitionStore(StreamStore):
 
     Attributes:
         log_bytes: The size of the folded batches that each log keeps.
+        reading: Held while the user's loop reads rows from the file.
     """
 
     NOUN = "partition"
@@ -64,6 +65,7 @@ class PartitionStore(StreamStore):
     def __init__(self, path: Path, node: str, log_bytes: int) -> None:
         super().__init__(path, node)
         self.log_bytes = log_bytes
+        self.reading = threading.Lock()
         self._reader: sqlite3.Connection | None = None
         self._turn = threading.Lock()  # a store in memory has only one connection
         self._reads: dict[str, int] = {}  # the lowest index after which a follower has read since the last sweep
@@ -89,7 +91,7 @@ class PartitionStore(StreamStore):
     def reader(self, uid: str, fail: Callable[[Exception], NoReturn]) -> "RowReader":
         """Return the reader of a log's rows, for the user's loop. `fail` gets the errors of the disk."""
         assert self._reader is not None
-        turn = self._turn if self.path == IN_MEMORY else threading.Lock()
+        turn = self._turn if self.path == IN_MEMORY else self.reading
         return RowReader(self._reader, self._find(uid)[0], turn, fail)
 
     def load(self, uid: str) -> tuple[EventBatch, EventBatch, dict[str, bytes | None]]:  # type: ignore[override]
