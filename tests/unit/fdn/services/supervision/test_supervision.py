@@ -86,7 +86,8 @@ class Mute(Exception):
     [(lambda _: OSError("caf\udce9"), "OSError: caf?"), (Mute, "Mute: <Mute whose __str__ raised RuntimeError>")],
 )
 @virtual
-async def test_a_child_whose_error_has_no_valid_text_is_restarted_and_named(error, reason):
+async def test_a_child_whose_error_has_no_valid_text_is_restarted_and_named(error, reason, caplog):
+    caplog.set_level("CRITICAL", "fdn")  # xdist cannot send a captured log with such a text
     crew = Crew()
     async with Cluster(1, app=crew.app) as cluster:
         tree = await cluster[0].spawn(fdn.Supervisor("t", *crew.children("a")))
