@@ -21,7 +21,8 @@ class Threads:
         """What `work` returns. Cancelling waits for it to end, and closes what it has opened."""
         future = asyncio.get_running_loop().run_in_executor(self._executor, work, *arguments)
         try:
-            return await asyncio.shield(future)
+            await asyncio.wait((future,))  # from Python 3.14, `shield` logs the error of work that nobody awaits
+            return future.result()
         except asyncio.CancelledError:
             await asyncio.wait((future,))
             opened: Any = None if future.cancelled() or future.exception() is not None else future.result()
