@@ -72,7 +72,8 @@ class _Failures:
     def __init__(self, reports: _Reports, budget: float) -> None:
         self._budget = budget
         self.sources = tuple(sorted({node for node, it in reports if it.windows[1][1] > 0}))
-        self.error = max((it for _, it in reports), key=lambda it: (it.direction != "out", it.windows[0][1])).error
+        recent = [it for _, it in reports if it.windows[0][1]] or [it for _, it in reports]
+        self.error = max(recent, key=lambda it: (it.direction != "out", it.windows[0][1])).error
         self.failing_s = _failing_s([it for _, it in reports])
         self.windows = {
             span_s: _Window.of((it.direction, min(span_s, it.covered_s), *it.windows[index]) for _, it in reports)
@@ -83,8 +84,12 @@ class _Failures:
         shortest = _Window.of(counts)._replace(span_s=max(count[1] for count in counts))
         longer = [self.windows[span_s] for span_s in BURN_WINDOWS_S[: 3 if self.burn else 2]]
         spans_s = [shortest.span_s, *BURN_WINDOWS_S]
+        failed = [it for _, it in reports if it.windows[2][1]]
+        if not shortest.errors and all(it.quiet for it in failed):
+            # Only `_are_over` may judge a few quiet seconds, because only its verdict lasts.
+            shortest, spans_s[0] = shortest._replace(calls=0), 0.0
         self.present = _present([shortest, *longer], spans_s, self.windows[300].share, self.failing_s)
-        if _are_over([it for _, it in reports if it.windows[2][1]]):
+        if _are_over(failed):
             self.present = None
 
     def threshold(self, burn_rate: float) -> float:

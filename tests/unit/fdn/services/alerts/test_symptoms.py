@@ -6,6 +6,7 @@ from fdn.metrics.distribution import Distribution
 from fdn.services.alerts.ledger import finding_of
 from fdn.services.alerts.settings import AlertSettings
 from fdn.services.alerts.symptoms import symptoms
+from fdn.services.alerts.trends import ErrorWindows
 from fdn.services.alerts.vitals import CallBatch, Exhaustion, KeySightings, ServiceErrors, Vitals, VitalsTracker
 from tests.unit.fdn.services.alerts.watching import firing
 
@@ -133,3 +134,20 @@ def test_calls_from_before_a_fault_do_not_dilute_its_share(failing_s, share):
 def test_a_second_burst_waits_while_a_node_has_just_halted():
     cart = ServiceErrors("cart", "out", [(600, 300), *[(2000, 900)] * 4], (5, 100, 50))
     assert [it.hold_s for it in symptoms({"n1": Vitals([cart])}, AlertSettings(), just_lost=["n2"])] == [5]
+
+
+@pytest.mark.parametrize("total", [10, 15, 17, 20, 30])
+def test_a_short_burst_is_listed_once(total):
+    windows, listed = ErrorWindows(0), ""
+    for now in range(2, 330, 2):
+        counts = windows.add(now, 15 * min(now, 25) + now, round(total * min(1, max(0, now - 15) / 14)))
+        report = ServiceErrors("cart", "out", counts, windows.present(), windows.covered_s, quiet=windows.quiet())
+        listed += "x" if judge([Vitals([report])]) else " "
+    assert len(listed.split()) == 1
+
+
+def test_a_new_error_is_not_named_after_old_errors():
+    old = ServiceErrors("cart", "in", [(30, 0), *[(570, 15)] * 4], covered_s=172, error="Overloaded")
+    new = ServiceErrors("cart", "out", [(30, 1), *[(570, 16)] * 4], covered_s=172, error="DeadlineExceeded")
+    [problem] = symptoms({"n1": Vitals([old, new])}, AlertSettings(), just_lost=["n3"])
+    assert "node_unwell:n3" in problem.causes
