@@ -1,4 +1,4 @@
-"""What a program reads about tasks: their states, progress, steps, schedules and counts."""
+"""The read-only records of tasks: their states, progress, steps, schedules and counts."""
 
 from typing import Any, Final, Literal, TypeAlias, get_args
 

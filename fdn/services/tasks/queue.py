@@ -48,7 +48,7 @@ class TaskQueue:
         ended: The tasks that have ended since the driver last emptied this list.
         errors_in_a_row: The number of the latest runs that have all raised.
         last_error: The wire form of the latest of those errors, as MessagePack.
-        expiry_lead: By how many the latest expiries outnumber the successes.
+        expiry_lead: The number of recent expiries, minus the number of later successes.
         expired_at: When a task last expired.
     """
 
@@ -569,7 +569,7 @@ class TaskQueue:
             self.ledger.files.claim(report.file)
         record.runs, record.result, record.result_file, record.error = record.runs + 1, report.packed, report.file, b""
         self.errors_in_a_row = 0
-        self.expiry_lead -= self.expiry_lead > 0
+        self.expiry_lead = max(0, self.expiry_lead - 1)
         self.ledger.row.usual_s = max(now - record.started_at, self.ledger.row.usual_s * _USUAL_FADE, 1e-3)
         self._end(record, "succeeded", report, now)
 
