@@ -151,7 +151,8 @@ class ClientHold(Hold):
     def _leave(self, done: bool) -> Any:
         def leave() -> Steps[None]:
             with contextlib.suppress(Error):  # the session expires by itself
-                yield from self._steps.leave(done, None)
+                if not self._client._verbs.closed:
+                    yield from self._steps.leave(done, None)
 
         if self._steps.in_use:
             self._client._spawn(leave())

@@ -163,7 +163,7 @@ class ClaimSteps:
     def keep(self) -> Steps[None]:
         """Renew the session, and return when it is lost, was taken away, or was closed."""
         pause_s = self._ttl_s / _RENEWALS
-        while self.state is not LeaseState.EXPIRED and not self._is_abandoned():
+        while self._is_kept():
             sent_at = self._clock()
             try:
                 if not (yield from self._ask("fdn.session.renew", pause_s, session=self._session)):
@@ -171,7 +171,7 @@ class ClaimSteps:
                 self._lease = self._lease.renewed(sent_at, self._clock())
                 if not self.token:
                     yield from self._verbs.sleep(pause_s, self._got)
-                elif self._is_abandoned() or (yield from self._wait("gone", pause_s)) is None:
+                elif not self._is_kept() or (yield from self._wait("gone", pause_s)) is None:
                     break
             except Error:
                 yield from self._verbs.sleep(_PAUSE_S)
@@ -227,8 +227,8 @@ class ClaimSteps:
             raise problem
         error.add_note(str(problem))
 
-    def _is_abandoned(self) -> bool:
-        return self.ends_with_client and self._verbs.closed
+    def _is_kept(self) -> bool:
+        return self.state is not LeaseState.EXPIRED and not (self.ends_with_client and self._verbs.closed)
 
     def _wait_turn(self, timeout: float | None, gives_up_at: float, waits: bool) -> Steps[Any]:
         fields, self._claim = self._fields if waits else self._fields | {"waits": False}, 0

@@ -36,7 +36,7 @@ from fdn.errors import (
     to_wire,
 )
 
-__all__ = ("Core", "Effect", "StartJob", "Stop")
+__all__ = ("Core", "Effect", "StartJob", "Stop", "closed_meanwhile")
 
 _MEMBERS: Final = "fdn.node.members"
 _MEMBERS_EVERY_S: Final = 30.0
@@ -169,7 +169,7 @@ class Core(Owner):
 
     def close(self) -> None:
         """Give up everything, and say goodbye. It can be used again."""
-        error = Error("this client was closed meanwhile", hint="close the client after its requests have finished")
+        error = closed_meanwhile()
         for pending in list(self._calls.values()):
             pending.fail(error)
         self._calls.clear()
@@ -682,3 +682,8 @@ def _is_lost(member: Any) -> bool:
 def _is_brief(request: str) -> bool:
     """Return whether a system request is worth waiting for at a node that drains. A long poll is simply repeated."""
     return request.startswith(_BRIEF) and not request.endswith((".wait", ".watch"))
+
+
+def closed_meanwhile() -> Error:
+    """Return the error of a request that began before its client was closed."""
+    return Error("this client was closed meanwhile", hint="close the client after its requests have finished")

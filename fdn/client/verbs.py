@@ -12,7 +12,7 @@ from typing import Any, Final, TypeAlias, TypeVar
 
 from fdn.client.codec import Meta, encode, headers_of, valid_target
 from fdn.client.connection import CHANNELS, ClientLink, Phase
-from fdn.client.core import Core
+from fdn.client.core import Core, closed_meanwhile
 from fdn.client.inbox import ClientEvent, Inbox
 from fdn.client.pending import Pending, ReplyStream
 from fdn.client.serving import ClientJob, ServedName
@@ -112,7 +112,14 @@ class Verbs:
                 pause_s = tries.pause_after(error)
                 if pause_s is None or self._clock() + pause_s + retry_needs_s(error) >= deadline_at:
                     raise
-                yield from self.sleep(pause_s)
+                yield from self._pause_retry(pause_s)
+
+    def ask_if_open(self, name: str, payload: Any, timeout_s: float | None) -> Steps[Any]:
+        """Make a system request for background work, which must not reopen a closed client."""
+        self._check_open()
+        return (
+            yield from self.call(name, payload, timeout=timeout_s, headers=None, retry=None, channel="coordination")
+        )
 
     def _moves_after(self, error: Error, target: str, deadline_at: float) -> Steps[bool]:
         """Wait while the client looks for a larger side. Return whether to repeat a request that never ran."""
@@ -373,7 +380,7 @@ class Verbs:
             except Unreachable:
                 if not self.core.reconnects or self._clock() + _RETRY_PAUSE_S >= deadline_at:
                     raise
-                yield from self.sleep(_RETRY_PAUSE_S)
+                yield from self._pause_retry(_RETRY_PAUSE_S)
         if isinstance(answer, list):  # from a node of 2b81f31b
             answer = {"subjects": answer, "complete": bool(answer) or self._connection.links["events"].has_streams}
         self._stored_patterns = {*answer["subjects"], *(() if answer["complete"] else self._stored_patterns)}
@@ -410,7 +417,7 @@ class Verbs:
                     raise
             finally:
                 self.core.forget(pending)
-            yield from self.sleep(_RETRY_PAUSE_S)
+            yield from self._pause_retry(_RETRY_PAUSE_S)
             pending = Pending(pending.target, "events", self.core.new_number(), deadline_at)
 
     def _send_event(
@@ -594,6 +601,15 @@ class Verbs:
                     )
                 raise self._connection.failure()
             yield Wait(link.outbox.room if usable else self._connection.changed, deadline_at)
+            self._check_open()
+
+    def _pause_retry(self, seconds: float) -> Steps[None]:
+        yield from self.sleep(seconds)
+        self._check_open()
+
+    def _check_open(self) -> None:
+        if self.closed:
+            raise closed_meanwhile()
 
     def _confirmed(self, wanted: Inbox | ServedName, what: str, deadline_at: float) -> Steps[None]:
         while not wanted.confirmed:

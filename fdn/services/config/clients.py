@@ -106,7 +106,7 @@ class _PatientPort(ClientPort):
         while True:
             await resolved(client._do(client._verbs.pause_watch(pause_s)))
             try:
-                return await super().send(name, payload, timeout_s)
+                return await resolved(client._do(client._verbs.ask_if_open(name, payload, timeout_s)))
             except Error as error:  # NotFound: all nodes that declare the section are restarting
                 if not (client._verbs.outlasts(error) or isinstance(error, NotFound)):
                     raise

@@ -137,6 +137,7 @@ def subscribe_client(client: Any, pattern: str, handler: Any, **options: Any) ->
         await subscription._watching
         client._durables.discard(subscription)
 
+    client._verbs.closed = False  # a new subscription reconnects, as every new request does
     threading.Thread(target=asyncio.run, args=(run(),), name=f"fdn-durable-{pattern}", daemon=True).start()
     return opened.result()
 
@@ -149,8 +150,8 @@ class _ThreadedPort(ClientPort):
         self._threads = threads
 
     async def send(self, name: str, payload: Any, timeout_s: float | None = None) -> Any:
-        call = self.client.call
-        return await _on_thread(self._threads, call, name, payload, timeout=timeout_s, channel="coordination")
+        steps = self.client._verbs.ask_if_open(name, payload, timeout_s)
+        return await _on_thread(self._threads, self.client._do, steps)
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
@@ -162,13 +163,13 @@ def _threaded(handler: Any, threads: WorkerThreads) -> Callable[..., Awaitable[A
     return None if handler is None else functools.partial(_on_thread, threads, handler)
 
 
-async def _on_thread(threads: WorkerThreads, function: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+async def _on_thread(threads: WorkerThreads, function: Callable[..., Any], *arguments: Any) -> Any:
     done: concurrent.futures.Future[tuple[Any, BaseException | None]] = concurrent.futures.Future()
 
     def run() -> None:
         if done.set_running_or_notify_cancel():
             try:
-                done.set_result((function(*arguments, **options), None))
+                done.set_result((function(*arguments), None))
             except BaseException as error:  # as a value, because a future refuses StopIteration
                 done.set_result((None, error))
 

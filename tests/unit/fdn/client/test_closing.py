@@ -1,0 +1,67 @@
+"""A closed client stays closed until its program makes a new request."""
+
+import asyncio
+import contextlib
+
+import pytest
+
+import fdn
+from fdn.runner.threads import WorkerThreads
+from fdn.services.config.clients import _PatientPort
+from fdn.services.streams.consumers.blocking import _ThreadedPort
+from fdn.testing import Cluster, eventually, virtual
+
+pytestmark = pytest.mark.timeout(60)
+app = fdn.App("closing")
+
+
+@app.service("busy")
+async def busy() -> None:
+    raise fdn.Overloaded("busy")
+
+
+def test_a_late_renewal_of_a_released_lock_does_not_reconnect(agreeing, monkeypatch):
+    renewals = []
+    with contextlib.closing(fdn.sync.Client(agreeing.endpoint)) as client:
+        monkeypatch.setattr(client, "_spawn", renewals.append)
+        with client, client.lock("closing"):
+            client._now(next, renewals[0])
+            eventually("the renewal is answered", lambda: all(it.over for it in list(client._core._calls.values())))
+        client._do(renewals[0])  # the thread of the renewals gets its turn only after the close
+        assert client.connections == 1
+
+
+def test_a_release_in_the_background_does_not_reconnect(agreeing, monkeypatch):
+    spawned = []
+    with contextlib.closing(fdn.sync.Client(agreeing.endpoint)) as client:
+        monkeypatch.setattr(client, "_spawn", spawned.append)
+        with pytest.raises(fdn.NoQuorum), client, client.semaphore("closing", 1):
+            raise fdn.NoQuorum("planted")
+        client._do(spawned[1])
+        assert client.connections == 1
+
+
+def test_a_late_request_of_a_watch_or_consumer_does_not_reconnect(agreeing):
+    threads = WorkerThreads("closing")
+    with fdn.sync.Client(agreeing.endpoint) as client:
+        ports = _PatientPort(client), _ThreadedPort(client, threads)
+    for port in ports:
+        with contextlib.closing(client), pytest.raises(fdn.Error, match="closed"):
+            asyncio.run(port.send("fdn.node.ping", None))
+    threads.end()
+    assert client.connections == 1
+
+
+@virtual
+@pytest.mark.parametrize("waits_for", ["its connection", "its retry"])
+async def test_a_waiting_call_ends_with_its_client(waits_for):
+    async with Cluster(1, app=app) as cluster:
+        async with cluster.client(timeout=600) as client:
+            if waits_for == "its connection":
+                cluster.kill(0)
+                await cluster.advance(30)
+            call = asyncio.create_task(client.call("busy", retry=50))
+            await cluster.advance(3)
+        with pytest.raises(fdn.Error, match="closed meanwhile"):
+            await call
+        assert client.connections == 1
