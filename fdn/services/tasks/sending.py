@@ -109,15 +109,7 @@ class TaskSender:
                 task.packed = outline_of(task.packed)
         ids = []
         for start, end in _batches(tasks):
-            request = _submission(name, list(tasks[start:end]))
-            try:
-                ids += await self.ask(request)
-            except BadRequest as error:
-                if "unknown field `group_size`" not in error.message:
-                    raise
-                for task in request.tasks:  # an earlier build refuses the field, and stores the group without it
-                    task.group_size = 0
-                ids += await self.ask(request)
+            ids += await self.ask(_submission(name, list(tasks[start:end])))
         return ids
 
     async def download(self, name: str, file: StoredFile) -> bytes:

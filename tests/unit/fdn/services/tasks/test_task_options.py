@@ -14,7 +14,7 @@ import fdn
 from fdn.runtime.membership.identity import NodeIdentity
 from fdn.services.partitions.tenant import partition_of
 from fdn.services.tasks.parameters import fits_parameters, outline_parameters
-from fdn.services.tasks.requests import ListGroup, SubmitTasks
+from fdn.services.tasks.requests import ListGroup
 from fdn.testing import Cluster, until, virtual
 
 
@@ -483,15 +483,3 @@ def test_a_value_with_two_readings_gets_one_note(
     for _ in range(2):
         fdn.App().task(name="work", **options)(lambda user: None)
     assert [it.partition(";")[0] for it in caplog.messages] == [f"note: {it}" for it in notes]
-
-
-@virtual
-async def test_a_node_that_refuses_the_size_of_a_group_still_stores_the_group(monkeypatch: pytest.MonkeyPatch):
-    def from_client(payload: Any) -> SubmitTasks:
-        if "group_size" in payload["tasks"][0]:
-            raise fdn.BadRequest("fdn.task.submit has the unknown field `group_size`")
-        return SubmitTasks.from_payload(payload)
-
-    monkeypatch.setattr(SubmitTasks, "from_client", from_client)
-    async with Cluster(1) as cluster:
-        assert await cluster.client().tasks.submit_many("echo", [(1,), (2,)], group="all") == ["all/0", "all/1"]
