@@ -256,9 +256,12 @@ class Activation:
     def _on_ended(self, task: "asyncio.Task[None]") -> None:
         if self._idle_timer is not None:
             self._idle_timer.cancel()
-        if not task.cancelled() and (bug := task.exception()) is not None:
-            _log.error("actor %s has failed", self.actor, exc_info=bug)
-            self._end = Error(f"actor {self.actor} has failed: {bug!r}")
+        # A cancelled task keeps its frames until its error is read. They would keep the actor until a full collection.
+        self._reviewing = None
+        with contextlib.suppress(asyncio.CancelledError):
+            if (bug := task.exception()) is not None:
+                _log.error("actor %s has failed", self.actor, exc_info=bug)
+                self._end = Error(f"actor {self.actor} has failed: {bug!r}")
         self._host.forget(self)
         for turn in self._open:
             _settle(turn, self._end)
