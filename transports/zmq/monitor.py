@@ -68,6 +68,7 @@ class Monitor:
             self._pump.close()
             self._watched.disable_monitor()
             self._socket.close(0)
+            self._on_event = lambda event, value: None  # the callback's owner refers to this object
 
     def _read(self) -> None:
         try:

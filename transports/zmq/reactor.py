@@ -234,6 +234,7 @@ class SocketPump:
             self._open = False
             self._reactor.unwatch(self)
             self._reactor.loop.remove_reader(self.fd)
+            self._read = self._on_writable = lambda: None  # the callbacks' owner refers to this object
 
 
 def _rank(pump: SocketPump) -> int:

@@ -155,7 +155,7 @@ class Governor:
 
     def flow(self, link: Link) -> FlowStats:
         """What it makes of an open link."""
-        flow, tuner = self._flows.get(link), self._tuners.get(link.first)
+        flow, tuner = self._flows.get(link), self._tuners.get(link.first or link)
         pace = flow.pace if flow is not None and flow.epoch == link.epoch else SendPace(self._backlog_s)
         lanes = self._lanes_of(link)
         active = 1 if lanes is None else lanes.active
@@ -285,8 +285,9 @@ class Governor:
             self._apply(link, connection, flow)
             self._tell(link, flow, was_congested, now)
             held_up = stats.hwm_hits > before.hwm_hits
-            sums = totals.get(link.first, (0, False, False))
-            totals[link.first] = (sums[0] + size, sums[1] or held_up, sums[2] or stats.queued_messages > 0)
+            first = link.first or link
+            sums = totals.get(first, (0, False, False))
+            totals[first] = (sums[0] + size, sums[1] or held_up, sums[2] or stats.queued_messages > 0)
         for gone in self._flows.keys() - seen:
             del self._flows[gone]
         for gone in self._tuners.keys() - totals.keys():

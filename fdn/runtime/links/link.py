@@ -85,7 +85,7 @@ class Link:
         users: The users that need the connection to stay: while there are any, it is not closed as idle.
         lanes_admitted: How many lanes the peer took when it last said WELCOME.
         siblings: Of lane 0: the links of the other lanes, in their order.
-        first: Lane 0 of those to this peer on this channel: itself, if it is.
+        first: The link of lane 0 to this peer on this channel. None on lane 0.
         handshake_s: From the dial to the WELCOME of the open connection, seconds; 0 before.
         credit: (messages, bytes) that the peer lets us have under way; (0, 0) is no limit.
         retransmitted: Messages that had to be sent again; the governor takes the count away.
@@ -117,7 +117,7 @@ class Link:
         self._compresses = compresses
         self.lanes_admitted = 1
         self.siblings: tuple[Link, ...] = ()
-        self.first: Link = self
+        self.first: Link | None = None
         self.handshake_s = 0.0
         self.credit = (0, 0)
         self.retransmitted = 0

@@ -2,7 +2,9 @@
 
 import asyncio
 import contextlib
+import gc
 import socket as sockets
+import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 import pytest
@@ -178,3 +180,17 @@ async def test_it_never_dials_again_by_itself(rig: Rig):
         async with asyncio.timeout(0.2):  # libzmq's default would be back after 100 ms
             await again.inbox.count(1)
     assert dialled.events.kinds == [EventKind.CONNECTED, EventKind.CLOSED]
+
+
+@scenario
+async def test_a_connection_that_has_ended_is_freed_without_a_garbage_collection(rig: Rig):
+    async with serving(hold) as endpoint:
+        gc.disable()
+        try:
+            dialled = Dialled(rig.transport(BRISK), endpoint)
+            await dialled.events.kind(EventKind.UNREACHABLE)
+            connection = weakref.ref(dialled.connection)
+            del dialled.connection
+            assert connection() is None
+        finally:
+            gc.enable()
