@@ -33,7 +33,8 @@ _SCRUB_READS: Final = 8  # in one call
 _PAGE_BYTES: Final = 4096
 _SPARE_PAGES: Final = 32  # free pages that stay in the file, besides an eighth of it
 _SHRINK_PAGES_MAX: Final = 4096  # in one call
-_PRAGMAS: Final = (f"page_size={_PAGE_BYTES}", "secure_delete=OFF", "journal_size_limit=16777216")
+_WAL_BYTES_KEPT: Final = 1000 * _PAGE_BYTES  # SQLite checkpoints after 1,000 pages, so only a burst needs more
+_PRAGMAS: Final = (f"page_size={_PAGE_BYTES}", "secure_delete=OFF", f"journal_size_limit={_WAL_BYTES_KEPT}")
 _SETUP: Final = """
 BEGIN;
 CREATE TABLE facts (name TEXT PRIMARY KEY, value) WITHOUT ROWID;

@@ -124,6 +124,14 @@ def test_the_writes_of_an_earlier_version_are_no_damage(store):
             assert again.fetch("u", 0)[1] == [*BATCHES, EventBatch(7, 2, 60, 7.0, 600)]
 
 
+def test_the_write_ahead_log_gives_back_the_space_of_a_burst(store):
+    wal = store.path.with_name(f"{store.path.name}-wal")
+    store.write([LogWrite("u", [EventBatch(7, 2, 70, 7.0, 8_000_000, bytes(8_000_000))])])
+    assert wal.stat().st_size > 8_000_000
+    store.write([LogWrite("u", [EventBatch(8, 2, 80, 8.0, 8_000_001, b"x")])])
+    assert wal.stat().st_size == 4_096_000
+
+
 def test_the_file_gives_back_the_space_of_removed_batches(store):
     large = [EventBatch(it, 2, 10 * it, float(it), 100_000 * it, bytes(100_000)) for it in range(7, 37)]
     store.write([LogWrite("u", large)])
