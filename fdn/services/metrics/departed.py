@@ -30,16 +30,17 @@ class DepartedHistory(msgspec.Struct, frozen=True):
 
 
 class DepartedHistories:
-    """The histories that this node answers for, within `bytes_max` together."""
+    """The histories that this node answers for, within `bytes_max` together and for at most `keep_s`."""
 
-    def __init__(self, bytes_max: int) -> None:
+    def __init__(self, bytes_max: int, keep_s: float) -> None:
+        self._keep_s = min(keep_s, KEPT_S)
         self._bytes_max = bytes_max
         self.held: list[DepartedHistory] = []  # replaced whole, for readers on other threads
 
     def adopt(self, more: Iterable[DepartedHistory], now: float) -> None:
         """Take histories over, and drop what is too old. A member's later history replaces its earlier one."""
         by_node = {each.node: each for each in (*self.held, *more)}
-        self.held = newest_within(by_node.values(), self._bytes_max, now - KEPT_S)
+        self.held = newest_within(by_node.values(), self._bytes_max, now - self._keep_s)
 
     def read(
         self, since: float, until: float, wants: Callable[[str], bool], running: Collection[str]

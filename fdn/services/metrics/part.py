@@ -65,7 +65,7 @@ class MetricsPart(Part):
         self._samples_problems = False
         self._services: Collection[str] = ()
         self._history: MetricsHistory | None = None
-        self._departed = DepartedHistories(self._settings.history_bytes_max // 8)
+        self._departed = DepartedHistories(self._settings.history_bytes_max // 8, self._settings.history_s)
         self._predecessors: set[str] = set()  # earlier members with this node's name
         self._counted_boots = 0  # as of the history's last interval before this start
         self._stored: Readings = {}  # the totals at the end of the history's last interval
