@@ -21,7 +21,7 @@ from fdn.cli.connection import ask
 from fdn.services.partitions.requests import ListPartitions
 from fdn.testing import NodeProcess, ProcessCluster, eventually
 from tools.soaks.everything.app import SLOW
-from tools.soaks.everything.report import ENVIRONMENT, LapRecord, disk_mb, summarize
+from tools.soaks.everything.report import ENVIRONMENT, LapRecord, disk_mb, memory_mb, summarize
 from tools.soaks.everything.traffic import TIMEOUT_S, ClientTraffic
 
 __all__ = ("run_real",)
@@ -162,8 +162,8 @@ def _lacks_copies(client: fdn.sync.Client) -> bool:
 def _sample(record: LapRecord, store: NodeProcess, worker: NodeProcess) -> None:
     of_store, of_worker = psutil.Process(store.pid), psutil.Process(worker.pid)
     record.sample(
-        state_memory_mb=of_store.memory_info().rss / 1e6,
-        worker_memory_mb=of_worker.memory_info().rss / 1e6,
+        state_memory_mb=memory_mb(of_store),
+        worker_memory_mb=memory_mb(of_worker),
         state_descriptors=of_store.num_fds(),
         worker_descriptors=of_worker.num_fds(),
         disk_mb=disk_mb(Path(f"{store.name}.data")),

@@ -6,11 +6,13 @@ import statistics
 from pathlib import Path
 from typing import Any, Final
 
+import psutil
+
 from fdn.services.healing.requests import HealingHistory
 from tools.soaks.everything.slopes import slope_of
 from tools.soaks.everything.traffic import RATES, ClientTraffic, judge
 
-__all__ = ("ENVIRONMENT", "LapRecord", "disk_mb", "summarize")
+__all__ = ("ENVIRONMENT", "LapRecord", "disk_mb", "memory_mb", "summarize")
 
 # Rings and logs are smaller than by default, so that they fill during the warm-up and later growth is a leak.
 ENVIRONMENT: Final = {
@@ -70,6 +72,12 @@ def disk_mb(folder: Path) -> float:
         with contextlib.suppress(FileNotFoundError):
             total += path.stat().st_size
     return total / 1e6
+
+
+def memory_mb(process: psutil.Process) -> float:
+    """Return the resident memory without the pages of libraries, which the kernel drops and reads again at will."""
+    memory = process.memory_info()
+    return float(memory.rss - memory.shared) / 1e6
 
 
 def summarize(traffic: ClientTraffic, scale: float, record: LapRecord, warm_up_h: float) -> dict[str, Any]:

@@ -20,7 +20,7 @@ from fdn.scopes.context import clock_var
 from fdn.testing import Cluster
 from fdn.testing.clock import VirtualLoop
 from tools.soaks.everything.app import app
-from tools.soaks.everything.report import ENVIRONMENT, LapRecord, disk_mb, summarize
+from tools.soaks.everything.report import ENVIRONMENT, LapRecord, disk_mb, memory_mb, summarize
 from tools.soaks.everything.traffic import TIMEOUT_S, ClientTraffic
 
 __all__ = ("run_virtual",)
@@ -97,9 +97,7 @@ async def _play(hours: float, scale: float, warm_up_h: float, seed: int) -> dict
             for kind in _KINDS:
                 await asyncio.sleep(_CALM_S)
                 own = psutil.Process()
-                record.sample(
-                    memory_mb=own.memory_info().rss / 1e6, descriptors=own.num_fds(), disk_mb=disk_mb(Path("n1.data"))
-                )
+                record.sample(memory_mb=memory_mb(own), descriptors=own.num_fds(), disk_mb=disk_mb(Path("n1.data")))
                 record.note_actions(await cluster[0].healing.history(limit=300))
                 await _cause(kind, cluster, rng)
                 caused[kind] += 1
