@@ -16,9 +16,9 @@ from fdn.services.actors.settings import ActorSettings
 __all__ = ("KeptReplies", "renewed")
 
 _SLACK_S: Final = 30.0  # a handle's reply outlives its call by this time, for late copies and skewed clocks
-_LASTING_S: Final = 86_400.0  # for a call with several copies, because a frozen node may hold one of them
 _READ_BYTES_MAX: Final = 256  # a call that changes nothing runs again rather than keep a larger result
 _REVIEWED_MAX: Final = 1000
+_REVIEW_S_MAX: Final = 86_400.0
 _Changes = dict[str, KeptReply | None]
 
 
@@ -121,14 +121,16 @@ class KeptReplies:
         """Keep an outcome under the handle's own id."""
         call_id, number = call.handle or (call.id, call.number)
         if number and not ((kept := self._brief.replies.get(call_id)) and kept.number > number):
-            keep_s = _LASTING_S if call.is_repeated else min(left_s + _SLACK_S, self._settings.dedup_window_s)
+            brief_s = min(left_s + _SLACK_S, self._settings.dedup_window_s)
+            keep_s = self._settings.repeat_window_s if call.is_repeated else brief_s
             self._put(call_id, KeptReply(number, digest, now + keep_s, result), call.is_repeated, now, changes)
 
     def prolong(self, call: ActorCall, now: float, changes: _Changes) -> None:
         """Let the outcome of a call last, because the call has turned out to have several copies."""
         call_id, number = call.handle or (call.id, call.number)
         if (kept := self._brief.replies.get(call_id)) is not None and kept.number == number > 0:
-            self._put(call_id, msgspec.structs.replace(kept, expires_at=now + _LASTING_S), True, now, changes)
+            lasting = msgspec.structs.replace(kept, expires_at=now + self._settings.repeat_window_s)
+            self._put(call_id, lasting, True, now, changes)
 
     def _put(self, call_id: str, reply: KeptReply, lasts: bool, now: float, changes: _Changes) -> None:
         self._brief.drop(call_id)
@@ -174,4 +176,4 @@ class KeptReplies:
 
 def renewed(reply: KeptReply, now: float, least_s: float = 0.0) -> KeptReply:
     """Return the reply of a living task with a later expiry. The pauses between its reviews double, up to a day."""
-    return msgspec.structs.replace(reply, expires_at=now + max(least_s, min(now - reply.since, _LASTING_S)))
+    return msgspec.structs.replace(reply, expires_at=now + max(least_s, min(now - reply.since, _REVIEW_S_MAX)))

@@ -26,6 +26,8 @@ class ActorSettings:
     state_bytes_max: int = within(_MIB, 1024, _MIB)
     # Time for which an actor remembers a call's `id`, and answers a repeated call with the first reply.
     dedup_window_s: Seconds = duration(600.0, 1.0, 7 * 86_400.0)
+    # Time for which an actor keeps the outcome of a call that fdn has repeated. A frozen node may hold a copy of it.
+    repeat_window_s: Seconds = duration(86_400.0, 600.0, 30 * 86_400.0)
     # Call ids that one actor remembers. Beyond this number, the actor forgets the oldest.
     replies_max: int = within(10_000, 16, 10_000)
     # Time limit of the method that an alarm runs.

@@ -15,6 +15,7 @@ import pydantic
 import pytest
 
 import fdn
+from fdn.config_file import load
 from fdn.services.actors.ledger import ActorLedger
 from fdn.services.actors.state import LoadedState, StateCodec
 from fdn.testing import Cluster, virtual
@@ -185,6 +186,17 @@ async def test_a_late_copy_of_a_refused_call_is_refused_and_a_new_call_runs(ids:
                 await node.call("account.book", copy)
             assert raised.value.remote_type == "ValueError"
         assert await node.actor(Account, "ann", id="order-1").book(-100) == 0
+
+
+@virtual
+async def test_the_outcome_of_a_repeated_call_lasts_for_its_window():
+    settings = load(env={"FDN_ACTORS__REPEAT_WINDOW_S": "2h"}, files=()).settings
+    async with Cluster(1, app=app, settings=settings) as cluster:
+        copy = {"key": "ann", "args": [1], "id": "handle", "number": 1}
+        assert await cluster[0].call("account.book", copy | {"is_repeated": True}) == 1
+        for balance in (1, 2):
+            await cluster.skip("90m")
+            assert await cluster[0].call("account.book", copy) == balance
 
 
 @pytest.mark.parametrize("outage", ["11m", "9d"])

@@ -18,6 +18,7 @@ __all__ = ("ENVIRONMENT", "LapRecord", "disk_mb", "memory_mb", "summarize")
 ENVIRONMENT: Final = {
     "FDN_CONSENSUS__LOG_ENTRIES": "500",
     "FDN_PARTITIONS__LOG_BYTES": "128KiB",
+    "FDN_ACTORS__REPEAT_WINDOW_S": "10m",
     "FDN_JOURNAL__ENTRIES_PER_KIND": "20",
     "FDN_TRACES__SPANS_MAX": "2048",
     "FDN_TRACES__KEPT_BYTES_MAX": "256KiB",
