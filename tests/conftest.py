@@ -7,6 +7,7 @@ import itertools
 import os
 import shutil
 import sys
+import threading
 from pathlib import Path
 
 import hypothesis
@@ -95,6 +96,17 @@ def own_garbage():
     yield
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def own_clients():
+    """Report an open blocking client in the file that left it, and not in a later test that counts threads."""
+    before = set(threading.enumerate())
+    yield
+    started = [thread for thread in set(threading.enumerate()) - before if thread.name.startswith("fdn-client")]
+    for thread in started:
+        thread.join(10)
+    assert not [thread.name for thread in started if thread.is_alive()]
 
 
 @pytest.fixture(scope="session", autouse=True)
