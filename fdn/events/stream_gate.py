@@ -14,6 +14,7 @@ from fdn.errors import DeadlineExceeded, Error, NotFound, Unreachable
 from fdn.events.unplaced_events import UnplacedEvents
 from fdn.messages.subjects import Patterns
 from fdn.runtime.links.greeting import Greeter
+from fdn.runtime.loops.loop_call import run_there
 from fdn.runtime.loops.plane_thread import PlaneHost
 from fdn.runtime.membership.view import View
 from fdn.scopes.context import get_scope
@@ -94,11 +95,12 @@ class StreamGate:
             if self.sink is not None or self._has_streams:
                 host.post(control.links.send_clients, Envelope(Kind.CORE, "fdn.streams"))
 
+        async def answer(payload: Any) -> Any:
+            return await run_there(self._loop, self._answer(payload))
+
         self._load = lambda: host.post(load, PART)
         self.on_change.append(tell_clients)
-        control.requests.answers["fdn.stream.subjects"] = lambda payload: asyncio.wrap_future(
-            asyncio.run_coroutine_threadsafe(self._answer(payload), self._loop)
-        )
+        control.requests.answers["fdn.stream.subjects"] = answer
 
     @property
     def is_cut_off(self) -> bool:

@@ -5,6 +5,8 @@ import contextlib
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
+from fdn.errors import Unreachable
+
 __all__ = ("run_on", "run_there")
 
 T = TypeVar("T")
@@ -36,7 +38,11 @@ async def run_on(loop: asyncio.AbstractEventLoop, make: Callable[[], Coroutine[A
 
 
 async def run_there(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine on another thread's loop. It costs half as much as `asyncio.run_coroutine_threadsafe`."""
+    """Run a coroutine on another thread's loop. It costs half as much as `asyncio.run_coroutine_threadsafe`.
+
+    Raises:
+        Unreachable: That loop has ended.
+    """
     here = asyncio.get_running_loop()
     ended: asyncio.Future[asyncio.Task[T]] = here.create_future()
     started: list[asyncio.Task[T]] = []
@@ -55,7 +61,11 @@ async def run_there(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T
         if not ended.done():
             ended.set_result(task)
 
-    loop.call_soon_threadsafe(start)
+    try:
+        loop.call_soon_threadsafe(start)
+    except RuntimeError:
+        work.close()
+        raise Unreachable("the node's event loop has ended", hint="stop a node before its loop ends") from None
     try:
         task = await ended
     except asyncio.CancelledError:

@@ -14,6 +14,7 @@ import msgspec
 from fdn.errors import Conflict, DeadlineExceeded, Error, to_wire
 from fdn.parts import PartOf
 from fdn.runtime.control.request_fields import read
+from fdn.runtime.loops.loop_call import run_there
 from fdn.runtime.parts.hand_over import PendingMove, RetireReport
 from fdn.runtime.parts.part import Part
 
@@ -58,7 +59,7 @@ class RetirementPart(Part):
 
     async def answer(self, name: str, payload: Any) -> Any:
         action = read(payload or {}, _Request).action
-        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._answer(action), self.kernel.loop))
+        return await run_there(self.kernel.loop, self._answer(action))
 
     async def retire(
         self, timeout_s: float | None, progress: Callable[[Sequence[PendingMove]], object] | None

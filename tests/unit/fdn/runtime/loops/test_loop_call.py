@@ -3,7 +3,8 @@ import threading
 
 import pytest
 
-from fdn.runtime.loops.loop_call import run_on
+from fdn.errors import Unreachable
+from fdn.runtime.loops.loop_call import run_on, run_there
 from tests.unit.fdn.harness import virtual
 
 
@@ -35,5 +36,7 @@ def test_on_another_loop():
         loop.call_soon_threadsafe(loop.stop)
         thread.join()
         loop.close()
+    with pytest.raises(Unreachable, match="ended"):
+        asyncio.run(run_there(loop, thread_name()))
     with pytest.raises(RuntimeError, match="ended"):
         asyncio.run(run_on(loop, thread_name, 1.0))

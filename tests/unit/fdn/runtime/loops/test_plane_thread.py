@@ -103,6 +103,7 @@ def test_what_still_runs_is_cancelled_at_the_end():
                 cleaned_up.set()
 
         task = asyncio.create_task(plane.run(work()))
+        await asyncio.sleep(0)  # on Python 3.14, `call` may return without a pass of this loop
         await plane.call(lambda: None)
         assert await plane.close(20)
         with pytest.raises(asyncio.CancelledError):
