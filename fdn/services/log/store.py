@@ -32,6 +32,7 @@ _REMOVE_BYTES_MAX: Final = 256 * 1024 * 1024  # of one log in one sweep, during 
 _SCRUB_READS: Final = 8  # in one call
 _PAGE_BYTES: Final = 4096
 _SPARE_PAGES: Final = 32  # free pages that stay in the file, besides an eighth of it
+_SHRINK_PAGES_MIN: Final = 256  # in one call on a full disk; the write-ahead log keeps room for them
 _SHRINK_PAGES_MAX: Final = 4096  # in one call
 _WAL_BYTES_KEPT: Final = 1000 * _PAGE_BYTES  # SQLite checkpoints after 1,000 pages, so only a burst needs more
 _PRAGMAS: Final = (f"page_size={_PAGE_BYTES}", "secure_delete=OFF", f"journal_size_limit={_WAL_BYTES_KEPT}")
@@ -237,10 +238,13 @@ class StreamStore:
         if self._mark is not None:
             self._mark.sync()
         spare = self._number("PRAGMA freelist_count") - _SPARE_PAGES - self._number("PRAGMA page_count") // 8
-        if spare > 0:
-            pages = min(spare + _SPARE_PAGES, _SHRINK_PAGES_MAX)
-            self._db.executescript(f"PRAGMA incremental_vacuum({pages}); PRAGMA wal_checkpoint")
-        return spare > _SHRINK_PAGES_MAX
+        if spare <= 0:
+            return False
+        # Moved pages pass through the write-ahead log, which must leave room for the node's other files.
+        affordable = max(_SHRINK_PAGES_MIN, self._disk_free_bytes() // _PAGE_BYTES // 8)
+        pages = min(spare + _SPARE_PAGES, affordable, _SHRINK_PAGES_MAX)
+        self._db.executescript(f"PRAGMA incremental_vacuum({pages}); PRAGMA wal_checkpoint")
+        return spare > pages
 
     def checkpoint(self) -> None:
         """Move the write-ahead log into the file, so that the next write reuses the log's space."""
@@ -248,9 +252,13 @@ class StreamStore:
 
     def usage(self) -> tuple[int, int]:
         """Return the bytes in use, and the bytes that are free in the file and on its disk."""
-        spare, disk = self._number("PRAGMA freelist_count"), os.statvfs(self.path.parent)
+        spare = self._number("PRAGMA freelist_count")
         used = self._number("PRAGMA page_count") - spare
-        return used * _PAGE_BYTES, spare * _PAGE_BYTES + disk.f_bavail * disk.f_frsize
+        return used * _PAGE_BYTES, spare * _PAGE_BYTES + self._disk_free_bytes()
+
+    def _disk_free_bytes(self) -> int:
+        disk = os.statvfs(self.path.parent)
+        return disk.f_bavail * disk.f_frsize
 
     # -- opening
 

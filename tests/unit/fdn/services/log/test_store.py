@@ -140,3 +140,15 @@ def test_the_file_gives_back_the_space_of_removed_batches(store):
     store.sweep([(ROW.changed(policy=StreamPolicy(events_max=10)), 36)], 40.0)
     assert not store.shrink()
     assert store.path.stat().st_size < 700_000
+
+
+def test_a_file_on_a_nearly_full_disk_shrinks_without_more_space(store, monkeypatch):
+    for it in range(7, 307):
+        store.write([LogWrite("u", [EventBatch(it, 2, 10 * it, float(it), 100_000 * it, bytes(100_000))])])
+    store.sweep([(ROW.changed(policy=StreamPolicy(events_max=1000)), 306)], 400.0)
+    store.checkpoint()
+    monkeypatch.setattr(store, "_disk_free_bytes", lambda: 8_000_000)
+    wal = store.path.with_name(f"{store.path.name}-wal")
+    sizes = [wal.stat().st_size for _ in iter(store.shrink, False)]
+    assert max(sizes) <= 4_096_000
+    assert store.path.stat().st_size < 13_000_000
