@@ -303,6 +303,7 @@ class TaskQueue:
         elif report.outcome == "restarted":
             self.ledger.files.delete(record.file)
             record.packed, record.file = report.packed, None
+            record.is_checked = True  # by the workflow's own function
             flows.restart(record.id, head, now)
             if self.policy.per and key_of(record.packed, self.policy) != record.key:
                 flows.own(record.id, head, "")

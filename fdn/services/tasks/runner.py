@@ -451,15 +451,19 @@ class TaskRunner:
                 raise
             if run.is_ending or self._is_closed:
                 return RunReport(grant.token, "stopped")
-            if is_misfit and isinstance(error, BadRequest):  # the leader decides whether the task fails
-                _log.info("task %s %s: %s", self._name, grant.id, error.message, extra={"task": self._name})
-                return RunReport(grant.token, "failed", _encode(to_wire(error, node=self._host.node)), is_misfit=True)
+            if is_misfit and isinstance(error, BadRequest):
+                return self._misfit(grant, error)
             self._meter.failed(began, scope, "", error)
             return self._failure(grant, error, may_retry=is_called)
         finally:
             self.run_s += self._loop.time() - began
         self._meter.done(began, scope, "")
         return report
+
+    def _misfit(self, grant: TaskGrant, error: BadRequest) -> RunReport:
+        """Report arguments that do not fit this node's function. The leader decides whether the task fails."""
+        _log.info("task %s %s: %s", self._name, grant.id, error.message, extra={"task": self._name})
+        return RunReport(grant.token, "failed", _encode(to_wire(error, node=self._host.node)), is_misfit=True)
 
     def _read(self, packed: bytes) -> dict[str, Any]:
         return self._signature.read(packed)

@@ -3,9 +3,10 @@
 from collections.abc import Awaitable
 from typing import Any
 
-from fdn.errors import Denied
+from fdn.errors import BadRequest, Denied
 from fdn.scopes.context import Scope
 from fdn.services.tasks.definition import TaskDefinition
+from fdn.services.tasks.held_runs import RunInterrupted
 from fdn.services.tasks.messages import ToTaskLeader
 from fdn.services.tasks.runner import HeldRun, RunnerHost, TaskRunner
 from fdn.services.tasks.values import pack_value, too_large
@@ -31,7 +32,7 @@ class WorkflowRunner(TaskRunner):
         await self._steps.close()
 
     def _read(self, packed: bytes) -> dict[str, Any]:
-        return {}  # each pass reads its own arguments, so that a misfit is an error of the replay
+        return {}  # each pass reads its own arguments, because a misfit with a history may owe undos
 
     def _invoke(self, run: HeldRun, scope: Scope, values: dict[str, Any], packed: bytes) -> Awaitable[Any]:
         settings = self._host.settings
@@ -41,7 +42,13 @@ class WorkflowRunner(TaskRunner):
                 return replay.flow if kind is Flow else self._supply(run, scope, kind)
 
             replay.flow = Flow(replay, self._definition, self._steps, supply)
-            result = await self._call(run, self._signature.read(packed), supply)
+            try:
+                arguments = self._signature.read(packed)
+            except BadRequest as error:
+                if replay.history.steps:
+                    raise
+                raise RunInterrupted(self._misfit(run.grant, error)) from None
+            result = await self._call(run, arguments, supply)
             if replay.undos:  # a result that cannot be stored fails the workflow while it can still undo
                 size = len(pack_value(f"the result of task {self._name}", result))
                 if size > settings.value_bytes_max:

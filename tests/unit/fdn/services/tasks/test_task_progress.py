@@ -281,6 +281,34 @@ async def test_the_options_follow_the_youngest_running_node():
         assert await options() == (1, "every 60s")
 
 
+@pytest.mark.parametrize("options", [{}, {"per": "user", "concurrency": 1}, {"timeout": "1h"}])
+@virtual
+async def test_a_new_workflow_goes_to_a_node_whose_signature_it_fits(options: dict[str, Any]):
+    def build(kind: type) -> tuple[fdn.App, Any]:
+        app = fdn.App("shop")
+
+        @app.workflow(**options)
+        async def order(flow: fdn.Flow, user: str, item: kind) -> Any:
+            return kind(item), await flow.signal("paid")
+
+        return app, order
+
+    (old, _), (new, order) = build(int), build(str)
+    async with Cluster(1, app=old) as cluster:
+        node = cluster[0]
+        with pytest.raises(fdn.BadRequest, match="do not fit"):
+            await (await node.submit("order", "ann", "a")).result(5)
+        runs = [await node.submit(order, "ann", "a")]
+        await runs[0].signal("paid", 1)
+        assert await problems(node) == ["task_failures:order", "task_misfit:order"]
+        await cluster.start("new", new, data_dir="")
+        assert await runs[0].result(20) == ["a", 1]
+        runs = [await node.submit("order", "ann", it) for it in ("b", 2, "c", 3)]
+        for run in runs:
+            await run.signal("paid", 1)
+        assert [await it.result(20) for it in runs] == [["b", 1], [2, 1], ["c", 1], [3, 1]]
+
+
 @pytest.mark.parametrize("options", [{}, {"rate": 4}, {"per": "user", "key_rate": 4}, {"per": "user", "ordered": True}])
 @virtual
 async def test_arguments_go_to_a_node_whose_signature_they_fit(options: dict[str, Any]):
