@@ -160,7 +160,10 @@ def shape_of_value(value: Any, depth: int = 0) -> WireShape:
 
 
 def misfits(sent: WireShape, accepted: WireShape, path: str) -> Iterator[str]:
-    """Yield each reason why a value of the shape `sent` could fail to decode. A sender of unknown shape passes."""
+    """Yield each reason why a value of the shape `sent` could fail to decode, or lose a renamed field.
+
+    A sender of unknown shape passes.
+    """
     if "any" in (sent.kind, accepted.kind):
         return
     if sent.kind == "union":
@@ -203,9 +206,12 @@ def _field_misfits(sent: WireShape, accepted: WireShape, path: str) -> Iterator[
             yield f"{place} is required, and {'may be left out' if key in given else 'is not sent'}"
         if key in given:
             yield from misfits(given[key].shape, field.shape, place)
-    for key, field in given.items():
-        if accepted.is_closed and key not in wanted:
+    defaulted = [it for key, it in wanted.items() if key not in given and not it.is_required]
+    for field in (it for key, it in given.items() if key not in wanted):
+        if accepted.is_closed:
             yield f"{path}.{field.name} is sent, and {accepted} refuses it".lstrip(".")
+        elif path and (renamed := next((it for it in defaulted if it.shape == field.shape), None)):
+            yield f"{path}.{field.name} is dropped, and {path}.{renamed.name} takes its default"
 
 
 def _takes(shape: WireShape, value: Any) -> bool:

@@ -67,6 +67,20 @@ def test_the_comparison_of_types_agrees_with_the_decoder(sent: Any, value: Any, 
     assert any(misfits(shape_of_type(sent), shape_of_type(accepted), "value")) == is_refused
 
 
+@pytest.mark.parametrize(
+    ("fields", "reasons"),
+    [
+        ([("cents", int, 0)], ["order.amount is dropped, and order.cents takes its default"]),
+        ([("cents", int, msgspec.field(default=0, name="amount"))], []),
+        ([("amount", int), ("cents", int, 0)], []),
+        ([("note", str, "")], []),
+    ],
+)
+def test_a_renamed_field_with_a_default_is_named(fields, reasons):
+    sent, accepted = (shape_of_type(msgspec.defstruct("Order", it)) for it in ([("amount", int)], fields))
+    assert [*misfits(sent, accepted, "order")] == reasons
+
+
 def contract(signature: str) -> Contract:
     names: dict[str, Any] = {"fdn": fdn, "Item": Item, "Counted": Counted, "AsyncIterator": AsyncIterator}
     exec(f"async def handler{signature}: {'yield' if 'Iterator' in signature else '...'}", names)  # noqa: S102
