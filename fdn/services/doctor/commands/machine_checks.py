@@ -1,5 +1,6 @@
 """The machine checks of `fdn doctor`. Each answers one question about this machine, and never raises."""
 
+import contextlib
 import enum
 import importlib
 import os
@@ -68,7 +69,7 @@ def examine(invocation: Invocation) -> list[CheckResult]:
         _shared_memory(Path("/dev/shm")),
         _loopback("loopback", socket.AF_INET, "127.0.0.1"),
         _loopback("loopback ipv6", socket.AF_INET6, "::1"),
-        _ports(),
+        _ports(_base_of(invocation.env)),
         *_configuration(invocation.env),
         _context(invocation),
     ]
@@ -179,9 +180,19 @@ def _loopback(name: str, family: socket.AddressFamily, host: str) -> CheckResult
     return CheckResult(name, Verdict.OK, f"{host} connects and carries data")
 
 
-def _ports() -> CheckResult:
-    """Whether the default ports are free. Taken ones are no fault: a node may be running."""
-    base = Endpoint.parse(DEFAULT_TARGET)
+def _base_of(env: Mapping[str, str]) -> Endpoint:
+    """Return the address at which `fdn run` would listen."""
+    with contextlib.suppress(Error):  # the check of the configuration names the fault
+        loaded = load({}, env)
+        if loaded.origins["bind"] != "default":
+            return loaded.settings.bind_address.base
+    return Endpoint.parse(DEFAULT_TARGET)
+
+
+def _ports(base: Endpoint) -> CheckResult:
+    """Whether a node's ports are free. Taken ones are no fault: a node may be running."""
+    if not base.port:
+        return CheckResult("ports", Verdict.OK, f"{base} needs no fixed port")
     ports = [base.for_channel(channel).port for channel in Channel]
     taken = [port for port in ports if not _is_free(port)]
     name = f"ports {ports[0]}-{ports[-1]}"
@@ -193,7 +204,7 @@ def _ports() -> CheckResult:
         name,
         Verdict.WARN,
         f"in use on 127.0.0.1: {', '.join(map(str, taken))}",
-        f"bind to the next free group with bind = {DEFAULT_TARGET}+, or to any with port 0",
+        f"bind to the next free group with bind = {base}+, or to any with port 0",
     )
 
 

@@ -163,9 +163,17 @@ def test_loopback(monkeypatch: pytest.MonkeyPatch) -> None:
 )
 def test_ports(taken: set[int], verdict: Verdict, said: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(machine_checks, "_is_free", lambda port: port not in taken)
-    found = machine_checks._ports()
+    found = machine_checks._ports(machine_checks._base_of({}))
     assert (found.name, found.verdict) == ("ports 7400-7403", verdict)
     assert said in found.detail
+
+
+@pytest.mark.parametrize(("bind", "ports"), [("127.0.0.1:9100+", range(9100, 9104)), ("tcp://127.0.0.1:0", ())])
+def test_only_the_configured_ports_are_probed(bind, ports, monkeypatch):
+    probed = []
+    monkeypatch.setattr(machine_checks, "_is_free", probed.append)
+    examine(Invocation(env={"FDN_BIND": bind}))
+    assert probed == [*ports]
 
 
 def test_whether_a_port_is_free(listener: int, closed_port: int) -> None:
