@@ -24,7 +24,7 @@ _Option = Callable[[Any], Any]
 def _size(written: str) -> int:
     text = written.strip()
     try:
-        if found := re.fullmatch(r"([\d.]+)\s*([kmgt])i?b?", text.lower()):  # as each platform's users write it
+        if found := re.fullmatch(r"([\d.,]+)\s*([kmgt])i?b?", text.lower()):  # as each platform's users write it
             return round(parse_number(found[1]) * (1024 << 10 * "kmgt".index(found[2])))
         return parse_size(text)
     except ValueError as error:

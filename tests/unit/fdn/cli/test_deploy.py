@@ -40,7 +40,7 @@ def test_one_description_serves_every_platform(tmp_path, capsys):
 
 @pytest.mark.parametrize(
     ("written", "mebibytes"),
-    [("512m", 512), ("512M", 512), ("1G", 1024), ("2GB", 2048), ("1.5 g", 1536), ("100000000", 0)],
+    [("512m", 512), ("512M", 512), ("1G", 1024), ("2GB", 2048), ("1.5 g", 1536), ("1,5G", 1536), ("100000000", 0)],
 )
 def test_each_file_states_the_exact_memory_and_has_places_for_weights_and_backups(written, mebibytes, capsys):
     for words, key, suffix in (
