@@ -7,6 +7,7 @@ start is a new node.
 
 import contextlib
 import dataclasses
+import errno
 import fcntl
 import json
 import os
@@ -175,7 +176,7 @@ def establish(name: str, data_dir: str) -> NodeIdentity:
     except OSError as error:
         raise ConfigError(
             f"data_dir {data_dir!r} cannot be used: {error.strerror or error}",
-            hint="name a directory that this user may write to",
+            hint=_full_disk_hint(error) or "name a directory that this user may write to",
         ) from error
     try:
         return _renew(directory, name, lock_fd)
@@ -184,9 +185,14 @@ def establish(name: str, data_dir: str) -> NodeIdentity:
         if isinstance(error, OSError):
             raise ConfigError(
                 f"the identity in data_dir {data_dir!r} cannot be kept: {error.strerror or error}",
-                hint="make the directory and its files readable and writable for this user",
+                hint=_full_disk_hint(error) or "make the directory and its files readable and writable for this user",
             ) from error
         raise
+
+
+def _full_disk_hint(error: OSError) -> str:
+    is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
+    return "free space on the disk, or enlarge it; delete no file in data_dir" if is_full else ""
 
 
 def _lock(directory: Path) -> int:

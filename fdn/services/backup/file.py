@@ -58,7 +58,7 @@ def read_passphrase(path: str) -> bytes:
     Raises:
         ConfigError: The file cannot be read, or is empty.
     """
-    hint = "write a long random text into it, such as the output of `openssl rand -hex 32`"
+    hint = "an existing backup needs its own passphrase; for a new backup, store the output of `openssl rand -hex 32`"
     try:
         passphrase = Path(path).expanduser().read_bytes().rstrip(b"\r\n")
     except OSError as error:

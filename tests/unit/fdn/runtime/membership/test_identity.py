@@ -1,3 +1,4 @@
+import errno
 import json
 import os
 import re
@@ -91,6 +92,15 @@ def test_directories_that_cannot_be_used(tmp_path: Path):
     (tmp_path / "odd" / "identity.json").mkdir(parents=True)
     with pytest.raises(ConfigError, match="cannot be kept"):
         establish("n1", str(tmp_path / "odd"))
+
+
+def test_a_full_disk_is_not_taken_for_missing_rights(tmp_path: Path, monkeypatch):
+    def fail(descriptor):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(os, "fsync", fail)
+    with pytest.raises(ConfigError, match="free space on the disk"):
+        establish("n1", str(tmp_path))
 
 
 def test_no_descriptor_is_left_by_a_start_that_fails(tmp_path: Path):
