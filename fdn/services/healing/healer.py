@@ -190,7 +190,7 @@ class HealingLoop:
         if verdict and age_s > limit_s + self._settings.interval_s + _EVIDENCE_S:
             return ended("stopped", f"no healer looked in time, and the problem was gone after {rough_duration(age_s)}")
         if verdict:
-            return ended("helped", f"{action.expect}, after {rough_duration(age_s)}")
+            return ended("helped", f"{action.expect}, confirmed after {rough_duration(age_s)}")
         if verdict is None and age_s < limit_s:
             return action
         result = f"no effect within {rough_duration(age_s)}"
