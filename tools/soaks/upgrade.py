@@ -29,6 +29,7 @@ _ROOT: Final = Path(__file__).parents[2]
 _KINDS: Final = ("calls", "keys", "jobs", "events", "tasks", "workflows", "actors")
 _ORDERS: Final = 4  # that begin to wait before each direction; half of them wait until the end
 _WAIT_S: Final = 90.0
+_PLANTED: Final = "task_failures:order"
 # The operator's command asks this process, which owns the nodes, and waits until the node runs again.
 _RESTART: Final = "echo {node} > asked && mv asked restart && while [ -e restart ]; do sleep 0.1; done"
 
@@ -83,6 +84,8 @@ class _Rollout:
         cluster.environment["PYTHONPATH"] = self._trees["new"]
         self._settle()
         pause.unlink()
+        with cluster[0].client() as client:  # a problem that begins during the upgrade would halt it
+            eventually("odd orders fail", lambda: _PLANTED in {it.id for it in client.problems.ls()}, _WAIT_S)
         states = [self._state()]
         former = states[0].split()[0]
         with self._calling():
