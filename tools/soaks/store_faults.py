@@ -14,6 +14,7 @@ from typing import Any, ClassVar, Final
 from fdn.errors import Error
 from fdn.sync import Client
 from fdn.testing import NodeProcess, ProcessCluster, eventually
+from tools.runs import say
 from tools.soaks.streams_app import FROZEN
 
 __all__ = ("ENVIRONMENT", "StoreFaults", "StreamFaults")
@@ -94,7 +95,11 @@ class StoreFaults:
             is_well = all("reports diverged" in it for it in problem.split(", ") if it)  # the end counts incidents
             return is_well and is_fed and self._log_holders() >= {node.id for node in self.stores}
 
-        eventually(f"the {self.STORE} and consensus have three working copies", is_whole, _MEND_S)
+        try:
+            eventually(f"the {self.STORE} and consensus have three working copies", is_whole, _MEND_S)
+        except AssertionError as error:
+            error.add_note(f"current Raft logs: {self._log_holders()}; {self.STORE}: {self._described()}")
+            raise
 
     def folder_of(self, node: NodeProcess) -> Path:
         """Return a storing node's `data_dir`."""
@@ -163,6 +168,7 @@ class StoreFaults:
         if not holders:
             return
         folder = self.folder_of(node := self._rng.choice(holders))
+        say(f"soak: a bit flips in {name} of {node.name}")
         if name.endswith("-wal"):
             node.kill()
         else:
