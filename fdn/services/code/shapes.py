@@ -13,7 +13,7 @@ from msgspec import inspect as kinds
 
 from fdn.messages.models import is_model
 
-__all__ = ("ANY", "NONE", "ShapeField", "WireShape", "misfits", "shape_of_type", "shape_of_value")
+__all__ = ("ANY", "NONE", "RenamedField", "ShapeField", "WireShape", "misfits", "shape_of_type", "shape_of_value")
 
 _DEPTH_MAX: Final = 8
 _SCALARS: Final = {
@@ -159,6 +159,10 @@ def shape_of_value(value: Any, depth: int = 0) -> WireShape:
     return WireShape("bytes") if type(value) is bytes else ANY
 
 
+class RenamedField(str):
+    """A reason from `misfits` that decoding a value would not show."""
+
+
 def misfits(sent: WireShape, accepted: WireShape, path: str) -> Iterator[str]:
     """Yield each reason why a value of the shape `sent` could fail to decode, or lose a renamed field.
 
@@ -211,7 +215,7 @@ def _field_misfits(sent: WireShape, accepted: WireShape, path: str) -> Iterator[
         if accepted.is_closed:
             yield f"{path}.{field.name} is sent, and {accepted} refuses it".lstrip(".")
         elif path and (renamed := next((it for it in defaulted if it.shape == field.shape), None)):
-            yield f"{path}.{field.name} is dropped, and {path}.{renamed.name} takes its default"
+            yield RenamedField(f"{path}.{field.name} is dropped, and {path}.{renamed.name} takes its default")
 
 
 def _takes(shape: WireShape, value: Any) -> bool:

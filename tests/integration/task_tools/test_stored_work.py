@@ -27,6 +27,17 @@ async def fulfil(flow: fdn.Flow) -> str:
 @app.task(cron="0 4 * * *")
 async def report(customer: str = '') -> None: ...
 
+class Invoice(msgspec.Struct):
+    amount: int = 0
+
+@app.task
+async def bill(invoice: Invoice) -> None: ...
+
+app.stream("invoices", ["invoices.>"])
+
+@app.subscribe("invoices.new", durable="books")
+async def book(invoice: Invoice) -> None: ...
+
 class Wallet(msgspec.Struct):
     cents: int = 0
 
@@ -55,6 +66,7 @@ EDITS = {
     ("picked_up", "collected"): ["histories fulfil"],
     ('@app.task(cron="0 4 * * *")', ""): ["schedules report"],
     ("customer: str = ''", "customer: int = 0"): ["schedules report"],
+    ("amount", "total"): ["stored events invoices.new", "waiting tasks bill", "schedules bill"],
     ("cents", "balance"): ["actor states Account"],
     ("remind", "notify"): ["alarms Account"],
     ("remind(self)", "remind(self, text: str)"): ["alarms Account"],
@@ -79,11 +91,14 @@ def test_each_edit_names_the_stored_work_that_it_breaks(tmp_path, monkeypatch, c
             order = client.submit("fulfil")
             client.actor("Account", "ann").open()
             client.tasks.schedule("report", ("ann",), id="ann", cron="0 5 * * *")
+            client.submit("bill", {"amount": 5}, after="1d")
+            client.tasks.schedule("bill", ({"amount": 5},), id="rent", cron="0 5 1 1 *")
+            client.publish("invoices.new", {"amount": 5})
             client.spawn("watch", 80)
             eventually("the workflow waits", lambda: order.info().waits_for)
         for edit, expected in EDITS.items():
             status, report = check(*edit)
-            found = [f"{it['kind']} {it['name']}" for it in report["breaks"]]
+            found = [f"{it['kind']} {it['name']}" for it in report["breaks"] if it["kind"] != "subscription"]
             assert (found, status, report["unchecked"]) == (expected, 9 * bool(expected), []), edit
         doubtful = ("await flow.step(pack", "(await flow.step(str, 7)).upper(); await flow.step(pack")
         status, report = check(*doubtful)

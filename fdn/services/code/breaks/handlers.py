@@ -6,9 +6,9 @@ from fdn.services.code.breaks.findings import BuildBreak
 from fdn.services.code.contracts import Contract
 from fdn.services.code.lookup import CodeLookup, reaches, seen_callers
 from fdn.services.code.requests import CodeCaller, NodeApps
-from fdn.services.code.shapes import ANY, NONE, WireShape, misfits
+from fdn.services.code.shapes import ANY, NONE, RenamedField, WireShape, misfits
 
-__all__ = ("handler_breaks", "payload_misfits")
+__all__ = ("handler_breaks", "payload_misfits", "renamed_field")
 
 
 def payload_misfits(payload: WireShape, contract: Contract) -> list[str]:
@@ -29,6 +29,12 @@ def payload_misfits(payload: WireShape, contract: Contract) -> list[str]:
     return list(
         misfits(payload, WireShape("tuple" if payload.kind in ("tuple", "list") else "record", fields=parameters), "")
     )
+
+
+def renamed_field(running: Collection[Contract], new: Contract) -> str:
+    """Return why a handler's stored requests would lose a field although they decode, or an empty text."""
+    versions = (it for it in running if (it.kind, it.name) == (new.kind, new.name))
+    return next((str(it) for old in versions for it in _request_changes(old, new) if isinstance(it, RenamedField)), "")
 
 
 def handler_breaks(
@@ -58,7 +64,7 @@ def handler_breaks(
             is_affected = of_all or spelled or (of_request and not _is_literal(payload, pairs))
             (read if is_affected else unaffected).append(caller)
             of_request += spelled if not of_request else ()
-        if reasons := [*dict.fromkeys(of_all + of_request)]:
+        if reasons := [*dict.fromkeys(map(str, of_all + of_request))]:
             seen = [it for it in seen_callers(members, versions[0]) if not _is_cleared(it, read, unaffected, members)]
             yield BuildBreak(kind, name, reasons, read + seen)
 

@@ -15,7 +15,7 @@ from fdn.messages.encoding import encode_inline
 from fdn.messages.payloads import PLAIN, decode, signature_of
 from fdn.services.actors.requests import ReadActorStates, SavedStates
 from fdn.services.code.breaks.findings import BuildBreak, BuildReport
-from fdn.services.code.breaks.handlers import payload_misfits
+from fdn.services.code.breaks.handlers import payload_misfits, renamed_field
 from fdn.services.code.commands.asking import some_names
 from fdn.services.code.contracts import Contract
 from fdn.services.code.lookup import reaches
@@ -64,9 +64,7 @@ class StoredCheck:
             fitting: list[TaskInfo] = []
             self._tally("waiting tasks", name, self._decoded_tasks(name, tasks.get(name), fitting))
             self._tally("histories", name, self._played(tasks[name][1], fitting) if fitting else (), shows_none=False)
-            self._tally(
-                "schedules", name, self._scheduled(name, tasks[name][1] if name in tasks else None), shows_none=False
-            )
+            self._tally("schedules", name, self._scheduled(name, tasks.get(name)), shows_none=False)
         actors = {it.owner: actor for it, actor in self._new if it.kind == "actor"}
         for name in sorted({*actors, *(it.owner for it in self._running if it.kind == "actor")}):
             alarms: list[_Verdict] = []
@@ -99,12 +97,13 @@ class StoredCheck:
     ) -> Iterator[_Verdict]:
         """Judge each task's arguments, and add the workflows whose arguments fit to `fitting`."""
         query, known = ListTasks(name, ["scheduled", "waiting", "running"], limit=200, is_full=True), set[str]()
+        loss = renamed_field(self._running, declared[0]) if declared else _GONE
         while True:
             page = ask(self._client, query)
             for task in page.tasks:
                 if task.id not in known:  # a task that changes its state meanwhile may be listed twice
                     known.add(task.id)
-                    yield task.id, (reason := _GONE if declared is None else _task_refusal(task, *declared))
+                    yield task.id, (reason := (declared and _task_refusal(task, *declared)) or loss)
                     if declared is not None and declared[1].is_workflow and not reason:
                         fitting.append(msgspec.structs.replace(task, args=[], kwargs={}))
             if not page.next:
@@ -135,14 +134,15 @@ class StoredCheck:
             if place <= _SHOWN_MAX:
                 self._report.unchecked.append(f"the histories of {workflow.name} ({some_names(ids)}): {doubt}")
 
-    def _scheduled(self, name: str, declared: Any) -> Iterator[_Verdict]:
+    def _scheduled(self, name: str, declared: tuple[Contract, Any] | None) -> Iterator[_Verdict]:
         """A declaration replaces the stored schedule. Without one, the schedule goes on."""
+        loss = renamed_field(self._running, declared[0]) if declared else _GONE
         for counts in ask(self._client, CountTasks(name)):
             if counts.schedule:
                 yield counts.schedule, "" if declared else f"{_GONE}; `fdn task forget` deletes the schedule"
             for it in self._client.tasks.schedules(name) if counts.schedules else ():
                 packed = encode_inline((it.args, it.kwargs))
-                yield it.id, _refusal(functools.partial(declared.signature.read, packed)) if declared else _GONE
+                yield it.id, (declared and _refusal(functools.partial(declared[1].signature.read, packed))) or loss
 
     def _decoded_states(self, name: str, declared: Any, alarms: list[_Verdict]) -> Iterator[_Verdict]:
         """Judge each saved state, and add the verdicts on the actors' alarms to `alarms`."""
@@ -186,13 +186,14 @@ class StoredCheck:
     def _decoded_events(self, contract: Contract, handler: Callable[..., Any]) -> Iterator[_Verdict]:
         read = signature_of(contract.name, handler, strict=False).arguments
         former = [it for it in self._running if it.kind == "subscription" and it.owner == contract.owner]
+        loss = renamed_field(former, contract)
         if ask(self._client, FindStreams(contract.name)):
             for event in self._client.replay(contract.name, payload=msgspec.Raw):
                 reason = _refusal(functools.partial(read, event.payload))
                 if reason and (olds := [it for it in former if reaches(event.subject, it)]):
                     shape = shape_of_value(decode(event.payload))
                     reason *= not all(payload_misfits(shape, it) for it in olds)  # the running build refuses it too
-                yield f"{event.stream} #{event.sequence}", reason
+                yield f"{event.stream} #{event.sequence}", reason or loss
 
     def _tally(self, kind: str, name: str, verdicts: Iterable[_Verdict], *, shows_none: bool = True) -> None:
         reasons, examples, read, count = dict[str, None](), list[str](), 0, 0
@@ -230,7 +231,7 @@ def _task_refusal(task: TaskInfo, contract: Contract, declared: Any) -> str:
     # None stands for each large argument, whose type stays unchecked.
     given = dict(zip((it.name for it in contract.parameters), task.args, strict=False)) | task.kwargs
     small = (it for it in contract.parameters if given.get(it.name) is not None)
-    return next((text for it in small for text in misfits(shape_of_value(given[it.name]), it.shape, it.name)), "")
+    return next((str(text) for it in small for text in misfits(shape_of_value(given[it.name]), it.shape, it.name)), "")
 
 
 def _alarm_refusal(declared: Any, name: str, args: list[bytes]) -> str:
