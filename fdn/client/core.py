@@ -40,6 +40,8 @@ __all__ = ("Core", "Effect", "StartJob", "Stop", "closed_meanwhile")
 
 _MEMBERS: Final = "fdn.node.members"
 _MEMBERS_EVERY_S: Final = 30.0
+_ALONE_EVERY_S: Final = 0.5  # the first pause between two questions to a node without other members
+_ALONE_GROWTH: Final = 1.1  # of that pause
 _MEMBERS_TIMEOUT_S: Final = 5.0
 _DRAINING: Final = "fdn.draining"
 _CUT_OFF: Final = "fdn.cut_off"
@@ -110,6 +112,7 @@ class Core(Owner):
         self._services: dict[str, ServedName] = {}
         self._jobs: dict[int, ClientJob] = {}
         self._members_at = 0.0  # when to ask for the members again
+        self._alone_every_s = _ALONE_EVERY_S
         self._members_asked: Pending | None = None
         self._rests_until = 0.0  # while our node drains, and may be left as soon as nothing is under way
         self.events_unconfirmed = 0
@@ -651,6 +654,9 @@ class Core(Owner):
         if asked.over and asked.error is None:
             rows = asked.result()
             self.connection.addresses.on_members(rows)
+            if len(self.connection.addresses.remembered) == 1:  # the cluster may be starting
+                self._members_at = min(self._members_at, now + self._alone_every_s)
+                self._alone_every_s = min(self._alone_every_s * _ALONE_GROWTH, _MEMBERS_EVERY_S)
             # A client that connects during a partition has missed the node's notice.
             if not self.failover.due_at and isinstance(rows, list) and any(map(_is_lost, rows)):
                 self.failover.on_notice(now)

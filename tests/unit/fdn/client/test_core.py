@@ -227,6 +227,20 @@ def test_the_other_members_are_asked_for_and_remembered():
     assert ("coordination", "tcp://n9:1") in fresh.dialled()
 
 
+def test_a_client_of_a_starting_cluster_soon_learns_of_the_next_member():
+    fresh = World("tcp://n1:1")
+    fresh.core.connection.want("coordination", fresh.now)
+    fresh.hear("coordination", welcome())
+    rows = [{"endpoints": {"coordination": f"tcp://n{it}:1"}, "reachable": True, "state": "serving"} for it in (1, 2)]
+    for count in (1, 1, 2):
+        fresh.hear("coordination", (Kind.REPLY, "", fresh.sent("coordination")[-1].id, 0, None, rows[:count]))
+        fresh.pass_time(0.6)
+    fresh.pass_time(10.0)
+    assert not fresh.sent("coordination")
+    fresh.lose("coordination")
+    assert ("coordination", "tcp://n2:1") in fresh.dialled()
+
+
 def test_without_reconnecting_nobody_is_asked():
     world = World(reconnect=False)
     world.core.connection.want("coordination", world.now)
