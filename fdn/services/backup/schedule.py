@@ -144,7 +144,7 @@ class BackupSchedule:
             at = min(last.tried_at + _RETRY_S, self._after(last.tried_at))
         else:  # without `cron`, the first backup is due at once
             at = self._after(max(last.due, last.tried_at * bool(self._cron))) if self._cron or last.tried_by else 0.0
-        is_first = (last.tried_by == self._name) != bool(last.error) or not last.tried_by
+        is_first = (last.tried_by == self._name) != bool(last.error or last.is_running) or not last.tried_by
         return at if is_first else at + _YIELD_S
 
     async def _step(self, last: LastBackup) -> float:

@@ -13,6 +13,7 @@ from fdn.parts import PARTS, resolve
 from fdn.runtime.parts.backup_hooks import PartBackup
 from fdn.services.backup import requests
 from fdn.services.backup.file import RecordParser
+from fdn.services.backup.schedule import BackupSchedule
 from fdn.testing import Cluster, until, virtual
 
 
@@ -306,6 +307,23 @@ async def test_one_node_makes_each_scheduled_backup_old_files_go_and_failures_ar
         folder.unlink()
         await asyncio.sleep(30)
         assert await problem_ids(cluster[0]) == {}
+
+
+@virtual
+async def test_another_node_repeats_a_backup_whose_node_was_killed(tmp_path, monkeypatch):
+    writers = []
+
+    async def hang(schedule):
+        writers.append(schedule.info().node)
+        await asyncio.Future()
+
+    monkeypatch.setattr(BackupSchedule, "_write", hang)
+    async with Cluster(3, expect=3, parts={"backup": {"dir": str(tmp_path)}}) as cluster:
+        await until(lambda: writers)
+        cluster.kill(writers[0])
+        await cluster.start(writers[0])
+        await asyncio.sleep(80)
+        assert len(writers) == len({*writers}) == 2
 
 
 @virtual
