@@ -619,6 +619,7 @@ class Assembly:
         self._events.on_view(view)
         self._courier.on_view(view)
         self._parts.on_data_view(view)
+        self._events.gate.on_view(view)  # last, because it asks the streams part whether this view shows newer streams
 
     def _on_instances(self, changes: list[Change]) -> None:
         self._balancing.on_changes(changes)

@@ -288,7 +288,8 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         joined = Settings(join=seeds, cluster=self.settings.cluster).join
         known = {node for node, member in self._view.members.items() if member.status == "alive"}
         await self._host.run(self._control.join(joined))
-        self._events.gate.joined(await self._host.call(self._control.view), known=known)
+        await self._refresh_view()
+        self._events.gate.joined(self._view, known=known)
 
     # -- services
 

@@ -228,7 +228,6 @@ class Events:
         self._wanted.on_view(view)
         self._trees.neighbours(view.broadcast_peers)
         self.publisher.on_view(view)
-        self.gate.on_view(view)
 
     def on_event(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """An EVENT came in."""

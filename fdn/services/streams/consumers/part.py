@@ -10,7 +10,7 @@ import msgspec
 
 from fdn._dataclass import dataclass
 from fdn.declarations import DeclaredSubscription
-from fdn.errors import ConfigError, DeadlineExceeded, NotFound, NotLeader
+from fdn.errors import ConfigError, DeadlineExceeded, NotFound, NotLeader, Unreachable
 from fdn.keys.acts import acts_of
 from fdn.messages.subjects import valid_pattern
 from fdn.parts import typed_request
@@ -141,7 +141,11 @@ class ConsumersPart(Part):
         streams = await self.kernel.load(StreamsPart)
         if isinstance(request, FindStreams):
             await streams.settled()
-            return sorted(streams.overlapping(valid_pattern(request.pattern)))
+            names = sorted(streams.overlapping(valid_pattern(request.pattern)))
+            if not names and self.kernel.events.gate.is_cut_off:
+                message = f"node {self.kernel.identity.name} has not met its cluster, and cannot know its streams"
+                raise Unreachable(message, hint="start the other nodes; see `fdn members`")
+            return names
         assert isinstance(request, LeaderQuery)
         if isinstance(request, JoinGroup):  # the permission covers the pattern, which must not open every stream
             await streams.settled()

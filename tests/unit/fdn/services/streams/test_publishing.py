@@ -34,8 +34,9 @@ async def test_a_restarted_seed_waits_for_the_members_that_dial_it():
         assert await stored(store) == [1]
 
 
+@pytest.mark.parametrize("replays", [False, True])
 @virtual
-async def test_a_node_that_starts_while_its_cluster_is_down_stores_late_or_raises(caplog):
+async def test_a_node_that_starts_while_its_cluster_is_down_stores_late_or_raises(caplog, replays):
     async with Cluster() as cluster:
         await web_and_store(cluster, BOTH)
         client = cluster.client("store", "web")
@@ -49,6 +50,9 @@ async def test_a_node_that_starts_while_its_cluster_is_down_stores_late_or_raise
         assert "publishes before it has met its cluster" in caplog.text
         with pytest.raises(fdn.Unreachable, match="has not met its cluster"):
             await web.publish("orders.new", 3, durable=True)
+        if replays:  # which starts the streams part before the cluster is back
+            with pytest.raises(fdn.Unreachable, match="has not met its cluster"):
+                await anext(web.replay("orders.>"))
         for options in ({}, {"delivery": "at_least_once"}, {"delivery": "effectively_once"}):
             with pytest.raises(fdn.Unreachable, match="has not met its cluster"):
                 await client.publish("orders.new", 4, **options)
