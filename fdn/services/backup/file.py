@@ -89,6 +89,17 @@ def _as_typed(passphrase: bytes, *, required: bool = False) -> bytes:
     return typed
 
 
+def _spellings(passphrase: bytes) -> Iterable[bytes]:
+    """Return the forms in which a passphrase may have encrypted a backup, the likeliest first."""
+    typed = _as_typed(passphrase)
+    forms = [typed, passphrase]  # 0.2.0 has encrypted with the file's bytes
+    for saved, other in (("utf-8", "cp1252"), ("cp1252", "utf-8")):
+        with contextlib.suppress(UnicodeError):
+            forms.append(typed.decode(saved).encode(other))
+            break
+    return dict.fromkeys(forms)
+
+
 def _cipher(passphrase: bytes, salt: bytes) -> Any:
     return _aes()(hashlib.scrypt(passphrase, salt=salt, dklen=32, maxmem=64 * 1024 * 1024, **_SCRYPT))
 
@@ -254,7 +265,7 @@ class BackupReader:
         """
         if self.is_encrypted and not passphrase:
             raise Denied(f"{self._name} is encrypted", hint="pass --passphrase-file, or set FDN_BACKUP_PASSPHRASE")
-        spellings = dict.fromkeys((_as_typed(passphrase), passphrase))  # 0.2.0 has encrypted with the file's bytes
+        spellings = _spellings(passphrase)
         number, is_last = 0, False
         while not is_last:
             former, length = self._check, self._read(_LENGTH.size)

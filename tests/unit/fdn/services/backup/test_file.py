@@ -78,7 +78,7 @@ def test_a_restore_by_name_counts_only_the_selected_keys(only, count):
 SAVED = [b"s\xc3\xa9cret \n", "sécret\r\n".encode("utf-8-sig"), "sécret\r\n".encode("utf-16")]
 
 
-@pytest.mark.parametrize("saved", [*SAVED, "\ufeffsécret\r\n".encode("utf-16-be")])
+@pytest.mark.parametrize("saved", [*SAVED, "\ufeffsécret\r\n".encode("utf-16-be"), "sécret\r\n".encode("cp1252")])
 def test_a_passphrase_is_the_same_however_an_editor_has_saved_it(saved, tmp_path, monkeypatch):
     (tmp_path / "secret").write_bytes(saved)
     passphrase, typed = file.read_passphrase(str(tmp_path / "secret")), "sécret".encode()
