@@ -27,6 +27,7 @@ __all__ = (
     "PartBackup",
     "is_named",
     "paged",
+    "row_bytes",
 )
 
 KEYS: Final = "kv"  # the item whose keys are names too: `kv/KEY`
@@ -61,11 +62,16 @@ def is_named(name: str, pattern: str) -> bool:
     return f"{name}/".startswith(f"{pattern}/") or fnmatch.fnmatchcase(name, pattern)
 
 
+def row_bytes(row: BackupRow) -> int:
+    """Return a row's size with its overhead in memory."""
+    return len(row[0]) + len(row[1] or b"") + _ROW_BYTES
+
+
 def paged(rows: Iterable[BackupRow], rows_max: int = 2**31) -> Iterator[list[BackupRow]]:
     """Yield lists of at most `PAGE_BYTES`. A larger row has a list of its own."""
     page, size = list[BackupRow](), 0
     for row in rows:
-        more = len(row[0]) + len(row[1] or b"") + _ROW_BYTES
+        more = row_bytes(row)
         if page and (size + more > PAGE_BYTES or len(page) >= rows_max):
             yield page
             page, size = [], 0

@@ -12,7 +12,7 @@ from typing import Any, Final, cast
 import msgspec
 
 from fdn.errors import Conflict, NotFound, NotLeader
-from fdn.runtime.parts.backup_hooks import SHARED, BackupRecord, BackupRow, BackupRun, PartBackup, paged
+from fdn.runtime.parts.backup_hooks import SHARED, BackupRecord, BackupRow, BackupRun, PartBackup, paged, row_bytes
 from fdn.services.log.backup import LogAsk, LogBackupServer, LogsBackup, each_of
 from fdn.services.log.holder import CopyHolder
 from fdn.services.log.records import StreamRow
@@ -223,7 +223,7 @@ class PartitionsBackup(LogsBackup):
             else:
                 row = key, value if value is None else self._tenant(tenant).restored(rest, value)
             self._waiting[record.kind].append(row)
-            self._waiting_bytes += len(key) + len(value or b"")
+            self._waiting_bytes += row_bytes(row)
         if self._waiting_bytes >= _WAITING_BYTES_MAX:
             await self._flush()
 
