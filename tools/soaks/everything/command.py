@@ -1,7 +1,7 @@
 """Runs calls, streams, tasks, workflows, actors, keys, configuration, alerts and healing at once, under faults.
 
 Each lap kills and freezes nodes, cuts one off, fills a disk, slows a worker, takes a backup, and restarts nodes in
-turn. The slopes come from one point for each lap after the warm-up, which is at least the first half.
+turn. The slopes come from one point for each lap after the warm-up, which is the first half.
 The run fails if anything is lost or doubled, if fewer than 99.9 % of the client's first attempts succeed, or if a
 slope's 95 % interval lies wholly above zero.
 A run with fewer than three laps after the warm-up has no slopes, and fails too.
@@ -52,8 +52,6 @@ def run(arguments: Sequence[str]) -> int:
         if hours := options.virtual_hours:
             result = run_virtual(hours, options.scale or _VIRTUAL_SCALE, hours / 2, options.seed)
         else:
-            hours = options.minutes / 60
-            filled_h = min(1.0, hours * 2 / 3)  # the fine history of metrics fills in the first hour
-            result = run_real(options.minutes, options.scale or 1.0, max(hours / 2, filled_h), options.seed)
+            result = run_real(options.minutes, options.scale or 1.0, options.minutes / 60 / 2, options.seed)
     result["seed"] = options.seed
     return report(options.json, result, verdict(result))
