@@ -447,7 +447,7 @@ class Core(Owner):
             case Kind.ERROR if received.id == 0:
                 self._on_denied(from_wire(received.body))
             case Kind.REPLY | Kind.ERROR | Kind.ITEM | Kind.END if received.to != _TO_CALLEE:
-                self._on_answer(channel, received)
+                self._on_answer(channel, received, now)
             case Kind.EVENT:
                 inbox = self._inboxes.get(received.id)
                 if inbox is not None:
@@ -515,10 +515,13 @@ class Core(Owner):
 
     # -- answers
 
-    def _on_answer(self, channel: str, received: ReceivedEnvelope) -> None:
-        if received.kind == Kind.ERROR and isinstance(error := from_wire(received.body), Denied):
-            self.warn_once(f"denied by the node: {error.message}")
+    def _on_answer(self, channel: str, received: ReceivedEnvelope, now: float) -> None:
         pending = self._calls.get(received.id)
+        if received.kind == Kind.ERROR:
+            if isinstance(error := from_wire(received.body), Denied):
+                self.warn_once(f"denied by the node: {error.message}")
+            elif pending is not None and channel == "data":  # also for streams, which the client does not repeat
+                self.failover.on_failed(error, pending.target, now)
         if pending is not None and pending.channel == channel:
             cancels = pending.on_answer(received)
             if pending.over:

@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from fdn.client.codec import Kind, Meta, ReceivedEnvelope, encode
 from fdn.client.connection import Owner, Phase
 from fdn.client.outbox import QueuedEnvelope
-from fdn.client.pending import Pending
+from fdn.client.pending import Pending, ReplyStream
 from fdn.client.signals import Signal
+from fdn.errors import DeadlineExceeded, Error, NoQuorum, NotFound, Unreachable
 
 if TYPE_CHECKING:
     from fdn.client.core import Core
@@ -42,6 +43,7 @@ class PartitionFailover(Owner):
 
     Attributes:
         due_at: The time of the next `tick`; 0 while the node is not cut off.
+        found: The endpoint of a member of a larger side, or empty.
         changed: Fires when a search has ended, and when the client has left its node.
         repeated: The targets and services whose callers repeat a request that is lost with its connection.
     """
@@ -61,27 +63,33 @@ class PartitionFailover(Owner):
         self._pause_s = _PAUSE_S
         self._in_flight: set[int] = set()
         self._is_needed = self._is_decided = False
-        self._found = ""
+        self.found = ""
 
     def on_notice(self, now: float) -> None:
         """The node may be cut off, or its side has changed."""
         self._end_search()
-        self._found, self._is_decided, self._pause_s = "", False, _PAUSE_S
+        self.found, self._is_decided, self._pause_s = "", False, _PAUSE_S
         self._ask_own(now)
 
     def reset(self) -> None:
         """The node is not cut off, or the client has left it."""
         self._end_search()
-        self._own, self._found, self._is_needed, self.due_at = None, "", False, 0.0
+        self._own, self.found, self._is_needed, self.due_at = None, "", False, 0.0
         self.changed.fire()
 
-    def on_refused(self, now: float) -> None:
-        """A request has failed at a node that is cut off."""
+    def on_failed(self, error: Error, target: str, now: float) -> bool:
+        """Start a search if a cut explains the error. Return whether the request may be repeated after a move."""
+        is_unoffered = isinstance(error, NotFound) and error.facts.get("unoffered") == target
+        if not self.due_at or not (is_unoffered or isinstance(error, Unreachable | NoQuorum | DeadlineExceeded)):
+            return False
         self._is_needed, self.due_at = True, now
+        return is_unoffered or error.retryable
 
     def hold_until(self, since: float, deadline_at: float) -> float:
         """Return the time until which a request that was refused at `since` may wait for a move; 0 for no wait."""
-        if self._found and all(each.deadline_at < deadline_at for each in self._calls.values() if self._binds(each)):
+        # A call mostly ends long before its deadline, but a stream may keep the client at its node for good.
+        streams = (each for each in self._calls.values() if isinstance(each, ReplyStream) and self._binds(each))
+        if self.found and all(each.deadline_at < deadline_at for each in streams):
             return deadline_at - 0.05 * (deadline_at - since)
         if self.due_at and not self._is_decided:
             return since + min(_HOLD_S_MAX, (deadline_at - since) / 2)
@@ -96,9 +104,9 @@ class PartitionFailover(Owner):
             self.scout.tick(now)
             if now >= self._answer_by or self.scout.phase not in (Phase.DIALLING, Phase.READY):
                 self._try_next(now)
-        elif self._found and not any(map(self._binds, self._calls.values())) and not self._core.serves:
+        elif self.found and not any(map(self._binds, self._calls.values())) and not self._core.serves:
             connection = self._core.connection
-            connection.addresses.prefer(self._found)
+            connection.addresses.prefer(self.found)
             connection.move_on(f"the node at {connection.endpoint} is cut off from its cluster", now, is_warning=True)
         if self.due_at and now >= self.due_at:
             self.due_at = now + _CHECK_S
@@ -175,7 +183,7 @@ class PartitionFailover(Owner):
 
     def _decide(self, found: str, now: float) -> None:
         self._end_search()
-        self._found, self._is_decided, self._is_needed = found, True, bool(found)
+        self.found, self._is_decided, self._is_needed = found, True, bool(found)
         self._search_at = now + self._pause_s
         self._pause_s = min(2 * self._pause_s, _PAUSE_S_MAX)
         self.changed.fire()

@@ -21,7 +21,6 @@ from fdn.errors import (
     BadRequest,
     DeadlineExceeded,
     Error,
-    NoQuorum,
     NotFound,
     Unreachable,
     VersionMismatch,
@@ -41,6 +40,7 @@ END: Final = object()  # what comes after the last item, or event
 FOREVER: Final = float("inf")
 _SUBSCRIBE_S: Final = 5.0  # more than a node waits for its members by itself
 _PING: Final = "fdn.node.ping"
+_REJOIN_S: Final = 1.0  # at the end of a cut, the lost members return one by one
 _RETRY_PAUSE_S: Final = 0.02  # before the second further try, as in `fdn.Retry`; the first goes out at once
 _RETRY_PAUSE_S_MAX: Final = 1.0
 _DELIVERIES: Final = ("at_most_once", "at_least_once", "effectively_once")
@@ -107,7 +107,8 @@ class Verbs:
                     self.core.call(pending, body, headers=headers, wishes=tries.announced(wishes))
                     return (yield from self.answer(pending))
             except Error as error:
-                if self.core.failover.due_at and (yield from self._moves_after(error, target, deadline_at)):
+                may_wait = self.core.failover.on_failed(error, target, self._clock())
+                if may_wait and (yield from self._outlasts_cut(deadline_at)):
                     continue
                 pause_s = tries.pause_after(error)
                 if pause_s is None or self._clock() + pause_s + retry_needs_s(error) >= deadline_at:
@@ -121,18 +122,18 @@ class Verbs:
             yield from self.call(name, payload, timeout=timeout_s, headers=None, retry=None, channel="coordination")
         )
 
-    def _moves_after(self, error: Error, target: str, deadline_at: float) -> Steps[bool]:
-        """Wait while the client looks for a larger side. Return whether to repeat a request that never ran."""
-        is_unoffered = isinstance(error, NotFound) and error.facts.get("unoffered") == target
-        if not is_unoffered and not isinstance(error, Unreachable | NoQuorum | DeadlineExceeded):
-            return False
+    def _outlasts_cut(self, deadline_at: float) -> Steps[bool]:
+        """Wait while the client looks for a larger side. Return whether the client has moved, or the cut has ended."""
         failover, since, connected = self.core.failover, self._clock(), self._connection.connected
-        failover.on_refused(since)
-        if not is_unoffered and not error.retryable:
-            return False
+        was_found = False
         while self._clock() < (until := failover.hold_until(since, deadline_at)):
+            was_found = was_found or bool(failover.found)
             yield Wait(failover.changed, until)
-        return not self.closed and (self._connection.phase is not Phase.READY or self._connection.connected > connected)
+        if self._connection.phase is Phase.READY and self._connection.connected == connected:
+            if failover.found or not was_found:
+                return False
+            yield from self._pause_retry(min(_REJOIN_S, (deadline_at - self._clock()) / 2))
+        return not self.closed
 
     def answer(self, pending: Pending) -> Steps[Any]:
         """Wait for it."""

@@ -206,6 +206,7 @@ class RegistryDirectory:
         return NotFound(
             f"none of the {len(offered)} that offer {target!r} matches {match!r}",
             hint=f"they have {', '.join(can[:12])}" if can else "they have neither capabilities nor labels",
+            unoffered=target,
         )
 
     def _not_found(self, target: str) -> NotFound:

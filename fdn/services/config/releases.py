@@ -100,7 +100,12 @@ class Releaser:
         except CUT_OFF as error:
             if checked.answers or is_staged:  # a write was sent, and may still take effect
                 raise
-            await self._check(self._local_head(), changes, checked)
+            try:
+                await self._check(self._local_head(), changes, checked)
+            except NotFound as unknown:
+                if not checked.silent:
+                    raise
+                raise NoQuorum(error.message, hint=f"nothing has changed; {unknown}") from None
             if asked.base is not None or not all(checked.known.get(key, {}).get("eventual") for key in changes):
                 hint = "nothing has changed; `fdn config override` sets a temporary value on the reachable nodes"
                 raise NoQuorum(error.message, hint=hint) from None

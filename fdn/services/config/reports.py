@@ -14,7 +14,7 @@ from fdn.services.config.layers import nearest
 from fdn.services.config.model import ConfigState, MergeConflict, ValueChange, changes_between, path_of
 from fdn.services.config.releases import CUT_OFF, Releaser, release_row
 from fdn.services.config.replica import RECORD, ConfigReplica
-from fdn.services.config.requests import ConfigQuery, ConfigWrite
+from fdn.services.config.requests import ConfigQuery, ConfigWrite, GetConfig
 
 __all__ = ("ConfigReports",)
 
@@ -47,7 +47,8 @@ class ConfigReports:
             raise kind(f"node {asked.node} does not answer: {reason}", hint="`fdn members` lists the nodes")
         if path and not rows:
             known = [*(await self.get(ConfigQuery(node=asked.node)))["values"], *replica.tree.describe("fdn")]
-            raise NotFound(f"no node that answered declares {path}", hint=nearest(path, (it["path"] for it in known)))
+            hint = nearest(path, (it["path"] for it in known))
+            raise NotFound(f"no node that answered declares {path}", hint=hint, unoffered=GetConfig.NAME)
         values = [rows[key] for key in sorted(rows)]
         return {"release": release, "values": values, "silent": _silent(missing), "token": token}
 

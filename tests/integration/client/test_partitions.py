@@ -24,6 +24,13 @@ async def wait(seconds: float) -> float:
     return seconds
 
 
+@local.service("ticks")
+async def ticks():
+    while True:
+        yield 1
+        await asyncio.sleep(1)
+
+
 @shop.task()
 async def double(value: int) -> int:
     return 2 * value
@@ -133,6 +140,65 @@ async def test_a_move_waits_for_a_call_that_cannot_be_repeated():
         cluster.partition([0])
         await cluster.advance(20)
         assert await asyncio.gather(slow, client.call("echo", 1)) == [30, 1]
+
+
+@virtual
+@pytest.mark.parametrize("heals", [False, True])
+async def test_a_refused_call_waits_behind_a_call_with_a_later_deadline(heals: bool):
+    async with Cluster() as cluster:
+        await start(cluster, [local], [local, remote], [local, remote])
+        client = cluster.client(0, timeout=200)
+        slow = asyncio.ensure_future(client.call("wait@n0", 60))
+        cluster.partition([0])
+        await cluster.advance(20)
+        refused = asyncio.ensure_future(client.call("echo", 1, timeout=100))
+        await cluster.advance(10)
+        if heals:
+            cluster.heal()
+        assert await asyncio.gather(slow, refused) == [60, 1]
+        assert client.connections == 2 - heals
+
+
+@virtual
+async def test_a_refused_call_does_not_wait_for_an_open_stream():
+    async with Cluster() as cluster:
+        await start(cluster, [local], [local, remote], [local, remote])
+        client = cluster.client(0, timeout=60)
+        async with client.stream("ticks@n0") as stream:
+            await anext(stream)
+            cluster.partition([0])
+            await cluster.advance(20)
+            began = cluster.now
+            with pytest.raises(fdn.NotFound):
+                await client.call("echo", 1)
+            assert (cluster.now - began).total_seconds() < 5
+
+
+@virtual
+@pytest.mark.parametrize("need", ["set", "get", "match", "stream"])
+async def test_a_client_asks_the_larger_side_for_what_its_node_does_not_know(need: str):
+    capable = fdn.App("capable")
+    capable.service("echo", capabilities=["gpu"])(echo)
+    async with Cluster() as cluster:
+        await start(cluster, [remote], [capable, local], [capable, local])
+        client = cluster.client(0, timeout=30)
+        await client.connect()
+        cluster.partition([0])
+        await cluster.advance(20)
+        if need == "match":
+            assert await client.call("echo", 1, match="gpu") == 1
+        elif need == "stream":
+            with pytest.raises(fdn.NotFound):
+                await anext(client.stream("ticks"))
+            await cluster.advance(3)
+            async with client.stream("ticks") as stream:
+                assert await anext(stream) == 1
+        else:  # nodes of one process share their sections, so only a path that none declares is unknown to n0
+            asked = {"values": {"prices.cents": 1}} if need == "set" else {"path": "prices.cents"}
+            with pytest.raises(fdn.NotFound) as refused:
+                await client.call(f"fdn.config.{need}", asked, channel="coordination")
+            assert refused.value.node in (cluster[1].id, cluster[2].id)
+        assert client.connections == 2
 
 
 @virtual
