@@ -45,7 +45,7 @@ _ALONE_GROWTH: Final = 1.1  # of that pause
 _MEMBERS_TIMEOUT_S: Final = 5.0
 _DRAINING: Final = "fdn.draining"
 _CUT_OFF: Final = "fdn.cut_off"
-_BRIEF: Final = ("fdn.kv.", "fdn.line.", "fdn.session.", "fdn.quorum.", "fdn.eventual.")
+_BRIEF: Final = ("fdn.kv.", "fdn.line.", "fdn.session.", "fdn.quorum.", "fdn.eventual.", "fdn.config.")
 _REST_S: Final = 1.0  # how long new work is kept back from a node that drains, while what is under way comes to its end
 _TO_CALLEE: Final = "request"  # `to` of what belongs to a request stream
 _TO_CALLER: Final = "reply"
@@ -690,7 +690,7 @@ def _is_lost(member: Any) -> bool:
 
 def _is_brief(request: str) -> bool:
     """Return whether a system request is worth waiting for at a node that drains. A long poll is simply repeated."""
-    return request.startswith(_BRIEF) and not request.endswith((".wait", ".watch"))
+    return request.startswith(_BRIEF) and not request.endswith((".wait", ".watch", ".config.get"))
 
 
 def closed_meanwhile() -> Error:

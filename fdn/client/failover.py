@@ -44,6 +44,7 @@ class PartitionFailover(Owner):
     Attributes:
         due_at: The time of the next `tick`; 0 while the node is not cut off.
         found: The endpoint of a member of a larger side, or empty.
+        moves: The number of moves to a larger side.
         changed: Fires when a search has ended, and when the client has left its node.
         repeated: The targets and services whose callers repeat a request that is lost with its connection.
     """
@@ -56,6 +57,7 @@ class PartitionFailover(Owner):
         self.changed = Signal()
         self.repeated: set[str] = set()
         self.due_at = 0.0
+        self.moves = 0
         self._asked: Pending | None = None  # the question to the client's own node
         self._own: _Side | None = None
         self._untried: list[str] = []
@@ -80,9 +82,10 @@ class PartitionFailover(Owner):
     def on_failed(self, error: Error, target: str, now: float) -> bool:
         """Start a search if a cut explains the error. Return whether the request may be repeated after a move."""
         is_unoffered = isinstance(error, NotFound) and error.facts.get("unoffered") == target
-        if not self.due_at or not (is_unoffered or isinstance(error, Unreachable | NoQuorum | DeadlineExceeded)):
+        if not is_unoffered and not isinstance(error, Unreachable | NoQuorum | DeadlineExceeded):
             return False
-        self._is_needed, self.due_at = True, now
+        if self.due_at:
+            self._is_needed, self.due_at = True, now
         return is_unoffered or error.retryable
 
     def hold_until(self, since: float, deadline_at: float) -> float:
@@ -105,6 +108,7 @@ class PartitionFailover(Owner):
             if now >= self._answer_by or self.scout.phase not in (Phase.DIALLING, Phase.READY):
                 self._try_next(now)
         elif self.found and not any(map(self._binds, self._calls.values())) and not self._core.serves:
+            self.moves += 1
             connection = self._core.connection
             connection.addresses.prefer(self.found)
             connection.move_on(f"the node at {connection.endpoint} is cut off from its cluster", now, is_warning=True)

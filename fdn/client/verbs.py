@@ -98,6 +98,7 @@ class Verbs:
         deadline_at = self._deadline_at(timeout)
         tries = _Tries(retry, self._chance)
         while True:
+            moves = self.core.failover.moves
             try:
                 link = yield from self._linked(channel, deadline_at)
                 if wishes and Meta.MATCH in wishes:
@@ -108,7 +109,7 @@ class Verbs:
                     return (yield from self.answer(pending))
             except Error as error:
                 may_wait = self.core.failover.on_failed(error, target, self._clock())
-                if may_wait and (yield from self._outlasts_cut(deadline_at)):
+                if may_wait and (yield from self._outlasts_cut(moves, deadline_at)):
                     continue
                 pause_s = tries.pause_after(error)
                 if pause_s is None or self._clock() + pause_s + retry_needs_s(error) >= deadline_at:
@@ -122,9 +123,11 @@ class Verbs:
             yield from self.call(name, payload, timeout=timeout_s, headers=None, retry=None, channel="coordination")
         )
 
-    def _outlasts_cut(self, deadline_at: float) -> Steps[bool]:
+    def _outlasts_cut(self, moves: int, deadline_at: float) -> Steps[bool]:
         """Wait while the client looks for a larger side. Return whether the client has moved, or the cut has ended."""
         failover, since, connected = self.core.failover, self._clock(), self._connection.connected
+        if not failover.due_at:  # the refusal itself may have freed the client to move
+            return failover.moves > moves and not self.closed
         was_found = False
         while self._clock() < (until := failover.hold_until(since, deadline_at)):
             was_found = was_found or bool(failover.found)

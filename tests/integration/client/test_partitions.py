@@ -160,6 +160,22 @@ async def test_a_refused_call_waits_behind_a_call_with_a_later_deadline(heals: b
 
 
 @virtual
+async def test_the_request_whose_refusal_allows_the_move_goes_on():
+    class Postage(fdn.Config):
+        cents: int = 0
+
+    async with Cluster() as cluster:
+        await start(cluster, [], [remote], [remote])
+        client = cluster.client(0, timeout=60)
+        await client.connect()
+        cluster[1].config(Postage)
+        cluster.partition([0])
+        change = asyncio.ensure_future(client.config(Postage).set(cents=1))
+        assert await client.call("echo", 1, retry=3) == 1
+        assert (await change).number == 1
+
+
+@virtual
 async def test_a_refused_call_does_not_wait_for_an_open_stream():
     async with Cluster() as cluster:
         await start(cluster, [local], [local, remote], [local, remote])
@@ -193,7 +209,7 @@ async def test_a_client_asks_the_larger_side_for_what_its_node_does_not_know(nee
             await cluster.advance(3)
             async with client.stream("ticks") as stream:
                 assert await anext(stream) == 1
-        else:  # nodes of one process share their sections, so only a path that none declares is unknown to n0
+        else:
             asked = {"values": {"prices.cents": 1}} if need == "set" else {"path": "prices.cents"}
             with pytest.raises(fdn.NotFound) as refused:
                 await client.call(f"fdn.config.{need}", asked, channel="coordination")

@@ -463,6 +463,15 @@ def test_a_client_leaves_a_node_that_drains_once_it_has_its_answers(world: World
     assert not later.over, "it waits for the next node"
 
 
+@pytest.mark.parametrize(("target", "stays"), [("fdn.config.set", True), ("fdn.config.get", False)])
+def test_a_client_finishes_a_release_but_no_long_poll_at_a_node_that_drains(world: World, target: str, stays: bool):
+    world.core.call(Pending(target, "coordination", world.core.new_number(), world.now + 5), encode(None))
+    world.sent("coordination")
+    drains(world)
+    world.core.tick(world.now)
+    assert bool(world.hung()) != stays
+
+
 def test_what_takes_its_time_does_not_keep_new_work_back_for_long(world: World):
     pending(world)
     world.sent("data")
