@@ -57,7 +57,7 @@ class ProcessCluster:
 
     def __init__(
         self,
-        folder: Path | None = None,
+        folder: str | Path | None = None,
         *,
         faults: bool = False,
         name: str = "test",
@@ -66,7 +66,7 @@ class ProcessCluster:
     ) -> None:
         # Short, because the path of a socket may have some 100 characters.
         self._home = Path(tempfile.mkdtemp(prefix="fdn-"))
-        self.folder = folder or self._home / "cluster"
+        self.folder = Path(folder or self._home / "cluster").absolute()
         self.folder.mkdir(parents=True, exist_ok=True)
         self.environment = _own_environment(self._home) | dict(environment or {})
         self.name = name
