@@ -42,6 +42,7 @@ _HELD_S: Final = 6.0  # for which a member's last answer stands in for one that 
 _WITNESSES: Final = 5
 _JUST_LOST_S: Final = 45.0  # for which calls that were sent to a dead member still fail
 _ELECTION_S: Final = 1.5  # for which a missing leader is no problem yet
+_SHORTFALLS: Final = ("stream_copies", "partition_copies")
 _RESTART_S: Final = 30.0  # for which a member that has left in order is not missed, and a new one may be slow
 _PROBLEMS_MAX: Final = 500
 
@@ -174,8 +175,9 @@ class ProblemBoard:
             ]
         )
         found = merged([*outages.crashes_behind(found, self._crashes(), now), *found])
-        if any(it.text == f"{it.subject} left" for it in moves) and not any(it.kind == "node_gone" for it in found):
-            found = [each for each in found if each.kind not in ("stream_copies", "partition_copies")]
+        if not any(it.kind == "node_gone" for it in found):
+            stops = {f"node_gone:{it.subject}" for it in moves if it.text == f"{it.subject} left"}
+            found = [it for it in found if it.kind not in _SHORTFALLS or stops.isdisjoint(it.causes)]
         # After a pause without readers, a problem with a known id may be a new one.
         known = self._since if self._now() - self._judged_at < 2 * self._settings.interval_s + _STALE_S else {}
         ages_s = kernel.control.gone_s()

@@ -42,6 +42,8 @@ def shortfall(part: "LogsPart[Any]", row: StreamRow) -> str:
         name, fault = part.name_of(copy), part.faults.get(node_of(copy), StoreFault.NONE)
         if fault in _TEXTS and (copy in part.health.up or fault == StoreFault.DAMAGED):
             texts.append(_TEXTS[fault].format(name))
+        elif _is_superseded(part, copy):
+            texts.append(f"{name} has a new store, which does not replace its old copy yet")
         elif copy not in part.health.up:
             texts.append(f"the copy on {name} is unavailable")
         elif node_of(copy) in part.watch.silent:
@@ -72,10 +74,15 @@ def is_joining(part: "LogsPart[Any]") -> bool:
 
 def absent_nodes(part: "LogsPart[Any]", copies: Sequence[str]) -> list[str]:
     """Return the ids of the problems that would explain the copies that are down or silent."""
-    down = [part.name_of(it) for it in copies if it not in part.health.up]
+    down = [part.name_of(it) for it in copies if it not in part.health.up and not _is_superseded(part, it)]
     silent = [part.name_of(it) for it in copies if it in part.health.up and node_of(it) in part.watch.silent]
     lost = [f"{kind}:{name}" for kind in ("node_gone", "crash_loop") for name in down + silent]
     return [*lost, *(f"node_unwell:{name}" for name in silent)]
+
+
+def _is_superseded(part: "LogsPart[Any]", copy: str) -> bool:
+    """Return whether the node of a copy runs with another store, as after a repair."""
+    return copy not in part.health.up and part.name_of(copy) in map(part.name_of, part.health.up)
 
 
 def store_problems(node: str, disk: StreamDisk, holder: CopyHolder[Any] | None, failure: str) -> Iterator[Problem]:

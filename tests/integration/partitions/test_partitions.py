@@ -269,3 +269,23 @@ async def test_a_new_cluster_says_at_once_that_it_has_no_partitions(count, setti
     async with Cluster(count, **settings) as cluster, asyncio.timeout(1):
         for node in cluster.nodes:
             assert await listing(node) == []
+
+
+@virtual
+async def test_a_node_that_returns_with_an_empty_store_is_a_problem_until_it_is_filled(tmp_path):
+    async def listed_kinds():
+        await cluster.advance(6)
+        return {it.kind for it in await cluster[0].problems.ls()}
+
+    async with Cluster(2, expect=3) as cluster:
+        repaired = await cluster.start("repaired", data_dir=tmp_path)
+        await ask(cluster[0], 0, "put", {"a": b"1"})
+        await cluster.advance(15)
+        await repaired.stop()
+        assert "partition_copies" not in await listed_kinds()
+        for suffix in ("db", "db-wal", "mark", "origin"):
+            (tmp_path / f"partitions.{suffix}").unlink(missing_ok=True)
+        await cluster.start("repaired", data_dir=tmp_path)
+        assert "partition_copies" in await listed_kinds()
+        await cluster.advance(40)
+        assert "partition_copies" not in await listed_kinds()
