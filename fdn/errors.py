@@ -314,6 +314,9 @@ def raised_by_handler(error: E) -> E:
     A handler refuses by raising `Overloaded`, or a retryable error class of its own. An error from a nested request
     says nothing about what the handler did before that request.
     """
+    if isinstance(error, NotFound):
+        _complete(error)
+        error.facts.pop("unoffered", None)  # it tells a client that no handler ran
     if not isinstance(error, Error) or not error.retryable:
         return error
     _complete(error)

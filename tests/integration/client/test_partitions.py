@@ -227,3 +227,23 @@ async def test_a_client_does_not_move_between_equal_sides():
         with pytest.raises((fdn.DeadlineExceeded, fdn.NoQuorum)):
             await client.kv.put("key", "other")
         assert client.connections == 1
+
+
+@virtual
+async def test_a_handler_whose_own_call_finds_no_match_runs_once():
+    forwarding, runs = fdn.App("forwarding"), []
+
+    @forwarding.service("render")
+    async def render(value: int, node: fdn.Node) -> int:
+        runs.append(value)
+        return await node.call("render", value, match="gpu")
+
+    async with Cluster() as cluster:
+        await start(cluster, [forwarding], [forwarding], [forwarding])
+        client = cluster.client(0, timeout=30)
+        await client.connect()
+        cluster.partition([0])
+        await cluster.advance(20)
+        with pytest.raises(fdn.NotFound):
+            await client.call("render", 1)
+        assert runs == [1]
