@@ -320,7 +320,9 @@ class _StoreNode(_Ticking):
     def _apply(self, writes: list[Any]) -> None:
         for write in writes:
             if isinstance(write, tuple):
-                self._store.sweep([write], 0.0)
+                [(base, _)] = self._store.sweep([write], 0.0)
+                if self.copy is not None:
+                    self.copy.on_swept(base)
             else:
                 self._store.write([write])
 

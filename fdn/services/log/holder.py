@@ -340,5 +340,6 @@ class CopyHolder(Generic[Led]):
             if self.copies.get(name := copy.row.name) is copy:
                 self._swept[name] = log
                 self._sweeps_at[name] = due_at if log == (copy.row, copy.settled) else 0.0
+                copy.on_swept(base)
                 if name in self.led:
                     self.led[name].on_swept(base)
