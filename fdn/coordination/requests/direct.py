@@ -12,6 +12,7 @@ from typing import Final
 import msgspec
 
 from fdn.consensus.machine import Do, Failure, Operation, encode_command
+from fdn.coordination.requests.errors import stopped_meanwhile
 from fdn.coordination.requests.messages import (
     PROTOCOL,
     Answer,
@@ -121,8 +122,7 @@ class DirectCommands:
     def close(self) -> None:
         """Close the connection, and fail the commands that wait. The node calls this when it stops."""
         self._hang_up(math.inf)
-        stopped = "this node stopped while a request to consensus was under way"
-        self._settle([(it.future, Error(stopped, maybe_carried_out=True)) for it in self._requester.take_direct()])
+        self._settle([(it.future, stopped_meanwhile()) for it in self._requester.take_direct()])
 
     # -- the link tells
 

@@ -3,12 +3,17 @@
 from fdn.consensus.raft import Refusal, RequestOutcome, RequestResult
 from fdn.errors import BadRequest, Conflict, Error, NoQuorum, NotLeader, Overloaded
 
-__all__ = ("ended", "error_of", "unknown")
+__all__ = ("ended", "error_of", "stopped_meanwhile", "unknown")
 
 
 def ended() -> Error:
     """This node takes no part any more."""
     return Error("this node's part in consensus has ended", hint="see the node's log, then restart the node")
+
+
+def stopped_meanwhile() -> Error:
+    """Return the error for a request that this node's stop has ended."""
+    return Error("this node stopped while a request to consensus was under way", maybe_carried_out=True, stopping=True)
 
 
 def unknown(why: str) -> Error:

@@ -28,6 +28,7 @@ from fdn.consensus.machine import (
     encode_command,
 )
 from fdn.consensus.raft import Refusal
+from fdn.coordination.requests.errors import stopped_meanwhile
 from fdn.coordination.requests.messages import Answer, Question, QuestionKind
 from fdn.coordination.requests.session import SessionRequests
 from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Error, NoQuorum, NotLeader, Overloaded, from_wire
@@ -191,7 +192,7 @@ class Requester:
 
     def _refusal(self) -> Error:
         if self._closed:
-            return Error("this node is stopping")
+            return Error("this node is stopping", stopping=True)
         return Overloaded(f"{self._max} requests to consensus are unanswered", hint="ask again in a moment")
 
     def do(self, operation: Operation, timeout_s: float, done: Done) -> None:
@@ -347,7 +348,7 @@ class Requester:
             if timer is not None:
                 timer.cancel()
         for done in [*(asked.done for asked in self._asked.values()), *(done for _, _, done in self._held)]:
-            done(Error("this node stopped while a request to consensus was under way", maybe_carried_out=True))
+            done(stopped_meanwhile())
         self._asked.clear()
         self._held.clear()
 

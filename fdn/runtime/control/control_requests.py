@@ -247,6 +247,8 @@ class ControlRequests:
     def _fail(self, session: Session, call_id: int, error: Exception) -> None:
         if not isinstance(error, Error):
             _log.error("answering a request failed", exc_info=error, extra={"peer": session.peer})
+        elif error.facts.get("stopping"):  # final for this node's own code, but the caller can ask another node
+            error = Unreachable(error.message, hint="ask another node", **error.facts)
         session.answer(
             Envelope(Kind.ERROR, "", call_id, 0, None, msgspec.Raw(_encode(to_wire(error, node=self._node))))
         )

@@ -86,3 +86,18 @@ async def test_a_client_reads_the_variables_that_its_hints_name(monkeypatch: pyt
             fdn.sync.Client()
         await fdn.Client(cluster[0].endpoint).close()  # a node of this process, which has not read the variable
         assert fdn.Client(cluster="other", key_file="").cluster == "other"
+
+
+@virtual
+async def test_a_client_keeps_its_watch_and_its_place_in_line_when_a_long_call_holds_it_at_a_stopping_node():
+    async with Cluster(3, app=app) as cluster:
+        client = cluster.client(0)
+        async with cluster[1].lock("job"):
+            change = asyncio.ensure_future(anext(client.kv.watch("k")))
+            turn = asyncio.ensure_future(client.lock("job", timeout=60).acquire())
+            call = asyncio.ensure_future(client.call("slow", 3))
+            await cluster.advance(1)
+            await cluster[0].stop()
+            await cluster.advance(5)
+            await cluster[1].kv.put("k", b"v")
+        assert ((await change).key, await turn, await call) == ("k", True, 3)
