@@ -18,18 +18,19 @@ def container_values(root: Path) -> dict[str, float]:
         controllers, _, path = line.partition(":")[2].partition(":")
         if not {"", "cpu", "memory", "pids"} & set(controllers.split(",")):
             continue
-        own, mount = Path(path.lstrip("/")), f"{root}/sys/fs/cgroup/{controllers}"
+        # `Path` would intern these names in each sample, until Python doubles its table of interned strings.
+        names, mount = path.rstrip("/").split("/"), f"{root}/sys/fs/cgroup/{controllers}"
         if not os.path.isdir(mount):  # the line `cpuacct,cpu` belongs to the folder `cpu,cpuacct`
             mount = f"{root}/sys/fs/cgroup/{','.join(sorted(controllers.split(',')))}"
-        for group in (own, *own.parents):
+        for group in ("/".join(names[:depth]) for depth in range(len(names), 0, -1)):
             with contextlib.suppress(ValueError, IndexError, ZeroDivisionError):
-                for name, value in _group_values(f"{mount}/{group}"):
+                for name, value in _group_values(mount + group):
                     if "limit" not in name:
                         values.setdefault(name, value)
                     elif 0 < value < values.get(name, _UNLIMITED):
                         values[name] = value
                         if "memory" in name:  # all processes below that group share its limit
-                            values.update(_working_memory(f"{mount}/{group}"))
+                            values.update(_working_memory(mount + group))
     return values
 
 

@@ -13,12 +13,15 @@ V1 = {
 
 
 @pytest.mark.parametrize(("groups", "files"), [("0::/a/b\n", V2), ("2:memory:/a\n1:cpu,cpuacct:/a\n", V1)])
-def test_the_lowest_limit_of_a_container_counts(tmp_path, groups, files):
+def test_the_lowest_limit_of_a_container_counts(tmp_path, groups, files, monkeypatch):
     for name, text in ({f"sys/fs/cgroup/{name}": files[name] for name in files} | {"proc/self/cgroup": groups}).items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
     expected = {"container_memory_bytes": 5, "container_memory_limit_bytes": 900, "container_cpu_limit_cores": 1.5}
-    assert container_values(tmp_path) == expected
+    with monkeypatch.context() as patch:
+        patch.delattr("sys.intern")  # a name that each sample interns makes Python's table of such names grow
+        found = container_values(tmp_path)
+    assert found == expected
 
 
 def test_the_disk_is_read_only_with_a_data_directory(tmp_path):
