@@ -43,7 +43,11 @@ _SLOW_TIMERS: Final = {
     "FDN_DEBUG__BLACKBOX_INTERVAL_S": "60",
 }
 # At the lower rate, only smaller logs fill during the warm-up.
-_SMALL_LOGS: Final = {"FDN_PARTITIONS__LOG_BYTES": "16KiB", "FDN_CONFIG__RELEASES_MAX": "10"}
+_SMALL_LOGS: Final = {
+    "FDN_PARTITIONS__LOG_BYTES": "16KiB",
+    "FDN_CONFIG__RELEASES_MAX": "10",
+    "FDN_TRACES__KEPT_BYTES_MAX": "64KiB",
+}
 _KINDS: Final = ("kill", "cut", "rolling_restart")
 _T = TypeVar("_T")
 _Ts = TypeVarTuple("_Ts")
