@@ -73,9 +73,11 @@ class PendingCalls:
         for call_id in [call_id for call_id, pending in self._pending.items() if pending[0] == node]:
             self._fail(call_id, lost_call(node, reason))
         self._links.pop(node, None)
-        self.streams.fail_peer(
-            node, Unreachable(f"node {node} was lost in the middle of a stream: {reason}", hint="begin it again")
+        broken = Unreachable(  # a client's plain call travels as a stream
+            f"node {node} was lost in the middle of a stream or call: {reason}",
+            hint="the call may have been carried out; begin it again where that does no harm",
         )
+        self.streams.fail_peer(node, broken)
 
     def fail_services(self, node: str, services: Container[str], reason: str) -> None:
         """End the calls in flight to some services of `node`."""

@@ -101,3 +101,13 @@ async def test_a_client_keeps_its_watch_and_its_place_in_line_when_a_long_call_h
             await cluster.advance(5)
             await cluster[1].kv.put("k", b"v")
         assert ((await change).key, await turn, await call) == ("k", True, 3)
+
+
+@virtual
+async def test_a_plain_call_to_a_node_that_dies_says_that_it_may_have_run():
+    async with Cluster(3, app=app) as cluster:
+        call = asyncio.ensure_future(cluster.client(0).call("slow@n2", 50, timeout=60))
+        await cluster.advance(1)
+        cluster.kill(1)
+        with pytest.raises(fdn.Unreachable, match="the call may have been carried out"):
+            await call
