@@ -45,10 +45,17 @@ RUNS = {
     "soaks.consumers": ([ones("handled cpu_us_per_event peak_rss_mib")], {"0.handled": 0}),
     "soaks.cuts": ({"nodes": 6, "rows": [{"recovery_s": 2}]}, {"nodes": 1, "rows": [], "rows.0.recovery_s": 11}),
     "soaks.everything.command": (
-        zeros("lost doubled")
+        zeros("lost doubled diverged")
         | {"operations": {"call": 9}, "faults": {"cut": 1}, "errors": [], "availability": 1}
         | {"slopes": {"disk_mb": {"low": -1}}},
-        {"faults": {}, "lost": 1, "availability": 0.99, "slopes.disk_mb": None, "slopes.disk_mb.low": 0.1},
+        {
+            "faults": {},
+            "lost": 1,
+            "diverged": 1,
+            "availability": 0.99,
+            "slopes.disk_mb": None,
+            "slopes.disk_mb.low": 0.1,
+        },
     ),
     "soaks.founding": (
         zeros("two_groups no_group") | {"rows": [ones("founders cluster_ids")]},

@@ -320,9 +320,9 @@ class _StoreNode(_Ticking):
     def _apply(self, writes: list[Any]) -> None:
         for write in writes:
             if isinstance(write, tuple):
-                [(base, _)] = self._store.sweep([write], 0.0)
+                self._store.sweep([write], 0.0)
                 if self.copy is not None:
-                    self.copy.on_swept(base)
+                    self.copy.on_trimmed(self._store.base_index(UID))
             else:
                 self._store.write([write])
 

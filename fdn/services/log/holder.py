@@ -334,12 +334,13 @@ class CopyHolder(Generic[Led]):
         """Fold and trim these logs now."""
         copies = [self.copies[name] for name in names if name in self.copies]
         logs = [(copy.row, copy.settled) for copy in copies]
-        self.disk.store.may_compact = self.is_upgraded()
-        swept = await self.disk.run(self.disk.store.sweep, logs, self._wall())
-        for copy, log, (base, due_at) in zip(copies, logs, swept, strict=True):
+        store, wall = self.disk.store, self._wall()
+        store.may_compact = self.is_upgraded()
+        swept = await self.disk.run(lambda: (store.sweep(logs, wall), [store.base_index(row.uid) for row, _ in logs]))
+        for copy, log, (header, due_at), base_index in zip(copies, logs, *swept, strict=True):
             if self.copies.get(name := copy.row.name) is copy:
                 self._swept[name] = log
                 self._sweeps_at[name] = due_at if log == (copy.row, copy.settled) else 0.0
-                copy.on_swept(base)
+                copy.on_trimmed(base_index)
                 if name in self.led:
-                    self.led[name].on_swept(base)
+                    self.led[name].on_swept(header)

@@ -253,10 +253,10 @@ class StreamCopy:
         if self.leads:
             self._advance()
 
-    def on_swept(self, base: EventBatch) -> None:
+    def on_trimmed(self, base_index: int) -> None:
         """Forget the epochs that retention has removed. A leader keeps them, for the batches that it has fetched."""
-        if not self.leads and base.index <= self.settled:
-            self._ends = {epoch: end for epoch, end in self._ends.items() if end >= base.index}
+        if not self.leads and base_index <= self.settled:
+            self._ends = {epoch: end for epoch, end in self._ends.items() if end >= base_index}
 
     def on_fetched(self, to: str, round: int, base: LogBase | None, batches: list[EventBatch], now: float) -> None:
         """Send a follower the batches that `CopyHost.fetch` has read."""

@@ -139,6 +139,10 @@ class StreamStore:
         """Return the index of each epoch's last batch and a committed index, for each log by uid."""
         return {uid: (self._ends(log), log.applied) for uid, log in self._logs.items()}
 
+    def base_index(self, uid: str) -> int:
+        """Return the index up to which retention has removed a log's batches."""
+        return self._find(uid)[0].base.index
+
     def write(self, writes: Sequence[StoreWrite]) -> None:
         """Apply all writes or none, with one sync."""
         mark, trusts = self._mark, []
@@ -212,7 +216,7 @@ class StreamStore:
         """Fold state changes and apply retention, for each log up to a committed index.
 
         Returns:
-            Each log's base, and the wall time at which the log needs its next sweep.
+            Each stream's base or partition's last folded batch, and the wall time of the log's next sweep.
         """
         with self._transaction():
             return [self._sweep(*log, wall) for log in logs]

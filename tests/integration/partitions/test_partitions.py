@@ -289,3 +289,19 @@ async def test_a_node_that_returns_with_an_empty_store_is_a_problem_until_it_is_
         assert "partition_copies" in await listed_kinds()
         await cluster.advance(40)
         assert "partition_copies" not in await listed_kinds()
+
+
+@virtual
+async def test_a_former_follower_fills_a_new_copy_from_a_log_of_several_epochs(tmp_path):
+    async with Cluster(expect=3) as cluster:
+        for name in "abc":
+            await cluster.start(name, data_dir=tmp_path / name)
+        for name in "bcb":
+            await ask(cluster["a"], 0, "put", {name: b"1"})
+            await cluster.advance(40)
+            await cluster[name].stop()
+            for file in (tmp_path / name).glob("partitions.*"):
+                file.unlink()
+            await cluster.start(name)
+            await cluster.advance(60)
+            assert await kinds(cluster[name]) == set()

@@ -2,8 +2,8 @@
 
 Each lap kills and freezes nodes, cuts one off, fills a disk, slows a worker, takes a backup, and restarts nodes in
 turn. The slopes come from one point for each lap after the warm-up, which is the first half.
-The run fails if anything is lost or doubled, if fewer than 99.9 % of the client's first attempts succeed, or if a
-slope's 95 % interval lies wholly above zero.
+The run fails if anything is lost or doubled, if copies diverge, if fewer than 99.9 % of the client's first attempts
+succeed, or if a slope's 95 % interval lies wholly above zero.
 A run with fewer than three laps after the warm-up has no slopes, and fails too.
 """
 
@@ -30,6 +30,7 @@ verdict: Final = Targets(
         "lost": NONE,
         "doubled": NONE,
         "errors": NONE,
+        "diverged": NONE,
         "availability": at_least(0.999),
         "slopes.*.low": at_most(0),
     }

@@ -2,6 +2,7 @@
 
 import collections
 import contextlib
+import re
 import statistics
 from pathlib import Path
 from typing import Any, Final
@@ -95,6 +96,7 @@ def summarize(traffic: ClientTraffic, scale: float, record: LapRecord, warm_up_h
         "availability": round(1 - traffic.failed.total() / tried, 5),
         "within_1_s": round(1 - traffic.slow / tried, 5),
         "failed": dict(traffic.failed),
+        "diverged": len(set(re.findall(r"FIRING \w+_diverged:\S+", logs))),
         "alerts_fired": logs.count("FIRING "),
         "alerts_resolved": logs.count("RESOLVED "),
         "healing": record.remedies,

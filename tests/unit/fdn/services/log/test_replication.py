@@ -41,8 +41,8 @@ def test_batches_of_an_earlier_epoch_commit_only_with_one_of_this_epoch():
 
 def test_a_follower_forgets_the_epochs_that_retention_has_removed():
     copy = StreamCopy(host := Mock(), "a", 7, ROW, {0: 0, 1: 5, 2: 9}, 9)
-    for base, ends in ((EventBatch(5, 1), {1: 5, 2: 9}), (EventBatch(6, 2), {2: 9}), (EventBatch(10, 3), {2: 9})):
-        copy.on_swept(base)
+    for base, ends in ((5, {1: 5, 2: 9}), (6, {2: 9}), (10, {2: 9})):
+        copy.on_trimmed(base)
         copy.on_message(Replicate("s", "u", 3, "c", 1, (1, 4), 9, []), 0.0)
         assert host.send.call_args.args[1].ends == ends
 
@@ -52,6 +52,6 @@ def test_a_leader_knows_the_epoch_of_a_batch_that_it_fetched_before_a_sweep():
     copy.on_row(ROW.changed(leader="a", boot=7, sealed=9))
     copy.tend(CopyHealth(up=frozenset("ab")), 0.0)
     copy.on_message(Replicated("s", "u", 3, "b", 1, 2, {1: 5}), 0.0)
-    copy.on_swept(EventBatch(8, 2))
+    copy.on_trimmed(8)
     copy.on_fetched("b", 2, None, [EventBatch(6, 2)], 0.0)
     assert host.send.call_args.args[1].after == (1, 5)
