@@ -247,7 +247,7 @@ class ClaimSteps:
                 )
             try:
                 found = yield from self._wait("held", min(left, _LOOK_S))
-            except Unreachable as error:  # the claim keeps its place while the client moves to another node
+            except (Unreachable, DeadlineExceeded) as error:  # the claim keeps its place as long as its lease
                 if not self._verbs.outlasts(error) or self.state is LeaseState.EXPIRED:
                     raise
                 yield from self._verbs.pause_watch(_PAUSE_S)

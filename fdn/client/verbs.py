@@ -43,6 +43,7 @@ _PING: Final = "fdn.node.ping"
 _REJOIN_S: Final = 1.0  # at the end of a cut, the lost members return one by one
 _RETRY_PAUSE_S: Final = 0.02  # before the second further try, as in `fdn.Retry`; the first goes out at once
 _RETRY_PAUSE_S_MAX: Final = 1.0
+_MOVE_PAUSE_S: Final = 0.2  # after a refusal by a stopping node
 _DELIVERIES: Final = ("at_most_once", "at_least_once", "effectively_once")
 _DETAILED: Final = {"detailed": True}
 _NODE_SHARE: Final = 0.9  # of a timeout, so that the node's error arrives before the client gives up
@@ -718,9 +719,12 @@ class _Tries:
 
     def pause_after(self, error: Error) -> float | None:
         """Seconds before the next try, or None to give up. Marks `error` if an earlier try may have run."""
+        awaits_move = error.retryable and error.facts.get("stopping")  # such a refusal counts as no try
         if self._may_have_run:
             may_have_run(error)
         self._may_have_run = not error.retryable
+        if awaits_move:
+            return _MOVE_PAUSE_S
         if self._made >= self._left or not error.transient:
             return None
         self._made += 1

@@ -15,7 +15,16 @@ from typing import Final, Protocol
 
 import msgspec
 
-from fdn.errors import BadRequest, DeadlineExceeded, Error, NotFound, Overloaded, VersionMismatch, may_have_run
+from fdn.errors import (
+    BadRequest,
+    DeadlineExceeded,
+    Error,
+    NotFound,
+    Overloaded,
+    Unreachable,
+    VersionMismatch,
+    may_have_run,
+)
 from fdn.port import A, Request
 from fdn.runner.runner import Runner
 from fdn.scopes.context import Context
@@ -183,7 +192,9 @@ class ActorHost:
                 return answer
             version = max(version, answer.version)
             pause_s = 0.0 if attempt < 2 else min(0.002 * 2 ** min(attempt, 10), _PAUSE_S_MAX)
-            if self.loop.time() + 2 * pause_s >= deadline_at or self._is_closed:
+            if self._is_closed:
+                raise Unreachable("this node is stopping", hint="call another node", maybe_carried_out=True)
+            if self.loop.time() + 2 * pause_s >= deadline_at:
                 break
             await asyncio.sleep(pause_s)
         message = f"actor {self.declared.name}/{key} was not reached in time: {reason or 'it keeps moving'}"

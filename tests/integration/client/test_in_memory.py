@@ -1,6 +1,7 @@
 """Clients in `fdn.testing.Cluster`, and the arguments that a client takes from the environment."""
 
 import asyncio
+from unittest import mock
 
 import fastapi
 import httpx
@@ -111,3 +112,38 @@ async def test_a_plain_call_to_a_node_that_dies_says_that_it_may_have_run():
         cluster.kill(1)
         with pytest.raises(fdn.Unreachable, match="the call may have been carried out"):
             await call
+
+
+@virtual
+async def test_a_wait_for_a_lock_outlasts_an_unanswered_poll():
+    async with Cluster(1) as cluster:
+        async with cluster[0].lock("job", ttl=60):
+            turn = asyncio.ensure_future(cluster.client(timeout=1).lock("job", ttl=60, timeout=60).acquire())
+            await cluster.advance(1)
+            with mock.patch.dict(cluster[0]._control.requests.answers, {"fdn.line.wait": lambda _: asyncio.sleep(20)}):
+                await cluster.advance(12)
+        assert await turn
+
+
+@virtual
+async def test_an_actor_call_outlasts_the_stop_of_a_lone_node(tmp_path):
+    actors = fdn.App()
+
+    @actors.actor("tally")
+    class Tally:
+        state: int
+
+        async def add(self) -> int:
+            self.state += 1
+            return self.state
+
+    async with Cluster(app=actors) as cluster:
+        node = await cluster.start("lone", data_dir=tmp_path)
+        tally = cluster.client(timeout=60).actor(Tally, "a")
+        assert await tally.add() == 1
+        await node._parts.get("actors").hosts["tally"].close()  # a stopping node does so before its goodbye
+        call = asyncio.ensure_future(tally.add())
+        await cluster.advance(1)
+        await node.stop()
+        await cluster.start("lone")
+        assert await call == 2

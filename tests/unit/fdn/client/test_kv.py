@@ -7,7 +7,7 @@ import pytest
 
 from fdn.client.codec import Kind
 from fdn.client.kv import ClientKv
-from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Error, to_wire
+from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Error, Unreachable, to_wire
 from tests.unit.fdn.client.virtual import Running, World
 
 ROW = {"key": "k", "value": b"v", "modified": 9}
@@ -136,3 +136,12 @@ def scripted_kv(*answers):
 def test_errors_reach_the_caller(use, answers, message):
     with pytest.raises(Error, match=message):
         use(scripted_kv(*answers))
+
+
+def test_a_refusal_by_a_stopping_node_counts_as_no_try(store: Store):
+    getting = store.kv.get("k")
+    for _ in range(12):
+        store.answer(getting, "fdn.kv.get", to_wire(Unreachable("stopping", stopping=True), node="n"), Kind.ERROR)
+        store.world.now += 0.25
+    store.answer(getting, "fdn.kv.get", {"rows": [ROW]})
+    assert getting.value() == ROW
