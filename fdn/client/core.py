@@ -77,6 +77,7 @@ class Core(Owner):
         node_drains: Whether a node has said that it will stop, since this client was made.
         denied: Why the node has not taken the last event or cast that it refused since then, or None.
         stream_changes: Rises whenever the subjects of durable streams may have changed; 0 without streams.
+        members_asked: The last request for the members.
     """
 
     def __init__(
@@ -113,7 +114,7 @@ class Core(Owner):
         self._jobs: dict[int, ClientJob] = {}
         self._members_at = 0.0  # when to ask for the members again
         self._alone_every_s = _ALONE_EVERY_S
-        self._members_asked: Pending | None = None
+        self.members_asked: Pending | None = None
         self._rests_until = 0.0  # while our node drains, and may be left as soon as nothing is under way
         self.events_unconfirmed = 0
         self.lost_events = False
@@ -645,12 +646,12 @@ class Core(Owner):
         self._put("data", QueuedEnvelope(Kind.SUBSCRIBE, service.name, service.number, encode(service.wish)))
 
     def _ask_members(self, now: float) -> None:
-        if self._members_asked is not None:
-            self.forget(self._members_asked)
+        if self.members_asked is not None:
+            self.forget(self.members_asked)
         asked = Pending(_MEMBERS, "coordination", self.new_number(), now + _MEMBERS_TIMEOUT_S)
         asked.signal.add(lambda: self._on_members(asked, now))
         self.call(asked, encode(None))
-        self._members_asked = asked
+        self.members_asked = asked
         self._members_at = now + _MEMBERS_EVERY_S * (0.5 + self._chance())
 
     def _on_members(self, asked: Pending, now: float) -> None:

@@ -6,6 +6,7 @@ import pytest
 
 import fdn
 import fdn.sync
+from fdn.client.memory import MemoryWire
 from fdn.testing import Cluster, virtual
 
 shop, local = fdn.App("shop"), fdn.App("local")
@@ -101,6 +102,22 @@ async def test_a_client_moves_only_for_a_request_that_needs_it():
         blocking = fdn.sync.Client(cluster[0].endpoint, timeout=60)
         assert await asyncio.to_thread(blocking.call, "echo", 2) == 2
         await asyncio.to_thread(blocking.close)
+
+
+@virtual
+async def test_a_new_client_moves_when_the_refusal_overtakes_the_list_of_members(monkeypatch: pytest.MonkeyPatch):
+    on_frame = MemoryWire.on_frame
+
+    def delay_coordination(wire, *message):
+        delay_s = 0.2 if wire.endpoint.endswith("coordination") else 0
+        asyncio.get_running_loop().call_later(delay_s, on_frame, wire, *message)
+
+    async with Cluster() as cluster:
+        await start(cluster, [], [remote], [remote])
+        cluster.partition([0])
+        await cluster.advance(30)
+        monkeypatch.setattr(MemoryWire, "on_frame", delay_coordination)
+        assert await cluster.client(0).call("echo", 1) == 1
 
 
 @virtual
