@@ -13,7 +13,7 @@ import uuid
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence, Sized
 from typing import Any, ParamSpec, TypedDict, TypeVar, TypeVarTuple, Unpack, overload
 
-from fdn.errors import BadRequest, Denied
+from fdn.errors import BadRequest, Denied, Error
 from fdn.port import Port
 from fdn.services.tasks.call_types import Keyword, KeywordCall, Option, Supplied
 from fdn.services.tasks.controls import NameControls
@@ -369,7 +369,9 @@ class Tasks(NameControls):
         if not isinstance(name, str) or name in ("", self._checked):
             return
         self._checked = name
-        if not await self.counts(name):
+        with contextlib.suppress(Error):  # the caller's own request has succeeded
+            if await self.counts(name):
+                return
             names: builtins.list[str] = []
             with contextlib.suppress(Denied):
                 names = [row.name for row in await self.counts()]

@@ -21,7 +21,7 @@ from fdn.cli.gathered import clock, echo
 from fdn.cli.moment_options import moment_option, wall_time
 from fdn.cli.options import Invocation, long_duration, output_options, target_options
 from fdn.cli.output import Column, jsonable, note, printable
-from fdn.errors import Conflict, Denied, NotFound
+from fdn.errors import Conflict, Denied, Error, NotFound
 from fdn.port import plain
 from fdn.services.tasks.requests import STATES, StepInfo, TaskInfo
 from fdn.values.units import format_duration, format_size
@@ -431,7 +431,7 @@ def value_of(word: str) -> Any:
 
 def note_if_no_node(client: "Client", name: str) -> None:
     """Tell the user that the tasks of a name will wait."""
-    with contextlib.suppress(Denied):  # a key that may only submit cannot tell
+    with contextlib.suppress(Error):  # the task is stored, so a failed read must not invite a second submission
         if not any(row.nodes for row in client.tasks.counts(name)):
             near = difflib.get_close_matches(name, [row.name for row in client.tasks.counts() if row.nodes], n=1)
             guess = f'; did you mean "{near[0]}"?' if near else ""

@@ -11,10 +11,12 @@ from typing import Any
 import pytest
 
 import fdn
+from fdn.cli.root import run as run_command
 from fdn.runtime.membership.identity import NodeIdentity
 from fdn.services.partitions.tenant import partition_of
 from fdn.services.tasks.parameters import fits_parameters, outline_parameters
-from fdn.services.tasks.requests import ListGroup
+from fdn.services.tasks.requests import CountTasks, ListGroup
+from fdn.services.tasks.sending import TaskSender
 from fdn.testing import Cluster, until, virtual
 
 
@@ -483,3 +485,24 @@ def test_a_value_with_two_readings_gets_one_note(
     for _ in range(2):
         fdn.App().task(name="work", **options)(lambda user: None)
     assert [it.partition(";")[0] for it in caplog.messages] == [f"note: {it}" for it in notes]
+
+
+@virtual
+async def test_a_failed_check_of_the_name_fails_no_finished_request(monkeypatch, capsys):
+    app, ask = fdn.App(), TaskSender.ask
+
+    @app.task(name="ship")
+    async def ship(order: str) -> str:
+        return f"{order} shipped"
+
+    async def ask_without_counts(sender, request, *timeout_s):
+        if isinstance(request, CountTasks):
+            raise fdn.DeadlineExceeded("the leader has died")
+        return await ask(sender, request, *timeout_s)
+
+    monkeypatch.setattr(TaskSender, "ask", ask_without_counts)
+    async with Cluster(1, app=app) as cluster:
+        words = ["task", "submit", "ship", "order-17", "--wait", "--join", cluster[0].endpoint, "--timeout", "60s"]
+        assert await asyncio.to_thread(run_command, words) == 0
+        assert capsys.readouterr().out == '"order-17 shipped"\n'
+        assert await cluster[0].tasks.list("ship", state="failed") == []
