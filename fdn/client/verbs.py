@@ -109,7 +109,7 @@ class Verbs:
                     self.core.call(pending, body, headers=headers, wishes=tries.announced(wishes))
                     return (yield from self.answer(pending))
             except Error as error:
-                may_wait = yield from self._report_failure(error, target, deadline_at)
+                may_wait = yield from self._report_failure(error, target, channel, deadline_at)
                 if may_wait and (yield from self._outlasts_cut(moves, deadline_at)):
                     continue
                 pause_s = tries.pause_after(error)
@@ -124,11 +124,11 @@ class Verbs:
             yield from self.call(name, payload, timeout=timeout_s, headers=None, retry=None, channel="coordination")
         )
 
-    def _report_failure(self, error: Error, target: str, deadline_at: float) -> Steps[bool]:
+    def _report_failure(self, error: Error, target: str, channel: str, deadline_at: float) -> Steps[bool]:
         """Tell the failover of an error. Return whether the request may be repeated after a move."""
         failover, members, now = self.core.failover, self.core.members_asked, self._clock()
         may_wait = failover.on_failed(error, target, now)
-        if not may_wait or members is None or members.over or not members.sent:
+        if not may_wait or members is None or members.over or not members.sent or channel == members.channel:
             return may_wait
         # A new client learns of a cut from the list of members, which a refusal on another channel can overtake.
         yield Wait(members.signal, min(members.deadline_at, (now + deadline_at) / 2))
