@@ -1,0 +1,3 @@
+"""The workloads of `sim cluster`. Each uses one feature, and judges it by the manual alone."""
+
+__all__ = ()

@@ -1,0 +1,202 @@
+"""What a workload sees of a run: its processes, its record of requests, and the base class `Workload`.
+
+A run has three phases. While the faults last, `Workload.drive` runs in every process. Then all faults heal, and
+`Workload.unfinished` is polled until no work is left. At last, `Workload.judge` compares the cluster with the record.
+"""
+
+import asyncio
+import collections
+import dataclasses
+import random
+from collections.abc import Awaitable, Callable, Mapping
+from pathlib import Path
+from typing import Any, ClassVar, Final, Generic, Literal, TypeVar
+
+import fdn
+from tools.sim.history import History, Outcome
+
+__all__ = ("PASSING", "Answer", "Injected", "Process", "Workload", "World")
+
+_T = TypeVar("_T")
+# Any request may raise these errors while faults last.
+PASSING: Final = (fdn.DeadlineExceeded, fdn.Unreachable, fdn.NoQuorum, fdn.NotLeader, fdn.Overloaded)
+
+
+@dataclasses.dataclass(eq=False, kw_only=True)
+class Process:
+    """One process of a node or a client. A restart makes a new `Process` with the same name.
+
+    Attributes:
+        name: Such as `n1` for a state node, `w1` for a worker, and `c1` for a client.
+        id: Unique in the run, such as `n1/2`.
+        kind: A state node stores data, and a worker stores none. Both run the app.
+        rng: The source of this process's random choices.
+        api: The node or the client. A handler that runs during the start may already use it.
+        ended_at: The time at which the process crashed or finished its stop.
+    """
+
+    name: str
+    id: str
+    kind: Literal["state", "worker", "client"]
+    rng: random.Random
+    api: "fdn.Node | fdn.Client" = dataclasses.field(init=False, repr=False)
+    ended_at: float | None = None
+
+    @property
+    def is_alive(self) -> bool:
+        """False from the crash on. Code of a crashed process still gets `CancelledError`, but must have no effect."""
+        return self.ended_at is None
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Answer(Generic[_T]):
+    """The end of one request.
+
+    Attributes:
+        outcome: `FAIL` means an error that promises no effect: an expected one, or a retryable one.
+        value: The result, if the outcome is `OK`.
+        error: The error, if there was one.
+    """
+
+    outcome: Outcome
+    value: _T | None = None
+    error: Exception | None = None
+    began_at: float
+    ended_at: float
+
+    @property
+    def is_ok(self) -> bool:
+        return self.outcome is Outcome.OK
+
+
+@dataclasses.dataclass(kw_only=True)
+class Injected:
+    """A fault that happened. An oracle may excuse a result with it only where the manual states that limit."""
+
+    kind: str
+    names: tuple[str, ...]
+    began_at: float
+    ended_at: float | None = None
+
+
+class World:
+    """The record of one run. All its times are seconds of the loop's clock, which no fault changes.
+
+    Attributes:
+        rng: The source of the workloads' shapes. Use `Process.rng` while the run lasts.
+        folder: A directory that all processes share, and that no fault touches.
+        state_nodes: The initial number of state nodes.
+        processes: Every process so far.
+        faults: Every fault so far. A graceful stop, a new node and a retirement are faults too.
+        is_busy: True until the faults heal.
+        history: A record for `tools.sim.linearizability`.
+        wall: Returns the true wall clock, in seconds since 1970.
+    """
+
+    def __init__(self, seed: int, folder: Path, state_nodes: int, wall: Callable[[], float]) -> None:
+        self.rng = random.Random(f"{seed} workloads")
+        self.folder = folder
+        self.state_nodes = state_nodes
+        self.wall = wall
+        self.processes: list[Process] = []
+        self.faults: list[Injected] = []
+        self.is_busy = True
+        self.history = History(self)
+        self.acknowledged = 0
+        self.reached: collections.Counter[str] = collections.Counter()
+        self.violations: list[str] = []
+        self.trace: list[tuple[float, str]] = []
+        self._loop = asyncio.get_running_loop()
+
+    @property
+    def now(self) -> float:
+        return self._loop.time()
+
+    def note(self, text: str) -> None:
+        """Add a line to the trace. It must hold no address of an object and no path."""
+        self.trace.append((self.now, text))
+
+    def reach(self, state: str) -> None:
+        """Count a state of `Workload.RARE`."""
+        self.reached[state] += 1
+
+    def require(self, condition: object, promise: str, evidence: object = "") -> None:
+        """Fail the run unless `condition` holds. The run goes on.
+
+        Args:
+            condition: The observation.
+            promise: A fixed text that names the kind of failure, such as `locks: two holders were safe at once`.
+            evidence: The names and values of this case.
+        """
+        if not condition:
+            self.violations.append(f"{promise}\n  {evidence}")
+            self.note(f"VIOLATED {promise}: {evidence}")
+
+    async def ask(
+        self, process: Process, what: str, request: Awaitable[_T], expected: tuple[type[Exception], ...] = ()
+    ) -> Answer[_T]:
+        """Await a request and record its end. An error that is neither passing nor expected fails the run.
+
+        If the process ends meanwhile, the call raises `CancelledError`. So record an attempt before you call.
+
+        Args:
+            process: The caller.
+            what: The request, for the trace. Its first word names the kind, such as `kv.put`.
+            request: The call of the public interface.
+            expected: The errors by which the manual lets this request refuse.
+        """
+        began_at = self.now
+        self.note(f"{process.id} asks {what}")
+        try:
+            value = await request
+        except Exception as error:
+            self._check_alive(process)
+            self.note(f"{process.id} {what} raised {type(error).__name__}")
+            self.require(
+                isinstance(error, PASSING + expected),
+                f"hygiene: {what.split()[0]} raised an undocumented {type(error).__name__}",
+                f"{process.id} {what}: {error}",
+            )
+            has_no_effect = error.retryable if isinstance(error, PASSING) else isinstance(error, expected)
+            outcome = Outcome.FAIL if has_no_effect else Outcome.UNKNOWN
+            return Answer(outcome=outcome, error=error, began_at=began_at, ended_at=self.now)
+        self._check_alive(process)
+        self.acknowledged += 1
+        self.note(f"{process.id} {what} ok{f' {value!r:.80}' if isinstance(value, int | str) else ''}")
+        return Answer(outcome=Outcome.OK, value=value, began_at=began_at, ended_at=self.now)
+
+    def _check_alive(self, process: Process) -> None:
+        if not process.is_alive:
+            raise asyncio.CancelledError
+
+
+class Workload:
+    """The use of one feature, and its oracle. Each run makes a new instance.
+
+    Attributes:
+        NAME: The feature, for the command line.
+        RARE: The states that a long run must reach, each prefixed with `NAME`, such as `locks: lease expired`.
+    """
+
+    NAME: ClassVar[str]
+    RARE: ClassVar[tuple[str, ...]] = ()
+
+    def __init__(self, world: World) -> None:
+        self.world = world
+
+    def settings(self) -> Mapping[str, Any]:
+        """Return the keyword arguments of `fdn.Node` that all nodes of this run get. Tables are merged."""
+        return {}
+
+    def declare(self, app: fdn.App, process: Process) -> None:
+        """Declare handlers. Each process of a node has an app of its own, so a handler knows its `process`."""
+
+    async def drive(self, process: Process) -> None:
+        """Make requests while `world.is_busy`. This runs in every started process, and is cancelled at its end."""
+
+    async def unfinished(self, process: Process) -> str:
+        """Return the work that has not ended, or nothing. `process` is a client of the healed cluster."""
+        return ""
+
+    async def judge(self, process: Process) -> None:
+        """Compare the healed cluster with the record, through `world.require`. `process` is a client."""
