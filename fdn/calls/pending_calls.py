@@ -6,7 +6,6 @@ sends CANCEL.
 """
 
 import asyncio
-import itertools
 import logging
 import random
 from collections.abc import Container
@@ -26,6 +25,7 @@ from fdn.transports.errors import OversizedEnvelope
 from fdn.transports.parcel import Body
 from fdn.transports.transport import Connection
 from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.values.numbering import process_numbers
 
 __all__ = ("PendingCalls", "lost_call")
 
@@ -58,7 +58,7 @@ class PendingCalls:
         self._pending: dict[int, _Pending] = {}
         self._deadlines: Deadlines[int] = Deadlines(self._on_deadline, loop)
         self._buckets = self._deadlines.by_tick
-        self._ids = itertools.count((rng.getrandbits(64) >> 2) + 1)  # 62 bits: the count stays a machine word
+        self._ids = process_numbers(rng)
         self._links = connector.links  # the hot path looks here first
         self.here = Loopback(node, dispatcher, self, loop)
         self.streams: OpenCalls

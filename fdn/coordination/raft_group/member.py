@@ -137,6 +137,7 @@ class ConsensusMember:
             consensus.identity.name,
             self,
             loop,
+            rng,
             session_ttl_s=own.session_ttl_s,
             unanswered_max=own.requests_max,
             is_well=self._control.is_well,

@@ -7,9 +7,9 @@ Dissertation section 6.3. A session is opened with the first such request and re
 import asyncio
 import collections
 import functools
-import itertools
 import logging
 import math
+import random
 import secrets
 import threading
 from collections.abc import Callable, Iterable, Sequence
@@ -32,6 +32,7 @@ from fdn.coordination.requests.errors import stopped_meanwhile
 from fdn.coordination.requests.messages import Answer, Question, QuestionKind
 from fdn.coordination.requests.session import SessionRequests
 from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Error, NoQuorum, NotLeader, Overloaded, from_wire
+from fdn.values.numbering import process_numbers
 
 __all__ = ("Done", "LeaderRoutes", "Requester", "SentCommand", "error_of", "new_handle", "settle")
 
@@ -127,7 +128,7 @@ class Requester:
         on_overdue: Called every 50 ms while an answer is overdue.
         session: This node's session, while it has one. Any thread may read this and the following attributes.
         addressee: The node that got the latest question for the leader; empty after a change of leaders.
-        numbers: The ids of questions.
+        numbers: The ids of questions. They differ from those of a former process, whose answers may still arrive.
         sent_directly: The commands of the user's loop, by id. The thread that pops a command must see to its answer.
         done_for: Returns the `done` of such a command, for its future.
     """
@@ -137,6 +138,7 @@ class Requester:
         name: str,
         routes: LeaderRoutes,
         loop: asyncio.AbstractEventLoop,
+        rng: random.Random,
         *,
         session_ttl_s: float,
         unanswered_max: int,
@@ -151,7 +153,7 @@ class Requester:
         self._ttl_s = session_ttl_s
         self._max = unanswered_max
         self._is_well = is_well
-        self.numbers = itertools.count(1)
+        self.numbers = process_numbers(rng)
         self.addressee = ""
         self.sent_directly: dict[int, SentCommand] = {}
         self.done_for: Callable[[asyncio.Future[Answer]], Done]

@@ -3,7 +3,7 @@
 import asyncio
 import collections
 import math
-import secrets
+import random
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -12,6 +12,7 @@ import msgspec
 from fdn._dataclass import dataclass
 from fdn.errors import Error, NotLeader, from_wire, may_have_run
 from fdn.services.log.messages import LeaderRequest
+from fdn.values.numbering import process_numbers
 
 __all__ = ("LeaderRequests",)
 
@@ -65,6 +66,7 @@ class LeaderRequests:
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
+        rng: random.Random,
         leader_of: Callable[[str], str],
         send: Callable[[str, Any, int], None],
         on_unanswered: Callable[[str, str], None],
@@ -77,7 +79,7 @@ class LeaderRequests:
         self._on_unanswered = on_unanswered
         self._late = late
         self._window_bytes = window_bytes
-        self._number = secrets.randbits(62)
+        self._numbers = process_numbers(rng)
         self._open: dict[int, _OpenRequest] = {}
         self._windows: dict[str, _Window] = {}
         self._timer: asyncio.TimerHandle | None = None
@@ -88,8 +90,7 @@ class LeaderRequests:
 
     def next_number(self) -> int:
         """Return the `number` for a new message."""
-        self._number += 1
-        return self._number
+        return next(self._numbers)
 
     def request(self, log: str, name: str, payload: Any) -> LeaderRequest:
         """Return a new message that asks a leader for `name`."""

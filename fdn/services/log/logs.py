@@ -103,6 +103,7 @@ class LogsPart(Part, Generic[Led]):
         )
         self._requests = LeaderRequests(
             self._loop,
+            kernel.rng,
             self.leader_of,
             lambda node, message, size: self._send(node, message),
             self.watch.doubt,

@@ -102,7 +102,9 @@ class PartitionsPart(LogsPart[LedPartition]):
             self._loop, lambda node, asks: self._pass(node, TenantAsks(asks))
         )
         late = functools.partial(self._late, hint="see `fdn partition ls` and `fdn problems`")
-        self._asks = LeaderRequests(self._loop, self.leader_of, self._send_ask, self.watch.doubt, late, _WINDOW_BYTES)
+        self._asks = LeaderRequests(
+            self._loop, kernel.rng, self.leader_of, self._send_ask, self.watch.doubt, late, _WINDOW_BYTES
+        )
         self._host = TenantHost(self._loop, self._node, limit, self._tenant, self._pass, self._ask_tenant, self._spawn)
         self._steward = PartitionSteward(self)
         self._creating: asyncio.Task[None] | None = None

@@ -1,6 +1,7 @@
 """The requester alone, against a cluster that a test plays."""
 
 import asyncio
+import random
 from collections.abc import Sequence
 
 import pytest
@@ -38,6 +39,7 @@ class Played:
             "me",
             self,
             asyncio.get_running_loop(),
+            random.Random(1),
             session_ttl_s=15.0,
             unanswered_max=4,
             is_well=lambda: True,

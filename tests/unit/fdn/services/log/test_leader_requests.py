@@ -1,4 +1,5 @@
 import asyncio
+import random
 
 import pytest
 
@@ -11,7 +12,9 @@ def requests_to(leaders, sent, **options):
     def send(node, message, size):
         sent.append(node + message.request)
 
-    return LeaderRequests(asyncio.get_running_loop(), leaders.get, send, lambda *_: None, DeadlineExceeded, **options)
+    return LeaderRequests(
+        asyncio.get_running_loop(), random.Random(1), leaders.get, send, lambda *_: None, DeadlineExceeded, **options
+    )
 
 
 @virtual
