@@ -96,12 +96,12 @@ if TYPE_CHECKING:
     from fdn.services.supervision.api import Child, Children, ChildTree, Supervisor
     from fdn.services.supervision.declaration import ChildContext
     from fdn.services.supervision.requests import ChildDeath, ChildInfo
-    from fdn.services.tasks.api import Tasks
     from fdn.services.tasks.context import RetryAfter, SoftTimeout, TaskContext
-    from fdn.services.tasks.definition import task_stub
-    from fdn.services.tasks.groups import TaskGroup
+    from fdn.services.tasks.face.api import Tasks
+    from fdn.services.tasks.face.definition import task_stub
+    from fdn.services.tasks.face.groups import TaskGroup
+    from fdn.services.tasks.face.task_run import TaskRun
     from fdn.services.tasks.infos import GroupProgress, StepInfo, TaskCounts, TaskInfo, TaskProgress, TaskSchedule
-    from fdn.services.tasks.task_run import TaskRun
     from fdn.services.tuning.api import SelfTuning
     from fdn.services.workflows.flow import Flow
     from fdn.settings.node import Settings
@@ -326,7 +326,7 @@ _HOMES: Final = {
     "RetryAfter": "fdn.services.tasks.context",
     "Secret": "fdn.services.config.declaring",
     "SoftTimeout": "fdn.services.tasks.context",
-    "TaskGroup": "fdn.services.tasks.groups",
+    "TaskGroup": "fdn.services.tasks.face.groups",
     "TaskSchedule": "fdn.services.tasks.infos",
     "in_share": "fdn.services.config.declaring",
     "option": "fdn.services.config.declaring",
@@ -369,14 +369,14 @@ _HOMES: Final = {
     "TaskCounts": "fdn.services.tasks.infos",
     "TaskInfo": "fdn.services.tasks.infos",
     "TaskProgress": "fdn.services.tasks.infos",
-    "TaskRun": "fdn.services.tasks.task_run",
+    "TaskRun": "fdn.services.tasks.face.task_run",
     "Actors": "fdn.services.actors.api",
     "ProblemReader": "fdn.services.alerts.api",
     "CodeIndex": "fdn.services.code.api",
     "Healing": "fdn.services.healing.api",
     "Models": "fdn.services.models.api",
     "SelfTuning": "fdn.services.tuning.api",
-    "Tasks": "fdn.services.tasks.api",
+    "Tasks": "fdn.services.tasks.face.api",
     "Topology": "fdn.registry.system.topology",
     "TxnResult": "fdn.consensus.machine.commands",
     "carry": "fdn.scopes.tracing",
@@ -385,7 +385,7 @@ _HOMES: Final = {
     "deadline": "fdn.scopes.context",
     "headers": "fdn.scopes.context",
     "idempotent": "fdn.handlers.services",
-    "task_stub": "fdn.services.tasks.definition",
+    "task_stub": "fdn.services.tasks.face.definition",
     "trace": "fdn.scopes.tracing",
 }
 

@@ -54,6 +54,14 @@ _REGROUPED: Final = {
         "batch_table catalog catch_up checksums disk hand_over holder incidents leader_requests logs messages "
         "pieces placement problems progress records replication settings store"
     ),
+    ("fdn.services.tasks", "fdn.services.tasks.decisions"): (
+        "child_ends crashes files granting keys ledger misfits queue rows shared_limits timers "
+        "timetable unique views workflow_rows"
+    ),
+    ("fdn.services.tasks", "fdn.services.tasks.face"): (
+        "api call_types controls decorator definition groups parameters sending signature submission task_run"
+    ),
+    ("fdn.services.tasks", "fdn.services.tasks.worker"): ("deadlocks execution held_runs runner running soft_timeout"),
     ("fdn.services.tasks", "fdn.services.workflows"): ("flow replay steps"),
 }
 
@@ -168,7 +176,7 @@ MODULES: Final = {
     "fdn.services.restart.commands": "fdn.services.upgrade.commands.restart",
     "fdn.services.streams.log_backup": "fdn.services.log.backup",
     "fdn.services.system": "fdn.registry.system",
-    "fdn.services.tasks.history": "fdn.services.tasks.workflow_rows",
+    "fdn.services.tasks.history": "fdn.services.tasks.decisions.workflow_rows",
     "fdn.settings.alerts": "fdn.services.alerts.settings",
     "fdn.settings.dashboard": "fdn.services.dashboard.settings",
     "fdn.settings.debug": "fdn.services.debug.settings",

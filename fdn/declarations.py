@@ -22,7 +22,7 @@ from fdn.settings.streams import StreamSettings
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
 
-    from fdn.services.tasks.definition import TaskDefinition
+    from fdn.services.tasks.face.definition import TaskDefinition
     from fdn.workers.limits import PoolLimits
 
 __all__ = (

@@ -89,15 +89,15 @@ from fdn.services.supervision.api import Child, Children, ChildTree, Supervisor,
 from fdn.services.supervision.call_types import ChildSupplied
 from fdn.services.supervision.decorator import H
 from fdn.services.supervision.requests import ChildDeath, ChildInfo
-from fdn.services.tasks.api import _P, _R, Tasks, _ShapeOptions, _StartOptions, _SubmitOptions, _TaskFilters
-from fdn.services.tasks.api import _Ts as _Ts_
-from fdn.services.tasks.call_types import Keyword, KeywordCall, Option, Supplied
-from fdn.services.tasks.decorator import H as H_
-from fdn.services.tasks.groups import _R as _R__
+from fdn.services.tasks.face.api import _P, _R, Tasks, _ShapeOptions, _StartOptions, _SubmitOptions, _TaskFilters
+from fdn.services.tasks.face.api import _Ts as _Ts_
+from fdn.services.tasks.face.call_types import Keyword, KeywordCall, Option, Supplied
+from fdn.services.tasks.face.decorator import H as H_
+from fdn.services.tasks.face.groups import _R as _R__
+from fdn.services.tasks.face.submission import StartTime
+from fdn.services.tasks.face.task_run import _R as _R_
+from fdn.services.tasks.face.task_run import _T, TaskRun
 from fdn.services.tasks.requests import GroupProgress, StepInfo, TaskCounts, TaskInfo, TaskSchedule, TaskState
-from fdn.services.tasks.submission import StartTime
-from fdn.services.tasks.task_run import _R as _R_
-from fdn.services.tasks.task_run import _T, TaskRun
 from fdn.services.tuning.api import SelfTuning
 from fdn.services.tuning.requests import TuningStatus
 from fdn.services.workflows.decorator import H as H__

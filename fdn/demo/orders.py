@@ -10,7 +10,7 @@ from fdn.errors import DeadlineExceeded
 from fdn.node import Node
 
 if TYPE_CHECKING:
-    from fdn.services.tasks.api import TaskRun
+    from fdn.services.tasks.face.api import TaskRun
 
 __all__ = ("SLOTS", "WAIT_S", "PendingOrders", "ship")
 

@@ -19,8 +19,8 @@ from fdn.django.project import declared, find_task, listed, name_of, queue_of, s
 from fdn.django.results import BaseBackend, change, error_of, errors, new_result, signals, submitted, tasks
 from fdn.django.running import define
 from fdn.services.outbox.table import columns_of, read_task
-from fdn.services.tasks.definition import TaskDefinition
-from fdn.services.tasks.submission import new_task
+from fdn.services.tasks.face.definition import TaskDefinition
+from fdn.services.tasks.face.submission import new_task
 
 __all__ = ("TaskBackend", "client")
 

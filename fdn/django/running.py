@@ -17,9 +17,9 @@ from fdn.django.project import find_task, home_of, name_of, options_of, own_back
 from fdn.django.results import CLASS_NOTE, as_json, base, change, new_result, signals, submitted, tasks
 from fdn.errors import BadRequest
 from fdn.messages.payloads import PLAIN
-from fdn.services.tasks.definition import TaskDefinition, define_task, read_span
-from fdn.services.tasks.signature import TaskSignature
-from fdn.services.tasks.soft_timeout import with_soft_timeout
+from fdn.services.tasks.face.definition import TaskDefinition, define_task, read_span
+from fdn.services.tasks.face.signature import TaskSignature
+from fdn.services.tasks.worker.soft_timeout import with_soft_timeout
 
 __all__ = ("current_task", "define")
 

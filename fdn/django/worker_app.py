@@ -9,7 +9,7 @@ from fdn.django import outbox
 from fdn.django.project import declared, home_of, import_tasks, listed, own_backends, queue_of, split_name
 from fdn.django.running import define
 from fdn.services.tasks.part import TasksPart
-from fdn.services.tasks.runner import TaskRunner
+from fdn.services.tasks.worker.runner import TaskRunner
 
 __all__ = ("worker",)
 

@@ -15,8 +15,8 @@ import msgspec
 import fdn
 from fdn.services.tasks.leader import TaskLeader
 from fdn.services.tasks.messages import ToTaskLeader
-from fdn.services.tasks.runner import RunnerHost
 from fdn.services.tasks.settings import TaskSettings
+from fdn.services.tasks.worker.runner import RunnerHost
 from fdn.services.workflows.runner import WorkflowRunner
 from tools.sim.task_cluster import ModelTable
 

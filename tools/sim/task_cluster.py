@@ -19,12 +19,12 @@ import msgspec
 from fdn.errors import DeadlineExceeded, Unreachable
 from fdn.problems import Problem
 from fdn.services.partitions.tenant import OutboxEntry
-from fdn.services.tasks.definition import TaskDefinition
+from fdn.services.tasks.face.definition import TaskDefinition
 from fdn.services.tasks.leader import TaskLeader
 from fdn.services.tasks.messages import ToTaskLeader
 from fdn.services.tasks.problems import deadlock_problem, queue_problems
-from fdn.services.tasks.runner import RunnerHost, TaskRunner
 from fdn.services.tasks.settings import TaskSettings
+from fdn.services.tasks.worker.runner import RunnerHost, TaskRunner
 from fdn.services.workflows.runner import WorkflowRunner
 from tools.sim.world import World
 

@@ -18,10 +18,10 @@ from fdn.errors import DeadlineExceeded, NotFound
 from fdn.runner.lending import with_lent_slot
 from fdn.services.tasks import messages
 from fdn.services.tasks.context import TaskContext
-from fdn.services.tasks.definition import TaskDefinition, define_task
+from fdn.services.tasks.face.definition import TaskDefinition, define_task
+from fdn.services.tasks.face.submission import new_task
 from fdn.services.tasks.requests import NewSchedule, NewTask, TaskEnd
 from fdn.services.tasks.settings import TaskSettings
-from fdn.services.tasks.submission import new_task
 from fdn.services.tasks.values import pack_arguments
 from fdn.testing.clock import VirtualLoop
 from tools.sim.faults import Fault

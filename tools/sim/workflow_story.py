@@ -13,7 +13,7 @@ import msgspec
 
 from fdn.services.tasks import messages
 from fdn.services.tasks.context import TaskContext
-from fdn.services.tasks.definition import TaskDefinition, define_task
+from fdn.services.tasks.face.definition import TaskDefinition, define_task
 from fdn.services.tasks.records import SEPARATOR, StepRow
 from fdn.services.tasks.requests import NewTask, TaskEnd
 from fdn.services.tasks.values import pack_arguments

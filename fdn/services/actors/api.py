@@ -18,7 +18,7 @@ from fdn.port import Port
 from fdn.services.actors.context import chain_var
 from fdn.services.actors.messages import ActorCall, CallOutcome, is_lost, pack, valid_key
 from fdn.services.actors.requests import ActorInfo, FindActorClass, ListActors, MoveActor, ShowActor, StopActor
-from fdn.services.tasks.running import task_of
+from fdn.services.tasks.worker.running import task_of
 from fdn.values.durations import Duration, to_seconds
 
 if TYPE_CHECKING:

@@ -17,7 +17,7 @@ from fdn.problems import Problem
 from fdn.runtime.parts.part import Part
 from fdn.runtime.parts.trends import counted
 from fdn.services.client_workers.task_runner import ClientTaskRunner, read_offer
-from fdn.services.tasks.definition import valid_task_name
+from fdn.services.tasks.face.definition import valid_task_name
 from fdn.services.tasks.part import TasksPart
 from fdn.services.tasks.requests import GetTask, SubmitTasks
 from fdn.services.tasks.whole import whole_task

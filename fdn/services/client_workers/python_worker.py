@@ -24,11 +24,11 @@ from fdn.runner.surroundings import call_off_loop
 from fdn.scopes.context import Context, Scope, current_scope
 from fdn.services.client_workers.task_runner import LOCAL_OPTIONS
 from fdn.services.tasks.context import RetryAfter, TaskContext
-from fdn.services.tasks.decorator import options_of
-from fdn.services.tasks.definition import definition_of
-from fdn.services.tasks.execution import function_of, reporter, slots_of
+from fdn.services.tasks.face.decorator import options_of
+from fdn.services.tasks.face.definition import definition_of
 from fdn.services.tasks.settings import TaskSettings
 from fdn.services.tasks.values import chunks_of, pack_value
+from fdn.services.tasks.worker.execution import function_of, reporter, slots_of
 from fdn.sync.blocking import at_once
 
 __all__ = ("TaskWorker",)

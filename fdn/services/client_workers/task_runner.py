@@ -18,11 +18,11 @@ from fdn.messages.payloads import decode, decoder_for
 from fdn.scopes.context import Scope
 from fdn.services.tasks.arguments import split_arguments
 from fdn.services.tasks.context import TaskContext
-from fdn.services.tasks.definition import TaskDefinition, define_task
-from fdn.services.tasks.execution import limits_of
+from fdn.services.tasks.face.definition import TaskDefinition, define_task
 from fdn.services.tasks.messages import RunReport, TaskGrant
 from fdn.services.tasks.requests import TaskProgress
-from fdn.services.tasks.runner import HeldRun, RunInterrupted, RunnerHost, TaskRunner
+from fdn.services.tasks.worker.execution import limits_of
+from fdn.services.tasks.worker.runner import HeldRun, RunInterrupted, RunnerHost, TaskRunner
 from fdn.transports.parcel import Body
 
 __all__ = ("LOCAL_OPTIONS", "ClientTaskRunner", "WorkerOffer", "read_offer", "refuse_unknown")

@@ -21,9 +21,9 @@ from fdn.services.gateway.openapi import openapi_of
 from fdn.services.schema.document import merge
 from fdn.services.schema.json_schema import Schema
 from fdn.services.schema.requests import DescribeCluster
-from fdn.services.tasks.definition import valid_task_name
+from fdn.services.tasks.face.definition import valid_task_name
+from fdn.services.tasks.face.submission import new_task_id, valid_task_id
 from fdn.services.tasks.requests import CancelTasks, GetTask, NewTask, SignalWorkflow, SubmitTasks, TaskInfo
-from fdn.services.tasks.submission import new_task_id, valid_task_id
 from fdn.services.tasks.values import pack_arguments, pack_value
 from fdn.services.tasks.whole import whole_task
 from fdn.transports.wire.handshake import Role

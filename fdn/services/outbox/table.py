@@ -18,8 +18,8 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from fdn.services.tasks.face.submission import read_call
 from fdn.services.tasks.requests import NewTask
-from fdn.services.tasks.submission import read_call
 
 __all__ = ("TABLE", "OutboxRow", "OutboxTable", "RowCount", "columns_of", "new_row", "read_task")
 

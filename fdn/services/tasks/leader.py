@@ -12,17 +12,17 @@ import msgspec
 from fdn.errors import BadRequest, Conflict, Denied, Error, NotFound, Overloaded, Unreachable
 from fdn.services.partitions.tenant import OutboxEntry, partition_of
 from fdn.services.tasks import messages
-from fdn.services.tasks.deadlocks import trace_waits
-from fdn.services.tasks.ledger import SCHEDULE_TIMER
+from fdn.services.tasks.decisions.ledger import SCHEDULE_TIMER
+from fdn.services.tasks.decisions.queue import TaskQueue
+from fdn.services.tasks.decisions.rows import PendingRows
+from fdn.services.tasks.decisions.shared_limits import SharedLimits, take_credits
+from fdn.services.tasks.decisions.views import counts_of, end_of_task, info_of, scan_tasks, schedule_info
 from fdn.services.tasks.messages import PULL_WAIT_S, PullAnswer
-from fdn.services.tasks.queue import TaskQueue
 from fdn.services.tasks.records import SEPARATOR, end_of, record_key
 from fdn.services.tasks.requests import ENDED, PAGE_MAX, GroupPage, TaskEnd
-from fdn.services.tasks.rows import PendingRows
 from fdn.services.tasks.settings import TaskSettings
-from fdn.services.tasks.shared_limits import SharedLimits, take_credits
 from fdn.services.tasks.values import too_large
-from fdn.services.tasks.views import counts_of, end_of_task, info_of, scan_tasks, schedule_info
+from fdn.services.tasks.worker.deadlocks import trace_waits
 
 if TYPE_CHECKING:
     from fdn.services.partitions.tenant import Table

@@ -8,10 +8,10 @@ import msgspec
 
 from fdn.errors import BadRequest, Error
 from fdn.services.partitions.tenant import OutboxEntry, partition_of
-from fdn.services.tasks.definition import definition_of
+from fdn.services.tasks.face.definition import definition_of
+from fdn.services.tasks.face.submission import StartTime, new_task
 from fdn.services.tasks.messages import TENANT, AddTasks, FindTask
 from fdn.services.tasks.requests import TaskInfo
-from fdn.services.tasks.submission import StartTime, new_task
 from fdn.values.durations import Duration
 from fdn.values.units import format_size
 

@@ -11,8 +11,9 @@ import msgspec
 from fdn.errors import BadRequest
 from fdn.port import plain
 from fdn.services.dashboard.details.queries import Parameters, SystemAsk, ask_typed, history, selection
-from fdn.services.tasks.definition import read_span
-from fdn.services.tasks.groups import progress_of, size_of
+from fdn.services.tasks.face.definition import read_span
+from fdn.services.tasks.face.groups import progress_of, size_of
+from fdn.services.tasks.face.submission import new_task_id
 from fdn.services.tasks.requests import (
     PAGE_MAX,
     STATES,
@@ -33,7 +34,6 @@ from fdn.services.tasks.requests import (
     StepInfo,
     TaskInfo,
 )
-from fdn.services.tasks.submission import new_task_id
 from fdn.services.tasks.values import pack_arguments, pack_value
 
 __all__ = ("ACTIONS", "FEEDS")

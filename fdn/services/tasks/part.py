@@ -22,18 +22,18 @@ from fdn.services.partitions.part import PartitionsPart
 from fdn.services.partitions.tenant import PARTITIONS, Table, partition_of
 from fdn.services.tasks import messages, requests
 from fdn.services.tasks.arguments import split_arguments
-from fdn.services.tasks.definition import TaskDefinition, read_timing, valid_task_name
-from fdn.services.tasks.held_runs import RunnerHost, unconfirmed
+from fdn.services.tasks.decisions.views import counts_of, step_infos
+from fdn.services.tasks.face.definition import TaskDefinition, read_timing, valid_task_name
+from fdn.services.tasks.face.submission import new_task_id, valid_task_id
 from fdn.services.tasks.leader import TaskLeader
 from fdn.services.tasks.messages import TENANT
 from fdn.services.tasks.problems import deadlock_problem, queue_problems, refusal_problem
 from fdn.services.tasks.records import UPDATE
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, STATES, NewTask, TaskCounts, TaskEnd, TaskInfo, TaskPage
-from fdn.services.tasks.runner import TaskRunner
 from fdn.services.tasks.settings import TaskSettings
-from fdn.services.tasks.submission import new_task_id, valid_task_id
 from fdn.services.tasks.values import chunks_of, file_of, outline_of, pack_arguments, too_large
-from fdn.services.tasks.views import counts_of, step_infos
+from fdn.services.tasks.worker.held_runs import RunnerHost, unconfirmed
+from fdn.services.tasks.worker.runner import TaskRunner
 
 if TYPE_CHECKING:
     from fdn.kernel import Kernel

@@ -8,14 +8,14 @@ import msgspec
 from fdn.errors import Error
 from fdn.problems import Problem
 from fdn.runtime.parts.trends import counted, rough_duration
-from fdn.services.tasks.crashes import SUSPECT_FROM_STRIKES
-from fdn.services.tasks.misfits import has_unfit_arguments
-from fdn.services.tasks.queue import TaskQueue
+from fdn.services.tasks.decisions.crashes import SUSPECT_FROM_STRIKES
+from fdn.services.tasks.decisions.misfits import has_unfit_arguments
+from fdn.services.tasks.decisions.queue import TaskQueue
+from fdn.services.tasks.decisions.timetable import timing_of
+from fdn.services.tasks.decisions.views import counts_of, error_text, options_of
 from fdn.services.tasks.records import STAMP_DIGITS, position_of, stamp_of
 from fdn.services.tasks.schedules import next_due
 from fdn.services.tasks.settings import TaskSettings
-from fdn.services.tasks.timetable import timing_of
-from fdn.services.tasks.views import counts_of, error_text, options_of
 
 __all__ = ("deadlock_problem", "queue_problems", "refusal_problem")
 

@@ -16,7 +16,7 @@ from typing import (
     overload,
 )
 
-from fdn.services.tasks.call_types import Keyword, KeywordCall, Option, Supplied
+from fdn.services.tasks.face.call_types import Keyword, KeywordCall, Option, Supplied
 from fdn.values.durations import Duration
 
 __all__ = ("typed_as_child", "typed_as_race", "typed_as_step")

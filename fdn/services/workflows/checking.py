@@ -17,7 +17,7 @@ import msgspec
 from fdn.errors import BadRequest
 from fdn.scopes.context import Context
 from fdn.services.tasks.context import TaskContext
-from fdn.services.tasks.definition import TaskDefinition, definition_of
+from fdn.services.tasks.face.definition import TaskDefinition, definition_of
 from fdn.services.tasks.records import FlowExport
 from fdn.services.tasks.values import pack_value
 from fdn.services.workflows.cursor import FlowCursor

@@ -7,8 +7,8 @@ from typing import Annotated, Any, Final, TypeVar, overload
 
 from fdn.declarations import AppContents
 from fdn.errors import BadRequest, ConfigError
-from fdn.services.tasks.decorator import declare_with
-from fdn.services.tasks.definition import TaskDefinition, define_task
+from fdn.services.tasks.face.decorator import declare_with
+from fdn.services.tasks.face.definition import TaskDefinition, define_task
 from fdn.values.durations import Duration, refuse_months, to_seconds
 
 __all__ = (

@@ -14,12 +14,12 @@ from fdn.errors import BadRequest, from_wire
 from fdn.messages.payloads import MISFITS, PLAIN, decoder_of
 from fdn.runner.values import own_copies
 from fdn.services.tasks.context import TaskContext
-from fdn.services.tasks.definition import TaskDefinition, definition_of, valid_task_name
+from fdn.services.tasks.face.definition import TaskDefinition, definition_of, valid_task_name
+from fdn.services.tasks.face.submission import new_task
 from fdn.services.tasks.records import BEFORE, MARKER, UPDATE, StepRow
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, STEP_BYTES_MAX, NewTask
-from fdn.services.tasks.running import mark_running
-from fdn.services.tasks.submission import new_task
 from fdn.services.tasks.values import pack_arguments, pack_value
+from fdn.services.tasks.worker.running import mark_running
 from fdn.services.workflows.call_types import typed_as_child, typed_as_race, typed_as_step
 from fdn.services.workflows.calls import Call, digests_of, tag_of
 from fdn.services.workflows.playing import Pass, Undo, is_broken_code

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from fdn.runtime.parts.part import Part
-from fdn.services.tasks.definition import TaskDefinition
+from fdn.services.tasks.face.definition import TaskDefinition
 from fdn.services.tasks.part import TasksPart
 from fdn.services.workflows.runner import WorkflowRunner
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from fdn.exits import contained
 from fdn.failures import message_of
-from fdn.services.tasks.definition import TaskDefinition
+from fdn.services.tasks.face.definition import TaskDefinition
 from fdn.services.tasks.records import FORMER, StepRow
 from fdn.services.tasks.requests import NewTask
 from fdn.services.workflows.calls import Call

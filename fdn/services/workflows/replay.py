@@ -10,12 +10,12 @@ import msgspec
 
 from fdn.errors import DeadlineExceeded, Error, to_wire
 from fdn.services.tasks import messages
+from fdn.services.tasks.decisions.misfits import parking
 from fdn.services.tasks.messages import RunReport, StepPage, TaskGrant
-from fdn.services.tasks.misfits import parking
 from fdn.services.tasks.records import BEFORE, FlowRow, StepRow, owed_undos
 from fdn.services.tasks.requests import STEP_BYTES_MAX, NewTask
-from fdn.services.tasks.runner import RunInterrupted
 from fdn.services.tasks.settings import TaskSettings
+from fdn.services.tasks.worker.runner import RunInterrupted
 from fdn.services.workflows.calls import Call, function_of
 from fdn.services.workflows.cursor import FlowCursor
 from fdn.services.workflows.playing import Body, Pass, Undo, is_cause, undo_key

@@ -5,11 +5,11 @@ from typing import Any
 
 from fdn.errors import BadRequest, Denied
 from fdn.scopes.context import Scope
-from fdn.services.tasks.definition import TaskDefinition
-from fdn.services.tasks.held_runs import RunInterrupted
+from fdn.services.tasks.face.definition import TaskDefinition
 from fdn.services.tasks.messages import ToTaskLeader
-from fdn.services.tasks.runner import HeldRun, RunnerHost, TaskRunner
 from fdn.services.tasks.values import pack_value, too_large
+from fdn.services.tasks.worker.held_runs import RunInterrupted
+from fdn.services.tasks.worker.runner import HeldRun, RunnerHost, TaskRunner
 from fdn.services.workflows.calls import build_of
 from fdn.services.workflows.flow import Flow
 from fdn.services.workflows.playing import Pass

@@ -6,7 +6,7 @@ from typing import Any, Final
 import msgspec
 
 from fdn.errors import BadRequest
-from fdn.services.tasks.definition import valid_task_name
+from fdn.services.tasks.face.definition import valid_task_name
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, FlowAnswer
 from fdn.services.tasks.values import pack_value
 from fdn.services.workflows.step_errors import pack_error

@@ -14,12 +14,12 @@ from fdn.runner.lending import holding_var
 from fdn.runner.place import Place
 from fdn.runner.slots import Holding, Slots
 from fdn.services.tasks.context import TaskContext
-from fdn.services.tasks.definition import TaskDefinition, define_task
-from fdn.services.tasks.execution import limits_of
-from fdn.services.tasks.signature import TaskSignature
+from fdn.services.tasks.face.definition import TaskDefinition, define_task
+from fdn.services.tasks.face.signature import TaskSignature
+from fdn.services.tasks.worker.execution import limits_of
 
 if TYPE_CHECKING:
-    from fdn.services.tasks.runner import RunnerHost
+    from fdn.services.tasks.worker.runner import RunnerHost
 
 __all__ = ("StepWorkers", "define_step", "step_signature")
 

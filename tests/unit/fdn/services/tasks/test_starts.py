@@ -5,8 +5,8 @@ import datetime
 import pytest
 
 import fdn
-from fdn.services.tasks.definition import define_task
-from fdn.services.tasks.submission import new_task
+from fdn.services.tasks.face.definition import define_task
+from fdn.services.tasks.face.submission import new_task
 
 NOW = datetime.datetime(2026, 12, 26, 12)
 

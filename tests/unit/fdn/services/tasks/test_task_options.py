@@ -14,9 +14,9 @@ import fdn
 from fdn.cli.root import run as run_command
 from fdn.runtime.membership.identity import NodeIdentity
 from fdn.services.partitions.tenant import partition_of
-from fdn.services.tasks.parameters import fits_parameters, outline_parameters
+from fdn.services.tasks.face.parameters import fits_parameters, outline_parameters
+from fdn.services.tasks.face.sending import TaskSender
 from fdn.services.tasks.requests import CountTasks, ListGroup
-from fdn.services.tasks.sending import TaskSender
 from fdn.testing import Cluster, until, virtual
 
 

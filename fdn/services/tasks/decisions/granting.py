@@ -8,15 +8,15 @@ from collections.abc import Callable
 from typing import Final
 
 from fdn.services.tasks.arguments import key_of
-from fdn.services.tasks.crashes import grant_of
-from fdn.services.tasks.keys import KeyLimits
-from fdn.services.tasks.ledger import TaskLedger
+from fdn.services.tasks.decisions.crashes import grant_of
+from fdn.services.tasks.decisions.keys import KeyLimits
+from fdn.services.tasks.decisions.ledger import TaskLedger
+from fdn.services.tasks.decisions.misfits import Misfits, is_misfit
+from fdn.services.tasks.decisions.shared_limits import settle_share
 from fdn.services.tasks.messages import PullAnswer, PullTasks
-from fdn.services.tasks.misfits import Misfits, is_misfit
 from fdn.services.tasks.records import TaskRecord
 from fdn.services.tasks.schedules import first_due
 from fdn.services.tasks.settings import TaskSettings
-from fdn.services.tasks.shared_limits import settle_share
 
 __all__ = ("STEP_MAX", "Granter", "Puller")
 

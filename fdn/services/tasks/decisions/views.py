@@ -6,8 +6,9 @@ from typing import Any, Final
 import msgspec
 
 from fdn.errors import RemoteError, from_wire
-from fdn.services.tasks.ledger import TaskLedger
-from fdn.services.tasks.queue import TaskQueue
+from fdn.services.tasks.decisions.ledger import TaskLedger
+from fdn.services.tasks.decisions.queue import TaskQueue
+from fdn.services.tasks.decisions.timetable import StoredSchedule, timing_of
 from fdn.services.tasks.records import (
     NEVER,
     SEPARATOR,
@@ -29,7 +30,6 @@ from fdn.services.tasks.requests import (
     TaskInfo,
     TaskSchedule,
 )
-from fdn.services.tasks.timetable import StoredSchedule, timing_of
 from fdn.values.units import format_duration
 
 __all__ = (

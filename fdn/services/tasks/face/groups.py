@@ -11,6 +11,8 @@ from fdn.errors import DeadlineExceeded, NotFound
 from fdn.handle import Handle
 from fdn.port import Port
 from fdn.runner.lending import with_lent_slot
+from fdn.services.tasks.face.sending import TaskSender
+from fdn.services.tasks.face.task_run import TaskRun
 from fdn.services.tasks.requests import (
     ENDED,
     PAGE_MAX,
@@ -21,13 +23,11 @@ from fdn.services.tasks.requests import (
     RetryTasks,
     TaskEnd,
 )
-from fdn.services.tasks.sending import TaskSender
-from fdn.services.tasks.task_run import TaskRun
 from fdn.values.durations import Duration, to_seconds
 
 __all__ = ("TaskGroup", "progress_of", "size_of")
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("fdn.services.tasks.groups")
 _R = TypeVar("_R")
 _GAP_HINT: Final = "it has passed keep=, was merged, or was not submitted; submit_many returns the ids of merged tasks"
 

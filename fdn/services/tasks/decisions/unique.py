@@ -4,7 +4,7 @@ from typing import Final
 
 import msgspec
 
-from fdn.services.tasks.ledger import TaskLedger
+from fdn.services.tasks.decisions.ledger import TaskLedger
 from fdn.services.tasks.records import TaskRecord
 from fdn.services.tasks.requests import ENDED, NewTask
 

@@ -6,7 +6,7 @@ from typing import Annotated, Any, Final, TypeVar, overload
 
 from fdn.declarations import AppContents, is_rerun
 from fdn.errors import ConfigError
-from fdn.services.tasks.definition import TaskDefinition, define_task, refuse_unknown_options
+from fdn.services.tasks.face.definition import TaskDefinition, define_task, refuse_unknown_options
 
 __all__ = (
     "declare_with",

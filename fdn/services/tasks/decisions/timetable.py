@@ -11,7 +11,7 @@ import msgspec
 
 from fdn.errors import Overloaded
 from fdn.services.tasks.arguments import NO_ARGUMENTS
-from fdn.services.tasks.ledger import SCHEDULE_TIMER, TaskLedger
+from fdn.services.tasks.decisions.ledger import SCHEDULE_TIMER, TaskLedger
 from fdn.services.tasks.records import QueuePolicy, TaskRecord
 from fdn.services.tasks.requests import ENDED, NewSchedule, NewTask
 from fdn.services.tasks.schedules import first_due, next_due, run_id

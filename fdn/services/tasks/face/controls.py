@@ -11,8 +11,10 @@ from typing import Any
 from fdn.errors import BadRequest, ConfigError, Denied, Error
 from fdn.handle import Handle
 from fdn.port import Port
-from fdn.services.tasks.definition import definition_of, read_timing
-from fdn.services.tasks.parameters import fits_parameters
+from fdn.services.tasks.face.definition import definition_of, read_timing
+from fdn.services.tasks.face.parameters import fits_parameters
+from fdn.services.tasks.face.sending import TaskSender
+from fdn.services.tasks.face.submission import new_task, valid_arguments, valid_task_id
 from fdn.services.tasks.requests import (
     INLINE_BYTES_MAX,
     CountTasks,
@@ -23,13 +25,11 @@ from fdn.services.tasks.requests import (
     PutSchedule,
     TaskSchedule,
 )
-from fdn.services.tasks.sending import TaskSender
-from fdn.services.tasks.submission import new_task, valid_arguments, valid_task_id
 from fdn.values.durations import Duration
 
 __all__ = ("NameControls",)
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("fdn.services.tasks.controls")
 
 
 class NameControls(Handle):

@@ -2,8 +2,8 @@
 
 import math
 
+from fdn.services.tasks.decisions.rows import PendingRows
 from fdn.services.tasks.records import STAMP_DIGITS, position_of, stamp_of
-from fdn.services.tasks.rows import PendingRows
 
 __all__ = ("TimeIndex",)
 

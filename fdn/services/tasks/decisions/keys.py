@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from fdn.services.tasks.arguments import key_of
-from fdn.services.tasks.ledger import KEY_TIMER, TaskLedger
+from fdn.services.tasks.decisions.ledger import KEY_TIMER, TaskLedger
 from fdn.services.tasks.records import TaskRecord
 
 __all__ = ("KeyLimits",)

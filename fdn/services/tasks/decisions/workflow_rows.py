@@ -25,6 +25,7 @@ import msgspec
 
 from fdn.errors import Conflict, DeadlineExceeded, NotFound, Overloaded, to_wire
 from fdn.services.tasks import messages
+from fdn.services.tasks.decisions.rows import PendingRows
 from fdn.services.tasks.records import (
     BEFORE,
     FORMER,
@@ -37,7 +38,6 @@ from fdn.services.tasks.records import (
     owed_undos,
 )
 from fdn.services.tasks.requests import ENDED, FlowAnswer, TaskState
-from fdn.services.tasks.rows import PendingRows
 from fdn.services.tasks.settings import TaskSettings
 
 __all__ = ("FlowHistories",)

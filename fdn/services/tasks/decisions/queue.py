@@ -12,18 +12,18 @@ import msgspec
 from fdn.errors import BadRequest, Cancelled, Conflict, Error, NotFound, Overloaded, from_wire, to_wire
 from fdn.services.tasks import messages
 from fdn.services.tasks.arguments import complete_options, conflicting_id, has_arguments, key_of
-from fdn.services.tasks.child_ends import tell_parent
-from fdn.services.tasks.crashes import SUSPECT_FROM_STRIKES, acquit, count_death, grant_of
-from fdn.services.tasks.granting import STEP_MAX, Granter, Puller
-from fdn.services.tasks.ledger import EXPIRY_TIMER, KEY_TIMER, TaskLedger
+from fdn.services.tasks.decisions.child_ends import tell_parent
+from fdn.services.tasks.decisions.crashes import SUSPECT_FROM_STRIKES, acquit, count_death, grant_of
+from fdn.services.tasks.decisions.granting import STEP_MAX, Granter, Puller
+from fdn.services.tasks.decisions.ledger import EXPIRY_TIMER, KEY_TIMER, TaskLedger
+from fdn.services.tasks.decisions.misfits import is_misfit, parking
+from fdn.services.tasks.decisions.rows import PendingRows
+from fdn.services.tasks.decisions.timetable import Timetable
+from fdn.services.tasks.decisions.unique import UniqueKeys, debounced_until
 from fdn.services.tasks.messages import PullAnswer, PullTasks, RunReport
-from fdn.services.tasks.misfits import is_misfit, parking
 from fdn.services.tasks.records import NEVER, FlowRow, QueuePolicy, TaskRecord, stamp_of
 from fdn.services.tasks.requests import ENDED, INLINE_BYTES_MAX, NewTask, TaskState
-from fdn.services.tasks.rows import PendingRows
 from fdn.services.tasks.settings import TaskSettings
-from fdn.services.tasks.timetable import Timetable
-from fdn.services.tasks.unique import UniqueKeys, debounced_until
 from fdn.services.tasks.values import outline_of
 
 __all__ = ("TaskQueue",)

@@ -6,7 +6,7 @@ import msgspec
 
 from fdn.errors import BadRequest, Cancelled, to_wire
 from fdn.services.tasks import messages
-from fdn.services.tasks.ledger import TaskLedger
+from fdn.services.tasks.decisions.ledger import TaskLedger
 from fdn.services.tasks.records import FlowRow, TaskRecord
 from fdn.services.tasks.requests import STEP_BYTES_MAX
 

@@ -9,10 +9,10 @@ from typing import Final
 
 import msgspec
 
-from fdn.services.tasks.ledger import TaskLedger
+from fdn.services.tasks.decisions.ledger import TaskLedger
+from fdn.services.tasks.decisions.rows import PendingRows
 from fdn.services.tasks.messages import AskCredits, GiveCredits, ToTaskLeader
 from fdn.services.tasks.records import QueuePolicy, ShareRow, end_of
-from fdn.services.tasks.rows import PendingRows
 
 __all__ = ("SharedLimits", "settle_share", "take_credits")
 

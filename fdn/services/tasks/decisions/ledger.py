@@ -5,7 +5,10 @@ from typing import Final
 
 import msgspec
 
-from fdn.services.tasks.files import TaskFiles
+from fdn.services.tasks.decisions.files import TaskFiles
+from fdn.services.tasks.decisions.rows import PendingRows
+from fdn.services.tasks.decisions.timers import TimeIndex
+from fdn.services.tasks.decisions.workflow_rows import FlowHistories
 from fdn.services.tasks.records import (
     SEPARATOR,
     STAMP_DIGITS,
@@ -17,10 +20,7 @@ from fdn.services.tasks.records import (
     stamp_of,
 )
 from fdn.services.tasks.requests import ENDED, STATES, TaskState
-from fdn.services.tasks.rows import PendingRows
 from fdn.services.tasks.settings import TaskSettings
-from fdn.services.tasks.timers import TimeIndex
-from fdn.services.tasks.workflow_rows import FlowHistories
 
 __all__ = (
     "EXPIRY_TIMER",

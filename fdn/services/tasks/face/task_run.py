@@ -12,7 +12,9 @@ from fdn.errors import BadRequest, Cancelled, Conflict, DeadlineExceeded, Denied
 from fdn.handle import Handle
 from fdn.port import Port
 from fdn.runner.lending import with_lent_slot
-from fdn.services.tasks.definition import definition_of
+from fdn.services.tasks.face.definition import definition_of
+from fdn.services.tasks.face.sending import TaskSender
+from fdn.services.tasks.face.submission import new_task, new_task_id, valid_task_id
 from fdn.services.tasks.messages import StepPage
 from fdn.services.tasks.records import FlowExport
 from fdn.services.tasks.requests import (
@@ -31,8 +33,6 @@ from fdn.services.tasks.requests import (
     TaskState,
     UpdateWorkflow,
 )
-from fdn.services.tasks.sending import TaskSender
-from fdn.services.tasks.submission import new_task, new_task_id, valid_task_id
 from fdn.services.tasks.values import pack_value
 from fdn.values.durations import Duration, to_seconds
 
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
 __all__ = ("TaskRun",)
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("fdn.services.tasks.task_run")
 _R = TypeVar("_R")
 _T = TypeVar("_T")
 _ANSWER_S_MAX: Final = 20.0  # of one request

@@ -17,8 +17,8 @@ from fdn.runner.lending import AwaitedTask
 from fdn.services.tasks.messages import NoteWaits, ToTaskLeader, TraceWaits
 
 if TYPE_CHECKING:
-    from fdn.services.tasks.queue import TaskQueue
-    from fdn.services.tasks.shared_limits import SharedLimits
+    from fdn.services.tasks.decisions.queue import TaskQueue
+    from fdn.services.tasks.decisions.shared_limits import SharedLimits
 
 __all__ = ("WaitWatch", "trace_waits")
 

@@ -9,7 +9,7 @@ from fdn.errors import DeadlineExceeded
 from fdn.messages.payloads import is_async_handler
 from fdn.runner.limits import RunLimits
 from fdn.runner.slots import Holding
-from fdn.services.tasks.definition import TaskDefinition
+from fdn.services.tasks.face.definition import TaskDefinition
 from fdn.services.tasks.settings import TaskSettings
 from fdn.values.units import format_duration
 
@@ -29,7 +29,7 @@ def function_of(definition: TaskDefinition) -> Callable[..., Any]:
     """Return the function that a run calls."""
     if not definition.soft_timeout_s:
         return definition.function
-    from fdn.services.tasks.soft_timeout import with_soft_timeout
+    from fdn.services.tasks.worker.soft_timeout import with_soft_timeout
 
     return with_soft_timeout(definition.function, definition.soft_timeout_s)
 

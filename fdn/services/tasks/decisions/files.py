@@ -6,9 +6,9 @@ from typing import Final
 import msgspec
 
 from fdn.errors import BadRequest, NotFound
+from fdn.services.tasks.decisions.rows import PendingRows
 from fdn.services.tasks.records import SEPARATOR, end_of
 from fdn.services.tasks.requests import CHUNK_BYTES, StoredFile
-from fdn.services.tasks.rows import PendingRows
 from fdn.services.tasks.values import chunks_of, file_of
 
 __all__ = ("TaskFiles",)

@@ -15,10 +15,13 @@ from typing import Any, ParamSpec, TypedDict, TypeVar, TypeVarTuple, Unpack, ove
 
 from fdn.errors import BadRequest, Denied, Error
 from fdn.port import Port
-from fdn.services.tasks.call_types import Keyword, KeywordCall, Option, Supplied
-from fdn.services.tasks.controls import NameControls
-from fdn.services.tasks.definition import definition_of
-from fdn.services.tasks.groups import TaskGroup
+from fdn.services.tasks.face.call_types import Keyword, KeywordCall, Option, Supplied
+from fdn.services.tasks.face.controls import NameControls
+from fdn.services.tasks.face.definition import definition_of
+from fdn.services.tasks.face.groups import TaskGroup
+from fdn.services.tasks.face.sending import TaskSender
+from fdn.services.tasks.face.submission import StartTime, new_task, read_call, valid_arguments, valid_task_id
+from fdn.services.tasks.face.task_run import TaskRun
 from fdn.services.tasks.requests import (
     PAGE_MAX,
     STATES,
@@ -33,15 +36,12 @@ from fdn.services.tasks.requests import (
     TaskInfo,
     TaskState,
 )
-from fdn.services.tasks.sending import TaskSender
-from fdn.services.tasks.submission import StartTime, new_task, read_call, valid_arguments, valid_task_id
-from fdn.services.tasks.task_run import TaskRun
 from fdn.values.durations import Duration
 from fdn.values.moments import Moment, read_moment
 
 __all__ = ("TaskRun", "Tasks", "submit")
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("fdn.services.tasks.api")
 _R = TypeVar("_R")
 _P = ParamSpec("_P")
 _Ts = TypeVarTuple("_Ts")

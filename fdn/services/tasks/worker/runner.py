@@ -33,14 +33,14 @@ from fdn.runner.slots import Holding, Slots
 from fdn.scopes.context import Context, Scope, new_span, new_trace, scope_var
 from fdn.services.tasks import messages
 from fdn.services.tasks.context import RetryAfter, TaskContext
-from fdn.services.tasks.deadlocks import WaitWatch
-from fdn.services.tasks.definition import TaskDefinition
-from fdn.services.tasks.execution import function_of, limits_of, reporter, slots_of
-from fdn.services.tasks.held_runs import HeldRun, RunInterrupted, RunnerHost, unconfirmed
+from fdn.services.tasks.face.definition import TaskDefinition
 from fdn.services.tasks.messages import ISOLATED_FROM_CRASHES, PULL_WAIT_S, PullAnswer, RunReport, TaskGrant
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, StoredFile, TaskProgress
-from fdn.services.tasks.running import mark_running
 from fdn.services.tasks.values import chunks_of, file_of, joined, pack_value, too_large
+from fdn.services.tasks.worker.deadlocks import WaitWatch
+from fdn.services.tasks.worker.execution import function_of, limits_of, reporter, slots_of
+from fdn.services.tasks.worker.held_runs import HeldRun, RunInterrupted, RunnerHost, unconfirmed
+from fdn.services.tasks.worker.running import mark_running
 from fdn.transports.offload import offload
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
 
 __all__ = ("HeldRun", "RunInterrupted", "RunnerHost", "TaskRunner")
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("fdn.services.tasks.runner")
 _ASK_S: Final = 10.0
 _PAUSES_S: Final = (0.05, 0.1, 0.25, 0.5)
 _DENIED_PAUSE_S: Final = 5.0

@@ -12,7 +12,7 @@ from typing import Any, Final, TypeAlias
 from fdn.errors import BadRequest
 from fdn.scopes.context import scope_var
 from fdn.services.tasks.arguments import complete_options
-from fdn.services.tasks.definition import TaskDefinition, definition_of, note_if_date, read_span, valid_priority
+from fdn.services.tasks.face.definition import TaskDefinition, definition_of, note_if_date, read_span, valid_priority
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, NewTask
 from fdn.services.tasks.values import pack_arguments
 from fdn.values.durations import Duration, refuse_months, to_seconds
@@ -27,7 +27,7 @@ _EPOCH_MIN: Final = 1e9
 _PAST_S: Final = 60.0  # a start that is less late is taken for "now"
 _NOTED_MAX: Final = 1000
 _noted: set[str] = set()  # the names whose start in the past this process has logged
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("fdn.services.tasks.submission")
 
 
 def read_call(

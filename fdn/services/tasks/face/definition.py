@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 import msgspec
 
 from fdn.errors import BadRequest, ConfigError, Error
-from fdn.services.tasks.parameters import outline_parameters
+from fdn.services.tasks.face.parameters import outline_parameters
 from fdn.services.tasks.records import QueuePolicy
 from fdn.services.tasks.schedules import first_due
 from fdn.services.tasks.values import pack_value
@@ -26,7 +26,7 @@ from fdn.values.units import parse_number
 from fdn.workers.limits import PoolLimits, pool_limits
 
 if TYPE_CHECKING:
-    from fdn.services.tasks.signature import TaskSignature
+    from fdn.services.tasks.face.signature import TaskSignature
 
 __all__ = (
     "TaskDefinition",
@@ -41,7 +41,7 @@ __all__ = (
     "valid_task_name",
 )
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("fdn.services.tasks.definition")
 _F = TypeVar("_F", bound=Callable[..., Any])
 _ATTRIBUTE: Final = "__fdn_task__"
 _NAME: Final = re.compile(r"[\w-]+(\.[\w-]+)*")
@@ -81,7 +81,7 @@ class TaskDefinition:
     @functools.cached_property
     def signature(self) -> "TaskSignature":
         """The function's signature. It is read at the first use, when all annotated classes exist."""
-        from fdn.services.tasks.signature import TaskSignature
+        from fdn.services.tasks.face.signature import TaskSignature
 
         return TaskSignature(self.name, self.function)
 
