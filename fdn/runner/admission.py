@@ -15,7 +15,8 @@ __all__ = ("WAITED_SHARE", "CallAdmission", "refusal")
 WAITED_SHARE: Final = 0.05  # of its time, which a call must have spent in the queue to be timed and judged
 _SAMPLES: Final = 32
 _QUANTILE: Final = 0.95
-_OVERLOAD_S: Final = 10.0  # after the last miss or refusal
+_OVERLOAD_S: Final = 10.0  # after the last miss
+_MISSED_SHARE: Final = 0.5  # of its time, which a refused call must have spent in the queue to count as a miss
 _REPLY_SHARE: Final = 0.1  # of a call's time, kept for the way of its reply
 _REPLY_S_MIN: Final = 0.02
 _REPLY_S_MAX: Final = 0.2
@@ -48,7 +49,8 @@ class CallAdmission:
         has_waited = left_s < (1 - WAITED_SHARE) * budget_s
         if left_s >= (usual_s if has_waited else fastest_s) + _reply_s(budget_s):
             return False
-        self.on_missed(now)
+        if left_s < (1 - _MISSED_SHARE) * budget_s:  # a refusal alone must not prolong the refusals
+            self.on_missed(now)
         return True
 
     def on_missed(self, now: float) -> None:

@@ -16,7 +16,7 @@ import msgspec
 
 from fdn.errors import BadRequest, Cancelled, Conflict, Corrupt, DeadlineExceeded, Error, Overloaded, VersionMismatch
 from fdn.exits import contained
-from fdn.runner.admission import CallAdmission, refusal
+from fdn.runner.admission import WAITED_SHARE, CallAdmission, refusal
 from fdn.scopes.context import Context, Scope, get_scope, new_span, new_trace, scope_var
 from fdn.services.actors.context import TurnEffects
 from fdn.services.actors.eager import start_eagerly
@@ -62,6 +62,7 @@ class ActorTurn(msgspec.Struct, eq=False):
     number: int = 0
     began_at: float = 0.0
     budget_s: float = 0.0
+    is_alone: bool = False  # the call has met no queue
 
 
 class Activation:
@@ -136,6 +137,7 @@ class Activation:
         now, scope = self._loop.time(), get_scope()
         turn.budget_s = context.deadline_at - ((scope and scope.arrived_at) or now)
         if has_run := not self._mailbox and self._is_free():  # the hot path: the turn needs no pass of the event loop
+            turn.is_alone = context.deadline_at - now >= (1 - WAITED_SHARE) * turn.budget_s
             self._begin(turn, not self._is_quick and self._is_judged(turn, now))
             if turn.answer.done():
                 return turn.answer.result()
@@ -319,7 +321,8 @@ class Activation:
     async def _take_waited(self, turn: ActorTurn) -> None:
         """Run a call that has queued, or refuse it if it cannot finish in time."""
         admission, now, deadline_at = self._admission(turn), self._loop.time(), turn.context.deadline_at
-        if not self._replies.knows(turn.call) and admission.refuses(deadline_at - now, turn.budget_s, now):
+        may_refuse = not turn.is_alone and not self._replies.knows(turn.call)
+        if may_refuse and admission.refuses(deadline_at - now, turn.budget_s, now):
             _settle(turn, refusal(f"{self.actor}.{turn.method}", deadline_at - now))
         else:
             await self._take(turn)

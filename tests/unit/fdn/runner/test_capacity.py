@@ -176,3 +176,37 @@ async def test_a_parents_timeout_pauses_while_it_waits_for_its_lent_slot(own_s: 
         assert await run.status() == "running"
         await cluster.advance(60)
         assert await run.status() == status
+
+
+@pytest.mark.parametrize("kind", ["actor", "service"])
+@virtual
+async def test_refusals_end_after_an_overload(kind):
+    app = fdn.App()
+
+    async def look(seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    app.service("look", concurrency=1)(look)
+
+    @app.actor("shelf")
+    class Shelf:
+        async def look(self, seconds: float) -> None:
+            await look(seconds)
+
+    async with Cluster(1, app=app) as cluster:
+
+        async def failures(calls: int, seconds: float, timeout_s: float) -> int:
+            def one():
+                if kind == "actor":
+                    return cluster[0].actor("shelf", "tea", timeout=timeout_s).look(seconds)
+                return cluster[0].call("look", seconds, timeout=timeout_s)
+
+            return sum(map(bool, await asyncio.gather(*(one() for _ in range(calls)), return_exceptions=True)))
+
+        assert await failures(6, 2, 11) == 1
+        await asyncio.sleep(2)
+        assert await failures(1, 0.01, 1) == 0  # the only call always begins
+        for second in range(12):
+            failed = await failures(10, 0.01, 1)
+            assert second < 8 or not failed
+            await asyncio.sleep(1)
