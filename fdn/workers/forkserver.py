@@ -178,7 +178,12 @@ class ForkServer:
 
     def _on_restart(self, restart: ServerRestart) -> None:
         for name, found in restart.unsafe.items():
-            _log.info("each worker process imports %s itself, because its import leaves %s", name, found.leftover)
+            text = f"each worker process imports {name} itself, because its import leaves {found.leftover.kind}"
+            if found.shared:
+                advice = "put the two into different modules, or set workers.imports"
+                _log.warning("%s (%s), so they do not share %s; %s", text, found.leftover.name, found.shared, advice)
+            else:
+                _log.info("%s", text)
         self._unsafe |= restart.unsafe
         self._sent_code = None
         self._send_order()

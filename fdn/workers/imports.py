@@ -1,4 +1,4 @@
-"""Imports modules for workers, and finds what an import has left that forked workers must not share."""
+"""Imports modules for workers, and finds what an import has left that forked workers must share, or must not."""
 
 import _thread
 import contextlib
@@ -6,9 +6,11 @@ import functools
 import gc
 import importlib
 import importlib.util
+import io
 import logging
 import os
 import random
+import socket
 import stat
 import subprocess
 import sys
@@ -17,14 +19,25 @@ import threading
 import types
 import uuid
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
+from fdn.workers.kept_files import KeptFiles
 from fdn.workers.pinned_code import PINNED
 
-__all__ = ("ImportWatch", "open_descriptors")
+__all__ = ("ImportWatch", "Leftover", "open_descriptors")
 
 _ENTROPY: Final = ((os, "urandom"), (random, "_urandom"), (random.Random, "seed"), (uuid, "uuid1"))
 _TEMPORARY_NAMES: Final = vars(tempfile)["_RandomNameSequence"]
+_SHARING_MODULES: Final = frozenset(
+    f"multiprocessing.{it}" for it in ("sharedctypes", "queues", "synchronize", "shared_memory", "managers", "heap")
+)
+
+
+class Leftover(NamedTuple):
+    """An object that forked workers must not share: its kind, and its name in the application."""
+
+    kind: str
+    name: str
 
 
 class ImportWatch:
@@ -34,11 +47,13 @@ class ImportWatch:
         made: The folders and the exclusively created files that the imports have made.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_worker: bool = False) -> None:
+        self._files = KeptFiles(appends=is_worker)
+        self._modules = set(sys.modules)
         self.made: set[str] = set()
         self._descriptors = open_descriptors()
         self._random_state = random.getstate()
-        self._has_id = False
+        self._id_place = ""
 
     def run(self, modules: Mapping[str, str | None]) -> None:
         """Import modules, each given with its file. A worker repeats a failed import, and reports the error."""
@@ -48,24 +63,30 @@ class ImportWatch:
             stack.enter_context(_observed(os, "getpid", self._on_getpid))
             stack.enter_context(_observed(os, "mkdir", self._on_mkdir))
             stack.enter_context(_observed(os, "open", self._on_open))
+            stack.enter_context(self._files.active())
             importlib.invalidate_caches()
             for name, file in modules.items():
                 with contextlib.suppress(Exception, SystemExit):
                     _import(name, file)
 
-    def leftover(self) -> str:
-        """Return what the imports have left that workers must not share, or empty. It ignores frozen objects."""
-        if self._has_id or random.getstate() != self._random_state:
-            return "a random generator or an id"
-        if any(map(os.path.exists, self.made)):
-            return "a temporary file"
+    def shared(self) -> str:
+        """Return the name of an object that the imports have made for all workers, or empty."""
+        made = [*_process_shared(gc.get_objects()), *self._files.still_open]
+        return self._name_of(made) if made else ""
+
+    def leftover(self) -> Leftover | None:
+        """Return what the imports have left that workers must not share. It ignores frozen objects."""
+        if self._id_place or random.getstate() != self._random_state:
+            return Leftover("a random generator or an id", self._id_place or "the module random")
+        if path := next(filter(os.path.exists, self.made), ""):
+            return Leftover("a temporary file", path)
         if _thread._count() or threading.active_count() > 1:
-            return "a thread"
+            return Leftover("a thread", self._name_of(threading.enumerate()[::-1]))
         if self._leftover_object():
             gc.collect()  # garbage may hold it
         return self._leftover_object()
 
-    def _leftover_object(self) -> str:
+    def _leftover_object(self) -> Leftover | None:
         numpy_random = sys.modules.get("numpy.random")
         generators = (random.Random, numpy_random.BitGenerator) if numpy_random else (random.Random,)
         objects = gc.get_objects()
@@ -73,26 +94,54 @@ class ImportWatch:
         reseeded = {id(vars(it).get("_rng")) for it in objects if type(it) is _TEMPORARY_NAMES}
         reseeded.add(id(numpy_random and numpy_random.mtrand._rand._bit_generator))
         opened = open_descriptors() - self._descriptors
+        if shared := set(map(id, _process_shared(objects))):
+            opened = {it for it in opened if not _is_nameless(it)}
+        holders: list[Any] = []
         for it in objects:
             kind = type(it)  # `isinstance` would wake a lazy proxy
             if issubclass(kind, generators) and id(it) not in reseeded and not issubclass(kind, random.SystemRandom):
-                return "a random generator"
+                return Leftover("a random generator", self._name_of([it]))
             if issubclass(kind, subprocess.Popen) and it.poll() is None:
-                return "a child process"
+                return Leftover("a child process", self._name_of([it]))
+            if issubclass(kind, io.FileIO) and not it.closed and not it.readable() and _is_file(it.fileno()):
+                opened.discard(it.fileno())  # workers write at one shared position
+            elif (
+                issubclass(kind, (io.BufferedReader, io.BufferedRandom, socket.socket)) or kind.__name__ == "Connection"
+            ):
+                holders += [] if id(it) in shared else [it]
             if issubclass(kind, logging.FileHandler):  # a worker logs through its node
                 with contextlib.suppress(AttributeError, ValueError):
                     opened.discard(it.stream.fileno())
-        return "a connection or an open file" if opened else ""
+        if not opened:
+            return None
+        target = os.path.realpath(f"/dev/fd/{min(opened)}")
+        return Leftover("a connection or an open file", self._name_of(holders, target if _is_file(min(opened)) else ""))
+
+    def _name_of(self, objects: list[Any], fallback: str = "") -> str:
+        """Return the application's global variable that holds one of the objects, or else a description."""
+        wanted = set(map(id, objects))
+        for module in sorted((sys.modules.keys() - self._modules) & PINNED.sources.keys()):
+            for name, value in vars(sys.modules[module]).items():
+                if id(value) in wanted or (type(value) is io.TextIOWrapper and id(value.buffer) in wanted):
+                    return f"{module}.{name}"
+        if fallback or not objects:
+            return fallback or "a descriptor"
+        kind = type(objects[0])
+        return str(objects[0].name) if issubclass(kind, io.IOBase) else f"a {kind.__module__}.{kind.__name__}"
 
     def _on_entropy(self, caller: types.FrameType, *_: Any) -> None:
         """Libraries draw random values for their sentinels, so only the body of an application's module counts."""
         frame: types.FrameType | None = caller
         while frame is not None and frame.f_code.co_name != "<module>":
+            if frame.f_globals.get("__package__") == "multiprocessing":  # the name of a lock or of shared memory
+                return
             frame = frame.f_back
-        self._has_id |= frame is not None and frame.f_globals.get("__name__") in PINNED.sources
+        if frame is not None:
+            self._on_getpid(frame)
 
     def _on_getpid(self, caller: types.FrameType) -> None:
-        self._has_id |= caller.f_globals.get("__name__") in PINNED.sources
+        if (module := caller.f_globals.get("__name__")) in PINNED.sources:
+            self._id_place = self._id_place or f"line {caller.f_lineno} of {module}"
 
     def _on_mkdir(self, caller: types.FrameType, path: Any = "", *_: Any) -> None:
         self.made.add(os.path.realpath(os.fsdecode(path)))
@@ -110,6 +159,32 @@ def open_descriptors() -> set[int]:
             if not stat.S_ISCHR(os.fstat(descriptor).st_mode):
                 found.add(descriptor)
     return found
+
+
+def _process_shared(objects: list[Any]) -> list[Any]:
+    """Return the values, locks, queues and pipes of `multiprocessing`."""
+    if "multiprocessing" not in sys.modules:
+        return []
+    kinds = {it for it in set(map(type, objects)) if it.__module__ in _SHARING_MODULES and it.__name__ != "Heap"}
+    pipe = getattr(sys.modules.get("multiprocessing.connection"), "Connection", None)
+    return [
+        it for it in objects if type(it) in kinds or (type(it) is pipe and not it.closed and _is_nameless(it.fileno()))
+    ]
+
+
+def _is_file(descriptor: int) -> bool:
+    return stat.S_ISREG(os.fstat(descriptor).st_mode)
+
+
+def _is_nameless(descriptor: int) -> bool:
+    """Return whether a descriptor is a pipe, a socket pair or shared memory."""
+    found = os.fstat(descriptor)
+    if stat.S_ISSOCK(found.st_mode):
+        with socket.socket(fileno=os.dup(descriptor)) as twin, contextlib.suppress(OSError):
+            return not twin.getsockname() and not twin.getpeername()
+        return False
+    is_memory = not found.st_nlink or os.path.realpath(f"/dev/fd/{descriptor}").startswith("/dev/shm/psm_")
+    return stat.S_ISFIFO(found.st_mode) or is_memory
 
 
 @contextlib.contextmanager

@@ -213,7 +213,7 @@ def _try_dumps(value: Any) -> list[bytes]:
     """Return the pickle of `value`, or an empty list, which `loads` refuses."""
     try:
         return [bytes(it) for it in dumps(value)]
-    except Exception:
+    except BaseException:
         return []
 
 
@@ -231,7 +231,7 @@ def _placeholder(value: Any) -> str:
 def _load_part(buffers: list[bytes], shown: str) -> Any:
     try:
         return loads(buffers)
-    except Exception:
+    except BaseException:  # an import may call `sys.exit`
         return shown
 
 
@@ -253,7 +253,7 @@ def _load_error(
     attempts = [functools.partial(loads, whole or []), functools.partial(rebuilt, bases[0], is_stand_in=False)]
     attempts += [functools.partial(rebuilt, base, is_stand_in=True) for base in bases]
     for attempt in attempts:
-        with contextlib.suppress(Exception):
+        with contextlib.suppress(BaseException):
             error: BaseException = attempt()
             if type(error).__qualname__ == names["__qualname__"] and _same_text(message_of(error), text):
                 break

@@ -163,7 +163,7 @@ class WorkerProcess:
                 if (message := pipe.receive(wait=False)) is None:
                     break
                 kind, value = loads(message.buffers)
-            except Exception as error:
+            except BaseException as error:  # an import that the message causes may call `sys.exit`
                 hint = "return plain data, such as numbers, bytes, lists, dataclasses or arrays"
                 self.kill(
                     BadRequest(
@@ -195,14 +195,14 @@ class WorkerProcess:
                 try:
                     if key in self._lent:  # a callback ends with its call
                         getattr(self._lent[key], method)(*arguments)
-                except Exception:
+                except (Exception, SystemExit):
                     _log.exception("a worker of %s called %s%.80r, which failed", self._name, method, arguments)
 
     async def _reply(self, key: int, method: str, arguments: Sequence[Any], keywords: dict[str, Any]) -> None:
         try:
             result = getattr(self._lent[key], method)(*arguments, **keywords)
             reply = dumps(("result", await result if inspect.isawaitable(result) else result), self._lent.replace)
-        except Exception as error:
+        except (Exception, SystemExit) as error:
             reply = dumps(("error", PortableError(error)))
         await self._send(reply)
 

@@ -23,7 +23,7 @@ from fdn.runtime.diagnostics.loaded_code import is_library_name
 from fdn.runtime.loops.fork import ForkGuard
 from fdn.workers import child, pickling
 from fdn.workers.exiting import WorkerExit, guard_deletions
-from fdn.workers.imports import ImportWatch
+from fdn.workers.imports import ImportWatch, Leftover
 from fdn.workers.pickling import dumps, loads
 from fdn.workers.pinned_code import PINNED, pin
 from fdn.workers.pipe import WorkerPipe
@@ -32,14 +32,16 @@ __all__ = ("ForkOrder", "ServerRestart", "UnsafeImport", "serve")
 
 _PR_SET_PDEATHSIG: Final = 1  # prctl(2)
 _LINE_BUFFERED: Final = 1  # setvbuf(3)
+_EXIT_UNSAFE: Final = 75
 _SIGNALS: Final = (signal.SIGHUP, signal.SIGCHLD, signal.SIGTERM, signal.SIGINT)
 
 
 class UnsafeImport(NamedTuple):
     """What a module's import leaves, and the libraries below it, which workers may still share."""
 
-    leftover: str
+    leftover: Leftover
     libraries: list[str]
+    shared: str  # the name of an object that the module has made for all workers, or empty
 
 
 class ForkOrder(NamedTuple):
@@ -57,7 +59,7 @@ class ForkOrder(NamedTuple):
 
 
 class ServerRestart(NamedTuple):
-    """The server starts anew, and needs the node's code and the last order again."""
+    """The server has dropped its imports, and needs the node's code and the last order again."""
 
     unsafe: dict[str, UnsafeImport]
 
@@ -69,6 +71,9 @@ class _Server:
         self._environment = dict(os.environ)
         self._unsafe: dict[str, UnsafeImport] = {}
         self._is_current = True
+        self._holds_shared = False  # whether a restart would part the workers from an object that they share
+        self._tried: set[str] = set()
+        self._is_copy = False
         self._exit = WorkerExit()
         self._woken, self._wake = os.pipe()
 
@@ -98,7 +103,7 @@ class _Server:
         gc.enable()
         made: set[str] = set()
         if missing := {name: file for name, file in order.modules.items() if name not in sys.modules}:
-            watch = ImportWatch()
+            watch = ImportWatch(is_worker=True)
             watch.run(missing)
             made = watch.made
             random.seed()  # as the fork does after a shared import
@@ -114,6 +119,9 @@ class _Server:
         """Start a worker. Return True in that worker."""
         if not self._is_current:
             self._restart({})
+        if self._holds_shared and not self._can_preload(order):
+            os.close(descriptor)
+            return False
         self._preload(order)
         server = os.getpid()
         try:
@@ -132,6 +140,26 @@ class _Server:
         self._workers[pid] = order.number
         self._pipe.send(dumps((order.number, pid, None)))
         return False
+
+    def _can_preload(self, order: ForkOrder) -> bool:
+        """Try the new imports in a copy of this process. After an unsafe one, the node repeats its order."""
+        if self._tried >= order.modules.keys() - sys.modules.keys():
+            return True
+        try:
+            pid = os.fork()
+        except OSError:
+            return True
+        if not pid:
+            self._is_copy = True
+            atexit._clear()
+            try:
+                self._preload(order)
+            finally:
+                os._exit(0)
+        if os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == _EXIT_UNSAFE:
+            return False
+        self._tried |= order.modules.keys()
+        return True
 
     def _preload(self, order: ForkOrder) -> None:
         sys.path[:] = order.path
@@ -163,7 +191,8 @@ class _Server:
             libraries = [it for it in new if is_library_name(it)]
             libraries += [it for it in new if "." not in it and not is_library_name(it)]
             atexit.register(guard_deletions, watch.made)
-            self._restart({name: UnsafeImport(leftover, libraries)})
+            self._restart({name: UnsafeImport(leftover, libraries, watch.shared())})
+        self._holds_shared |= order.imports == "auto" and bool(watch.shared())
         gc.freeze()
 
     def _restart(self, unsafe: Mapping[str, UnsafeImport]) -> NoReturn:
@@ -172,6 +201,8 @@ class _Server:
         child.flush_output()
         signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
         self._pipe.send(dumps(ServerRestart(dict(unsafe))))
+        if self._is_copy:
+            os._exit(_EXIT_UNSAFE)
         self._pipe.socket.set_inheritable(True)
         workers = ",".join(f"{pid}:{number}" for pid, number in self._workers.items())
         os.execve(sys.executable, [*sys.orig_argv[:5], workers, *sys.orig_argv[6:]], self._environment)

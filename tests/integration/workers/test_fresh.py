@@ -66,6 +66,58 @@ async def test_an_import_is_shared_unless_it_leaves_something(module, caplog):
     sys.modules["leaves_1"].held.close()
 
 
+SHARING = """
+    import multiprocessing as mp
+    LAST, LOCK, QUEUE, (LEFT, RIGHT) = mp.Value("i", 0), mp.Lock(), mp.Queue(), mp.Pipe()
+    ROWS = open(__file__ + ".csv", "w", buffering=1)
+    ROWS.write("head\\n")
+    with open(__file__ + ".log", "w") as reset:
+        reset.write("head\\n")
+
+    def row(n):
+        with LOCK, open(__file__ + ".log", "a") as log:
+            LAST.value += 1
+            print(n, file=ROWS)
+            print(n, file=log)
+            return LAST.value
+"""
+
+
+@pytest.mark.parametrize("is_mixed", [False, True])
+@virtual
+async def test_workers_keep_what_a_module_shares_and_empty_no_file(module, tmp_path, caplog, is_mixed):
+    connection = "    import sqlite3; DB = sqlite3.connect(__file__ + '.db')\n"
+    shop, other = module("sharing", SHARING + connection * is_mixed), module("other", connection + "    def f(): ...")
+    async with closing(shop.row, processes=1, recycle_after=2) as pool, closing(other.f, processes=1) as late:
+        numbers = [await pool.run(n) for n in range(3)]
+        await late.run()  # an unsafe import must not cost the server its counter
+        numbers += [await pool.run(n) for n in range(3, 6)]
+    for held in (shop.ROWS, other.DB, getattr(shop, "DB", other.DB)):
+        held.close()
+    for suffix in ("csv", "log"):
+        assert (tmp_path / f"release/sharing.py.{suffix}").read_text().split() == ["head", *"012345"]
+    assert numbers == ([1, 2] * 3 if is_mixed else [1, 2, 3, 4, 5, 6])
+    assert ["(sharing.DB), so they do not share sharing.LAST" in it for it in caplog.messages] == [True] * is_mixed
+
+
+@virtual
+async def test_a_result_that_exits_when_it_is_read_fails_only_its_call(module):
+    text = """
+        import sys
+        class Exits:
+            def __reduce__(self): return sys.exit, (3,)
+        def work(kind):
+            if kind == "error": raise ValueError(Exits())
+            return Exits() if kind == "result" else kind
+    """
+    async with closing(module("exiting", text).work, processes=1) as pool:
+        with pytest.raises(fdn.BadRequest, match="SystemExit"):
+            await pool.run("result")
+        with pytest.raises(ValueError, match="Exits"):
+            await pool.run("error")
+        assert await pool.run("plain") == "plain"
+
+
 @pytest.mark.parametrize("imports", ["auto", "shared", "each"])
 @virtual
 async def test_exit_handlers_flush_and_delete_only_their_own_files(module, tmp_path, imports):

@@ -1,0 +1,107 @@
+"""Keeps a repeated import from emptying the files that the node and its workers have written."""
+
+import builtins
+import contextlib
+import fcntl
+import io
+import os
+import stat
+import weakref
+from collections.abc import Iterator
+from typing import IO, Any, Final, NamedTuple
+
+__all__ = ("KeptFiles",)
+
+_COMPARED_BYTES: Final = 64 * 1024
+
+
+class _Opened(NamedTuple):
+    file: "weakref.ref[IO[Any]]"  # a file that the import drops closes as usual
+    path: str
+    twin: int  # a duplicate of the descriptor, which tells the position after the file's closing
+    head: bytes  # the first bytes from before
+
+
+class KeptFiles:
+    """Opens files in the mode `w` without emptying them.
+
+    The import writes over the file's beginning, as a rule with the same bytes. A file that stays open then continues
+    at its end. A file that the import has closed is cut to the written length only if those bytes have changed.
+
+    Attributes:
+        still_open: The files in the mode `w` that the import has left open.
+    """
+
+    def __init__(self, *, appends: bool) -> None:
+        self.still_open: list[IO[Any]] = []
+        self._appends = appends  # other processes have a position of their own in the file
+        self._opened: list[_Opened] = []
+        self._is_active = False  # `from io import open` keeps the replacement
+        self._original = io.open
+
+    @contextlib.contextmanager
+    def active(self) -> Iterator[None]:
+        """Replace `open` within the block."""
+        owners: list[Any] = [it for it in (builtins, io) if it.open is self._original]
+        self._is_active = True
+        standing = self._open
+        for owner in owners:
+            owner.open = standing
+        try:
+            yield
+        finally:
+            self._is_active = False
+            for owner in owners:
+                if owner.open is standing:
+                    owner.open = self._original
+            self._settle_closed()
+            while self._opened:
+                self._continue_at_end(self._opened.pop())
+
+    def _open(self, file: Any, mode: str = "r", *arguments: Any, **keywords: Any) -> Any:
+        if self._is_active:
+            self._settle_closed()
+        is_plain = not isinstance(file, int) and not keywords.get("opener") and len(arguments) < 6
+        if not (self._is_active and "w" in mode and is_plain):
+            return self._original(file, mode, *arguments, **keywords)
+        opened = self._original(file, mode, *arguments, **keywords | {"opener": _open_whole})
+        if stat.S_ISREG(os.fstat(opened.fileno()).st_mode):
+            path = os.path.abspath(os.fsdecode(file))
+            self._opened.append(_Opened(weakref.ref(opened), path, os.dup(opened.fileno()), self._head(path)))
+        return opened
+
+    def _settle_closed(self) -> None:
+        for it in [it for it in self._opened if _is_closed(it.file())]:
+            self._opened.remove(it)
+            written = os.lseek(it.twin, 0, os.SEEK_CUR)
+            if self._head(it.path)[:written] != it.head[:written] or written > _COMPARED_BYTES:
+                os.ftruncate(it.twin, written)
+            os.close(it.twin)
+
+    def _continue_at_end(self, opened: _Opened) -> None:
+        if (file := opened.file()) is not None:
+            self.still_open.append(file)
+            with contextlib.suppress(OSError):
+                file.flush()  # otherwise each forked worker would write the buffer again
+        os.lseek(opened.twin, 0, os.SEEK_END)
+        if self._appends:
+            fcntl.fcntl(opened.twin, fcntl.F_SETFL, fcntl.fcntl(opened.twin, fcntl.F_GETFL) | os.O_APPEND)
+        os.close(opened.twin)
+
+    def _head(self, path: str) -> bytes:
+        try:
+            with self._original(path, "rb") as file:
+                return file.read(_COMPARED_BYTES)
+        except OSError:
+            return b""
+
+
+def _is_closed(file: IO[Any] | None) -> bool:
+    try:
+        return file is None or file.closed
+    except ValueError:  # its buffer was detached
+        return True
+
+
+def _open_whole(path: str, flags: int) -> int:
+    return os.open(path, flags & ~os.O_TRUNC, 0o666)
