@@ -1,0 +1,166 @@
+"""What the workloads of stored work share: a ledger of the runs of handlers, pacing, and questions about faults."""
+
+import asyncio
+import collections
+import contextlib
+import dataclasses
+import math
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from typing import Final, Literal, TypeVar
+
+from tools.sim.cluster.world import Answer, Process, World
+from tools.sim.history import Outcome
+
+__all__ = (
+    "SLACK_S",
+    "Planned",
+    "Run",
+    "Runs",
+    "crowd",
+    "has_true_clocks",
+    "insist",
+    "is_calm",
+    "may_be_cut_off",
+    "paced",
+    "wait_until",
+)
+
+_T = TypeVar("_T")
+SLACK_S: Final = 0.5  # for the messages and commits between a due time and its run
+_FAULTS_S: Final = 45.0  # the usual length of the faults
+_AFTERMATH_S: Final = 15.0  # for reconnections, suspicions and failovers after a fault's end
+_PATIENCE_S: Final = 60.0  # of a healed cluster
+_SEVERING: Final = ("cut", "loss", "slow", "pause")
+
+
+class Planned(Exception):
+    """The error that a handler raises on purpose."""
+
+
+@dataclasses.dataclass(eq=False, kw_only=True)
+class Run:
+    """One call of a handler.
+
+    Attributes:
+        number: Unique in the ledger, and higher in each later run.
+        id: The piece of work, such as a task's id.
+        attempt: The attempt that fdn has named.
+        end: How the handler has ended; empty while it runs, and after a crash.
+    """
+
+    number: int
+    id: str
+    attempt: int
+    process: Process = dataclasses.field(repr=False)
+    began_at: float
+    left_at: float | None = None
+    end: Literal["", "returned", "raised", "interrupted"] = ""
+
+    def __repr__(self) -> str:
+        span = f"{self.began_at:.3f} to {self.ended_at:.3f}"
+        return f"<run {self.number} of {self.id}, attempt {self.attempt}, {self.process.id}, {span}, {self.end}>"
+
+    @property
+    def ended_at(self) -> float:
+        """The end of the handler or of its process; infinite while it runs."""
+        return self.left_at or self.process.ended_at or math.inf
+
+
+class Runs:
+    """A ledger of runs, in the order of their beginnings."""
+
+    def __init__(self, world: World) -> None:
+        self.all: list[Run] = []
+        self.by_id: collections.defaultdict[str, list[Run]] = collections.defaultdict(list)
+        self._world = world
+
+    def running(self) -> list[Run]:
+        return [run for run in self.all if run.ended_at == math.inf]
+
+    @contextlib.contextmanager
+    def record(self, process: Process, id: str, attempt: int = 1) -> Iterator[Run]:
+        """Record the body as one run. A crashed process begins none."""
+        if not process.is_alive:
+            raise asyncio.CancelledError
+        run = Run(number=len(self.all), id=id, attempt=attempt, process=process, began_at=self._world.now)
+        self.all.append(run)
+        self.by_id[id].append(run)
+        self._world.note(f"{process.id} begins {id}, attempt {attempt}")
+        end: Literal["returned", "raised", "interrupted"] = "interrupted"
+        try:
+            yield run
+            end = "returned"
+        except Exception:
+            end = "raised"
+            raise
+        finally:
+            if process.is_alive:
+                run.end = end
+                run.left_at = self._world.now
+                self._world.note(f"{process.id} ends {id}: {end}")
+
+
+def crowd(runs: Iterable[Run]) -> list[Run]:
+    """Return the largest group of `runs` that ran at one moment."""
+    largest: list[Run] = []
+    running: list[Run] = []
+    for run in sorted(runs, key=lambda it: it.number):
+        running = [*(it for it in running if it.ended_at > run.began_at), run]
+        largest = max(largest, running, key=len)
+    return largest
+
+
+def is_calm(world: World, since: float, until: float, kinds: tuple[str, ...] = ("",)) -> bool:
+    """Return whether no fault, and no aftermath of one, touched the span. `kinds` selects faults by part of a name."""
+    return not any(
+        any(kind in fault.kind for kind in kinds)
+        and fault.began_at <= until
+        and since <= (fault.ended_at or (math.inf if world.is_busy else fault.began_at + _FAULTS_S)) + _AFTERMATH_S
+        for fault in world.faults
+    )
+
+
+def may_be_cut_off(world: World, since: float, until: float) -> bool:
+    """Return whether a living node may have seemed dead in the span, so that its runs went on beside their repeats."""
+    return not is_calm(world, since, until, _SEVERING)
+
+
+def has_true_clocks(world: World) -> bool:
+    """Return whether all wall clocks have been right so far."""
+    return not any("clock" in fault.kind for fault in world.faults)
+
+
+async def paced(world: World, process: Process, rounds: int) -> bool:
+    """Sleep so that all processes together wake about `rounds` times, and return whether the faults still last."""
+    living = sum(it.is_alive for it in world.processes)
+    await asyncio.sleep(process.rng.uniform(0, 2 * living * _FAULTS_S / rounds))
+    return world.is_busy
+
+
+async def insist(
+    world: World,
+    process: Process,
+    what: str,
+    request: Callable[[], Awaitable[_T]],
+    expected: tuple[type[Exception], ...] = (),
+) -> Answer[_T]:
+    """Repeat an idempotent request until it returns or raises an `expected` error. A healed cluster must answer."""
+    gives_up_at = math.inf
+    while True:
+        answer = await world.ask(process, what, request(), expected)
+        if answer.outcome is Outcome.OK or isinstance(answer.error, expected):
+            return answer
+        if not world.is_busy:
+            gives_up_at = min(gives_up_at, world.now + _PATIENCE_S)
+        if world.now > gives_up_at:
+            world.require(False, f"liveness: {what.split()[0]} fails in the healed cluster", f"{what}: {answer.error}")
+            return answer
+        await asyncio.sleep(1)
+
+
+async def wait_until(world: World, condition: Callable[[], object], limit_s: float = _PATIENCE_S) -> bool:
+    """Wait for a condition of a workload's own record, and return whether it came within `limit_s`."""
+    ends_at = world.now + limit_s
+    while not condition() and world.now < ends_at:  # noqa: ASYNC110
+        await asyncio.sleep(0.25)
+    return bool(condition())

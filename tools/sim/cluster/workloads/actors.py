@@ -1,0 +1,213 @@
+"""Actors: saved state, repeated calls by id, moves, and transfers whose sum is constant.
+
+Each account logs its changes, and answers a change with its position in that log. So the final log shows
+whether every answer was true. The promises are those of docs/how-to/actors.md.
+"""
+
+import asyncio
+import dataclasses
+import functools
+import math
+from typing import Final
+
+import msgspec
+
+import fdn
+from tools.sim.cluster.workloads._runs import insist, paced
+from tools.sim.cluster.world import Answer, Process, Workload, World
+from tools.sim.history import Outcome
+
+__all__ = ("Actors",)
+
+_ACCOUNT: Final = "account"
+_DELIVER: Final = "actors.deliver"
+_CENTS: Final = 1000  # of a new account
+
+
+class _Books(msgspec.Struct):
+    cents: int = _CENTS
+    log: list[str] = []
+
+
+@dataclasses.dataclass(eq=False, kw_only=True)
+class _Change:
+    """One change of an account, with the answers to all its calls. A change with a `target` sends one cent there."""
+
+    token: str
+    key: str
+    target: str
+    is_refused: bool
+    asked_at: float
+    calls: int = 0
+    answers: list[Answer[int]] = dataclasses.field(default_factory=list)
+
+
+class Actors(Workload):
+    """Changes, reads, moves and stops a few accounts."""
+
+    NAME = "actors"
+    RARE = (
+        "actors: a method ran twice for one change",
+        "actors: a change with an unknown outcome was committed",
+        "actors: a repetition by id got the first reply",
+        "actors: an operator moved an actor",
+    )
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self._keys = [f"k{number}" for number in range(world.rng.randint(2, 4))]
+        self._idle_s = world.rng.choice([1, 5, 600])
+        self._changes: dict[str, _Change] = {}
+        self._reads: list[tuple[str, Answer[list[str]]]] = []
+        self._ran: set[str] = set()
+        self._stored: set[str] = set()
+
+    def declare(self, app: fdn.App, process: Process) -> None:
+        world, changes, ran = self.world, self._changes, self._ran
+
+        @app.actor(_ACCOUNT, idle=self._idle_s)
+        class Account:
+            state: _Books
+            me: fdn.ActorContext
+            is_in_call = False
+
+            async def change(self, token: str, work_s: float) -> int:
+                change = changes[token]
+                world.require(self.me.key == change.key, "actors: a call reached another actor", (change, self.me.key))
+                world.require(not self.is_in_call, "actors: an actor ran two calls at once", change)
+                if token in ran and not change.is_refused:
+                    world.reach("actors: a method ran twice for one change")
+                ran.add(token)
+                self.state.log.append(token)
+                if change.target:
+                    self.state.cents -= 1
+                    self.me.submit(_DELIVER, change.target, token)
+                self.is_in_call = True
+                try:
+                    await asyncio.sleep(work_s)
+                finally:
+                    self.is_in_call = False
+                if change.is_refused:
+                    raise fdn.Conflict(f"{token} is refused")
+                return len(self.state.log) - 1
+
+            async def credit(self, token: str) -> None:
+                self.state.log.append(f"+{token}")
+                self.state.cents += 1
+
+            async def read(self) -> list[str]:
+                return list(self.state.log)
+
+        @app.task(name=_DELIVER, retries=1000, backoff=0.5, backoff_max=2)
+        async def deliver(target: str, token: str, node: fdn.Node, task: fdn.TaskContext) -> None:
+            credit = functools.partial(node.actor(_ACCOUNT, target, id=task.id, timeout=5).credit, token)
+            await insist(world, process, f"actor.credit {target} {token}", credit)
+
+    async def drive(self, process: Process) -> None:
+        rng = process.rng
+        async with asyncio.TaskGroup() as group:
+            while await paced(self.world, process, rounds=30):
+                for _ in range(rng.randint(1, 4)):
+                    action = rng.choices([self._change, self._read, self._steer], [6, 2, 2])[0]
+                    group.create_task(action(process, rng.choice(self._keys)))
+
+    def _refusals(self) -> tuple[type[Exception], ...]:
+        """reference/actors.md: `NotFound` means that no node has the class, and that it has no stored actor."""
+        return () if self._stored else (fdn.NotFound,)
+
+    async def _change(self, process: Process, key: str) -> _Change:
+        rng = process.rng
+        change = _Change(
+            token=f"c{len(self._changes)}",
+            key=key,
+            target=rng.choice(self._keys) if rng.random() < 0.3 else "",
+            is_refused=self.world.is_busy and rng.random() < 0.15,
+            asked_at=self.world.now,
+        )
+        self._changes[change.token] = change
+        id = rng.choice(["", change.token])
+        work_s = rng.choice([0.0, 0.0, 0.05, 0.5])
+        expected: tuple[type[Exception], ...] = (fdn.Conflict,) if change.is_refused else ()
+        for _ in range(4 if id else 1):
+            change.calls += 1
+            call = process.api.actor(_ACCOUNT, key, id=id, timeout=rng.choice([2, 10])).change(change.token, work_s)
+            what = f"actor.change {key} {change.token}"
+            answer = await self.world.ask(process, what, call, expected + self._refusals())
+            change.answers.append(answer)
+            if answer.is_ok:
+                self._stored.add(key)
+                if rng.random() < 0.6:
+                    break
+            await asyncio.sleep(rng.uniform(0, 4))
+        return change
+
+    async def _read(self, process: Process, key: str) -> None:
+        call = process.api.actor(_ACCOUNT, key, timeout=5).read()
+        self._reads.append((key, await self.world.ask(process, f"actor.read {key}", call, self._refusals())))
+
+    async def _steer(self, process: Process, key: str) -> None:
+        actors = process.api.actors
+        if key not in self._stored:
+            return
+        if process.rng.random() < 0.5:
+            await self.world.ask(process, f"actors.stop {key}", actors.stop(_ACCOUNT, key))
+            return
+        expected = (fdn.BadRequest,)  # no other node can hold the actor
+        if (await self.world.ask(process, f"actors.move {key}", actors.move(_ACCOUNT, key), expected)).is_ok:
+            self.world.reach("actors: an operator moved an actor")
+
+    async def _books(self, process: Process) -> dict[str, _Books]:
+        books = {}
+        for key in self._keys:
+            show = functools.partial(process.api.actors.show, _ACCOUNT, key)
+            info = (await insist(self.world, process, f"actors.show {key}", show, (fdn.NotFound,))).value
+            books[key] = msgspec.convert(info.state, _Books) if info and info.state else _Books()
+        return books
+
+    async def unfinished(self, process: Process) -> str:
+        tokens = {token for it in (await self._books(process)).values() for token in it.log}
+        owed = [it.token for it in self._changes.values() if it.target and it.token in tokens]
+        return ", ".join(f"the credit of {token}" for token in owed if f"+{token}" not in tokens)
+
+    async def judge(self, process: Process) -> None:
+        world = self.world
+        for change in await asyncio.gather(*(self._change(process, key) for key in self._keys)):
+            world.require(change.answers[-1].is_ok, "actors: the healed cluster failed a call", change)
+        for _ in range(30):
+            if not await self.unfinished(process):
+                break
+            await asyncio.sleep(1)
+        books = await self._books(process)
+        total = sum(it.cents for it in books.values())
+        world.require(total == _CENTS * len(books), "actors: the sum of the accounts has changed", books)
+        for change in self._changes.values():
+            self._judge_change(change, books)
+        for key, read in self._reads:
+            if read.value is not None:
+                self._judge_read(key, read.value, read.began_at, books[key].log)
+
+    def _judge_change(self, change: _Change, books: dict[str, _Books]) -> None:
+        world = self.world
+        log = books[change.key].log
+        places = [place for place, token in enumerate(log) if token == change.token]
+        replies = [answer.value for answer in change.answers if answer.is_ok]
+        failures = sum(answer.outcome is Outcome.FAIL for answer in change.answers)
+        evidence = (change, log)
+        world.require(len(places) <= 1, "actors: one call changed the state twice", evidence)
+        world.require(all(reply in places for reply in replies), "actors: the state lacks what a reply said", evidence)
+        if change.is_refused or failures == change.calls:
+            world.require(not places, "actors: a refused call changed the state", evidence)
+        if change.target:
+            credits = books[change.target].log.count(f"+{change.token}")
+            world.require(credits == len(places), "actors: a task does not match its commit", (credits, evidence))
+        if places and not replies:
+            world.reach("actors: a change with an unknown outcome was committed")
+        if len(replies) > 1:
+            world.reach("actors: a repetition by id got the first reply")
+
+    def _judge_read(self, key: str, seen: list[str], began_at: float, log: list[str]) -> None:
+        self.world.require(seen == log[: len(seen)], "actors: a read saw what was never committed", (key, seen, log))
+        for change in self._changes.values():
+            answered_at = min((it.ended_at for it in change.answers if it.is_ok), default=math.inf)
+            if change.key == key and answered_at < began_at:
+                self.world.require(change.token in seen, "actors: a read missed an acknowledged change", (change, seen))

@@ -1,0 +1,324 @@
+"""Workflows: steps, undos, signals, races, children and sleeps, and their cancellation and retry.
+
+Each workflow interprets a drawn plan. Every call of a step returns a new number, and the workflow's code reports
+each outcome that it sees. So a replay that sees anything else than the first run is caught at once.
+The promises are those of docs/how-to/workflows.md.
+"""
+
+import asyncio
+import contextlib
+import dataclasses
+import functools
+import math
+from collections.abc import Awaitable, Mapping
+from typing import Any, Final
+
+import fdn
+from tools.sim.cluster.workloads._runs import Planned, Run, Runs, has_true_clocks, insist, may_be_cut_off, paced
+from tools.sim.cluster.world import Process, Workload, World
+from tools.sim.history import Outcome
+
+__all__ = ("Workflows",)
+
+_FLOW: Final = "workflows.plan"
+_CHILD: Final = "workflows.child"
+_SLEEP_S: Final = 1.5
+_WITH_UNDO: Final = ("step", "flaky", "child")
+_REPEATABLE: Final = ("step", "step", "flaky", "sleep")  # the operations of a workflow that gets a retry
+_OPERATIONS: Final = (*_REPEATABLE, "child", "signal", "signal", "race", "gather")
+
+
+@dataclasses.dataclass(eq=False, kw_only=True)
+class _Story:
+    """One workflow, what its operator does to it, and what its code has seen.
+
+    Attributes:
+        fate: `succeed`, `fail` or `cancel`.
+        is_retried: Whether the operator retries the workflow after that end.
+        chores: What the operator has still to do. Another process goes on when the `operator` has ended.
+        ends: The states in which the workflow may end.
+        seen: The outcome of each position of the plan, and when the code first saw it.
+    """
+
+    id: str
+    plan: list[str]
+    fate: str
+    is_retried: bool
+    chores: list[str]
+    operator: Process | None = dataclasses.field(default=None, repr=False)
+    ends: tuple[str, ...]
+    has_doubt: bool = False
+    retried_at: float = math.inf
+    reached_at: dict[int, float] = dataclasses.field(default_factory=dict, repr=False)
+    seen: dict[int, tuple[Any, float]] = dataclasses.field(default_factory=dict)
+
+
+class Workflows(Workload):
+    """Runs workflows with drawn plans, and signals, cancels and retries them."""
+
+    NAME = "workflows"
+    RARE = (
+        "workflows: a step ran again after an interruption",
+        "workflows: a cancellation ran undos",
+        "workflows: a retry repeated an undone step",
+        "workflows: a signal came after it had lost its race",
+        "workflows: another process went on with a workflow",
+    )
+    PROBLEMS = ("task_failures",)
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self._stories: dict[str, _Story] = {}
+        self._steps = Runs(world)  # by "WORKFLOW/POSITION"
+        self._undos = Runs(world)  # by "undo NUMBER", with the number of the step's run
+        self._keys: dict[str, str] = {}
+        self._hosts: dict[str, Process] = {}
+
+    def settings(self) -> Mapping[str, Any]:
+        return {"parts": {"tasks": {"crashes_max": 1000}}}  # no workflow here kills its node
+
+    def declare(self, app: fdn.App, process: Process) -> None:
+        async def act(place: str, work_s: float, is_flaky: bool, task: fdn.TaskContext) -> int:
+            with self._steps.record(process, place, task.attempt) as run:
+                self._check_step(run, task.id)
+                await asyncio.sleep(work_s)
+                if is_flaky and len(self._steps.by_id[place]) == 1:
+                    raise Planned(place)
+                return run.number
+
+        async def undo(number: int) -> None:
+            with self._undos.record(process, f"undo {number}") as run:
+                self._check_undo(run, self._steps.all[number])
+                await asyncio.sleep(0.3)
+
+        async def verdict(id: str) -> None:
+            if self._stories[id].retried_at == math.inf:
+                raise Planned(id)
+
+        async def perform(flow: fdn.Flow, operation: str, position: int) -> Any:
+            place = f"{flow.id}/{position}"
+            if operation in ("step", "flaky"):
+                work_s = 0.4 * (position % 3)
+                return await flow.step(act, place, work_s, operation == "flaky", retries=2, backoff=0.5, undo=undo)
+            if operation == "child":
+                return await flow.child(_CHILD, place, 0.5, False, undo=undo)
+            if operation == "sleep":
+                return await flow.sleep(_SLEEP_S)
+            if operation == "signal":
+                return await flow.signal("next")
+            if operation == "race":
+                return await flow.race(flow.signal(f"go{position}"), flow.sleep(_SLEEP_S))
+            order: list[tuple[str, Any]] = []
+
+            async def branch(name: str, outcome: Awaitable[Any]) -> None:
+                order.append((name, await outcome))
+
+            await asyncio.gather(
+                branch("child", flow.child(_CHILD, f"{place}/child", 0.1, False)),
+                branch("short", flow.step(act, f"{place}/short", 0.4, False)),
+                branch("long", flow.step(act, f"{place}/long", 0.8, False)),
+            )
+            return order
+
+        async def interpret(flow: fdn.Flow) -> int:
+            story = self._stories[flow.id]
+            if self._hosts.setdefault(story.id, process) is not process:
+                self.world.reach("workflows: another process went on with a workflow")
+            for position, operation in enumerate(story.plan):
+                story.reached_at.setdefault(position, self.world.now)
+                outcome = await perform(flow, operation, position)
+                if process.is_alive:
+                    self._see(story, position, outcome)
+            await flow.sleep(0.2)  # causes a replay of the whole plan
+            if story.fate == "fail":
+                await flow.step(verdict, story.id)
+            return len(story.plan)
+
+        app.task(name=_CHILD)(act)
+        app.workflow(name=_FLOW)(interpret)
+
+    def _check_step(self, run: Run, key: str) -> None:
+        world = self.world
+        id, position, *_ = run.id.split("/")
+        story = self._stories[id]
+        if any(it.end in ("", "interrupted") for it in self._steps.by_id[run.id][:-1]):
+            world.reach("workflows: a step ran again after an interruption")
+        if story.retried_at == math.inf:
+            world.require(self._keys.setdefault(run.id, key) == key, "workflows: a step's stable key changed", run)
+        if int(position) in story.seen and not self._is_undone(story.seen[int(position)][0]):
+            # background-tasks.md: the run of a node that is cut off may go on.
+            is_excused = may_be_cut_off(world, story.reached_at[int(position)], world.now)
+            world.require(is_excused, "workflows: a stored step ran again", (story, self._steps.by_id[run.id]))
+
+    def _check_undo(self, run: Run, step: Run) -> None:
+        id, position = step.id.split("/")
+        story = self._stories[id]
+        if len(self._undos.by_id[run.id]) == 1:
+            owed = [it for it in self._undoable(story, int(position) + 1) if not self._is_undone(it)]
+            self.world.require(not owed, "workflows: undos ran out of order", (story, step, owed))
+
+    def _undoable(self, story: _Story, first: int = 0) -> list[int]:
+        """Return the seen results that have an undo, from the position `first` on."""
+        return [
+            it for position, (it, _) in story.seen.items() if position >= first and story.plan[position] in _WITH_UNDO
+        ]
+
+    def _is_undone(self, outcome: Any) -> bool:
+        return any(run.end == "returned" for run in self._undos.by_id.get(f"undo {outcome}", ()))
+
+    def _see(self, story: _Story, position: int, outcome: Any) -> None:
+        world = self.world
+        operation = story.plan[position]
+        former = story.seen.setdefault(position, (outcome, world.now))[0]
+        if former != outcome and story.retried_at <= world.now and self._is_undone(former):
+            world.reach("workflows: a retry repeated an undone step")
+            story.seen[position] = (outcome, world.now)
+        elif former != outcome and not (story.retried_at <= world.now and self._is_undone(outcome)):
+            world.require(
+                False, f"workflows: a replay saw another outcome of a {operation}", (story, position, outcome)
+            )
+        if operation in _WITH_UNDO:
+            step = self._steps.all[outcome]
+            is_own = step.id == f"{story.id}/{position}" and step.end == "returned"
+            world.require(is_own, "workflows: a step gave a result that it never returned", (story, position, step))
+        elif operation == "signal":
+            world.require(
+                outcome == position, "workflows: signals came twice or out of order", (story, position, outcome)
+            )
+        elif (operation == "sleep" or outcome == (1, None)) and has_true_clocks(world):
+            slept_s = world.now - story.reached_at[position]
+            world.require(slept_s >= _SLEEP_S - 0.002, "workflows: a sleep ended early", (story, position, slept_s))
+
+    async def drive(self, process: Process) -> None:
+        async with asyncio.TaskGroup() as group:
+            while await paced(self.world, process, rounds=14):
+                for story in (self._draw(process), *self._orphans()):
+                    story.operator = process
+                    group.create_task(self._operate(process, story))
+
+    def _orphans(self) -> list[_Story]:
+        return [it for it in self._stories.values() if it.chores and it.operator and not it.operator.is_alive]
+
+    def _draw(self, process: Process) -> _Story:
+        rng = process.rng
+        fate = rng.choice(["succeed", "succeed", "fail", "cancel", "cancel"])
+        is_retried = fate != "succeed" and rng.random() < 0.3
+        plan = ["step", *rng.choices(_REPEATABLE if is_retried else _OPERATIONS, k=rng.randint(2, 4))]
+        signals = [
+            f"{operation} {position}" for position, operation in enumerate(plan) if operation in ("signal", "race")
+        ]
+        chores = ["submit", *signals]
+        if fate == "cancel":
+            chores = [*chores[: rng.randint(1, len(chores))], "cancel"]
+        story = _Story(
+            id=f"f{len(self._stories)}",
+            plan=plan,
+            fate=fate,
+            is_retried=is_retried,
+            chores=[*chores, *(["retry"] if is_retried else [])],
+            ends=("failed",) if fate == "fail" else ("succeeded",),
+        )
+        self._stories[story.id] = story
+        return story
+
+    async def _operate(self, process: Process, story: _Story) -> None:
+        world, tasks = self.world, process.api.tasks
+        while story.chores:
+            chore, _, position = story.chores[0].partition(" ")
+            if chore == "submit":
+                what = f"tasks.submit {story.id} {story.plan} to {story.fate}"
+                await insist(world, process, what, lambda: tasks.submit(_FLOW, id=story.id))
+            elif chore == "cancel":
+                await self._cancel(process, story)
+            elif chore == "retry":
+                await self._retry(process, story)
+            else:
+                await self._signal(process, story, chore, int(position))
+            story.chores.pop(0)
+            await asyncio.sleep(process.rng.uniform(0, 4) if story.chores else 0)
+
+    async def _signal(self, process: Process, story: _Story, operation: str, position: int) -> None:
+        run = process.api.tasks.run(_FLOW, story.id)
+        name = "next" if operation == "signal" else f"go{position}"
+        send = functools.partial(run.signal, name, position, id=f"s{position}")
+        for _ in range(process.rng.randint(1, 2)):
+            answer = await insist(self.world, process, f"run.signal {story.id} {position}", send, (fdn.Conflict,))
+            has_passed = len(story.seen) == len(story.plan)
+            self.world.require(answer.is_ok or has_passed, "workflows: a living workflow refused a signal", story)
+        if answer.is_ok and story.seen.get(position, (None,))[0] == (1, None):
+            self.world.reach("workflows: a signal came after it had lost its race")
+
+    async def _cancel(self, process: Process, story: _Story) -> None:
+        """Cancel until an answer comes. Only the answer to a first order must say whether it acted."""
+        while True:
+            had_doubt = story.has_doubt
+            story.has_doubt = True
+            story.ends = ("succeeded", "cancelled")
+            answer = await self.world.ask(process, f"run.cancel {story.id}", process.api.tasks.cancel(story.id, _FLOW))
+            story.has_doubt = had_doubt or answer.outcome is Outcome.UNKNOWN
+            if answer.is_ok:
+                break
+            await asyncio.sleep(1)
+        if answer.value or not had_doubt:
+            story.ends = ("cancelled",) if answer.value else ("succeeded",)
+
+    async def _retry(self, process: Process, story: _Story) -> None:
+        world = self.world
+        run = process.api.tasks.run(_FLOW, story.id)
+        if story.has_doubt:
+            return  # an earlier order may still arrive
+        await insist(world, process, f"run.result {story.id}", lambda: run.result(10), (fdn.RemoteError, fdn.Cancelled))
+        await self._judge_end(process, story)
+        before = story.ends
+        story.has_doubt = True
+        story.retried_at = world.now
+        story.ends = (*before, "succeeded")
+        answer = await world.ask(process, f"run.retry {story.id}", run.retry())
+        if answer.is_ok:
+            world.require(answer.value == (before != ("succeeded",)), "workflows: retry gave an untrue answer", story)
+            story.ends = ("succeeded",)
+        elif answer.outcome is Outcome.FAIL:
+            story.ends = before
+
+    async def unfinished(self, process: Process) -> str:
+        orphans = self._orphans()
+        for story in orphans:
+            story.operator = process
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(120):
+                await asyncio.gather(*(self._operate(process, story) for story in orphans))
+        if waiting := [f"{it.chores[0]} of {it.id}" for it in self._stories.values() if it.chores]:
+            return ", ".join(waiting)
+        for name in (_FLOW, _CHILD):
+            request = process.api.tasks.list(name, state=["scheduled", "waiting", "running"])
+            answer = await self.world.ask(process, f"tasks.list {name}", request)
+            if answer.value != []:
+                return f"{name}: {[(it.id, it.state, it.waits_for, it.error) for it in answer.value or ()]}"
+        return ""
+
+    async def judge(self, process: Process) -> None:
+        last = self._draw(process)
+        await self._operate(process, last)
+        run = process.api.tasks.run(_FLOW, last.id)
+        await insist(self.world, process, "run.result", lambda: run.result(15), (fdn.RemoteError, fdn.Cancelled))
+        for story in self._stories.values():
+            await self._judge_end(process, story)
+
+    async def _judge_end(self, process: Process, story: _Story) -> None:
+        world = self.world
+        info = (
+            await insist(world, process, f"tasks.get {story.id}", lambda: process.api.tasks.get(story.id, _FLOW))
+        ).value
+        if info is None:
+            return
+        evidence = (story, info.state, info.error)
+        world.require(info.state in story.ends, "workflows: the end does not follow from the orders", evidence)
+        results = self._undoable(story)
+        undone = [it for it in results if self._is_undone(it)]
+        if info.state == "succeeded":
+            world.require(len(story.seen) == len(story.plan), "workflows: succeeded before its plan's end", evidence)
+            world.require(not undone, "workflows: a workflow succeeded with an undone step", (undone, evidence))
+        else:
+            world.require(undone == results, "workflows: an undo was skipped", (undone, evidence))
+            if undone and info.state == "cancelled":
+                world.reach("workflows: a cancellation ran undos")
