@@ -339,7 +339,7 @@ class Verbs:
         # The client may have moved to a node that knows no stream, or may not have heard of a new stream.
         is_in_doubt = not self._connection.links["events"].has_streams if is_known else id is not None
         if is_in_doubt or self._stored_as_of != self.core.stream_changes:
-            refusal = yield from self._learn_streams()
+            refusal = yield from self._learn_streams(subject)
             is_known = self._is_stored(subject)
             if refusal is not None and (id is not None or is_known):
                 self._stored_as_of = -1
@@ -372,13 +372,13 @@ class Verbs:
         try:
             return (yield from self._hand_over(pending, body, headers, wishes, redelivers)) or (0, None)
         except NotFound:
-            yield from self._learn_streams()
+            yield from self._learn_streams(pending.target)
             if demands_stream or self._is_stored(pending.target):
                 raise
             return None  # the stream has just been deleted
 
-    def _learn_streams(self) -> Steps[Error | None]:
-        """Ask for the subjects of the streams. Returns the reason if the node cannot know them.
+    def _learn_streams(self, subject: str) -> Steps[Error | None]:
+        """Ask for the subjects of the streams. Returns the reason if the node cannot know whether one has `subject`.
 
         The client forgets a subject only on the answer of a node that knows the cluster's streams.
         """
@@ -400,10 +400,11 @@ class Verbs:
             answer = {"subjects": answer, "complete": bool(answer) or self._connection.links["events"].has_streams}
         self._stored_patterns = {*answer["subjects"], *(() if answer["complete"] else self._stored_patterns)}
         self._is_stored, self._stored_as_of = _matcher(self._stored_patterns), changes
-        if not answer.get("cut_off"):
+        if not answer.get("cut_off") and (not answer.get("unsure") or self._is_stored(subject)):
             return None
         cut_off = f"{self._connection.endpoint} has not met its cluster, so it cannot know which subjects are stored"
-        self.core.warn_once(cut_off)
+        if answer.get("cut_off"):
+            self.core.warn_once(cut_off)
         return Unreachable(cut_off, hint="nothing was published; start the nodes that store the streams")
 
     def _hand_over(

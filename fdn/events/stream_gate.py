@@ -75,6 +75,7 @@ class StreamGate:
                 self._declared.add(pattern, name)
         self._unplaced: UnplacedEvents | None = None  # from the start until the node knows its cluster's streams
         self._has_met = True
+        self._lacks_leader = False
         self._members_min = 1  # of a whole cluster, as far as the settings tell
         self._redialled_at = 0.0  # the time by which every running member has dialled this node again
         self.sink: EventSink | None = None
@@ -106,6 +107,11 @@ class StreamGate:
     def is_cut_off(self) -> bool:
         """Whether the node expects other members, and has met none that could know the cluster's streams."""
         return not self._has_met and self._members_min > 1
+
+    @property
+    def is_uninformed(self) -> bool:
+        """Whether the node may have missed a stream or a release, because it reaches too few members."""
+        return self._lacks_leader or self.is_cut_off
 
     def hold(self) -> None:
         """Hold all events until `joined`."""
@@ -142,6 +148,7 @@ class StreamGate:
 
     def on_view(self, view: View) -> None:
         """Load the streams part as soon as any member gossips it."""
+        self._lacks_leader = view.is_founded and not view.has_leader
         if not self._has_streams and any(PART in parts for parts in view.parts.values()):
             self._has_streams = True
             self._load()
@@ -266,7 +273,8 @@ class StreamGate:
         subjects = await self.subjects()
         if not isinstance(payload, dict) or not payload.get("detailed"):
             return subjects
-        return {"subjects": subjects, "complete": self._has_met and self._has_streams, "cut_off": self.is_cut_off}
+        is_complete = self._has_met and self._has_streams
+        return {"subjects": subjects, "complete": is_complete, "cut_off": self.is_cut_off, "unsure": self._lacks_leader}
 
     def _no_stream(self, subject: str, demand: str) -> Error:
         for name in self._declared.matching(subject):
@@ -274,7 +282,7 @@ class StreamGate:
                 f"this node declares the stream {name} for {subject!r}, but the stream was removed or changed",
                 hint="nothing was published; create the stream again, or restart the node, which creates it",
             )
-        if self.is_cut_off:
+        if self.is_uninformed:
             return Unreachable(
                 f"this node has not met its cluster, so it cannot know whether a stream stores {subject!r}",
                 hint="nothing was published; start the nodes that store the streams",

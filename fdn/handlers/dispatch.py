@@ -498,4 +498,5 @@ class Dispatcher(QueuedJobs):
         return NotFound(
             f"node {self._node_name!r} does not serve {target[:200]!r}",
             hint=f"did you mean {close!r}?" if close else "`fdn service ls` shows what is offered",
+            unserved=True,
         )

@@ -183,6 +183,20 @@ class View(msgspec.Struct, frozen=True):
     parts: Mapping[str, Mapping[str, bytes]] = {}
     direct_max: int = sys.maxsize
 
+    @property
+    def is_founded(self) -> bool:
+        """Whether a living member, this node included, belongs to a cluster that has consensus."""
+        return any(it.cluster_id for it in self.standings())
+
+    @property
+    def has_leader(self) -> bool:
+        """Whether a living member leads consensus. Without one, this node may have missed any decision."""
+        return any(it.role == "leader" for it in self.standings())
+
+    def standings(self) -> list[Standing]:
+        """Return the standing of each member that is alive or suspect, and has told it."""
+        return [it.standing for it in self.members.values() if it.standing and it.status in ("alive", "suspect")]
+
     def named(self, name: str) -> Member | None:
         """The member with this node id or, failing that, this name; the living before the dead."""
         found = self.members.get(name)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, TypeVar, o
 
 import msgspec
 
-from fdn.errors import BadRequest, Error, NoQuorum, NotFound, Overloaded, Unreachable, may_have_run
+from fdn.errors import BadRequest, Denied, Error, NotFound, Overloaded, Unreachable, may_have_run
 from fdn.handle import Handle
 from fdn.messages.payloads import MISFITS, decoder_for, does_not_fit
 from fdn.port import Port
@@ -102,12 +102,13 @@ class _ActorCaller:
                     raise
                 call.is_repeated |= not isinstance(error, NotFound)
                 is_missing = isinstance(error, NotFound) and not holder
-                is_away = is_missing and await self._is_away(name, method, gives_up_at)
+                is_routing = "unoffered" in error.facts or "unserved" in error.facts  # and no interceptor's error
+                is_away = is_missing and is_routing and await self._is_away(name, method, gives_up_at)
                 misses = misses + 1 if is_missing and not is_away else 0
                 if misses > 1:  # after one miss, the class may have returned between the call and the question
                     raise
                 if (timeout_s := gives_up_at - port.wall() - pause_s) <= pause_s:
-                    if is_away:
+                    if is_away or (holder and isinstance(error, NotFound)):
                         hint = "its nodes may be restarting; allow more time, or see `fdn members`"
                         raise Unreachable(f"no running node has the actor class {name!r}", hint=hint) from error
                     raise
@@ -127,7 +128,7 @@ class _ActorCaller:
             timeout_s = max(0.01, min(_FIND_S, gives_up_at - self._port.wall()))
             found = await self._port.ask(FindActorClass(name, method, name in self._classes), timeout_s)
         except Error as error:
-            return isinstance(error, Unreachable | TimeoutError | NoQuorum)
+            return not isinstance(error, BadRequest | Denied | NotFound)  # only a refusal of the question is final
         if found:
             self._classes.add(name)
         return found

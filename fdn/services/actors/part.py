@@ -360,8 +360,10 @@ class ActorsPart(Part):
 
     @answers(FindActorClass)
     async def _is_away(self, request: FindActorClass) -> bool:
-        if request.name in self._classes():
-            return False
+        if request.name in self.hosts and request.method in self.hosts[request.name].declared.methods:
+            return True  # this node starts or stops
+        if request.name in self._classes():  # the call has met a start or a stop, or the class lacks the method
+            return bool(self.kernel.directory.index.serving(f"{request.name}.{request.method}"))
         if request.has_answered or not (partitions := await self._partitions()):
             return request.has_answered
         scan = pack(ScanActors(f"{request.name}/", 1))
@@ -374,11 +376,14 @@ class ActorsPart(Part):
         if await self._partitions():
             answer = await self.ask_leader(actor, pack(InspectActor(actor)))
             stored = msgspec.msgpack.decode(answer, type=ActorGrant | None)
-        nodes, _ = await self._ask_hosts(HeldActors(actor, 1))
+        nodes, missing = await self._ask_hosts(HeldActors(actor, 1))
         info = next((it for node in nodes.values() for it in node.actors if it.key == request.key), None)
         if info is None and stored is not None and (stored.state or stored.record.alarms):
             info = _info(actor, stored.record)
         if info is None:
+            if missing:
+                text = f"actor {actor} may be in the memory of {', '.join(sorted(missing))}, which did not answer"
+                raise Unreachable(text, hint="see `fdn members`")
             if request.name not in self._classes():
                 raise self._unknown(request.name)
             raise NotFound(
@@ -404,14 +409,21 @@ class ActorsPart(Part):
     @answers(MoveActor)
     async def _move(self, request: MoveActor) -> str:
         await self._show(ShowActor(request.name, request.key))
-        holder = (await self._direct(DirectActor(request.name, request.key, "move", request.to))).holder
+        holder = (await self._order(DirectActor(request.name, request.key, "move", request.to))).holder
         member = self.kernel.view().members.get(holder)
         return member.name if member else holder
 
     @answers(StopActor)
     async def _stop(self, request: StopActor) -> None:
         if (await self._show(ShowActor(request.name, request.key))).node or request.delete:
-            await self._direct(DirectActor(request.name, request.key, "delete" if request.delete else "stop"))
+            await self._order(DirectActor(request.name, request.key, "delete" if request.delete else "stop"))
+
+    async def _order(self, order: DirectActor) -> CallOutcome | ActorRedirect:
+        """Carry out an operator's order for an actor that exists."""
+        if order.name not in self.hosts and order.name not in self._classes():
+            hint = "its nodes may be restarting; try again, or see `fdn members`"
+            raise Unreachable(f"no running node has the actor class {order.name!r}", hint=hint)
+        return await self._direct(order)
 
     async def _ask_hosts(self, request: HeldActors, only: str = "") -> tuple[dict[str, HostSummary], dict[str, str]]:
         """Ask the nodes that have an actor class. Returns their answers, and why the others gave none, by name."""

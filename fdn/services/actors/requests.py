@@ -94,7 +94,7 @@ class ListActors(Request[ActorList]):
 
 @request("fdn.actors.away", Permission("call", "{name}.{method}"))
 class FindActorClass(Request[bool]):
-    """Asks whether no node runs a class that has stored actors, or that has answered the caller (`has_answered`)."""
+    """Asks whether a call that found no node is worth repeating. `has_answered` says that the class has existed."""
 
     name: str
     method: str = "*"

@@ -165,7 +165,7 @@ class ConfigPart(Part):
             raise BadRequest("a value is nested too deeply") from None
         if isinstance(request, ConfigWrite):
             result = self._reports.guarded_row(result)
-        if isinstance(request, requests.GetConfig) and not result["release"] and self.kernel.events.gate.is_cut_off:
+        if isinstance(request, requests.GetConfig) and not result["release"] and self.kernel.events.gate.is_uninformed:
             result["cut_off"] = True
         return result if isinstance(request, requests.RevealConfig) else masked(msgspec.to_builtins(result))
 

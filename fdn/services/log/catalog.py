@@ -169,6 +169,11 @@ class StreamCatalog:
     def _take(self, stored: StoredRow) -> None:
         self.learn(self._rows_of([stored]), self._serial_of(stored))
 
+    async def read_declarations(self) -> None:
+        """Learn every declaration. That takes one small read if none is new."""
+        if self._serial_of(await self._stored.read(self._serial_key)) > self.serial:
+            await self.read_all()
+
     async def read_all(self) -> int:
         """Learn every row, and return a revision from before the reading."""
         counters, revision = await self._stored.read_prefix(self._serial_key)

@@ -9,7 +9,7 @@ import contextvars
 import logging
 import math
 import secrets
-from collections.abc import Coroutine, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic
 
@@ -60,6 +60,7 @@ _CORE: Final = int(Kind.CORE)
 _RETRY_S: Final = 0.5
 _POLL_S: Final = 0.02
 _PULL_S: Final = 2.0
+_PATIENCE: Final = 0.8  # of `calls.timeout_s`, so that the caller still gets the reason
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -150,6 +151,10 @@ class LogsPart(Part, Generic[Led]):
         """Return the health that placement uses."""
         return health
 
+    def _is_new_cluster(self, view: View) -> bool:
+        """Return whether the members show that consensus, and so any log, has never existed."""
+        raise NotImplementedError
+
     def route(self, name: str) -> None:
         """Note that a log's row, or a member's plan for that log, has changed."""
 
@@ -178,6 +183,34 @@ class LogsPart(Part, Generic[Led]):
                 while self.catalog.serial < serial:
                     await self._serial_changed.wait()
         return self._holder.me if self._holder and self._holder.me in self.health.fit else ""
+
+    async def _find(self, is_found: Callable[[], bool], what: str) -> bool:
+        """Return whether the catalog fulfils `is_found`. Only consensus, or a new cluster, can prove that it does not.
+
+        Raises:
+            Unreachable: This node cannot know. The message names `what`.
+        """
+        if is_found():
+            return True
+        try:
+            async with asyncio.timeout(_PATIENCE * self.kernel.settings.calls.timeout_s):
+                while not is_found() and not await self._has_read_catalog():  # noqa: ASYNC110
+                    await asyncio.sleep(_POLL_S)
+        except TimeoutError:
+            text = f"node {self.kernel.identity.name} has not met its cluster, and cannot know its {what}"
+            raise Unreachable(text, hint="start the other nodes; see `fdn members`") from None
+        return is_found()
+
+    async def _has_read_catalog(self) -> bool:
+        """Try to learn every declaration that the cluster has acknowledged."""
+        view = self.kernel.view()
+        if not view.has_leader:
+            return not self._has_logs.is_set() and self._is_new_cluster(view)
+        try:
+            await self.catalog.read_declarations()
+        except Error as error:
+            return isinstance(error, Denied)  # such a member has only the gossip
+        return True
 
     def _stopped(self) -> Unreachable:
         text = f"this node stopped before the {self.NOUN} answered"

@@ -60,7 +60,6 @@ if TYPE_CHECKING:
 __all__ = ("PartitionStats", "PartitionsPart")
 
 _INFO_S: Final = 3.0
-_PATIENCE: Final = 0.8  # of `calls.timeout_s`, so that the caller still gets the reason
 _GONE: Final = ("dead", "left")
 _WINDOW_BYTES: Final = 8 * 1024 * 1024  # of unanswered requests for one partition; further requests wait
 
@@ -96,7 +95,6 @@ class PartitionsPart(LogsPart[LedPartition]):
         self.own_settings: PartitionSettings = kernel.settings.section(declared.name)
         self.on_leader: list[Callable[[int], None]] = []
         self.is_created = False
-        self._is_informed = asyncio.Event()  # set while `exists` has an answer
         limit = self.settings.requests_max
         self._batcher: MessageBatcher[TenantAsk] = MessageBatcher(
             self._loop, lambda node, asks: self._pass(node, TenantAsks(asks))
@@ -153,15 +151,9 @@ class PartitionsPart(LogsPart[LedPartition]):
         """Return whether the cluster has partitions. This creates nothing.
 
         Raises:
-            Unreachable: This node has met no member that could tell.
+            Unreachable: This node knows of none, and reaches no majority of the voters.
         """
-        try:
-            if not (self.is_created or self._is_informed.is_set()):
-                await asyncio.wait_for(self._is_informed.wait(), _PATIENCE * self.kernel.settings.calls.timeout_s)
-        except TimeoutError:
-            text = f"node {self.kernel.identity.name} has not met its cluster, and cannot know its tasks and actors"
-            raise Unreachable(text, hint="start the other nodes; see `fdn members`") from None
-        return self.is_created or self._catch_up.wanted > 0
+        return await self._find(lambda: self.is_created or self._catch_up.wanted > 0, "tasks and actors")
 
     async def ask(self, partition: int, tenant: str, request: bytes, *, timeout: float | None = None) -> bytes:
         """Return the answer of a tenant on a partition's leader. The first use creates the partitions.
@@ -312,15 +304,14 @@ class PartitionsPart(LogsPart[LedPartition]):
             self._loop.call_soon(self._review)
         self._steward.changed.set()
 
+    def _is_new_cluster(self, view: View) -> bool:
+        return would_know(view, self.kernel.settings)
+
     def _adjusted(self, health: CopyHealth, view: View) -> CopyHealth:
         return adjusted_health(health, self.rows(), self.dead())
 
     def on_view(self, view: View) -> None:
         super().on_view(view)
-        if self.is_created or self._catch_up.wanted or would_know(view, self.kernel.settings):
-            self._is_informed.set()
-        else:
-            self._is_informed.clear()
         self._store.log_bytes = 0 if self._disk and self._disk.problem else self.own_settings.log_bytes
         self._host.on_members({node: it.incarnation[0] for node, it in view.members.items() if it.status not in _GONE})
         self._steward.changed.set()

@@ -68,7 +68,7 @@ class StreamDeclarations:
 
     @answers(ListStreams)
     async def _list(self, request: ListStreams) -> list[StreamInfo]:
-        await self._part.settled()
+        await self._part.exists()
         names = [name for name in self._catalog.overlapping(">") if name > request.after]
         return await asyncio.gather(*map(self._info, names[: request.limit]))
 
@@ -103,8 +103,7 @@ class StreamDeclarations:
         await self._change(request.name, lambda row: self._changed(row, None), "deleted")
 
     async def _existing(self, name: str) -> str:
-        await self._part.settled()
-        if name not in self._catalog:
+        if not await self._part.exists(name):
             raise no_such_stream(name)
         return name
 

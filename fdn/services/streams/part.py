@@ -17,6 +17,7 @@ from fdn.parts import PARTS, PartOf
 from fdn.port import A, Request
 from fdn.problems import Problem
 from fdn.runtime.control.responding import answers, dispatch
+from fdn.runtime.membership.view import View
 from fdn.scopes.context import get_scope, inherited_meta
 from fdn.services.log.holder import CopyHolder
 from fdn.services.log.logs import LogsPart
@@ -209,10 +210,18 @@ class StreamsPart(LogsPart[LedStream]):
             NotFound: There is no such stream.
             DeadlineExceeded: No leader answered in time.
         """
-        await self.settled()
-        if name not in self.catalog and not self._is_closed:
+        if not self._is_closed and not await self.exists(name):
             raise no_such_stream(name)
         return await self.ask_leader(name, request, payload, reply, timeout_s)
+
+    async def exists(self, name: str | None = None) -> bool:
+        """Return whether the cluster has this stream, or any stream for None.
+
+        Raises:
+            Unreachable: This node knows of none, and reaches no majority of the voters.
+        """
+        await self.settled()
+        return await self._find(lambda: bool(self.catalog) if name is None else name in self.catalog, "streams")
 
     def why_late(self, name: str) -> str:
         if not self.catalog.row(name).uid:
@@ -247,6 +256,9 @@ class StreamsPart(LogsPart[LedStream]):
             self._requests.fail(row.name, lambda: no_such_stream(row.name))
         for callback in self.on_change:
             self._loop.call_soon(callback, row.name)
+
+    def _is_new_cluster(self, view: View) -> bool:
+        return not self._gate.is_uninformed
 
     def _on_behind(self) -> None:
         self._gate.changed()

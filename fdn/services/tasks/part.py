@@ -245,12 +245,14 @@ class TasksPart(Part):
     @answers(requests.DeleteSchedule)
     async def _unschedule(self, request: requests.DeleteSchedule) -> bool:
         message = messages.ChangeSchedule(valid_task_name(request.name), valid_task_id(request.id), None)
-        return self._takes_new_options() and await self._exists() and msgspec.msgpack.decode(await self._send(message))
+        return await self._may_have_schedules(message.name) and msgspec.msgpack.decode(await self._send(message))
 
     @answers(requests.ListSchedules)
     async def _schedules(self, request: requests.ListSchedules) -> list[requests.TaskSchedule]:
         message = messages.LoadSchedules(valid_task_name(request.name), request.after)
-        return await self._collect(message, list[requests.TaskSchedule]) if self._takes_new_options() else []
+        if not await self._may_have_schedules(message.name):
+            return []
+        return await self._collect(message, list[requests.TaskSchedule])
 
     @answers(requests.ListGroup)
     async def _group(self, request: requests.ListGroup) -> requests.GroupPage:
@@ -395,6 +397,11 @@ class TasksPart(Part):
         return all(
             it.me or rank(it.version) >= rank("0.3.0") for it in self.kernel.view().members.values() if it.version
         )
+
+    async def _may_have_schedules(self, name: str) -> bool:
+        if not self._takes_new_options():  # a node that reaches no leader may have missed the confirmation
+            await self._collect(messages.CountQueues(name), list[TaskCounts])
+        return self._takes_new_options() and await self._exists()
 
     def _need_upgrade(self, feature: str) -> None:
         if not self._takes_new_options():

@@ -142,7 +142,7 @@ class ConsumersPart(Part):
         if isinstance(request, FindStreams):
             await streams.settled()
             names = sorted(streams.overlapping(valid_pattern(request.pattern)))
-            if not names and self.kernel.events.gate.is_cut_off:
+            if not names and self.kernel.events.gate.is_uninformed:
                 message = f"node {self.kernel.identity.name} has not met its cluster, and cannot know its streams"
                 raise Unreachable(message, hint="start the other nodes; see `fdn members`")
             return names
