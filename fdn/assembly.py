@@ -42,6 +42,7 @@ from fdn.registry.service import Registry
 from fdn.registry.system.change_recorder import ChangeRecorder
 from fdn.registry.system.topology import topology_answers
 from fdn.runner.runner import Runner
+from fdn.runtime.clocks.cluster_clock import ClusterClock
 from fdn.runtime.control.data_side import LoopSide
 from fdn.runtime.data.data_plane import DATA_FEATURES, DataPlane
 from fdn.runtime.data.send_options import MATCH, NO_OPTIONS
@@ -91,7 +92,7 @@ class Assembly:
         inline: Whether the control plane runs on the same loop.
         make_transport: Makes each plane's transport; None takes ZeroMQ.
         rng: The source of all randomness, except for identities.
-        wall: Seconds since 1970.
+        wall: The machine's clock, in seconds since 1970.
         injected: What handlers get by the type that they name.
     """
 
@@ -123,14 +124,15 @@ class Assembly:
         self._make_transport = make_transport or self._zmq_transport
         self._access: Access | None = None
         self._rng = rng
-        self._wall = wall
+        self._clock = ClusterClock(wall)
+        self._wall = self._clock.now
         self._injected = injected
         # What is sent without options has to look for its lane, too, where there are several.
         self._no_options = NO_OPTIONS if settings.data.parallelism > 1 else None
         self._guard = ForkGuard("this node")
         self._state = "new"
         self._thread = 0  # which runs our loop; not the loop itself, for which asyncio would ask the system each time
-        self._journal = Journal(settings.parts.get("journal", JournalSettings()).entries_per_kind, wall)
+        self._journal = Journal(settings.parts.get("journal", JournalSettings()).entries_per_kind, self._wall)
         self._changes = ChangeRecorder(self._journal, lambda: self._loop.time())
         self._facts = FactStream(settings.facts.queue_max, self._changes.on_fact)
         self._view = EMPTY_VIEW
@@ -224,7 +226,7 @@ class Assembly:
         self._control.requests.hooks = self._changes.request_hooks()
         self._record_acks = RecordAcks(self._control, self._host.loop, self._caught_up)
         self._control.requests.answers = answers(
-            self._control, settings, __version__, lambda: self._endpoints, stop_soon, self._wall
+            self._control, settings, __version__, lambda: self._endpoints, stop_soon, self._clock.describe
         ) | {KNOWS: self._record_acks.answer, **topology_answers(self._control)}
         self._control.requests.answers |= diagnostics(
             self._control, self._loop, lambda: self._endpoints, lambda: self._data.stats(), self._work_stats, self._ping
@@ -502,6 +504,9 @@ class Assembly:
         async def problems(plane: str) -> "list[Problem]":
             return [*await parts.problems(plane), *(workers.problems(kept.name) if plane == "data" else ())]
 
+        self._clock.on_jump = parts.on_clock
+        self._closers.append(lambda: self._host.run(self._clock.close()))
+
         self._consensus = LazyConsensus(self._control, self.settings, kept, self._host.loop, parts.load)
         parts.attach(
             Kernel(
@@ -511,6 +516,7 @@ class Assembly:
                 host=self._host,
                 rng=self._rng,
                 wall=self._wall,
+                clock=self._clock,
                 boottime=self._loop.time if self._inline else _boottime,
                 started_at=self._loop.time(),
                 recorder=self._recorder,
@@ -551,6 +557,7 @@ class Assembly:
     def _start_control(self, identity: Identity, offers: bytes) -> None:
         """Start the control plane, on its loop. The first HELLO already carries the cluster id."""
         self._control.start(identity, offers)
+        self._clock.start(self._control, self._loop.time if self._inline else _boottime)
         self._consensus.start()
         self._control.layers.append(self._parts)
 

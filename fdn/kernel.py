@@ -18,6 +18,7 @@ from fdn.metrics.histogram import HistogramMetric
 from fdn.registry.directory import RegistryDirectory
 from fdn.registry.own_services import OwnServices
 from fdn.runner.runner import Runner
+from fdn.runtime.clocks.cluster_clock import ClusterClock
 from fdn.runtime.control.control_plane import ControlPlane
 from fdn.runtime.data.data_plane import DataPlane
 from fdn.runtime.diagnostics.facts import Fact
@@ -103,7 +104,8 @@ class Kernel(msgspec.Struct, frozen=True, kw_only=True):
     loop: asyncio.AbstractEventLoop  # the user's loop
     host: PlaneHost  # the control plane's loop
     rng: random.Random
-    wall: Callable[[], float]  # seconds since 1970
+    wall: Callable[[], float]  # the cluster's time, in seconds since 1970
+    clock: ClusterClock
     boottime: Callable[[], float]  # monotonic seconds that include the time in which the machine slept
     started_at: float  # loop time
     recorder: Recorder

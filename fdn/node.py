@@ -90,7 +90,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             this loop, for tests and virtual time.
         transport: A factory for each plane's transport. None uses ZeroMQ.
         rng: The random source for everything except identities. None seeds one from the system.
-        wall: The clock of cron timers, in seconds since 1970. All other timing uses the loop's clock.
+        wall: The machine's clock, in seconds since 1970. The state nodes' clocks decide the cluster's time.
         **overrides: Individual settings, which override `settings`.
 
     Attributes:
@@ -375,6 +375,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             await self._find_others()
         if self.settings.joins:
             await self._host.run(self._control.wait_settled(_SETTLE_S))
+        await self._host.run(self._clock.settle())
         await self._refresh_view()
         self._events.gate.joined(self._view, was_member=bool(kept.cluster_id), is_dialled=self._may_be_dialled())
 

@@ -14,6 +14,7 @@ On the wire, a request is its name and a map of its fields. This module is not p
 
 import abc
 import functools
+import time
 import typing
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, Self
@@ -176,7 +177,16 @@ class Port(abc.ABC):
 
     @abc.abstractmethod
     def wall(self) -> float:
-        """Return the seconds since 1970."""
+        """Return the seconds since 1970: the cluster's time on a node, and the machine's on a client."""
+
+    def steady(self) -> float:
+        """Return monotonic seconds. Measure each wait with them, because the wall clock may step."""
+        return time.monotonic()
+
+    async def cluster_time(self) -> float:
+        """Return the cluster's seconds since 1970. A client asks its node."""
+        info = await self.send("fdn.node.info", None)
+        return float(info.get("cluster_time") or info.get("time") or self.wall())
 
     @property
     @abc.abstractmethod

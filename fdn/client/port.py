@@ -40,6 +40,9 @@ class ClientPort(Port):
     def wall(self) -> float:
         return self.client._wall()
 
+    def steady(self) -> float:
+        return self.client._clock()
+
     @property
     def timeout_s(self) -> float:
         return self.client.timeout

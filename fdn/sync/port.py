@@ -28,6 +28,9 @@ class BlockingPort(Port):
     def wall(self) -> float:
         return self._port.wall()
 
+    def steady(self) -> float:
+        return self._port.steady()
+
     @property
     def timeout_s(self) -> float:
         return self._port.timeout_s

@@ -45,6 +45,12 @@ class NodePort(Port):
     def wall(self) -> float:
         return self._node._wall()
 
+    def steady(self) -> float:
+        return self._node._loop.time()
+
+    async def cluster_time(self) -> float:
+        return self.wall()
+
     @property
     def timeout_s(self) -> float:
         return self._node.settings.calls.timeout_s

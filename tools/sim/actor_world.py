@@ -139,6 +139,8 @@ class _ModelPort(Port):
     def wall(self) -> float:
         return self._world.loop.time()
 
+    steady = wall
+
     @property
     def timeout_s(self) -> float:
         return 3.0

@@ -30,7 +30,7 @@ def answers(
     version: str,
     where: Callable[[], Mapping[str, str]],
     stop: Callable[[], None],
-    wall: Callable[[], float],
+    times: Callable[[], dict[str, float]],
 ) -> dict[str, Answer]:
     """The system requests of one node, by name.
 
@@ -40,11 +40,11 @@ def answers(
         version: Of fdn.
         where: The advertised endpoints.
         stop: Begins to stop the node; returns at once.
-        wall: Seconds since 1970.
+        times: Returns the machine's time and the cluster's.
     """
 
     def info(payload: Any) -> dict[str, Any]:
-        return _describe(control.view(), settings, version, where()) | {"time": wall()}
+        return _describe(control.view(), settings, version, where()) | times()
 
     def members(payload: Any) -> Any:
         wants_side = isinstance(payload, dict) and payload.get("side") is True

@@ -88,6 +88,7 @@ class ControlPlane:
 
     Attributes:
         layers: The layers above this plane, in the order in which they get views and messages.
+        on_tick: Called about once in a probe's time limit, when another timer has woken the loop.
         decider: Has a majority agree on a value; the default reports that the cluster has no consensus.
     """
 
@@ -141,6 +142,7 @@ class ControlPlane:
         self._driven: dict[str, Driven[Any]] = {}
         self._own = OwnRecord(settings.data, loop, data_side, self._publish_record, adapts=settings.adapts_topology)
         self.layers: list[ControlLayer] = []
+        self.on_tick: Callable[[], None] = lambda: None
         self.decider: TopologyDecider = lambda key, value, timeout_s, done: done(0, "")
         sender = MemberSender(self._claims, self.links, self.bulk)
         self.send, self.send_core = sender.send, sender.send_core
@@ -551,6 +553,7 @@ class ControlPlane:
         self._own.on_wake()
         if (now := self._loop.time()) >= self._load_due_at:
             self._load_due_at = now + self._ack_timeout_s
+            self.on_tick()
             was_overloaded, self._was_overloaded = self._was_overloaded, self._is_overloaded()
             if was_overloaded and self._was_overloaded:  # one look may meet timers that fire together
                 self._feed(SWIM, swim.Starved())

@@ -52,7 +52,7 @@ class Part:
         return float("inf")
 
     def skip(self, seconds: float) -> None:
-        """Move planned work `seconds` closer: a test's wall clock has jumped, and the loop's clock has not."""
+        """Move planned work `seconds` closer after a jump of the wall clock. Only a test passes more than 0."""
 
     def on_view(self, view: "View") -> None:
         """Take the current members and their records: once after `start`, then after each change."""

@@ -116,7 +116,8 @@ class PartHost:
         return await self._run(plane, self._read_problems(plane))
 
     async def _read_problems(self, plane: str) -> "list[Problem]":
-        found = list(self._kernel.runner.problems(self._kernel.identity.name)) if plane == "data" else []
+        kernel = self._kernel
+        found = list((kernel.runner if plane == "data" else kernel.clock).problems(kernel.identity.name))
         for name, part in self._started.items():
             if part.declared.plane == plane and name not in self._closed:
                 try:
@@ -267,6 +268,12 @@ class PartHost:
         for name, each in self.declared.items():
             if each.follows_members and name not in self._loading and any(name in it for it in view.parts.values()):
                 self.begin_loading(name)
+
+    def on_clock(self) -> None:
+        """Let each part plan its work again, because the cluster's time has jumped."""
+        for part in self._started.values():
+            loop = self._kernel.loop if part.declared.plane == "data" else self._kernel.host.loop
+            loop.call_soon_threadsafe(self._notify, part, part.skip, 0.0)
 
     async def _answer(self, name: str, request: str, payload: Any) -> Any:
         part = self._started.get(name) or await self.load(name)

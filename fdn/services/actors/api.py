@@ -86,7 +86,7 @@ class _ActorCaller:
 
     async def send(self, name: str, method: str, call: ActorCall, timeout_s: float | None) -> bytes:
         port, actor, pause_s = self._port, (name, call.key), 0.005
-        gives_up_at, misses = port.wall() + (port.timeout_s if timeout_s is None else timeout_s), 0
+        gives_up_at, misses = port.steady() + (port.timeout_s if timeout_s is None else timeout_s), 0
         while True:
             if not (holder := self._holders.get(actor)):
                 port.declare_repeated(name)
@@ -107,7 +107,7 @@ class _ActorCaller:
                 misses = misses + 1 if is_missing and not is_away else 0
                 if misses > 1:  # after one miss, the class may have returned between the call and the question
                     raise
-                if (timeout_s := gives_up_at - port.wall() - pause_s) <= pause_s:
+                if (timeout_s := gives_up_at - port.steady() - pause_s) <= pause_s:
                     if is_away or (holder and isinstance(error, NotFound)):
                         hint = "its nodes may be restarting; allow more time, or see `fdn members`"
                         raise Unreachable(f"no running node has the actor class {name!r}", hint=hint) from error
@@ -125,7 +125,7 @@ class _ActorCaller:
     async def _is_away(self, name: str, method: str, gives_up_at: float) -> bool:
         """Return whether a class may exist although no node offers it, as during a restart of the cluster."""
         try:
-            timeout_s = max(0.01, min(_FIND_S, gives_up_at - self._port.wall()))
+            timeout_s = max(0.01, min(_FIND_S, gives_up_at - self._port.steady()))
             found = await self._port.ask(FindActorClass(name, method, name in self._classes), timeout_s)
         except Error as error:
             return not isinstance(error, BadRequest | Denied | NotFound)  # only a refusal of the question is final

@@ -35,6 +35,7 @@ _TIMEOUT_S: Final = 10.0
 _LOOK_S: Final = 30.0  # the wall clock may jump
 _ALIVE_S: Final = 10.0  # between two signs of life of a running backup
 _SILENT_S: Final = 60.0  # after which a running backup counts as failed
+_AHEAD_S: Final = 60.0  # from which a stored time counts as wrong
 _RETRY_S: Final = 60.0
 _YIELD_S: Final = 5.0  # for which other nodes let the last successful node go first
 _LOOK: Final = "fdn backup status"
@@ -150,6 +151,10 @@ class BackupSchedule:
     async def _step(self, last: LastBackup) -> float:
         """Return the seconds until the next look."""
         now = self._kernel.wall()
+        if max(last.due, last.at, last.tried_at) > now + _AHEAD_S:
+            await change_last(self._row, lambda it: _from_now(it, now))
+            self.last = (await self._row.read(_TIMEOUT_S))[0] or LastBackup()
+            return 0.0
         if last.due and (not self._settings.dir or now < self._next_at(last)):
             return self._next_at(last) - now if self._settings.dir else _LOOK_S
         stored, revision = await self._row.read(_TIMEOUT_S)
@@ -220,6 +225,11 @@ class BackupSchedule:
         return written | {"holds": export.holds(), "was_empty": False}
 
 
+def _from_now(last: LastBackup, now: float) -> LastBackup:
+    """Return the row without the future times of a clock that was wrong. The last backup's age is unknown then."""
+    return replace(last, due=min(last.due, now), at=min(last.at, now), tried_at=min(last.tried_at, now), is_due=True)
+
+
 def _absolute(folder: str) -> Path:
     return Path(folder).expanduser().absolute()
 
@@ -230,7 +240,8 @@ def _tidy(folder: Path, prefix: str, keep: int, newest: Path | None = None) -> N
     pattern = re.compile(re.escape(prefix) + r"\d{8}T\d{6}Z\.fdn(\.\w+\.partial)?")
     own = sorted(path for path in folder.iterdir() if pattern.fullmatch(path.name))
     complete = [path for path in own if path.suffix == ".fdn"]
-    kept = sorted(complete, key=lambda path: path == newest)[-keep:]  # a clock that went back gives an earlier name
+    # A name after the newest one comes from a clock that was ahead.
+    kept = sorted(complete, key=lambda path: newest is not None and path <= newest)[-keep:]
     for path in own:
         if path not in kept:
             path.unlink(missing_ok=True)

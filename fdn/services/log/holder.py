@@ -58,6 +58,7 @@ class CopyHolder(Generic[Led]):
         on_verdict: Called when `trust` has changed.
         on_unanswered: Called with a stream whose follower leaves this node without an answer.
         is_upgraded: Returns whether no member will run an earlier version again.
+        is_time_confirmed: Returns whether the time rests on more than this machine's clock.
         has_current_rows: Whether this node has every row that it has ever stored.
         trust: Whether every copy holds all that it has acknowledged.
     """
@@ -89,6 +90,7 @@ class CopyHolder(Generic[Led]):
         self.on_verdict: Callable[[], object] = lambda: None
         self.on_unanswered: Callable[[str], object] = lambda stream: None
         self.is_upgraded: Callable[[], bool] = lambda: False
+        self.is_time_confirmed: Callable[[], bool] = lambda: True
         self.trust = disk.store.trust
         self.has_current_rows = not self.trust
         self._doubted: set[str] = set()  # the names of the copies that have not caught up
@@ -320,7 +322,7 @@ class CopyHolder(Generic[Led]):
                 is_shrinking = await disk.run(disk.store.shrink)
             with contextlib.suppress(Error):
                 await disk.run(disk.measure)
-            if (is_due := wall >= scrubs_at) or is_scrubbing:
+            if (is_due := not wall < scrubs_at <= wall + _SCRUB_EVERY_S) or is_scrubbing:
                 scrubs_at, is_scrubbing = wall + _SCRUB_EVERY_S, False
                 with contextlib.suppress(Error):
                     is_scrubbing = await disk.run(disk.store.scrub, is_due)
@@ -336,6 +338,7 @@ class CopyHolder(Generic[Led]):
         logs = [(copy.row, copy.settled) for copy in copies]
         store, wall = self.disk.store, self._wall()
         store.may_compact = self.is_upgraded()
+        store.is_time_confirmed = self.is_time_confirmed()
         swept = await self.disk.run(lambda: (store.sweep(logs, wall), [store.base_index(row.uid) for row, _ in logs]))
         for copy, log, (header, due_at), base_index in zip(copies, logs, *swept, strict=True):
             if self.copies.get(name := copy.row.name) is copy:

@@ -18,6 +18,7 @@ from fdn.errors import ConfigError, Corrupt
 from fdn.services.log import checksums
 from fdn.services.log.batch_table import ROW_BYTES, BatchTable
 from fdn.services.log.checksums import LogRecord, state_digest
+from fdn.services.log.future_batches import FutureBatches
 from fdn.services.log.incidents import write_incident
 from fdn.services.log.records import FOLDED, EventBatch, Incident, LogBase, StreamRow, apply_changes
 from fdn.services.log.replication import LogWrite
@@ -29,6 +30,8 @@ FORMAT: Final = 2  # a file has format 1 until its first compaction
 _READ_BYTES: Final = 512 * 1024  # a read ends with the batch that passes this size
 _READ_BATCHES_MAX: Final = 4096
 _REMOVE_BYTES_MAX: Final = 256 * 1024 * 1024  # of one log in one sweep, during which appends wait
+_UNCONFIRMED_S: Final = 5.0  # between two sweeps that wait for the cluster's time
+_AHEAD_S: Final = 5.0  # from which a batch's time counts as wrong
 _SCRUB_READS: Final = 8  # in one call
 _PAGE_BYTES: Final = 4096
 _SPARE_PAGES: Final = 32  # free pages that stay in the file, besides an eighth of it
@@ -71,6 +74,7 @@ class StreamStore:
         me: The name of this store's copies, after `open`.
         trust: Whether `open` found that the store may lack acknowledged writes.
         may_compact: Whether every member reads format 2, so that folded changes may leave their batches.
+        is_time_confirmed: Whether a sweep may delete by its own time from a log that has other copies.
     """
 
     NOUN = "stream"
@@ -86,10 +90,12 @@ class StreamStore:
         self.me = ""
         self.trust = Trust.CURRENT
         self.may_compact = False
+        self.is_time_confirmed = True
         self._node = node
         self._mark: ProgressMark | None = None
         self._logs: dict[str, LogRecord] = {}  # by uid
         self._tips: dict[str, int] = {}  # the index of each log's last batch, by uid
+        self._future: dict[str, FutureBatches] = {}  # by uid
         self._unscrubbed: list[tuple[str, int]] = []  # uid and index
 
     @property
@@ -339,6 +345,7 @@ class StreamStore:
         if was.uid != uid and was.uid in self._logs:
             db.execute("DELETE FROM logs WHERE slot = ?", (self._cleared(self._logs.pop(was.uid)).slot,))
             del self._tips[was.uid]
+            self._future.pop(was.uid, None)
         if uid and uid not in self._logs:
             self._set_log(LogRecord(self._number("SELECT coalesce(max(slot), 0) + 1 FROM logs"), row.name, uid))
             self._tips[uid] = 0
@@ -394,10 +401,16 @@ class StreamStore:
         keep_s = policy.keep or math.inf
         sequence = max(row.purged or -1, row.before(tip.last, policy.events_max) if policy.events_max else -1)
         size = tip.total_bytes - (policy.bytes_max or math.inf)
+        is_sure = self.is_time_confirmed or len(row.copies) < 2
+        until = (wall if is_sure else min(wall, tip.time)) - keep_s  # the leader has confirmed the time of the tip
+        outlived, outlives_at = self._outlived(log, tip, wall, keep_s) if is_sure else (0, math.inf)
         base = table.search(
-            log, tip.index, lambda it: it.time <= wall - keep_s or it.last <= sequence or it.total_bytes <= size
+            log,
+            tip.index,
+            lambda it: it.time <= until or it.last <= sequence or it.total_bytes <= size or it.index <= outlived,
         )
         due_at = table.header(log, base.index + 1).time + keep_s if base.index < tip.index else math.inf
+        due_at = min(due_at, outlives_at) if is_sure else max(due_at, wall + _UNCONFIRMED_S)
         if base.total_bytes > (most := log.base.total_bytes + _REMOVE_BYTES_MAX):
             index = table.search(log, base.index, lambda it: it.total_bytes <= most).index
             base, due_at = table.header(log, index + 1), wall
@@ -413,6 +426,15 @@ class StreamStore:
         if log is not old:
             self._set_log(log)
         return base, due_at
+
+    def _outlived(self, log: LogRecord, tip: EventBatch, wall: float, keep_s: float) -> tuple[int, float]:
+        """Return the last batch with a future time that has been here for `keep_s`, and when to ask again."""
+        if tip.time <= wall + _AHEAD_S or keep_s == math.inf:
+            self._future.pop(log.uid, None)
+            return 0, math.inf
+        index, due_at = self._future.setdefault(log.uid, FutureBatches()).outlived(tip.index, wall, keep_s)
+        is_future = log.base.index < index <= tip.index and self._batches.header(log, index).time > wall
+        return index * is_future, due_at
 
     # -- reading
 

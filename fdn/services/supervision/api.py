@@ -180,8 +180,8 @@ class ChildTree(Handle):
             except DeadlineExceeded:  # the trees have no leader; the deaths are stored
                 continue
             except (Unreachable, NoQuorum):  # a client goes on with another node
-                gives_up_at = gives_up_at or self._port.wall() + _OUTAGE_MAX_S
-                if self._port.wall() >= gives_up_at:
+                gives_up_at = gives_up_at or self._port.steady() + _OUTAGE_MAX_S
+                if self._port.steady() >= gives_up_at:
                     raise
                 await self._port.sleep(_RETRY_S)
                 continue
@@ -230,9 +230,9 @@ class ChildTree(Handle):
             NotFound: No tree has this name.
             DeadlineExceeded: A child has not ended within `timeout`. The stop goes on.
         """
-        ends_at = self._port.wall() + to_seconds("timeout", timeout)
-        while not await self._ask(StopTree(self.name, max(0.0, min(_WAIT_S, ends_at - self._port.wall()))), _WAIT_S):
-            if self._port.wall() >= ends_at:
+        ends_at = self._port.steady() + to_seconds("timeout", timeout)
+        while not await self._ask(StopTree(self.name, max(0.0, min(_WAIT_S, ends_at - self._port.steady()))), _WAIT_S):
+            if self._port.steady() >= ends_at:
                 raise DeadlineExceeded(f"the tree {self.name} still stops", hint=f"see `fdn actor tree {self.name}`")
 
     async def _ask(self, request: Request[A], wait_s: float = 0.0) -> A:

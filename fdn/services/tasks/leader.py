@@ -92,7 +92,7 @@ class TaskLeader:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
         self._is_closed = False
-        self.began_at = wall()
+        self.began_at = self._turned_at = wall()
 
     def answer(self, sender: str, request: bytes) -> "asyncio.Future[bytes]":
         """Apply a request at once, and return the future of its answer."""
@@ -442,6 +442,11 @@ class TaskLeader:
 
     def _take_turn(self) -> None:
         now = self._wall()
+        if now < self._turned_at - 1:  # the clock was set back
+            self._touched.update(dict.fromkeys(self.queues))
+            self._limits.on_clock_set_back()
+            self.began_at = min(self.began_at, now)
+        self._turned_at = now
         try:
             for name in list(self._touched):
                 queue = self.queues[name]

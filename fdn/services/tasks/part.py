@@ -376,11 +376,11 @@ class TasksPart(Part):
 
     async def _answer(self, message: messages.AwaitAnswer, wait_s: float) -> requests.FlowAnswer:
         """Ask again after each change of a workflow, until it has answered or the time is over."""
-        began, answer = self.kernel.wall(), requests.FlowAnswer()
+        began, answer = self.kernel.loop.time(), requests.FlowAnswer()
         while True:
             packed = await self._send(message, message.wait_s + self.kernel.settings.calls.timeout_s)
             answer = msgspec.msgpack.decode(packed, type=requests.FlowAnswer | None) or answer
-            message.wait_s = began + min(wait_s, _CATCH_UP_S if answer.packed else wait_s) - self.kernel.wall()
+            message.wait_s = began + min(wait_s, _CATCH_UP_S if answer.packed else wait_s) - self.kernel.loop.time()
             if answer.state != "pending" or message.wait_s < 0.001:
                 return answer
 

@@ -124,6 +124,10 @@ class QueuePolicy(msgspec.Struct, frozen=True, omit_defaults=True):
         slack_s, gap_s = self._pace()
         return max(former, now - slack_s) + gap_s
 
+    def bounded_start(self, next_start_at: float, now: float) -> float:
+        """Return a stored time of the next start, or an earlier one if a clock that was ahead has stored it."""
+        return min(next_start_at, now + 2 * self._pace()[1]) if self.rate_starts else 0.0
+
     def _pace(self) -> tuple[float, float]:
         slack_s = min(_RATE_SLACK_S, self.rate_period_s / 50)
         return slack_s, (self.rate_period_s + slack_s) / self.rate_starts

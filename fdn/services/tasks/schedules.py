@@ -1,11 +1,14 @@
 """When a task's schedule is due. All times are seconds since 1970. Pure."""
 
 import datetime
+from typing import Final
 
 from fdn.runtime.clocks.schedule import Interval, Schedule
 from fdn.services.tasks.records import QueuePolicy
 
-__all__ = ("first_due", "next_due", "run_id")
+__all__ = ("bounded_due", "first_due", "next_due", "run_id")
+
+_AHEAD_S: Final = 5.0  # a smaller step back of the clock is waited out
 
 
 def first_due(policy: QueuePolicy, now: float) -> float:
@@ -20,6 +23,12 @@ def first_due(policy: QueuePolicy, now: float) -> float:
 def next_due(policy: QueuePolicy, due_at: float, now: float) -> float:
     """Return the first due time after both `due_at` and `now`."""
     return _schedule(policy).after(due_at, now)[0]
+
+
+def bounded_due(policy: QueuePolicy, due_at: float, now: float) -> float:
+    """Return a stored due time. If it lies beyond the first due time after `now`, return that one."""
+    first = first_due(policy, now)
+    return first if due_at > first + _AHEAD_S else due_at
 
 
 def run_id(name: str, due_at: float) -> str:

@@ -121,7 +121,8 @@ async def history(
         if (name := each.labels.get(by, "")) in drawn:
             points = ((str(int(point.at)), _height(point)) for point in each.points)
             lines.setdefault(charts[each.name], {})[name] = {at: value for at, value in points if value is not None}
-    end = math.ceil((await ask("fdn.node.info"))["time"])
+    info = await ask("fdn.node.info")
+    end = math.ceil(info.get("cluster_time", info["time"]))
     missing = {name: reason for name, reason in result.missing.items() if reason != "left"}
     axis = {"start": end - last_s, "end": end, "step_s": step_s}
     return {**axis, "charts": lines, "omitted": len(first) - len(drawn), "missing": missing}

@@ -13,7 +13,9 @@ async def resolve_moment(name: str, value: Moment, port: Port) -> float:
         BadRequest: `value` names no moment.
         NotFound: No member has the journal entry.
     """
-    moment = read_moment(name, value, port.wall())
+    moment = read_moment(name, value, now := port.wall())
+    if moment != read_moment(name, value, now + 1):  # an age, which a client must not count on its own clock
+        moment = read_moment(name, value, await port.cluster_time())
     if not isinstance(moment, str):
         return moment
     search = search_journal(name, moment)

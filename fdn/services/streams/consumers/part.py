@@ -238,6 +238,9 @@ class _OwnPort(Port):
     def wall(self) -> float:
         return self._kernel.wall()
 
+    def steady(self) -> float:
+        return self._kernel.loop.time()
+
     @property
     def timeout_s(self) -> float:
         return self._kernel.settings.calls.timeout_s

@@ -146,8 +146,9 @@ async def replay(
         raise BadRequest(f"from_sequence is ambiguous: {pattern!r} spans {len(names)} streams", hint="pass stream=")
     cursors = [ReplayCursor(port, name, pattern, from_sequence or 0, since_at) for name in names]
     outage_s, origin = math.inf if follow else _OUTAGE_S, None
+    skew_s = await port.cluster_time() - port.wall() if follow and until is not None else 0.0
     while True:
-        is_last = not follow or port.wall() > until_at
+        is_last = not follow or port.wall() + skew_s > until_at
         heads = [
             (cursor.events[0].time, place)
             for place, cursor in enumerate(cursors)

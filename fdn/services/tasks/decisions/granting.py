@@ -108,6 +108,8 @@ class Granter:
                 self._adopt(youngest, now)
         self.step_at = self._review_at
         if not row.paused_at and (ledger.count("waiting") or self.misfits):
+            if row.next_start_at > now:
+                row.next_start_at = row.policy.bounded_start(row.next_start_at, now)
             has_requeued = bool(self.misfits) and self._route(now)
             if self._grant(now) or has_requeued:
                 self.step_at = now

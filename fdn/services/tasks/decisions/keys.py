@@ -109,6 +109,16 @@ class KeyLimits:
             self._ledger.timers.mark(msgspec.msgpack.decode(stored), KEY_TIMER + key, False)
             self.unblock(key)
 
+    def bound_rest(self, key: str, at: float, now: float) -> bool:
+        """Shorten a key's pause that a clock which was ahead has prolonged. Return whether it had."""
+        ledger, latest = self._ledger, now + self._ledger.row.policy.key_gap_s
+        if at <= latest + 1 or (stored := ledger.get_row("rest", key)) is None:
+            return False
+        ledger.timers.mark(msgspec.msgpack.decode(stored), KEY_TIMER + key, False)
+        ledger.put_row("rest", key, msgspec.msgpack.encode(latest))
+        ledger.timers.mark(latest, KEY_TIMER + key, True)
+        return True
+
     def is_full(self, key: str) -> bool:
         """Return whether a key's runs have reached `concurrency`."""
         return 0 < self._ledger.row.policy.concurrency <= self._running[key]

@@ -14,6 +14,7 @@ from fdn.services.tasks import messages
 from fdn.services.tasks.arguments import complete_options, conflicting_id, has_arguments, key_of
 from fdn.services.tasks.decisions.child_ends import tell_parent
 from fdn.services.tasks.decisions.crashes import SUSPECT_FROM_STRIKES, acquit, count_death, grant_of
+from fdn.services.tasks.decisions.future_times import AHEAD_S, FutureTimes
 from fdn.services.tasks.decisions.granting import STEP_MAX, Granter, Puller
 from fdn.services.tasks.decisions.ledger import EXPIRY_TIMER, KEY_TIMER, TaskLedger
 from fdn.services.tasks.decisions.misfits import is_misfit, parking
@@ -66,6 +67,7 @@ class TaskQueue:
         self.pullers = self.granter.pullers
         self.timetable = Timetable(self.ledger, settings, self._submit_scheduled)
         self.unique = UniqueKeys(self.ledger)
+        self._future = FutureTimes(self.ledger, self.timetable, self.granter.keys)
         self.waits: dict[str, dict[int, list[tuple[str, str]]]] = {}
         self.ended: list[TaskRecord] = []
         self.errors_in_a_row, self.last_error = 0, b""
@@ -400,13 +402,15 @@ class TaskQueue:
     def step(self, now: float) -> None:
         """Do a bounded share of what is due, and add grants to the open pulls."""
         ledger = self.ledger
+        self._future.step(now)
         if 0 < ledger.row.schedule_at <= now:
             self.timetable.run_declared(now)
         for record in ledger.due("scheduled", now, STEP_MAX):
             self._requeue(record, now)
         for state in ENDED:
             for record in ledger.due(state, now - self.policy.keep_s, STEP_MAX):
-                ledger.delete(record)
+                if not self._future.restores(record, now):
+                    ledger.delete(record)
                 self._checkpoint()
         if ledger.files.sweep_at <= now:
             ledger.files.sweep(now)
@@ -420,6 +424,7 @@ class TaskQueue:
         ledger, earliest = self.ledger, self.ledger.earliest
         ended_at = min(earliest["succeeded"], earliest["failed"], earliest["cancelled"])
         return min(
+            self._future.step_at,
             self.granter.step_at,
             earliest["scheduled"],
             ended_at + self.policy.keep_s + _EXPIRY_BATCH_S,
@@ -525,6 +530,8 @@ class TaskQueue:
         record.turn = 0
         if not record.holder:
             record.stamp = stamp_of(due_at) if record.state == "scheduled" else self.ledger.next_stamp(now)
+            if state in ENDED and record.stamp > (now + AHEAD_S) * 1e6:  # the stamp decides the expiry
+                record.stamp = stamp_of(now)
         if state in ENDED and not record.finished_at:
             record.finished_at = now
             self.ledger.tally(state)

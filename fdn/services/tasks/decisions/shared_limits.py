@@ -126,6 +126,11 @@ class SharedLimits:
             return []
         return [sharer for sharer, it in limit.sharers.items() if it.asked.running]
 
+    def on_clock_set_back(self) -> None:
+        """Look at each limit in the next step."""
+        self._due_at = dict.fromkeys(self._limits, 0.0)
+        self.step_at = 0.0
+
     def step(self, now: float) -> None:
         """Give out the credits that are due."""
         for name in [name for name, at in self._due_at.items() if at <= now]:
@@ -144,7 +149,7 @@ class SharedLimits:
                 break
             if policy.rate:
                 if now < limit.next_start_at:
-                    due_at = limit.next_start_at
+                    due_at = limit.next_start_at = policy.bounded_start(limit.next_start_at, now)
                     break
                 limit.next_start_at = policy.next_start_at(limit.next_start_at, now)
             sharer = min(asking, key=lambda it: it.turn)

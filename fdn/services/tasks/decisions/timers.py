@@ -31,6 +31,11 @@ class TimeIndex:
         positions = self._rows.positions(self._prefix, limit)
         return [(int(it[:STAMP_DIGITS], 16) / 1e6, it[STAMP_DIGITS:]) for it in positions]
 
+    def last(self, after: float, before: str, limit: int) -> list[tuple[float, str]]:
+        """Return the latest entries that follow the time `after` and precede the position `before`."""
+        positions = self._rows.positions(self._prefix, limit, position_of(stamp_of(after)), before, reverse=True)
+        return [(int(it[:STAMP_DIGITS], 16) / 1e6, it[STAMP_DIGITS:]) for it in positions]
+
     def due(self, now: float, limit: int) -> list[tuple[float, str]]:
         """Return the earliest entries up to `now`. The caller removes each of them."""
         found = self.first(1)

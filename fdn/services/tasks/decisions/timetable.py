@@ -14,7 +14,7 @@ from fdn.services.tasks.arguments import NO_ARGUMENTS
 from fdn.services.tasks.decisions.ledger import SCHEDULE_TIMER, TaskLedger
 from fdn.services.tasks.records import QueuePolicy, TaskRecord
 from fdn.services.tasks.requests import ENDED, NewSchedule, NewTask
-from fdn.services.tasks.schedules import first_due, next_due, run_id
+from fdn.services.tasks.schedules import bounded_due, first_due, next_due, run_id
 from fdn.services.tasks.settings import TaskSettings
 
 __all__ = ("StoredSchedule", "Timetable", "timing_of")
@@ -71,7 +71,25 @@ class Timetable:
         row.schedule_at = next_due(row.policy, row.schedule_at, now)
         ledger.is_changed = True
 
+    def bound_declared(self, now: float) -> None:
+        """Plan the declared schedule anew if a clock that was ahead has put its next run off."""
+        row = self._ledger.row
+        if row.schedule_at and (due_at := bounded_due(row.policy, row.schedule_at, now)) != row.schedule_at:
+            row.schedule_at = due_at
+            self._ledger.is_changed = True
+
     # -- stored schedules
+
+    def bound(self, schedule_id: str, now: float) -> bool:
+        """Plan a schedule anew if a clock that was ahead has put its next run off. Return whether it had."""
+        if (schedule := self.get(schedule_id)) is None:
+            return False
+        if (due_at := bounded_due(timing_of(schedule.given), schedule.due_at, now)) == schedule.due_at:
+            return False
+        self._index(schedule, False)
+        schedule.due_at = due_at
+        self._index(schedule, True)
+        return True
 
     def get(self, schedule_id: str) -> StoredSchedule | None:
         """Return a stored schedule, or None."""
@@ -122,6 +140,7 @@ class Timetable:
         if (schedule := self.get(record.schedule)) is not None and schedule.is_held_up:
             self._index(schedule, False)
             schedule.is_held_up = False
+            schedule.due_at = min(schedule.due_at, record.finished_at)  # it was due, whatever the clock said then
             self._index(schedule, True)
 
     def _index(self, schedule: StoredSchedule, is_set: bool) -> None:

@@ -161,7 +161,7 @@ def counts_of(queue: TaskQueue, now: float) -> TaskCounts:
     return TaskCounts(
         name=ledger.name,
         totals=dict(ledger.row.totals),
-        oldest_waiting_s=max(0.0, now - oldest[0].stamp / 1e6) if oldest else 0.0,
+        oldest_waiting_s=max(0.0, now - _waits_since(oldest[0], now)) if oldest else 0.0,
         nodes=sorted(pull.node_name for pull in pulls),
         slots=sum(pull.slots for pull in pulls),
         concurrency=policy.concurrency,
@@ -219,3 +219,8 @@ def _plain(packed: bytes) -> Any:
         return msgspec.msgpack.decode(packed, ext_hook=lambda _, data: f"<{len(data)} bytes>") if packed else None
     except (ValueError, TypeError, RecursionError):
         return None
+
+
+def _waits_since(record: TaskRecord, now: float) -> float:
+    """Stamps never fall, so they stay in the future after a clock was ahead."""
+    return record.stamp / 1e6 if record.stamp <= stamp_of(now + 1) else max(record.submitted_at, record.start_at)

@@ -71,7 +71,7 @@ class TaskGroup(Handle, Generic[_R]):
             NotFound: A task was merged, has passed `keep` or was not submitted, so the list would be wrong.
         """
         timeout_s = to_seconds("timeout", timeout)
-        ends_at = self._port.wall() + (math.inf if timeout_s is None else timeout_s)
+        ends_at = self._port.steady() + (math.inf if timeout_s is None else timeout_s)
         ids = await self._numbered() if isinstance(self._members, str) else list(self._members)
         ends: dict[str, TaskEnd] = {}
         for start in range(0, len(ids), PAGE_MAX):

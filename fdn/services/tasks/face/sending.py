@@ -69,13 +69,13 @@ class TaskSender:
 
     async def ask(self, request: Request[_A], timeout_s: float | None = None) -> _A:
         """Send an idempotent request. Repeat it if a client's node is lost, or gives up before the face's timeout."""
-        ends_at = self._port.wall() + (timeout_s or self._port.timeout_s)
+        ends_at = self._port.steady() + (timeout_s or self._port.timeout_s)
         self._port.declare_repeated(request.NAME)
         for tries in itertools.count(1):
             try:
                 return await self._port.ask(request, timeout_s)
             except DeadlineExceeded:
-                if (timeout_s := ends_at - self._port.wall()) < _REPEAT_S_MIN:
+                if (timeout_s := ends_at - self._port.steady()) < _REPEAT_S_MIN:
                     raise
                 continue
             except NotFound as error:
@@ -119,8 +119,8 @@ class TaskSender:
     async def wait(self, name: str, task_id: str, timeout_s: float | None) -> TaskEnd | None:
         """Return the end of a task, or None after `timeout_s`."""
         if self._port.blocks or timeout_s is not None:
-            ends_at = self._port.wall() + (math.inf if timeout_s is None else timeout_s)
-            if self._port.blocks or ends_at < self._port.wall() + 1:  # a short wait still gets one answer
+            ends_at = self._port.steady() + (math.inf if timeout_s is None else timeout_s)
+            if self._port.blocks or ends_at < self._port.steady() + 1:  # a short wait still gets one answer
                 return next(iter(await self.poll(name, [task_id], ends_at)), None)
         ended: asyncio.Future[TaskEnd] = asyncio.get_running_loop().create_future()
         if name not in self._waits:
@@ -138,7 +138,7 @@ class TaskSender:
         """Return the first ends among `ids`. Return none at `ends_at`, or with `once` after one long poll."""
         outage_s = 0.0
         while True:
-            began = self._port.wall()
+            began = self._port.steady()
             wait_s = max(0.0, min(_WAIT_S, ends_at - began))
             try:
                 ends = await self._port.ask(AwaitTasks(name, ids, wait_s), wait_s + self._port.timeout_s)
@@ -146,9 +146,9 @@ class TaskSender:
                     return ends
                 outage_s = 0.0
             except (Unreachable, DeadlineExceeded, NoQuorum, NotLeader, Overloaded) as error:
-                outage_s += _PAUSE_S + min(self._port.timeout_s, self._port.wall() - began)
+                outage_s += _PAUSE_S + min(self._port.timeout_s, self._port.steady() - began)
                 is_final = isinstance(error, Unreachable) and not error.transient
-                if is_final or outage_s > _OUTAGE_S_MAX or self._port.wall() >= ends_at:
+                if is_final or outage_s > _OUTAGE_S_MAX or self._port.steady() >= ends_at:
                     raise
                 await self._port.sleep(_PAUSE_S)
 

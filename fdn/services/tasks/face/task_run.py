@@ -257,9 +257,9 @@ class TaskRun(Handle, Generic[_R]):
         from fdn.messages.payloads import MISFITS, decoder_of
 
         timeout_s = self._port.timeout_s if timeout is None else to_seconds("timeout", timeout, required=True)
-        ends_at = self._port.wall() + timeout_s
+        ends_at = self._port.steady() + timeout_s
         while True:
-            request.wait_s = max(0.0, min(_ANSWER_S_MAX, ends_at - self._port.wall()))
+            request.wait_s = max(0.0, min(_ANSWER_S_MAX, ends_at - self._port.steady()))
             if (answer := await self._sender.ask(request, request.wait_s + self._port.timeout_s)).packed:
                 break
             if request.wait_s < _ANSWER_S_MAX:

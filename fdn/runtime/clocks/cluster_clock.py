@@ -1,0 +1,226 @@
+"""A node's reading of the cluster's time, which all stored times use. One wrong clock among three changes nothing.
+
+The node compares its clock with those of the state nodes: when they change, when a clock steps, and once a minute
+while the time is in use. Between two comparisons it ignores a step of its own clock.
+"""
+
+import asyncio
+import contextlib
+import contextvars
+import logging
+import math
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Any, Final
+
+from fdn.errors import Error
+from fdn.runtime.clocks.cluster_time import TOLERANCE_S, VOTING, ClockReading, agreed_offset, references_of
+from fdn.runtime.membership.view import Member, View
+from fdn.transports.channel import Channel
+
+if TYPE_CHECKING:
+    from fdn.problems import Problem
+    from fdn.runtime.control.control_plane import ControlPlane
+
+__all__ = ("ClusterClock",)
+
+_log = logging.getLogger("fdn.runtime.cluster_clock")
+_RECORD: Final = "clock"  # in a node's record: the number of its clock's changes, so that the members compare again
+_ANSWER_S: Final = 2.0
+_RETRY_S: Final = 2.0
+_FRESH_S: Final = 60.0
+_WRONG_S: Final = 5.0  # a larger difference is a problem
+
+
+class ClusterClock:
+    """The cluster's time on one node. Any thread may read it; the comparisons run on the control plane's loop.
+
+    Attributes:
+        machine: Returns this machine's seconds since 1970.
+        is_confirmed: Whether the time rests on more than one clock, or on the clock of the only voter.
+        on_jump: Called on the control plane's loop after the cluster's time has jumped.
+    """
+
+    _control: "ControlPlane"
+    _loop: asyncio.AbstractEventLoop
+
+    def __init__(self, machine: Callable[[], float]) -> None:
+        self.machine = machine
+        self.is_confirmed = False
+        self.on_jump: Callable[[], object] = lambda: None
+        self._monotonic: Callable[[], float] | None = None  # while the node runs
+        self._offsets = (0.0, 0.0)  # of the machine's clock from the monotonic one, and of the cluster's time from that
+        self._is_alone = True  # whether no other clock counts
+        self._stale_at = math.inf
+        self._references: list[Member] = []
+        self._seen: object = None
+        self._changes = 0
+        self._skipped_s = 0.0  # by a test; a comparison may be under way then
+        self._comparing: asyncio.Task[None] | None = None
+        self._is_due = False
+
+    def now(self) -> float:
+        """Return the cluster's seconds since 1970."""
+        wall = self.machine()
+        if (monotonic := self._monotonic) is None:
+            return wall + self._offsets[1]
+        steady, (own_s, correction_s) = monotonic(), self._offsets
+        has_stepped = abs(wall - steady - own_s) > TOLERANCE_S
+        if (has_stepped or steady > self._stale_at) and not self._is_due:
+            self._is_due = True
+            with contextlib.suppress(RuntimeError):  # the loop is closed
+                self._loop.call_soon_threadsafe(self._compare_soon)
+        return (steady + own_s if has_stepped and not self._is_alone else wall) + correction_s
+
+    def skip(self, seconds: float) -> None:
+        """Accept that a test has moved all nodes' clocks together."""
+        self._offsets = self._offsets[0] + seconds, self._offsets[1]
+        self._skipped_s += seconds
+
+    def describe(self) -> dict[str, float]:
+        """Return the times for `fdn.node.info`."""
+        return {"time": self.machine()} | ({"cluster_time": self.now()} if self.is_confirmed else {})
+
+    def problems(self, node: str) -> "Iterator[Problem]":
+        """Report this machine's clock if it differs from the cluster's time."""
+        from fdn.problems import Problem
+        from fdn.runtime.parts.trends import rough_duration
+
+        if abs(ahead_s := self.machine() - self.now()) > _WRONG_S and abs(self._offsets[1]) > _WRONG_S:
+            side = "ahead of" if ahead_s > 0 else "behind"
+            yield Problem(
+                kind="clock_wrong",
+                subject=node,
+                sentence=f"The clock of {node} is {rough_duration(abs(ahead_s))} {side} the cluster's time",
+                reason="fdn goes by the other nodes' clocks; synchronise this one, with chrony or systemd-timesyncd",
+                look="fdn doctor --all",
+                numbers={"ahead_s": round(ahead_s)},
+                node=node,
+            )
+
+    # -- on the control plane's loop
+
+    def start(self, control: "ControlPlane", monotonic: Callable[[], float]) -> None:
+        """Begin to follow the state nodes."""
+        self._control = control
+        self._loop = asyncio.get_running_loop()
+        self._offsets = self.machine() - monotonic(), 0.0
+        self._monotonic = monotonic
+        control.layers.append(self)
+        control.on_tick = self._look_for_step
+
+    async def settle(self) -> None:
+        """Return when the comparison with the present members has ended."""
+        self.on_view(self._control.view())
+        if self._comparing is not None:
+            await asyncio.wait([self._comparing], timeout=_ANSWER_S)
+
+    async def close(self) -> None:
+        """End the comparisons. The time keeps its last correction."""
+        self._monotonic = None
+        if self._comparing is not None and self._comparing.cancel():
+            await asyncio.wait([self._comparing])
+
+    def on_view(self, view: View) -> None:
+        """Compare again if the state nodes or their clocks have changed."""
+        references = self._references = references_of(view)
+        others = [it for it in references if not it.me]
+        seen = [(it.node, it.incarnation[0], it.reachable, view.parts.get(it.node, {}).get(_RECORD)) for it in others]
+        me = view.members[self._control.node].standing
+        is_only_voter = me is not None and me.role in VOTING and len(me.voters) == 1
+        is_first = all(it.me or it.status == "left" or it.is_stateless for it in view.members.values())
+        self._is_alone = not others and (is_only_voter or is_first or not self.is_confirmed)
+        self.is_confirmed |= is_only_voter
+        if (seen, self._is_alone) != self._seen:
+            self._seen = seen, self._is_alone
+            self._compare_soon()
+
+    def on_message(self, sender: str, protocol: str, body: Any) -> bool:
+        """Take no message."""
+        return False
+
+    def on_lost(self, node: str, detail: str) -> None:
+        """Wait for the next view."""
+
+    def _look_for_step(self) -> None:
+        if self._monotonic is not None and abs(self.machine() - self._monotonic() - self._offsets[0]) > TOLERANCE_S:
+            self.now()
+
+    def _compare_soon(self) -> None:
+        self._is_due = True
+        if self._comparing is None and self._monotonic is not None:
+            work = self._compare_while_due(self._monotonic)
+            self._comparing = self._loop.create_task(work, name="fdn-clock", context=contextvars.Context())
+
+    async def _compare_while_due(self, monotonic: Callable[[], float]) -> None:
+        try:
+            while self._is_due:
+                self._is_due = False
+                self._stale_at = math.inf
+                is_whole = await self._compare(monotonic)
+                self._stale_at = monotonic() + (_FRESH_S if is_whole else _RETRY_S)
+        finally:
+            self._comparing = None
+
+    async def _compare(self, monotonic: Callable[[], float]) -> bool:
+        """Read the state nodes' clocks, and follow them. Returns whether enough of them have answered."""
+        known_s = sum(self._offsets) - self._skipped_s
+        own_s = self.machine() - monotonic() - self._skipped_s
+        if self._is_alone:
+            self._follow(own_s, monotonic)
+            return True
+        self._follow(known_s, monotonic)  # from here on, a further step of the own clock is news
+        links, references = self._control.links, self._references
+        asked = [it.node for it in references if not it.me and links.is_open(it.node, Channel.COORDINATION)]
+        readings = [ClockReading(own_s)] * any(it.me for it in references)
+        waiting = {asyncio.ensure_future(self._read(node, known_s, monotonic)) for node in asked}
+        try:
+            while waiting and not (readings[1:] and _is_decided(readings, len(references))):
+                done, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
+                readings += sorted(filter(None, (it.result() for it in done)), key=lambda it: it.machine_s)
+        finally:
+            for task in waiting:
+                task.cancel()
+        if readings:
+            offset_s, is_confirmed = agreed_offset(readings, known_s if self.is_confirmed else None)
+            self._follow(offset_s, monotonic)
+            self.is_confirmed |= is_confirmed
+        return len(readings) == len(references) or _is_decided(readings, len(references))
+
+    async def _read(self, node: str, known_s: float, monotonic: Callable[[], float]) -> ClockReading | None:
+        began = monotonic() + self._skipped_s
+        try:
+            info = await self._control.requests.request(node, "fdn.node.info", None, _ANSWER_S)
+        except Error:
+            return None
+        ended = monotonic() + self._skipped_s
+
+        def offset_of(time: object) -> float | None:
+            """The answer was made between `began` and `ended`. A slow answer is no reason to move the time."""
+            if not isinstance(time, float) or not math.isfinite(time):
+                return None
+            return min(max(known_s, time - ended), time - began)
+
+        if not isinstance(info, dict) or (machine_s := offset_of(info.get("time"))) is None:
+            return None
+        return ClockReading(machine_s, offset_of(info.get("cluster_time")))
+
+    def _follow(self, offset_s: float, monotonic: Callable[[], float]) -> None:
+        own_s = self.machine() - monotonic()
+        correction_s = offset_s + self._skipped_s - own_s
+        correction_s *= abs(correction_s) > TOLERANCE_S
+        before, self._offsets = self._offsets, (own_s, correction_s)
+        has_stepped = abs(own_s - before[0]) > TOLERANCE_S
+        has_jumped = abs(own_s + correction_s - sum(before)) > 2 * TOLERANCE_S
+        if abs(correction_s) > _WRONG_S >= abs(before[1]):
+            _log.warning("this machine's clock differs from the cluster's time by %+.0f s", -correction_s)
+        if has_stepped or has_jumped:
+            self._changes += 1
+            self._control.publish_part(_RECORD, b"%d" % self._changes)
+        if has_jumped:
+            self.on_jump()
+
+
+def _is_decided(readings: list[ClockReading], references: int) -> bool:
+    """Return whether a majority of the clocks agree, so that further answers change nothing."""
+    clocks, majority = sorted(it.machine_s for it in readings), references // 2 + 1
+    return any(high - low <= TOLERANCE_S for low, high in zip(clocks, clocks[majority - 1 :], strict=False))

@@ -1,0 +1,35 @@
+"""The age of batches whose time lies in the future, because a leader's clock was ahead. Pure.
+
+Times never fall within a log, so all later batches carry that time too. A copy counts their age from its first sight.
+"""
+
+import collections
+import math
+from typing import Final
+
+__all__ = ("FutureBatches",)
+
+_SIGHTINGS: Final = 16  # in one span of `keep`
+
+
+class FutureBatches:
+    """The times at which one copy has seen its log's last index."""
+
+    def __init__(self) -> None:
+        self._seen = collections.deque[tuple[float, int]]()
+        self._outlived = 0
+
+    def outlived(self, last: int, now: float, keep_s: float) -> tuple[int, float]:
+        """Note the log's last index. Return the last index that is `keep_s` old, and when to ask again."""
+        seen, gap_s = self._seen, keep_s / _SIGHTINGS
+        while seen and seen[-1][0] > now:
+            seen.pop()
+        while seen and seen[0][0] <= now - keep_s:
+            self._outlived = seen.popleft()[1]
+        due_at = math.inf
+        if last > (seen[-1][1] if seen else self._outlived):
+            if seen and now < seen[-1][0] + gap_s:
+                due_at = seen[-1][0] + gap_s
+            else:
+                seen.append((now, last))
+        return self._outlived, min(due_at, seen[0][0] + keep_s) if seen else due_at

@@ -1,0 +1,153 @@
+"""One wrong clock harms nothing, and a corrected clock stops nothing. Whole nodes, in virtual time."""
+
+import asyncio
+import collections
+
+import pytest
+
+import fdn
+from fdn.testing import Cluster, until, virtual
+
+YEAR_S = 365 * 86400.0
+
+
+class SkewedCluster(Cluster):
+    """`skews` holds the seconds by which each node's clock is ahead."""
+
+    def __init__(self, *arguments, **options):
+        super().__init__(*arguments, **options)
+        self.skews = collections.defaultdict(float)
+
+    def _make(self, name, *arguments, **options):
+        node = super()._make(name, *arguments, **options)
+        machine = node._clock.machine
+        node._clock.machine = lambda: machine() + self.skews[name]
+        return node
+
+
+def shop(runs: list[tuple[str, float]]) -> fdn.App:
+    app = fdn.App("shop")
+    app.stream("orders", ["orders.>"], keep="100s")
+
+    def note(what: str) -> None:
+        runs.append((what, asyncio.get_running_loop().time()))
+
+    def declare(name: str, **options) -> None:
+        async def run(key: int = 0) -> None:
+            note(name)
+
+        app.task(name=name, **options)(run)
+
+    declare("later", keep="100s")
+    declare("limited", rate="5/s")
+    declare("keyed", per="key", key_rate="5/s")
+    declare("shared", shared="pool", rate="5/s")
+    declare("every", every="2s")
+    declare("cron", cron="*/2 * * * * *")
+    declare("stored")
+
+    @app.actor("box")
+    class Box:
+        state: int
+        me: fdn.ActorContext
+
+        async def arm(self, seconds: int) -> int:
+            self.me.alarm(self.ring, after=seconds)
+            self.state += 1
+            return self.state
+
+        async def ring(self) -> None:
+            note("alarm")
+
+    return app
+
+
+async def stored(node: fdn.Node) -> list[int]:
+    return [event.payload async for event in node.replay("orders.>")]
+
+
+async def wrong_clocks(node: fdn.Node) -> list[str]:
+    return [it.node for it in await node.problems.ls() if it.kind == "clock_wrong"]
+
+
+@pytest.mark.parametrize(
+    ("wrong", "skew_s", "at_start"),
+    [("n1", YEAR_S, True), ("n2", -YEAR_S, True), ("n3", YEAR_S, False), ("n1", -900, False)],
+)
+@virtual
+async def test_one_wrong_clock_of_three_changes_nothing_and_is_a_problem(wrong, skew_s, at_start):
+    runs: list[tuple[str, float]] = []
+    cluster = SkewedCluster(3, app=shop(runs))
+    cluster.skews[wrong] = skew_s * at_start
+    async with cluster:
+        node, began = cluster[wrong], asyncio.get_running_loop().time()
+        await node.publish("orders.new", 0, durable=True)
+        await node.submit("later", after=30)
+        assert [await node.actor("box", key, id="once").arm(30) for key in range(6)] == [1] * 6
+        armed = asyncio.get_running_loop().time()
+        cluster.skews[wrong] = skew_s
+        await node.publish("orders.new", 1, durable=True)
+        await asyncio.sleep(8)
+        assert await wrong_clocks(cluster["n2"]) == [wrong]
+        await cluster[wrong].stop()
+        await cluster.start(wrong)
+        assert [await cluster[0].actor("box", key, id="once").arm(30) for key in range(6)] == [1] * 6
+        cluster.skews[wrong] = 0
+        await asyncio.sleep(30)
+        fired = [at for what, at in runs if what in ("later", "alarm")]
+        assert [began + 30 <= at < armed + 33 for at in fired] == [True] * 7
+        assert await wrong_clocks(cluster["n2"]) == []
+        for each in cluster.nodes:
+            assert (await stored(each), each._wall()) == ([0, 1], pytest.approx(cluster.now.timestamp(), abs=0.3))
+            holder = each._parts.get("streaming")._holder
+            assert holder.disk.store.base_index(holder.copies["orders"].row.uid) == 0
+
+
+@virtual
+async def test_a_copy_that_starts_alone_deletes_nothing_by_its_own_clock():
+    async with SkewedCluster(3, app=shop([])) as cluster:
+        await cluster[0].publish("orders.new", 0, durable=True)
+        await asyncio.sleep(3)
+        cluster.skews["n3"] = YEAR_S
+        for node in cluster.nodes:
+            cluster.kill(node)
+        await cluster.start("n3", join=())
+        await asyncio.sleep(10)
+        holder = cluster["n3"]._parts.get("streaming")._holder
+        assert holder.disk.store.base_index(holder.copies["orders"].row.uid) == 0
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@virtual
+async def test_a_lone_node_goes_on_after_its_clock_is_corrected(tmp_path, restarts):
+    runs: list[tuple[str, float]] = []
+    backup = {"dir": str(tmp_path / "backups"), "every_s": 60.0}
+    async with SkewedCluster(1, app=shop(runs), parts={"backup": backup}) as cluster:
+
+        async def work(number: int) -> None:
+            await cluster[0].publish("orders.new", number, durable=True)
+            for name in ("later", "limited", "keyed", "shared"):
+                await cluster[0].submit(name, id=f"{name}{number}")
+
+        await cluster[0].tasks.schedule("stored", id="s", every="2s")
+        cluster.skews["n1"] = YEAR_S
+        await asyncio.sleep(3)
+        await work(0)
+        await until(lambda: len(runs) > 6)
+        await work(1)
+        await asyncio.sleep(0.1)
+        if restarts:
+            await cluster["n1"].stop()
+        cluster.skews["n1"] = 0
+        if restarts:
+            await cluster.start("n1")
+        await asyncio.sleep(2)
+        runs.clear()
+        await work(2)
+        await asyncio.sleep(5)
+        assert {what for what, _ in runs} == {"later", "limited", "keyed", "shared", "every", "cron", "stored"}
+        await asyncio.sleep(80)
+        assert (await stored(cluster[0]), len(await cluster[0].tasks.list("later"))) == ([0, 1, 2], 3)
+        await asyncio.sleep(30)
+        assert (await stored(cluster[0]), len(await cluster[0].tasks.list("later"))) == ([], 0)
+        assert len(list((tmp_path / "backups").glob(f"*-{cluster.now:%Y%m%d}T*.fdn"))) >= 2
