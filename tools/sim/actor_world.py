@@ -25,7 +25,8 @@ from fdn.services.actors.messages import ActorCall, TaskKey
 from fdn.services.actors.placement import ActorNode
 from fdn.services.actors.requests import DirectActor
 from fdn.services.actors.settings import ActorSettings
-from fdn.services.partitions.tenant import OutboxEntry
+from fdn.services.log.orders import OrderAnswers
+from fdn.services.partitions.tenant import ORDERS, OutboxEntry
 
 __all__ = ("LEADER", "ActorWorld")
 
@@ -38,6 +39,7 @@ _Changes = Mapping[str, bytes | None]
 
 class _ModelTable:
     number, is_durable, refusal = 0, True, None
+    orders = OrderAnswers(ORDERS, (), 0)
 
     def __init__(self, world: "ActorWorld", epoch: int, rows: dict[str, bytes]) -> None:
         self._world, self.epoch, self.committed, self._rows = world, epoch, rows, dict(rows)

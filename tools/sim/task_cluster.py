@@ -18,7 +18,8 @@ import msgspec
 
 from fdn.errors import DeadlineExceeded, Unreachable
 from fdn.problems import Problem
-from fdn.services.partitions.tenant import OutboxEntry
+from fdn.services.log.orders import OrderAnswers
+from fdn.services.partitions.tenant import ORDERS, OutboxEntry
 from fdn.services.tasks.face.definition import TaskDefinition
 from fdn.services.tasks.leader import TaskLeader
 from fdn.services.tasks.messages import ToTaskLeader
@@ -40,6 +41,7 @@ class ModelTable:
     """The rows of one leadership. An entry of the outbox is a row until it has been delivered."""
 
     number, epoch, is_durable, refusal = 0, 0, True, None
+    orders = OrderAnswers(ORDERS, (), 0)
     _entries = itertools.count()
 
     def __init__(self, rows: Mapping[str, bytes], delay_s: Callable[[], float], commit: Callable[[_Changes], None]):

@@ -44,6 +44,7 @@ _CALL_COST_S: Final = 50e-6  # of a call outside its method
 _ALARM_PAUSE_S_MAX: Final = 300.0
 _SLICE_S: Final = 0.005  # of methods that do not wait, before the event loop gets its turn
 _QUICK_S: Final = 0.002
+_ORDER_S: Final = 60.0  # for which a node may repeat an operator's order
 _REVIEW_S: Final = 10.0  # between two looks at the replies that last while their tasks live
 _UNLOADED: Final = CallAdmission()  # stands for each method whose calls have never waited
 _Answer = CallOutcome | ActorRedirect
@@ -99,6 +100,7 @@ class Activation:
         self._taking: asyncio.Task[None] | None = None  # of the running turn, once its method has waited
         self._leaving: tuple[str, bool] | None = None  # the successor, and whether to pin it
         self._deletes = self.is_released = False
+        self._order = ""
         self._end: ActorRedirect | Error = ActorRedirect()
         self._idle_timer: asyncio.TimerHandle | None = None
         self._has_started = self._loop.create_future()
@@ -166,11 +168,22 @@ class Activation:
                 return answer
         return None
 
-    def leave(self, successor: str = "", *, pins: bool = False, deletes: bool = False) -> None:
-        """Finish the running call, commit, and release the actor. Waiting calls follow it. `task` then ends."""
+    def leave(self, successor: str = "", *, pins: bool = False, deletes: bool = False, order: str = "") -> None:
+        """Finish the running call, commit, and release the actor. Waiting calls follow it. `task` then ends.
+
+        The release stores the id `order` among the kept replies.
+        """
         if self._leaving is None:
+            self._order = order
             self._leaving, self._deletes = (successor, pins), deletes
             self._has_work.set()
+
+    def has_obeyed(self, order: str) -> bool:
+        """Return whether an earlier release has carried out the order with this id."""
+        return self._replies.knows(self._as_call(order))
+
+    def _as_call(self, order: str) -> ActorCall:
+        return ActorCall(self.key, id=order, number=1)
 
     def check_idle(self) -> None:
         """Release the actor if it has been idle for long enough, or look again when that is possible."""
@@ -250,6 +263,9 @@ class Activation:
         if self._host.declared.is_saved:
             if self._deletes:
                 self._next.state, self._next.notes, self._next.alarms = b"", b"", {}
+            if self._order:
+                now = self._host.peers.wall()
+                self._replies.keep_for_copies(self._as_call(self._order), 0, b"", now, _ORDER_S, self._next.replies)
             self._next.successor, self._next.pins = successor, pins
             self._committing = self._committing or self._spawn(self._commit())
             await asyncio.wait([self._committing])

@@ -242,9 +242,9 @@ class ActorHost:
             raise from_actor(NotFound(message, hint="`fdn members` shows each node's state and tags"))
         return self.peers.node  # it drains alone, or is not ready yet
 
-    async def hand_over(self, activation: Activation, successor: str, *, pins: bool = False) -> None:
+    async def hand_over(self, activation: Activation, successor: str, *, pins: bool = False, order: str = "") -> None:
         """Move an actor, and start it on the successor. An actor that fails to start there starts at its next call."""
-        activation.leave(successor, pins=pins)
+        activation.leave(successor, pins=pins, order=order)
         await asyncio.wait([activation.task])
         if successor:
             start = DirectActor(self.declared.name, activation.key, "start", load=activation.load, is_forwarded=True)
@@ -293,15 +293,17 @@ class ActorHost:
         assert activation.record is not None
         if request.act == "ring":
             return await activation.ring() or CallOutcome(holder, b"")
-        if request.act == "start":
+        is_repeated = activation.has_obeyed(request.order)
+        if request.act == "start" or (request.act == "move" and is_repeated):
             activation.load = max(activation.load, request.load)
         elif request.act != "move":
-            activation.leave(deletes=request.act == "delete")
+            deletes = request.act == "delete" and not is_repeated
+            activation.leave(deletes=deletes, order=request.order if deletes else "")
             await asyncio.wait([activation.task])
             await activation.started()  # raises what has refused the release
-            return CallOutcome("", b"") if activation.is_released or request.act == "stop" else ActorRedirect()
+            return CallOutcome("", b"") if activation.is_released or not deletes else ActorRedirect()
         elif (holder := self._target(key, request.to, activation.record.version)) != self.peers.node:
-            await self.hand_over(activation, holder, pins=True)
+            await self.hand_over(activation, holder, pins=True, order=request.order)
             if not activation.is_released:
                 return ActorRedirect()
         else:

@@ -423,6 +423,7 @@ class ActorsPart(Part):
         if order.name not in self.hosts and order.name not in self._classes():
             hint = "its nodes may be restarting; try again, or see `fdn members`"
             raise Unreachable(f"no running node has the actor class {order.name!r}", hint=hint)
+        order.order = f"{self.rng.getrandbits(80):x}"
         return await self._direct(order)
 
     async def _ask_hosts(self, request: HeldActors, only: str = "") -> tuple[dict[str, HostSummary], dict[str, str]]:

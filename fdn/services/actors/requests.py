@@ -160,7 +160,7 @@ class DirectActor(Request[CallOutcome | ActorRedirect]):
     """Asks a node with the class's code to act on an actor's holder. With `is_forwarded`, only a holder acts.
 
     `start` brings the actor into memory with the measured `load`, and `ring` runs its due alarms. The outcome of
-    `move` names the successor.
+    `move` names the successor. The actor keeps the `order` of a move or a deletion, which therefore acts once.
     """
 
     name: str
@@ -169,6 +169,7 @@ class DirectActor(Request[CallOutcome | ActorRedirect]):
     to: str = ""
     load: float = 0.0
     is_forwarded: bool = False
+    order: str = ""
 
 
 @request("fdn.actors.probe", ADMIN)

@@ -258,6 +258,10 @@ class LogsPart(Part, Generic[Led]):
         timeout_s = timeout_s or self.kernel.settings.calls.timeout_s
         return msgspec.msgpack.decode(await self._requests.ask(name, message, len(message.body), timeout_s), type=reply)
 
+    def new_order(self) -> str:
+        """Return the id for an order that has come without one. See `fdn.services.log.orders`."""
+        return f"{self._boot:x}-{self._requests.next_number():x}"
+
     def _late(self, name: str, hint: str = "see `fdn members`") -> DeadlineExceeded:
         return DeadlineExceeded(f"{self.NOUN} {name} did not answer in time: {self.why_late(name)}", hint=hint)
 

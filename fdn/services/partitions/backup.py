@@ -21,7 +21,7 @@ from fdn.services.partitions.outbox import OUTBOX
 from fdn.services.partitions.part import PartitionsPart
 from fdn.services.partitions.requests import NAMES, AwaitPartitions, CreatePartitions
 from fdn.services.partitions.store import PartitionStore
-from fdn.services.partitions.tenant import in_steps
+from fdn.services.partitions.tenant import ORDERS, in_steps
 
 __all__ = ("PartitionBackupServer", "PartitionsBackup", "TenantBackup")
 
@@ -168,6 +168,8 @@ class PartitionsBackup(LogsBackup):
     def _records(self, row: StreamRow, rows: Iterable[BackupRow], *, is_page: bool) -> Iterator[BackupRecord]:
         items: dict[str, list[BackupRow]] = collections.defaultdict(list)
         for each in rows:
+            if each[0].partition("/")[2].startswith(ORDERS):  # no sender repeats an order after a restore
+                continue
             items[SHARED if each[0].startswith(_OUTBOX) else self._name_of(each[0], b"")].append(each)
         for name, some in items.items():
             count = sum(self._is_counted(key) for key, _ in some) if is_page else 0

@@ -10,10 +10,12 @@ from typing import Any, Final
 import msgspec
 
 from fdn.errors import BadRequest, Error, Overloaded, to_wire
+from fdn.services.log.orders import OrderAnswers
+from fdn.services.log.settings import StreamingSettings
 from fdn.services.partitions.led import LedPartition
 from fdn.services.partitions.messages import MessageBatcher, TenantAnswers, TenantAsk
 from fdn.services.partitions.outbox import OUTBOX, AskTenant, OutboxCourier
-from fdn.services.partitions.tenant import PARTITIONS, OutboxEntry, Table, Tenant
+from fdn.services.partitions.tenant import ORDERS, PARTITIONS, OutboxEntry, Table, Tenant
 
 __all__ = ("HostedPartition", "TenantHost")
 
@@ -26,15 +28,20 @@ _AskId = tuple[str, int]  # the sender and the request's number
 class _TenantTable:
     """The `Table` of one tenant: the rows whose keys begin with the tenant's name and a slash."""
 
-    def __init__(self, led: LedPartition, tenant: str, courier: OutboxCourier) -> None:
+    def __init__(self, led: LedPartition, tenant: str, courier: OutboxCourier, answer_bytes: int) -> None:
         self.number, self.epoch, self.is_durable = led.number, led.epoch, led.is_durable
         self._led = led
         self._prefix = f"{tenant}/"
         self._courier = courier
+        self._answer_bytes = answer_bytes
 
     @property
     def refusal(self) -> Error | None:
         return self._led.refusal
+
+    @functools.cached_property
+    def orders(self) -> OrderAnswers:
+        return OrderAnswers(ORDERS, self.scan(ORDERS, ORDERS + "~", 2**31), self._answer_bytes)
 
     def get(self, key: str) -> bytes | None:
         return self._led.get(self._prefix + key)
@@ -83,14 +90,15 @@ class TenantHost:
         self,
         loop: asyncio.AbstractEventLoop,
         node: str,
-        requests_max: int,
+        settings: StreamingSettings,
         load: Callable[[str], Awaitable[Callable[[Table], Tenant]]],
         send: Callable[[str, TenantAnswers], None],
         ask: AskTenant,
         spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]],
     ) -> None:
         self._node = node
-        self._requests_max = requests_max
+        self._requests_max = settings.requests_max
+        self._answer_bytes = settings.answer_bytes
         self._load = load
         self._batcher: MessageBatcher[tuple[int, bytes | dict[str, Any]]] = MessageBatcher(
             loop, lambda to, answers: send(to, TenantAnswers(answers))
@@ -211,7 +219,8 @@ class TenantHost:
     async def _open(self, hosted: HostedPartition, name: str) -> None:
         led = hosted.led
         try:
-            tenant = hosted.tenants[name] = (await self._load(name))(_TenantTable(led, name, hosted.courier))
+            table = _TenantTable(led, name, hosted.courier, self._answer_bytes)
+            tenant = hosted.tenants[name] = (await self._load(name))(table)
         except Exception as error:
             described, early = self._described(error), self._early[led.number]
             for key in [key for key, ask in early.items() if ask.tenant == name]:

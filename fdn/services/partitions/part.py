@@ -95,7 +95,6 @@ class PartitionsPart(LogsPart[LedPartition]):
         self.own_settings: PartitionSettings = kernel.settings.section(declared.name)
         self.on_leader: list[Callable[[int], None]] = []
         self.is_created = False
-        limit = self.settings.requests_max
         self._batcher: MessageBatcher[TenantAsk] = MessageBatcher(
             self._loop, lambda node, asks: self._pass(node, TenantAsks(asks))
         )
@@ -103,7 +102,9 @@ class PartitionsPart(LogsPart[LedPartition]):
         self._asks = LeaderRequests(
             self._loop, kernel.rng, self.leader_of, self._send_ask, self.watch.doubt, late, _WINDOW_BYTES
         )
-        self._host = TenantHost(self._loop, self._node, limit, self._tenant, self._pass, self._ask_tenant, self._spawn)
+        self._host = TenantHost(
+            self._loop, self._node, self.settings, self._tenant, self._pass, self._ask_tenant, self._spawn
+        )
         self._steward = PartitionSteward(self)
         self._creating: asyncio.Task[None] | None = None
         folder = kernel.identity.folder
@@ -158,7 +159,8 @@ class PartitionsPart(LogsPart[LedPartition]):
     async def ask(self, partition: int, tenant: str, request: bytes, *, timeout: float | None = None) -> bytes:
         """Return the answer of a tenant on a partition's leader. The first use creates the partitions.
 
-        The request is repeated after a failover or a lost answer, so it must be idempotent.
+        The request is repeated after a failover or a lost answer, so it must name the state that it wants, or carry
+        an id for `Table.orders`.
 
         Raises:
             DeadlineExceeded: No leader answered within `timeout`, whose default is `calls.timeout_s`.

@@ -11,10 +11,12 @@ from typing import Final, Protocol
 import msgspec
 
 from fdn.errors import Error
+from fdn.services.log.orders import OrderAnswers
 
-__all__ = ("PARTITIONS", "OutboxEntry", "Table", "Tenant", "in_steps", "partition_of")
+__all__ = ("ORDERS", "PARTITIONS", "OutboxEntry", "Table", "Tenant", "in_steps", "partition_of")
 
 PARTITIONS: Final = 8
+ORDERS: Final = "order/\x01"  # begins a tenant's keys of answers; an earlier release reads it as a task without a name
 _STEP_ROWS: Final = 32
 
 
@@ -68,6 +70,10 @@ class Table(Protocol):
     @property
     def refusal(self) -> Error | None:
         """The error to raise for new work while disks are full or far behind. `write` still works."""
+
+    @property
+    def orders(self) -> OrderAnswers:
+        """The answers to the tenant's latest orders. The first use reads them."""
 
     def get(self, key: str) -> bytes | None:
         """Return a row's value."""

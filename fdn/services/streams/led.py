@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import functools
 import logging
 from collections.abc import Callable, Mapping
 from typing import Final
@@ -11,6 +12,7 @@ import msgspec
 from fdn.errors import Corrupt, Error, NotLeader, Overloaded, Unreachable, may_have_run
 from fdn.services.log.disk import StreamDisk
 from fdn.services.log.messages import Submission
+from fdn.services.log.orders import OrderAnswers
 from fdn.services.log.records import EventBatch, EventPage, events_of, overlap
 from fdn.services.log.replication import StreamCopy
 from fdn.services.log.settings import StreamingSettings
@@ -19,6 +21,7 @@ from fdn.services.streams.sequencer import Sequencer
 __all__ = ("LedStream",)
 
 _log = logging.getLogger(__name__)
+_ORDERS: Final = "fdn.o/"
 _WAIT_S_MAX: Final = 300.0
 _DISK_LAG_S: Final = 0.1  # before a reader asks again for events that only the followers' disks hold
 _FAILOVER_S: Final = 10.0  # for which a reader waits on a damaged leader
@@ -80,7 +83,7 @@ class LedStream:
         self._touch = touch
         self._loop = asyncio.get_running_loop()
         self._sequencer = Sequencer(self.epoch, tip, state, settings.ids_max)
-        self._state_bytes = sum(_size(key, value) for key, value in state.items() if not key.startswith("fdn."))
+        self._state_bytes = sum(_size(key, value) for key, value in state.items())
         self._refusal = ""
         self._warns_at = 1  # forgotten ids
         self._readers: set[asyncio.Future[None]] = set()
@@ -100,6 +103,12 @@ class LedStream:
     def size(self) -> int:
         """The size of the stored events in bytes."""
         return self._total_bytes - self.base.total_bytes
+
+    @functools.cached_property
+    def orders(self) -> OrderAnswers:
+        """The answers to the stream's latest orders."""
+        rows = (row for row in self.state.items() if row[0].startswith(_ORDERS))
+        return OrderAnswers(_ORDERS, rows, self._settings.answer_bytes)
 
     def write(self, changes: Mapping[str, bytes | None]) -> asyncio.Future[None]:
         """Change the state atomically; None deletes a key. The future ends when a majority has the change on disk.
@@ -285,7 +294,7 @@ class LedStream:
 
 
 def _size(key: str, value: bytes | None) -> int:
-    return 0 if value is None else len(key) + len(value)
+    return 0 if value is None or key.startswith("fdn.") else len(key) + len(value)
 
 
 def _wake(futures: list[asyncio.Future[None]]) -> None:

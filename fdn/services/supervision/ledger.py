@@ -1,7 +1,7 @@
 """The trees of the cluster, at the leader of their partition: stores them, places their children, and answers.
 
-Rows: `t/NAME` is a tree's header, `s/NAME` its specification, `c/PATH` a child's record, `d/NAME/NUMBER` a death, and
-`run` the number of the last run.
+Rows: `t/NAME` is a tree's header, `s/NAME` its specification, `c/PATH` a child's record, `d/NAME/NUMBER` a death,
+`run` the number of the last run, and `order/` begins the answers to orders.
 """
 
 import asyncio
@@ -235,8 +235,14 @@ class TreeLedger:
             specs = [*known, request.tree] if isinstance(request, SpawnTree | ChangeTree) else known
             if not name or any(leaf.function != message.function for spec in specs for leaf in spec.leaves()):
                 raise Denied(f"the service {message.function} reaches only trees of its own function", hint="name one")
+        token = self._table.orders.find(message.order) if message.order else None  # of the tree that it has changed
+        if token is not None and not isinstance(request, StopTree):
+            return None
+        if token is not None and (name not in self._headers or self._headers[name].token.encode() != token):
+            return True
         if isinstance(request, SpawnTree):
             self._spawn(request)
+            self._keep(message.order, name)
             return None
         if isinstance(request, ListChildren):
             trees = [self._find(name)] if name else [self._trees[it] for it in sorted(self._trees)]
@@ -246,8 +252,11 @@ class TreeLedger:
         tree = self._find(name)
         if isinstance(request, ChangeTree | ScaleTree):
             self._change(tree, request)
+            self._keep(message.order, name)
             return None
         if isinstance(request, StopTree):
+            if token is None:
+                self._keep(message.order, name)
             tree.stop()
             self._settle(name)
             return await self._until(f"/{name}", lambda: tree.has_ended, request.wait_s)
@@ -259,6 +268,11 @@ class TreeLedger:
             missed = counted(deaths[0].number - after - 1, "death")
             raise Overloaded(f"the monitor of {name} has missed {missed}", hint="raise supervision.deaths_max")
         return DeathPage(deaths, tree.has_ended and len(deaths) < _PAGE_MAX)
+
+    def _keep(self, order: str, name: str) -> None:
+        """Store that an order has acted on a tree. Nodes of earlier releases give their orders no id."""
+        if order:
+            self._table.write(self._table.orders.keep(order, self._headers.get(name, _Header()).token.encode()))
 
     def _spawn(self, request: SpawnTree) -> None:
         spec, name = request.tree, request.tree.name

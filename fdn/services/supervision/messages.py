@@ -48,11 +48,15 @@ class HostReport(msgspec.Struct, tag=True):
 
 
 class TreeRequest(msgspec.Struct, tag=True):
-    """An `fdn.child.*` request. With `function`, it may touch only a tree that runs nothing but that function."""
+    """An `fdn.child.*` request. With `function`, it may touch only a tree that runs nothing but that function.
+
+    A request with an `order` acts once. See `fdn.services.log.orders`.
+    """
 
     name: str
     payload: msgspec.Raw
     function: str = ""
+    order: str = ""
 
 
 LedgerMessage: TypeAlias = HostReport | TreeRequest

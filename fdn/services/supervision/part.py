@@ -84,11 +84,14 @@ class SupervisionPart(Part):
             raise VersionMismatch("a tree can be changed only when version 0.3.0 is confirmed", hint=hint)
         if isinstance(request, SpawnTree | ChangeTree):
             self._check(request.tree, depth=0)
-        elif not await (await self.kernel.load(PartitionsPart)).exists():
+        partitions = await self.kernel.load(PartitionsPart)
+        if not isinstance(request, SpawnTree | ChangeTree) and not await partitions.exists():
             if name := getattr(request, "name", ""):
                 raise NotFound(f"no supervision tree is named {name!r}", hint="`fdn actor tree` lists them")
             return cast("A", ChildList())
-        message = TreeRequest(request.NAME, msgspec.Raw(msgspec.msgpack.encode(request)), function)
+        message = TreeRequest(
+            request.NAME, msgspec.Raw(msgspec.msgpack.encode(request)), function, partitions.new_order()
+        )
         timeout_s = timeout_s or self.kernel.settings.calls.timeout_s + getattr(request, "wait_s", 0.0)
         answer = await self._ask_leader(msgspec.msgpack.encode(message), timeout_s)
         return request.read_answer(msgspec.msgpack.decode(answer))

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import msgspec
 
-from fdn.errors import BadRequest, Conflict, Denied, Error, NotFound, Overloaded, Unreachable
+from fdn.errors import BadRequest, Conflict, Denied, Error, NotFound, NotLeader, Overloaded, Unreachable
 from fdn.services.partitions.tenant import OutboxEntry, partition_of
 from fdn.services.tasks import messages
 from fdn.services.tasks.decisions.ledger import SCHEDULE_TIMER
@@ -33,6 +33,7 @@ _WRITE_BYTES_MAX: Final = 1024 * 1024
 _ANSWER_BYTES_MAX: Final = 512 * 1024
 _RECHECK_S: Final = 30.0  # the wall clock may be set while a timer waits
 _FINAL_S: Final = 1.0  # after a task's success, in which no other leader can have given its id to a new task
+_GREETING_S: Final = 2.0  # in which a node that has started during a failover sends its first pull
 _DROP_MAX: Final = 1000
 _SCHEDULES_MAX: Final = 50  # in one answer
 _LATER: Final = object()
@@ -92,6 +93,7 @@ class TaskLeader:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
         self._is_closed = False
+        self._greeted_at = self._loop.time() + _GREETING_S * (table.epoch > 1)
         self.began_at = self._turned_at = wall()
 
     def answer(self, sender: str, request: bytes) -> "asyncio.Future[bytes]":
@@ -106,7 +108,9 @@ class TaskLeader:
         if message.name in self.queues:
             self._touched[message.name] = None
         try:
-            if (value := self._apply(sender, message, reply)) is not _LATER:
+            if order := getattr(message, "order", ""):
+                self._replies.append((reply, self._apply_once(sender, message, reply, order)))
+            elif (value := self._apply(sender, message, reply)) is not _LATER:
                 self._replies.append((reply, _encode(value)))
         except Error as error:
             self._replies.append((reply, error))
@@ -156,6 +160,18 @@ class TaskLeader:
         self._wake()
 
     # -- requests
+
+    def _apply_once(self, sender: str, message: messages.ToTaskLeader, reply: _Reply, order: str) -> bytes:
+        order = SEPARATOR.join((type(message).__name__, message.name, order))
+        if (first := self._table.orders.find(order)) is not None:
+            return first
+        value = self._apply(sender, message, reply)
+        answer = _encode(value)
+        # A stored task's id bars its repetition, and a name that is not gone yet takes another `DropQueue`.
+        if value or not isinstance(message, messages.AddTasks | messages.DropQueue):
+            for key, row in self._table.orders.keep(order, answer).items():
+                self._rows.put(key, row)
+        return answer
 
     def _apply(self, sender: str, message: messages.ToTaskLeader, reply: _Reply) -> Any:
         name, now = message.name, self._wall()
@@ -207,6 +223,9 @@ class TaskLeader:
                 return [counts_of(each, now) for each in selected]
             case messages.SteerTasks():
                 self._check(sender, "write", f"fdn.task/{name}")
+                is_early = message.action == "cancel" and self._loop.time() < self._greeted_at
+                if is_early and queue is not None and any(map(queue.may_skip_undos, message.ids)):
+                    raise NotLeader(f"the new leader of {name} does not know yet whether a node runs it")
                 steer = TaskQueue.cancel if message.action == "cancel" else TaskQueue.retry
                 return [task_id for task_id in message.ids if queue is not None and steer(queue, task_id, now)]
             case messages.DropQueue():
@@ -415,7 +434,7 @@ class TaskLeader:
     def _drop(self, queue: TaskQueue) -> bool:
         """Delete a share of a name's finished tasks, and the name with the last share. Return whether it is gone."""
         ledger = queue.ledger
-        if nodes := counts_of(queue, 0.0).nodes:
+        if nodes := sorted(node.rpartition("-")[0] for node in ledger.runners):
             raise Conflict(f"node {nodes[0]} runs task {ledger.name}", hint="remove the task from its app first")
         if queue.unfinished or ledger.held:
             raise Conflict(f"task {ledger.name} has unfinished tasks", hint="cancel them first")

@@ -1,4 +1,7 @@
-"""A node's requests to the leader of a task name's partition. A request may arrive twice, or late."""
+"""A node's requests to the leader of a task name's partition. A request may arrive twice, or late.
+
+A request with an `order` gets its first answer again, and acts once. See `fdn.services.log.orders`.
+"""
 
 from typing import Final, Literal, TypeAlias
 
@@ -63,6 +66,7 @@ class AddTasks(_Message, tag="add"):
 
     tasks: list[NewTask]
     is_promised: bool = False
+    order: str = ""
 
 
 class AddTasksOnce(_Message, tag="once"):
@@ -118,10 +122,13 @@ class SteerTasks(_Message, tag="steer"):
 
     action: Literal["cancel", "retry"]
     ids: list[str]
+    order: str = ""
 
 
 class DropQueue(_Message, tag="drop"):
-    """Forgets a name."""
+    """Forgets a share of a name, and answers whether the name is gone."""
+
+    order: str = ""
 
 
 class PullTasks(_Message, tag="pull"):
@@ -245,6 +252,7 @@ class SetPause(_Message, tag="pause"):
     """Pauses or resumes a name, and answers whether that has changed anything."""
 
     is_paused: bool
+    order: str = ""
 
 
 class ChangeSchedule(_Message, tag="schedule"):
@@ -252,6 +260,7 @@ class ChangeSchedule(_Message, tag="schedule"):
 
     id: str
     schedule: NewSchedule | None
+    order: str = ""
 
 
 class LoadSchedules(_Message, tag="schedules"):
@@ -356,6 +365,7 @@ class RewindFlow(_Message, tag="rewind"):
     force: bool
     keep: bool = False
     undo: bool = False
+    order: str = ""
 
 
 class AdoptChild(_Message, tag="adopt"):

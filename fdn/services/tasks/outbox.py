@@ -9,7 +9,7 @@ import msgspec
 from fdn.errors import BadRequest, Error
 from fdn.services.partitions.tenant import OutboxEntry, partition_of
 from fdn.services.tasks.face.definition import definition_of
-from fdn.services.tasks.face.submission import StartTime, new_task
+from fdn.services.tasks.face.submission import StartTime, new_task, new_task_id
 from fdn.services.tasks.messages import TENANT, AddTasks, FindTask
 from fdn.services.tasks.requests import TaskInfo
 from fdn.values.durations import Duration
@@ -44,7 +44,8 @@ def task_entry(
             f"the arguments of task {name} have {format_size(len(new.packed))}",
             hint=f"a task that commits with other state takes {format_size(_ARGUMENT_BYTES_MAX)}; use node.submit",
         )
-    return OutboxEntry(partition_of(name), TENANT, msgspec.msgpack.encode(AddTasks(name, [new], is_promised=True)))
+    message = AddTasks(name, [new], is_promised=True, order=new_task_id())
+    return OutboxEntry(partition_of(name), TENANT, msgspec.msgpack.encode(message))
 
 
 def refuse_ambiguous(

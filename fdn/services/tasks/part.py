@@ -219,13 +219,15 @@ class TasksPart(Part):
     async def _submit(self, request: requests.SubmitTasks) -> list[str]:
         name = valid_task_name(request.name)
         tasks = [await self._normalised(name, task) for task in request.tasks]
-        merged = msgspec.msgpack.decode(await self._send(messages.AddTasks(name, tasks))) or {}
+        merged = (
+            msgspec.msgpack.decode(await self._send(messages.AddTasks(name, tasks, order=self._order(request)))) or {}
+        )
         return [merged.get(task.id, task.id) for task in tasks]
 
     @answers(requests.PauseTasks)
     async def _pause(self, request: requests.PauseTasks) -> bool:
         self._need_upgrade("a pause")
-        message = messages.SetPause(valid_task_name(request.name), request.is_paused)
+        message = messages.SetPause(valid_task_name(request.name), request.is_paused, self._order(request))
         return msgspec.msgpack.decode(await self._send(message), type=bool)
 
     @answers(requests.PutSchedule)
@@ -240,11 +242,13 @@ class TasksPart(Part):
         if not (given.cron or given.every_s):
             raise BadRequest("the schedule has no times", hint="pass cron= or every=")
         given.id = valid_task_id(given.id, _SCHEDULE_ID_MAX)
-        await self._send(messages.ChangeSchedule(valid_task_name(request.name), given.id, given))
+        await self._send(messages.ChangeSchedule(valid_task_name(request.name), given.id, given, self._order(request)))
 
     @answers(requests.DeleteSchedule)
     async def _unschedule(self, request: requests.DeleteSchedule) -> bool:
-        message = messages.ChangeSchedule(valid_task_name(request.name), valid_task_id(request.id), None)
+        message = messages.ChangeSchedule(
+            valid_task_name(request.name), valid_task_id(request.id), None, self._order(request)
+        )
         return await self._may_have_schedules(message.name) and msgspec.msgpack.decode(await self._send(message))
 
     @answers(requests.ListSchedules)
@@ -310,9 +314,10 @@ class TasksPart(Part):
     @answers(requests.CancelTasks, requests.RetryTasks)
     async def _steer(self, request: requests.CancelTasks | requests.RetryTasks) -> list[str]:
         name, is_cancel = valid_task_name(request.name), isinstance(request, requests.CancelTasks)
-        return await self._collect(
-            messages.SteerTasks(name, "cancel" if is_cancel else "retry", _trimmed(request.ids)), list[str]
+        order = messages.SteerTasks(
+            name, "cancel" if is_cancel else "retry", _trimmed(request.ids), self._order(request)
         )
+        return await self._collect(order, list[str])
 
     @answers(requests.ListSteps)
     async def _steps(self, request: requests.ListSteps) -> list[requests.StepInfo]:
@@ -356,16 +361,20 @@ class TasksPart(Part):
     async def _resume(self, request: requests.ResumeWorkflow) -> bool:
         name, task_id = valid_task_name(request.name), valid_task_id(request.id)
         order = messages.RewindFlow(name, task_id, request.step.strip(), request.force, request.keep, request.undo)
+        order.order = self._order(request)
         answer = await self._send(order)
         return msgspec.msgpack.decode(answer, type=bool)
 
     @answers(requests.ForgetTaskName)
     async def _forget(self, request: requests.ForgetTaskName) -> None:
-        message = messages.DropQueue(valid_task_name(request.name))
+        message = messages.DropQueue(valid_task_name(request.name), self._order(request))
         while await self._exists() and not msgspec.msgpack.decode(await self._send(message)):
             pass
 
     # -- how
+
+    def _order(self, request: requests.TaskOrder[Any]) -> str:
+        return request.order or self._partitions.new_order()
 
     async def _deliver(self, message: messages.DeliverSignal, start: NewTask | None) -> bool:
         """Store a signal or an update. Return whether another update has its id."""

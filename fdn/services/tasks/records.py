@@ -12,6 +12,8 @@
 | `unique/NAME KEY` | the ids of the unfinished tasks with a unique key |
 | `schedule/NAME ID` | a `StoredSchedule` |
 | `timer/NAME STAMP KIND SUBJECT`, `late/NAME STAMP ID` | none; what is due, and the held-up schedules |
+| `runner/NAME NODE` | the boot generation of a node that takes the tasks |
+| `order/ NUMBER` | the answer to an order; see `fdn.services.log.orders` |
 | `limit/LIMIT` | the names that share a limit, with their credits |
 | `receipt/NAME OUTBOX` | the tokens of the last rows that a database's outbox has handed over |
 

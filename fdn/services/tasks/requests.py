@@ -5,7 +5,7 @@ from typing import Annotated, Any, Final, Literal, TypeAlias
 import msgspec
 
 from fdn.parts import Permission
-from fdn.port import Request, request
+from fdn.port import A, Request, request
 from fdn.services.tasks.infos import (
     ENDED,
     STATES,
@@ -56,6 +56,7 @@ __all__ = (
     "TaskCounts",
     "TaskEnd",
     "TaskInfo",
+    "TaskOrder",
     "TaskPage",
     "TaskProgress",
     "TaskSchedule",
@@ -191,8 +192,14 @@ class TaskEnd(msgspec.Struct, omit_defaults=True):
     error: dict[str, Any] | None = None
 
 
+class TaskOrder(Request[A], kw_only=True):
+    """A request that acts once for each `order`, at whichever node it arrives. Without an id, the node makes one."""
+
+    order: Annotated[str, msgspec.Meta(max_length=64)] = ""
+
+
 @request("fdn.task.submit", _SUBMIT)
-class SubmitTasks(Request[list[str]]):
+class SubmitTasks(TaskOrder[list[str]]):
     """Stores tasks of one name, all or none, and returns their ids. A known id with equal arguments changes nothing."""
 
     name: str
@@ -279,7 +286,7 @@ class CountTasks(Request[list[TaskCounts]]):
 
 
 @request("fdn.task.cancel", _STEER, audited=True)
-class CancelTasks(Request[list[str]]):
+class CancelTasks(TaskOrder[list[str]]):
     """Cancels those of the tasks that have not ended, and returns their ids."""
 
     name: str
@@ -287,7 +294,7 @@ class CancelTasks(Request[list[str]]):
 
 
 @request("fdn.task.retry", _STEER, audited=True)
-class RetryTasks(Request[list[str]]):
+class RetryTasks(TaskOrder[list[str]]):
     """Makes those of the tasks ready that are failed, cancelled or scheduled, and returns their ids."""
 
     name: str
@@ -295,7 +302,7 @@ class RetryTasks(Request[list[str]]):
 
 
 @request("fdn.task.pause", _STEER, audited=True)
-class PauseTasks(Request[bool]):
+class PauseTasks(TaskOrder[bool]):
     """Pauses or resumes a name, and returns whether that has changed anything."""
 
     name: str
@@ -303,7 +310,7 @@ class PauseTasks(Request[bool]):
 
 
 @request("fdn.task.schedule", _SUBMIT, audited=True)
-class PutSchedule(Request[None]):
+class PutSchedule(TaskOrder[None]):
     """Stores a schedule, in place of the one with its id."""
 
     name: str
@@ -311,7 +318,7 @@ class PutSchedule(Request[None]):
 
 
 @request("fdn.task.unschedule", _STEER, audited=True)
-class DeleteSchedule(Request[bool]):
+class DeleteSchedule(TaskOrder[bool]):
     """Deletes a stored schedule, and returns whether there was one."""
 
     name: str
@@ -337,7 +344,7 @@ class ListGroup(Request[GroupPage]):
 
 
 @request("fdn.task.forget", _STEER, audited=True)
-class ForgetTaskName(Request[None]):
+class ForgetTaskName(TaskOrder[None]):
     """Deletes the schedule, counters and finished tasks of a name that has no node and no unfinished task."""
 
     name: str
@@ -399,7 +406,7 @@ class ReadHistory(Request[bytes]):
 
 
 @request("fdn.task.resume", _STEER, audited=True)
-class ResumeWorkflow(Request[bool]):
+class ResumeWorkflow(TaskOrder[bool]):
     """Retries a workflow. `step` repeats that step and all later ones. `force` accepts calls with other arguments.
 
     `keep` gives such a call the stored result instead. `undo` runs the undos, and ends the workflow as cancelled.

@@ -182,11 +182,15 @@ class GroupHost:
 
     # -- operators
 
+    async def load_unacked(self) -> None:
+        """Bring every unacknowledged event into memory."""
+        while unread := [event for event in self.group.unacked.values() if event.sequence not in self._events]:
+            await self._load(unread)
+
     async def redefine(self, pattern: str, ordered_by: str) -> None:
         """Change the pattern and the order, from the group's position on. Waiting events outside the pattern go."""
         group, position = self.group, self.position
-        while unread := [event for event in group.unacked.values() if event.sequence not in self._events]:
-            await self._load(unread)
+        await self.load_unacked()
         if pattern != position.pattern:
             self.former_pattern = position.pattern
             for consumer in list(self._waiting):
@@ -205,8 +209,8 @@ class GroupHost:
         """Return the sequence numbers of the dead letters."""
         return [each for each in self._store.dead_sequences(self.name) if each not in self.group.unacked]
 
-    async def resolve(self, sequences: list[int], *, retry: bool) -> None:
-        """Drop dead letters, or deliver them again with fresh retries."""
+    def resolve(self, sequences: list[int], *, retry: bool) -> None:
+        """Drop dead letters, or deliver them again with fresh retries. The stream's next batch commits that."""
         for sequence in sequences:
             if retry:
                 letter = self._store.letter(self.name, sequence)
@@ -215,7 +219,8 @@ class GroupHost:
             else:
                 self._store.drop_letter(self.name, sequence)
         self._lacks_room = False
-        await self.save()
+        self.wake()
+        self._write()
 
     async def measure_lag(self) -> None:
         """Look up when the oldest unfinished event was stored, for `lag_s` in `describe`."""

@@ -87,7 +87,13 @@ class LedGroups:
     async def _delete(self, query: DeleteGroup) -> None:
         self._host(query.group).close()
         del self.hosts[query.group]
+        self._keep(query.order, None)
         await asyncio.shield(self._store.delete(query.group))
+
+    def _keep(self, order: str, answer: Any) -> None:
+        """Store an order's answer. Its effect must be written before the next wait, so that both share a batch."""
+        if order:
+            self._led.write(self._led.orders.keep(order, msgspec.msgpack.encode(answer)))
 
     def _selected(self, query: GroupQuery) -> list[GroupHost]:
         return [self._host(name) for name in ([query.group] if query.group else sorted(self.hosts))]
@@ -124,11 +130,14 @@ class LedGroups:
     @answers(UpdateGroup)
     async def _update(self, update: UpdateGroup) -> dict[str, Any]:
         host = self._host(update.group)
+        await host.load_unacked()
         pattern = host.position.pattern if update.pattern is None else valid_pattern(update.pattern)
         if not any(overlap(pattern, each) for each in self._led.copy.row.policy.subjects):
             hint = f"the stream stores {', '.join(self._led.copy.row.policy.subjects)}"
             raise BadRequest(f"no subject of stream {self._led.name} matches {pattern!r}", hint=hint)
-        await host.redefine(pattern, host.position.ordered_by if update.ordered_by is None else update.ordered_by)
+        ordered_by = host.position.ordered_by if update.ordered_by is None else update.ordered_by
+        self._keep(update.order, host.describe() | {"pattern": pattern, "ordered_by": ordered_by})
+        await host.redefine(pattern, ordered_by)
         return host.describe()
 
     @answers(ReadEvents)
@@ -193,7 +202,9 @@ class LedGroups:
         count = len(self._letters(query, needs_one=bool(query.sequence)))
         for host in self._selected(query):
             if sequences := _dead_sequences(host, query):
-                await host.resolve(sequences, retry=isinstance(query, RetryDeadLetters))
+                host.resolve(sequences, retry=isinstance(query, RetryDeadLetters))
+        self._keep(query.order, count)
+        await self._led.write({})
         return count
 
     def _letters(self, query: GroupQuery, *, needs_one: bool = False) -> list[tuple[str, int]]:

@@ -23,9 +23,13 @@ from fdn.services.streams.consumers.leader import LedGroups
 from fdn.services.streams.consumers.options import durable_options
 from fdn.services.streams.consumers.requests import (
     POLL_S,
+    DeleteGroup,
+    DropDeadLetters,
     FindStreams,
     JoinGroup,
     LeaderQuery,
+    RetryDeadLetters,
+    UpdateGroup,
 )
 from fdn.services.streams.consumers.subscription import DurableSubscription
 from fdn.services.streams.part import StreamsPart
@@ -152,6 +156,8 @@ class ConsumersPart(Part):
             if request.stream not in streams.overlapping(valid_pattern(request.pattern)):
                 message = f"no stream {request.stream[:200]!r} stores a subject of {request.pattern!r}"
                 raise NotFound(message, hint="`fdn stream ls` lists the streams and their subjects")
+        if isinstance(request, DeleteGroup | UpdateGroup | RetryDeadLetters | DropDeadLetters):
+            request.order = f"{request.NAME}/{request.order or streams.new_order()}"
         name = request.NAME.replace(_PREFIX, _AT_LEADER)
         return await streams.ask(request.stream, name, request, timeout_s=timeout_s or 2 * POLL_S)
 
@@ -171,7 +177,11 @@ class ConsumersPart(Part):
         if found is None or not issubclass(found[1], LeaderQuery):
             raise NotFound(f"a stream's leader does not answer {request[:200]!r}")
         self._check(sender, name, payload)
-        answer = await dispatch(found[1].from_payload(payload), self.on_leading(led))
+        asked = found[1].from_payload(payload)
+        if (order := getattr(asked, "order", "")) and (first := led.orders.find(order)) is not None:
+            await led.write({})
+            return msgspec.msgpack.decode(first)
+        answer = await dispatch(asked, self.on_leading(led))
         self._check(sender, name, payload)  # the rules may have changed during a long wait
         return answer
 

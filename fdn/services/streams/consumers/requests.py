@@ -115,6 +115,7 @@ class UpdateGroup(LeaderQuery[_Row]):
     group: str
     pattern: str | None = None
     ordered_by: _Name | None = None
+    order: _Name = ""
 
 
 class _OfConsumer(LeaderQuery[A]):
@@ -154,11 +155,15 @@ class SettleEvents(_OfConsumer[None]):
 
 
 class GroupQuery(LeaderQuery[A]):
-    """An operator's request. An empty `group` selects all groups, and a `sequence` of 0 all dead letters."""
+    """An operator's request. An empty `group` selects all groups, and a `sequence` of 0 all dead letters.
+
+    A change acts once for each `order`. See `fdn.services.log.orders`.
+    """
 
     group: str = ""
     sequence: _Count = 0
     limit: Annotated[int, msgspec.Meta(ge=1, le=1000)] = 100
+    order: _Name = ""
 
 
 @_operator("fdn.stream.groups")

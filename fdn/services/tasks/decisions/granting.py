@@ -78,11 +78,14 @@ class Granter:
         if node not in self.pullers or not pull.slots:
             self._review_options(now)
         self.pullers[node] = puller
+        self._ledger.note_runner(node, pull.generation if pull.slots else None)
         if pull.slots and pull.started_at >= row.policy_at:
             self._adopt(pull, now)
 
     def on_members(self, is_alive: Callable[[str, int], bool], now: float) -> None:
         """Forget the nodes that are gone."""
+        for node in [node for node, generation in self._ledger.runners.items() if not is_alive(node, generation)]:
+            self._ledger.note_runner(node, None)
         for node in [node for node, it in self.pullers.items() if not is_alive(node, it.pull.generation)]:
             del self.pullers[node]
             self._review_options(now)

@@ -50,6 +50,7 @@ class TaskLedger:
         earliest: For `scheduled` and each final state, a time that no task's stamp precedes.
         timers: The expiries, the ends of the keys' pauses, and the stored schedules.
         held_up: The stored schedules that wait for their last task, by due time.
+        runners: The boot generation of each node that takes the tasks, by id. A new leader knows them before they pull.
     """
 
     def __init__(self, name: str, rows: PendingRows, settings: TaskSettings) -> None:
@@ -61,6 +62,8 @@ class TaskLedger:
         self._rows = rows
         self._by_state = {state: f"i/{name}{SEPARATOR}{state}{SEPARATOR}" for state in STATES}
         self._ready = f"q/{name}{SEPARATOR}"
+        self._runner_prefix = prefix = f"runner/{name}{SEPARATOR}"
+        self.runners = {key[len(prefix) :]: int(rows.get(key) or 0) for key in rows.scan(prefix, end_of(prefix), 2**31)}
         stored = rows.get(f"n/{name}")
         self.row = QueueRow() if stored is None else _decode_row(stored)
         self.is_changed = False
@@ -72,6 +75,16 @@ class TaskLedger:
     def count(self, state: TaskState) -> int:
         """Return the number of tasks in a state."""
         return self.row.counts.get(state, 0)
+
+    def note_runner(self, node: str, generation: int | None) -> None:
+        """Store that a node takes the tasks. None says that it has stopped."""
+        if self.runners.get(node) == generation:
+            return
+        if generation is None:
+            del self.runners[node]
+        else:
+            self.runners[node] = generation
+        self._rows.put(self._runner_prefix + node, None if generation is None else b"%d" % generation)
 
     def tally(self, event: str) -> None:
         """Add one to a total."""

@@ -19,6 +19,7 @@ from fdn.errors import (
     Unreachable,
 )
 from fdn.port import Port, Request
+from fdn.services.tasks.face.submission import new_task_id
 from fdn.services.tasks.requests import (
     INLINE_BYTES_MAX,
     PAGE_MAX,
@@ -33,6 +34,7 @@ from fdn.services.tasks.requests import (
     StoredFile,
     SubmitTasks,
     TaskEnd,
+    TaskOrder,
 )
 from fdn.services.tasks.values import chunks_of, file_of, joined, outline_of
 
@@ -43,6 +45,7 @@ _WAIT_S: Final = 20.0
 _OUTAGE_S_MAX: Final = 60.0  # that a wait for a result outlasts
 _REPEAT_S_MIN: Final = 1.0
 _PAUSE_S: Final = 0.1
+_OLD_NODE_S: Final = 60.0  # for which orders go without an id, after a node of an earlier release has refused one
 _POLLS_UNPACED: Final = 256
 _IDS_UNPACED: Final = 64
 _IDS_PER_END: Final = 4
@@ -60,6 +63,7 @@ class TaskSender:
         port.declare_repeated(AwaitTasks.NAME)
         self._submissions: dict[str, list[tuple[NewTask, asyncio.Future[str]]]] = {}
         self._waits: dict[str, _Waiters] = {}
+        self._has_old_node_until = -math.inf
         self._background: set[asyncio.Task[None]] = set()
 
     @classmethod
@@ -68,8 +72,11 @@ class TaskSender:
         return port.kept(cls, cls)
 
     async def ask(self, request: Request[_A], timeout_s: float | None = None) -> _A:
-        """Send an idempotent request. Repeat it if a client's node is lost, or gives up before the face's timeout."""
-        ends_at = self._port.steady() + (timeout_s or self._port.timeout_s)
+        """Send a request. Repeat it if a client's node is lost, or gives up before the face's timeout."""
+        now = self._port.steady()
+        if isinstance(request, TaskOrder):
+            request.order = new_task_id() if now >= self._has_old_node_until else ""
+        ends_at = now + (timeout_s or self._port.timeout_s)
         self._port.declare_repeated(request.NAME)
         for tries in itertools.count(1):
             try:
@@ -77,6 +84,12 @@ class TaskSender:
             except DeadlineExceeded:
                 if (timeout_s := ends_at - self._port.steady()) < _REPEAT_S_MIN:
                     raise
+                continue
+            except BadRequest as error:
+                if not (isinstance(request, TaskOrder) and error.message.endswith("has the unknown field `order`")):
+                    raise
+                request.order = ""
+                self._has_old_node_until = self._port.steady() + _OLD_NODE_S
                 continue
             except NotFound as error:
                 if isinstance(request, _NEED_UPGRADE) and error.message.startswith("this node does not answer"):

@@ -26,7 +26,8 @@ def now() -> float:
 
 def rows_of(node: fdn.Node) -> list[str]:
     leaders = node._parts.get("partitions").led("tasks").values()
-    return sorted(key for leader in leaders for key, _ in leader._table.scan("a", "z", 1000))
+    keys = (key for leader in leaders for key, _ in leader._table.scan("a", "z", 1000))
+    return sorted(key for key in keys if not key.startswith(("order/", "runner/")))  # no task owns these rows
 
 
 @virtual

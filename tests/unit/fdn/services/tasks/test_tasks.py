@@ -304,7 +304,7 @@ async def test_large_values_are_stored_with_the_task_and_limits_refuse_clearly()
             await overflows.result()
         await cluster.skip("2h")
         (leader,) = node._parts.get("partitions").led("tasks").values()
-        assert [key for key, _ in leader._table.scan("a", "z", 100)] == ["n/repeat"]
+        assert [key for key, _ in leader._table.scan("a", "z", 100)] == ["n/repeat", f"runner/repeat\x01{node.id}"]
 
 
 @virtual

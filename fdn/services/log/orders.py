@@ -1,0 +1,56 @@
+"""The answers to a log's latest orders, stored with their effects. Pure.
+
+An order is a request whose second run would differ from its first, such as a cancellation. Its sender gives it an id.
+A leader that finds the id repeats the first answer, and changes nothing. Only a size limits the answers, and no clock.
+"""
+
+import collections
+import hashlib
+from collections.abc import Iterable
+from typing import Final
+
+__all__ = ("OrderAnswers",)
+
+_DIGEST_BYTES: Final = 16
+_ROW_BYTES: Final = 32  # of a key
+
+
+class OrderAnswers:
+    """The stored answers of one leadership. A key is `prefix` and a number; a value is an id's digest and an answer.
+
+    Args:
+        rows: The stored rows with that prefix.
+        bytes_max: The size above which the oldest answers are forgotten. The newest answer always stays.
+    """
+
+    def __init__(self, prefix: str, rows: Iterable[tuple[str, bytes]], bytes_max: int) -> None:
+        self._prefix = prefix
+        self._bytes_max = bytes_max
+        self._rows = collections.deque(sorted(rows))
+        self._answers = {value[:_DIGEST_BYTES]: value for _, value in self._rows}
+        self._size = sum(_ROW_BYTES + len(value) for _, value in self._rows)
+
+    def find(self, order: str) -> bytes | None:
+        """Return the first answer to an order, or None. It may be uncommitted, like any row that a leader reads."""
+        value = self._answers.get(_digest(order))
+        return None if value is None else value[_DIGEST_BYTES:]
+
+    def keep(self, order: str, answer: bytes) -> dict[str, bytes | None]:
+        """Return the changes that store an answer. Write them in the same turn of the loop as the order's effect."""
+        number = int(self._rows[-1][0].removeprefix(self._prefix), 16) + 1 if self._rows else 0
+        key = f"{self._prefix}{number:012x}"
+        value = _digest(order) + answer
+        changes: dict[str, bytes | None] = {key: value}
+        self._size += _ROW_BYTES + len(value)
+        while self._rows and self._size > self._bytes_max:
+            old_key, old_value = self._rows.popleft()
+            self._answers.pop(old_value[:_DIGEST_BYTES], None)
+            self._size -= _ROW_BYTES + len(old_value)
+            changes[old_key] = None
+        self._rows.append((key, value))
+        self._answers[value[:_DIGEST_BYTES]] = value
+        return changes
+
+
+def _digest(order: str) -> bytes:
+    return hashlib.blake2b(order.encode(), digest_size=_DIGEST_BYTES).digest()
