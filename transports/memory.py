@@ -9,15 +9,14 @@ what is posted from loop to loop is shared, and the table of listeners, which ha
 """
 
 import asyncio
-import collections
 import itertools
-import threading
 import time
 import weakref
-from collections.abc import Callable, Collection, Sequence
-from typing import Any, Protocol
+from collections.abc import Callable, Sequence
+from typing import Protocol
 
 from fdn.transports.answers import ListenerSender, SendOutcome
+from fdn.transports.cables import Cable, Cables, NetworkHost
 from fdn.transports.channel import Channel
 from fdn.transports.endpoint import Endpoint
 from fdn.transports.errors import EndpointInUse, EndpointInvalid, TransportClosed
@@ -39,57 +38,33 @@ class _Link(Protocol):
     """The dialling end of a connection, as its listener sees it: a `MemoryConnection`, or a thin client's socket."""
 
     key: bytes | None
+    cable: Cable
 
-    def post(self, callback: Callable[..., None], *arguments: Any) -> None: ...
     def on_frame(self, frame: bytes, attachments: Sequence[memoryview] = ()) -> None: ...
     def on_read(self) -> None: ...
     def on_cable(self) -> None: ...
 
 
-class MemoryNetwork:
+class MemoryNetwork(Cables):
     """The simulated network of `MemoryTransport`s: the listener of each endpoint, and the cut links.
 
     Attributes:
-        delay_s: What everything takes to the other end. Only for transports that are all on one loop.
+        clients: The hosts of the clients that faults can hit, by the client's id.
         blocking_links: The connections of blocking clients, whose threads wait in real time.
         wall: The wall clock of the nodes, for their clients.
     """
 
     def __init__(self) -> None:
-        self.delay_s = 0.0
+        super().__init__()
         self.wall: Callable[[], float] = time.time
-        self._under_way: collections.deque[tuple[float, Callable[..., None], tuple[Any, ...]]] = collections.deque()
-        self.lock = threading.Lock()
+        self.clients: dict[str, NetworkHost] = {}
         self.listeners: dict[str, MemoryListener] = {}
         self.connections: dict[MemoryConnection, None] = {}  # those established, in this order
         self._owners: dict[str, MemoryTransport] = {}  # the current or last listener of each endpoint
-        self._cuts: set[frozenset[str]] = set()
         self._names = itertools.count(1)
         self._sources = itertools.count(1)
         self.blocking_links: set[_Link] = set()
         _networks[next(_network_numbers)] = self
-
-    def cut(self, one: str, other: str) -> None:
-        """Cut everything between the transports that listen on these two endpoints.
-
-        As with a pulled cable, neither end is notified: frames under way are held, dials stay unanswered, and
-        connections that are not healed before their heartbeat timeout end as `CLOSED`.
-        """
-        self._cuts.add(frozenset((one, other)))
-        self._tell(one, other)
-
-    def heal(self, one: str, other: str) -> None:
-        """Undo `cut`. Frames held meanwhile arrive, late and in order, as TCP would have it."""
-        cable = frozenset((one, other))
-        if cable in self._cuts:
-            self._cuts.remove(cable)
-            self._tell(one, other)
-
-    def is_cut(self, one: "MemoryTransport", other: "MemoryTransport | None") -> bool:
-        """Whether nothing passes between two transports."""
-        if not self._cuts or other is None:
-            return False
-        return any(frozenset((mine, theirs)) in self._cuts for mine in one.endpoints for theirs in other.endpoints)
 
     def owner(self, endpoint: str) -> "MemoryTransport | None":
         """The transport that listens there, or did last."""
@@ -109,30 +84,6 @@ class MemoryNetwork:
     def new_source(self) -> bytes:
         """A routing id in the form that a ROUTER gives: a zero octet and 32 bits."""
         return b"\0" + next(self._sources).to_bytes(4, "big")
-
-    def post(self, loop: asyncio.AbstractEventLoop, callback: Callable[..., None], *arguments: Any) -> None:
-        """Have something arrive on a loop, in the order of posting."""
-        if not self.delay_s and not self._under_way:
-            _post(loop, callback, *arguments)
-            return
-        self._under_way.append((loop.time() + self.delay_s, callback, arguments))
-        if len(self._under_way) == 1:
-            loop.call_later(self.delay_s, self._arrive, loop)
-
-    def _arrive(self, loop: asyncio.AbstractEventLoop) -> None:
-        while self._under_way and self._under_way[0][0] <= loop.time():
-            _, callback, arguments = self._under_way.popleft()
-            loop.call_soon(callback, *arguments)
-        if self._under_way:
-            loop.call_at(self._under_way[0][0], self._arrive, loop)
-
-    def _tell(self, one: str, other: str) -> None:
-        """Notify only the affected connections: a large cluster has thousands of links cut at once."""
-        ends = (self._owners.get(one), self._owners.get(other))
-        with self.lock:
-            concerned = [connection for connection in self.connections if connection.joins(ends)]
-        for connection in concerned:
-            connection.post(connection.on_cable)
 
 
 class MemoryListener:
@@ -199,9 +150,9 @@ class MemoryListener:
             self.open = False
             del network.listeners[self._endpoint]
             links, self.links = self.links, {}
-        self.transport.listeners.discard(self)
+        self.transport.listeners.pop(self, None)
         for link in links.values():
-            link.post(link.on_cable)
+            link.cable.down.post(link.on_cable)
 
     def _write(self, source: bytes, frame: bytes, attachments: Sequence[Buffer]) -> SendOutcome:
         link = self.links.get(source)
@@ -211,19 +162,15 @@ class MemoryListener:
         if under_way >= self.transport.limits.answers_hwm:
             return SendOutcome.FULL
         self._under_way[source] = under_way + 1
-        link.post(link.on_frame, frame, _copied(attachments))
+        link.cable.down.post(link.on_frame, frame, _copied(attachments))
         return SendOutcome.SENT
-
-    def post(self, callback: Callable[..., None], *arguments: Any) -> None:
-        """Run a callback on this listener's loop."""
-        self.transport.network.post(self.transport.loop, callback, *arguments)
 
     def on_frame(self, source: bytes, frame: bytes, attachments: Sequence[memoryview] = ()) -> None:
         """A message arrived."""
         link = self.links.get(source)
         if link is not None:
             self._intake.take(source, frame, attachments, link.key)
-            link.post(link.on_read)
+            link.cable.down.signal(link.on_read)
 
     def on_read(self, source: bytes) -> None:
         """The other end has read one of our frames."""
@@ -263,10 +210,9 @@ class MemoryConnection(Outbox):
         self._listener: MemoryListener | None = None
         self._source = b""
         self._under_way = 0  # frames that the listener has not read
-        # Messages of both directions that met a cut cable.
-        self._held: list[tuple[Callable[..., None], bytes, Sequence[memoryview]]] = []
+        self.cable: Cable  # from the connection on
         self._timer: asyncio.TimerHandle | None = None
-        self.post(self._connect)
+        transport.network.post(transport, self._connect)
 
     @property
     def endpoint(self) -> str:
@@ -276,22 +222,16 @@ class MemoryConnection(Outbox):
     @property
     def backoff_s(self) -> float:
         """See `Connection.backoff_s`. Over a cut cable, the twin retries once a second."""
-        return 1.0 if self._is_cut else 0.0
+        return 1.0 if self._listener is not None and self.cable.is_cut else 0.0
 
     def stats(self) -> ConnectionStats:
         """See `Connection.stats`."""
         return self._stats(self._intake)
 
-    def post(self, callback: Callable[..., None], *arguments: Any) -> None:
-        """Run a callback on this connection's loop."""
-        self._transport.network.post(self._transport.loop, callback, *arguments)
-
     def on_frame(self, frame: bytes, attachments: Sequence[memoryview] = ()) -> None:
         """A message arrived from the listener."""
-        if self._is_cut:
-            self._held.append((self.on_frame, frame, attachments))
-        elif not self._ended and self._listener is not None:
-            self._listener.post(self._listener.on_read, self._source)
+        if not self._ended and self._listener is not None:
+            self.cable.up.signal(self._listener.on_read, self._source)
             keys = self._listener.transport.keys
             self._intake.take(b"", frame, attachments, None if keys is None else keys.public)
 
@@ -301,43 +241,21 @@ class MemoryConnection(Outbox):
         if self._under_way < self._hwm and not self._ended:
             self._resume()
 
-    def joins(self, ends: "Collection[MemoryTransport | None]") -> bool:
-        """Whether both our ends are among these."""
-        return self._transport in ends and self._listener is not None and self._listener.transport in ends
-
     def on_cable(self) -> None:
-        """The cable was cut or mended, or the listener closed: take notice of what can be noticed."""
-        if self._ended or self._listener is None:
-            return
-        if self._is_cut:
-            if self._timer is None:
-                self._timer = self._loop.call_later(
-                    self._heartbeat_s, self._finish, EventKind.CLOSED, "silent for too long"
-                )
-            return
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-        held, self._held = self._held, []
-        for deliver, frame, attachments in held:
-            deliver(frame, attachments)
-        if not self._listener.open:
-            self._finish(EventKind.CLOSED, "closed by the peer")
+        """The listener has closed."""
+        self._finish(EventKind.CLOSED, "closed by the peer")
 
     @property
     def _hwm(self) -> int:
         """Return the high-water mark, doubled to model what the network holds."""
         return 2 * self._limits.send_hwm
 
-    @property
-    def _is_cut(self) -> bool:
-        return self._listener is not None and self._transport.network.is_cut(self._transport, self._listener.transport)
-
     def _connect(self) -> None:
         network = self._transport.network
         if self._ended:
             return
-        if network.is_cut(self._transport, network.owner(self._endpoint)):
+        owner = network.owner(self._endpoint)
+        if network.is_cut(self._transport, owner) or (owner is not None and network.is_cut(owner, self._transport)):
             limit = self._limits.connect_timeout_s
             detail = f"no answer within connect_timeout_s={limit:g}"
             self._timer = self._loop.call_later(limit, self._finish, EventKind.UNREACHABLE, detail)
@@ -347,6 +265,7 @@ class MemoryConnection(Outbox):
             why = "" if listener is None else self._objection(listener.transport.keys)
             if listener is not None and not why:
                 self._listener, self._source = listener, network.new_source()
+                self.cable = Cable(network, self._transport, listener.transport, self._heartbeat_s, self._on_broken)
                 listener.links[self._source] = self
                 network.connections[self] = None
         if listener is None:
@@ -368,15 +287,12 @@ class MemoryConnection(Outbox):
 
     def _write(self, frame: bytes, attachments: Sequence[Buffer] = ()) -> bool:
         self._under_way += 1
-        if self._is_cut:
-            self._held.append((self._pass_on, frame, _copied(attachments)))
-        else:
-            self._pass_on(frame, _copied(attachments))
+        if self._listener is not None:
+            self.cable.up.post(self._listener.on_frame, self._source, frame, _copied(attachments))
         return self._under_way < self._hwm
 
-    def _pass_on(self, frame: bytes, attachments: Sequence[memoryview] = ()) -> None:
-        if self._listener is not None:
-            self._listener.post(self._listener.on_frame, self._source, frame, attachments)
+    def _on_broken(self, why: str) -> None:
+        self._finish(EventKind.CLOSED, why)
 
     def _hush(self) -> None:
         self._on_event = _ignore_event
@@ -394,12 +310,11 @@ class MemoryConnection(Outbox):
         self._end()
         if self._timer is not None:
             self._timer.cancel()
-        self._held.clear()
         self._transport.connections.pop(self, None)
         with self._transport.network.lock:
             self._transport.network.connections.pop(self, None)
         if self._listener is not None:
-            self._listener.post(self._listener.forget, self._source)
+            self.cable.close(self._listener.forget, self._source)
 
 
 class MemoryTransport:
@@ -410,6 +325,7 @@ class MemoryTransport:
         loop: Every call and callback belongs to it and its thread. Any kind of asyncio loop, a virtual clock too.
         limits: Bounds, as for the ZeroMQ transport.
         keys: If given, only a peer with an authorised key can connect.
+        host: The machine that it runs on.
     """
 
     def __init__(
@@ -418,14 +334,16 @@ class MemoryTransport:
         loop: asyncio.AbstractEventLoop,
         limits: Limits | None = None,
         keys: Keys | None = None,
+        host: NetworkHost | None = None,
     ) -> None:
         self.network = network
+        self.host = host or NetworkHost()
         self.keys = keys
         self.loop = loop
         self.limits = limits or Limits()
         self.endpoints: set[str] = set()  # all that it has listened on
         self.connections: dict[MemoryConnection, None] = {}
-        self.listeners: set[MemoryListener] = set()
+        self.listeners: dict[MemoryListener, None] = {}
         self._closed = False
 
     def listen(self, channel: Channel, endpoint: str, receive: Receive) -> MemoryListener:
@@ -438,7 +356,7 @@ class MemoryTransport:
         """
         self._check(endpoint)
         listener = MemoryListener(self, channel, endpoint, receive)
-        self.listeners.add(listener)
+        self.listeners[listener] = None
         self.endpoints.add(listener.endpoint)
         return listener
 
@@ -475,17 +393,6 @@ def find_listener(endpoint: str) -> MemoryListener | None:
     """Return the listener at `endpoint` in the newest running network that has one, for a client without a network."""
     found = (network.listeners.get(endpoint) for network in reversed([*_networks.values()]))
     return next((each for each in found if each is not None and each.transport.loop.is_running()), None)
-
-
-def _post(loop: asyncio.AbstractEventLoop, callback: Callable[..., None], *arguments: Any) -> None:
-    try:
-        here = asyncio.get_running_loop() is loop
-    except RuntimeError:
-        here = False
-    if here:
-        loop.call_soon(callback, *arguments)
-    elif not loop.is_closed():
-        loop.call_soon_threadsafe(callback, *arguments)
 
 
 def _copied(attachments: Sequence[Buffer]) -> Sequence[memoryview]:

@@ -24,7 +24,15 @@ _Task = tuple[concurrent.futures.Future[Any], Callable[[], Any]]
 
 
 class DiskExecutor(concurrent.futures.Executor):
-    """An executor whose jobs are short and need no event loop. A loop with virtual time waits for each job."""
+    """An executor whose jobs are short and need no event loop. A loop with virtual time waits for each job.
+
+    Attributes:
+        finished: The number of finished jobs, for a watchdog. A simulated disk counts the jobs that it runs itself.
+        is_busy: Whether a job is under way.
+    """
+
+    finished = 0
+    is_busy = False
 
 
 class DiskThread(concurrent.futures.ThreadPoolExecutor, DiskExecutor):

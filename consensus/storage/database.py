@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from fdn.consensus.storage import device
 from fdn.consensus.storage.files import make_private, private_opener, sync
 
 __all__ = (
@@ -72,7 +73,8 @@ def open_reader(path: Path) -> sqlite3.Connection:
 def _connect(path: Path, has_readers: bool) -> sqlite3.Connection:
     # The VFS `unix-excl` locks other processes out, and keeps the index of the write-ahead log in this process.
     name = f"{path.absolute().as_uri()}?vfs=unix-excl" if has_readers else path
-    database = sqlite3.connect(name, isolation_level=None, check_same_thread=False, uri=has_readers)
+    kind = device.current.connection_class(path) or sqlite3.Connection
+    database = sqlite3.connect(name, isolation_level=None, check_same_thread=False, factory=kind, uri=has_readers)
     database.text_factory = bytes.decode  # damaged text raises ValueError
     return database
 

@@ -1,12 +1,13 @@
 """The one way to write a durable file: private, fully synced, replaced as a whole, with a checksum if it is JSON."""
 
 import contextlib
-import fcntl
 import os
 import re
 import zlib
 from pathlib import Path
 from typing import Final
+
+from fdn.consensus.storage import device
 
 __all__ = ("make_private", "private_opener", "replace_file", "sync", "sync_folder", "verified", "with_checksum")
 
@@ -14,15 +15,8 @@ _CHECKSUM: Final = re.compile(rb',"checksum":"(.{8})"}\Z', re.DOTALL)
 
 
 def sync(descriptor: int) -> None:
-    """Return when a file's content survives a power cut.
-
-    On macOS, `fsync` stops at the drive's cache. `F_FULLFSYNC` empties that cache, on file systems that support it.
-    """
-    if (command := getattr(fcntl, "F_FULLFSYNC", None)) is not None:
-        with contextlib.suppress(OSError):
-            fcntl.fcntl(descriptor, command)
-            return
-    os.fsync(descriptor)
+    """Return when a file's content survives a power cut."""
+    device.current.sync(descriptor)
 
 
 def sync_folder(folder: Path) -> None:

@@ -9,6 +9,7 @@ from fdn.client.core import Core
 from fdn.client.environment import DEFAULT_CLUSTER, cluster_of, key_file_of, seeds_of
 from fdn.client.verbs import Verbs
 from fdn.values.durations import Duration, to_seconds
+from fdn.values.entropy import random_bits, random_bytes
 
 if TYPE_CHECKING:
     from fdn.client.keys import ClientKeys
@@ -45,7 +46,7 @@ class Driver:
 
             self._clock, chance = loop_clock, seeded_chance()
         self._keys = _keys_of(key_file) if key_file else None
-        self.id = f"{self._keys.name if self._keys else 'client'}-{os.urandom(8).hex()}"
+        self.id = f"{self._keys.name if self._keys else 'client'}-{random_bytes(8).hex()}"
         self._seeds = seeds
         self._pid = os.getpid()
         self._core = Core(
@@ -56,7 +57,7 @@ class Driver:
             timeout_s=timeout,
             reconnect=reconnect,
             chance=chance,
-            number=int.from_bytes(os.urandom(7), "big"),
+            number=random_bits(56),
         )
         if may_be_default and cluster != DEFAULT_CLUSTER:  # a program's own `fdn.Node()` reads no variable
             self._core.connection.other_cluster = str(DEFAULT_CLUSTER)
@@ -68,7 +69,7 @@ class Driver:
             return time.time()
         from fdn.client.memory import cluster_wall
 
-        return cluster_wall((self.endpoint, *self._seeds))()
+        return cluster_wall((self.endpoint, *self._seeds), self.id)
 
     def __repr__(self) -> str:
         phase = self._core.connection.phase.name.lower()
@@ -123,4 +124,4 @@ def _keys_of(path: str) -> "ClientKeys":
 
 
 def _chance() -> float:
-    return int.from_bytes(os.urandom(7), "big") / 2.0**56
+    return random_bits(56) / 2.0**56

@@ -6,19 +6,30 @@ so that both drivers wait for it as for any other socket.
 
 import asyncio
 import collections
+import dataclasses
 import os
 import random
 import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Final
 
 import zmq
 
 from fdn.errors import Error
+from fdn.transports.cables import Cable, NetworkHost
 from fdn.transports.memory import MemoryListener, find_listener
 
 __all__ = ("MemoryWire", "cluster_wall", "loop_clock", "refuse_loop_thread", "seeded_chance")
+
+_SILENCE_S: Final = 5.0  # after which a real client's heartbeats end a connection
+
+
+@dataclasses.dataclass(slots=True)
+class _ClientEnd:
+    loop: asyncio.AbstractEventLoop
+    host: NetworkHost
+    endpoints: set[str] = dataclasses.field(default_factory=set)
 
 
 class MemoryWire:
@@ -28,16 +39,19 @@ class MemoryWire:
         endpoint: The `memory://` address of the channel.
         key: The client's public key, or None.
         blocks: Whether a blocking client uses it.
+        client: The client's id.
     """
 
-    def __init__(self, endpoint: str, key: bytes | None, blocks: bool) -> None:
+    def __init__(self, endpoint: str, key: bytes | None, blocks: bool, client: str) -> None:
         self.socket = self
         self.endpoint = endpoint
         self.key = key
         self.other_keys: list[bytes] = []
         self.first: bytes | None = None
         self.is_full = self.closed = False
+        self.cable: Cable  # from the connection on
         self._blocks = blocks
+        self._client = client
         self._reader, self._writer = os.pipe()
         self.descriptors = (self._reader,)
         self._lock = threading.Lock()  # the node's loop writes, and a blocking client's threads read
@@ -61,17 +75,20 @@ class MemoryWire:
             self._end(zmq.EVENT_HANDSHAKE_FAILED_AUTH)
         else:
             network = listener.transport.network
+            end = _ClientEnd(listener.transport.loop, network.clients.get(self._client) or NetworkHost())
             with network.lock:
+                self.cable = Cable(network, end, listener.transport, _SILENCE_S, self._on_broken)
                 self._listener, self._source = listener, network.new_source()
                 listener.links[self._source] = self
                 if self._blocks:
                     network.blocking_links.add(self)
-            self.on_cable()
+            if not listener.open:
+                self.on_cable()
 
     def send(self, frame: bytes, flags: int) -> None:
         """Send one frame."""
         if self._listener is not None:
-            self._listener.post(self._listener.on_frame, self._source, frame)
+            self.cable.up.post(self._listener.on_frame, self._source, frame)
 
     def recv_multipart(self, flags: int) -> list[bytes]:
         """Return the next message, or raise `zmq.Again`."""
@@ -82,7 +99,7 @@ class MemoryWire:
                 raise zmq.Again
             message = self._messages.popleft()
         if self._listener is not None:
-            self._listener.post(self._listener.on_read, self._source)
+            self.cable.up.signal(self._listener.on_read, self._source)
         return message
 
     def getsockopt(self, option: int) -> int:
@@ -106,14 +123,9 @@ class MemoryWire:
             os.close(self._writer)
         if self._listener is not None:
             self._listener.transport.network.blocking_links.discard(self)
-            self._listener.post(self._listener.forget, self._source)
+            self.cable.close(self._listener.forget, self._source)
 
     # -- for the listener
-
-    def post(self, callback: Callable[..., None], *arguments: Any) -> None:
-        """Run a callback on the node's loop, after the network's delay."""
-        if self._listener is not None:
-            self._listener.post(callback, *arguments)
 
     def on_frame(self, frame: bytes, attachments: Sequence[memoryview] = ()) -> None:
         """Take a message from the node."""
@@ -124,9 +136,11 @@ class MemoryWire:
         """The node has read a frame. The client's credit already bounds the frames under way."""
 
     def on_cable(self) -> None:
-        """End the connection if the listener has closed."""
-        if self._listener is not None and not self._listener.open:
-            self._end(zmq.EVENT_DISCONNECTED)
+        """The listener has closed."""
+        self._end(zmq.EVENT_DISCONNECTED)
+
+    def _on_broken(self, why: str) -> None:
+        self._end(zmq.EVENT_DISCONNECTED)
 
     def _end(self, event: int) -> None:
         self._ended_by = event
@@ -138,10 +152,13 @@ class MemoryWire:
                 self._is_readable = bool(os.write(self._writer, b"\0"))
 
 
-def cluster_wall(endpoints: Sequence[str]) -> Callable[[], float]:
-    """Return the wall clock of the network on which one of `endpoints` listens."""
+def cluster_wall(endpoints: Sequence[str], client: str) -> float:
+    """Return a client's wall clock on the network on which one of `endpoints` listens."""
     listener = next(filter(None, map(find_listener, endpoints)), None)
-    return time.time if listener is None else listener.transport.network.wall
+    if listener is None:
+        return time.time()
+    network = listener.transport.network
+    return network.wall() + (network.clients[client].clock_offset_s if client in network.clients else 0.0)
 
 
 def loop_clock() -> float:

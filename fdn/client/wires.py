@@ -299,7 +299,8 @@ class Wires:
         if endpoint.startswith("memory://"):
             from fdn.client.memory import MemoryWire
 
-            wire = cast("_Wire", MemoryWire(endpoint, self._keys.public if self._keys else None, self._blocks))
+            key = self._keys.public if self._keys else None
+            wire = cast("_Wire", MemoryWire(endpoint, key, self._blocks, self._core.node))
         else:
             wire = _Wire(self._context, self._links[channel].name, endpoint, self._keys)
             if self._keys is not None:

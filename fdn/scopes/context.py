@@ -49,6 +49,7 @@ __all__ = (
     "plain_scope",
     "received_scope",
     "scope_var",
+    "seed_ids",
     "set_scope",
     "unpack_headers",
     "unpack_trace",
@@ -355,11 +356,17 @@ def unpack_trace(packed: Any) -> tuple[bytes, bytes]:
     return trace_id, span_id
 
 
+def seed_ids(seed: int | None = None) -> None:
+    """Draw the next ids of traces and spans from a seed. None takes a seed from the system."""
+    _ids.seed(random.SystemRandom().getrandbits(128) if seed is None else seed)
+    for new_id in (new_trace, new_span):
+        state = _ids.getstate()
+        while _ids.getstate() == state:  # use up the block of the former seed
+            new_id()
+
+
 def _after_fork() -> None:
-    _ids.seed(random.SystemRandom().getrandbits(128))  # parent and child must not make the same ids
-    for _ in range(_IDS_PER_BLOCK):  # use up the parent's blocks
-        new_trace()
-        new_span()
+    seed_ids()  # parent and child must not make the same ids
     scope_var.set(None)  # a pool's worker outlives the deadline of the call that forked it
 
 

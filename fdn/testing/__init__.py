@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from fdn.testing.processes import ProcessCluster
     from fdn.testing.relay import Fault, Traffic
     from fdn.testing.replays import replay
+    from fdn.testing.trials import under_faults
 
 __all__ = (
     "Cluster",
@@ -25,6 +26,7 @@ __all__ = (
     "eventually",
     "first_line",
     "replay",
+    "under_faults",
     "until",
     "virtual",
 )
@@ -39,6 +41,7 @@ _HOMES: Final = {
     "eventually": "node_process",
     "first_line": "node_process",
     "replay": "replays",
+    "under_faults": "trials",
     "until": "clock",
     "virtual": "clock",
 }

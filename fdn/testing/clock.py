@@ -9,15 +9,21 @@ import concurrent.futures
 import contextlib
 import contextvars
 import functools
+import heapq
+import itertools
 import math
+import random
 import selectors
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, Final, ParamSpec, TypeVar, TypeVarTuple
 
-from fdn.scopes.context import clock_var
+from fdn.scopes.context import clock_var, seed_ids
+from fdn.testing.disk import disk_of
+from fdn.testing.machine import NumberedFuture, OwnedCallback, OwnedTask, OwnedTimer, SimulatedMachine
 from fdn.transports.offload import EXECUTOR, DiskExecutor
 from fdn.values.durations import Duration, to_seconds
+from fdn.values.entropy import use_sources
 
 __all__ = ("STARTS_AT", "VirtualLoop", "until", "virtual")
 
@@ -80,12 +86,19 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
     Args:
         busy_s_max: Seconds of processor time after which it gives up.
+
+    Attributes:
+        machine: The machine whose work runs now, or None for the test's own work. New tasks and callbacks inherit it.
     """
 
     def __init__(self, busy_s_max: float = _BUSY_S_MAX) -> None:
         self._jumping = _JumpingSelector(busy_s_max)
         self._slow_jobs: set[concurrent.futures.Future[Any]] = set()
+        self.machine: SimulatedMachine | None = None
+        self._numbers = itertools.count()
+        self._ids: random.Random | None = None
         super().__init__(self._jumping)
+        self.set_task_factory(self._make_task)
 
     def time(self) -> float:
         """Virtual seconds."""
@@ -97,7 +110,49 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         """Schedule a callback. asyncio fires a timer up to a nanosecond early, so such a time arrives at once."""
         if 0 < when - self._jumping.now <= _RESOLUTION_S:
             self._jumping.now = when  # a callback that waits for this time would otherwise arm its timer for ever
-        return super().call_at(when, callback, *args, context=context)
+        if self.machine is None:
+            return super().call_at(when, callback, *args, context=context)
+        timer = OwnedTimer(when, callback, args, self, context)
+        timer.own(self.machine)
+        heapq.heappush(self._scheduled, timer)  # type: ignore[attr-defined]
+        return timer
+
+    def _call_soon(
+        self, callback: Callable[..., object], args: tuple[Any, ...], context: contextvars.Context | None
+    ) -> asyncio.Handle:
+        """Queue a callback. A task's step belongs to the task's machine, and not to the machine that wakes it."""
+        task = getattr(callback, "__self__", None)
+        machine = task.machine if type(task) is OwnedTask else self.machine
+        if machine is None:
+            handle = asyncio.Handle(callback, args, self, context)
+        else:
+            handle = OwnedCallback(callback, args, self, context)
+            handle.machine = machine
+        self._ready.append(handle)  # type: ignore[attr-defined]
+        return handle
+
+    def create_future(self) -> "asyncio.Future[Any]":
+        """Return a future whose place in a set does not depend on its address."""
+        future: NumberedFuture = NumberedFuture(loop=self)
+        future.number = next(self._numbers)
+        return future
+
+    def _make_task(self, loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> "asyncio.Task[Any]":
+        return OwnedTask(work, next(self._numbers), self.machine, loop=self, **options)
+
+    def draw_ids(self, seed: object, wall: Callable[[], float]) -> None:
+        """Until this loop closes, derive fdn's ids from a wall clock and from all seeds given so far."""
+        self._ids = random.Random(f"{self._ids and self._ids.getrandbits(64)} {seed}")
+        use_sources((self._ids.randbytes, wall))
+        seed_ids(self._ids.getrandbits(128))
+
+    def close(self) -> None:
+        """Close the loop, and let the system draw fdn's ids again."""
+        if self._ids is not None:
+            self._ids = None
+            use_sources()
+            seed_ids()
+        super().close()
 
     def stand_still(self, seconds: float) -> None:
         """Let time pass in which nothing runs: what the loop sees of a process that was stopped, or not scheduled."""
@@ -150,6 +205,8 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         """
         if executor is not None and (executor is EXECUTOR or isinstance(executor, DiskExecutor)):
             self._check_closed()  # type: ignore[attr-defined]
+            if (disk := disk_of(executor, self.machine)) is not None:
+                return disk.run(executor, functools.partial(func, *args))
             job = executor.submit(func, *args)
             self._slow_jobs = {each for each in self._slow_jobs if not each.done()}
             if not self._slow_jobs:  # a test may hold a disk up, and this job may wait behind that one

@@ -5,12 +5,13 @@ from one seed, so that a failure can be replayed.
 """
 
 import asyncio
+import collections
 import datetime
 import json
 import logging
 import random
 import tempfile
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any, Final, Self
 
@@ -20,9 +21,13 @@ from fdn.errors import BadRequest
 from fdn.messages.interceptors import Interceptor
 from fdn.node import Node
 from fdn.testing.clock import STARTS_AT, VirtualLoop, until
+from fdn.testing.disk import Files, SimulatedDisk
+from fdn.testing.hardware import Hardware, Which
+from fdn.testing.machine import SimulatedMachine
+from fdn.testing.nemesis import TRIAL, Nemesis
 from fdn.transports.keys import Keys
 from fdn.transports.limits import Limits
-from fdn.transports.memory import MemoryNetwork, MemoryTransport
+from fdn.transports.memory import MemoryTransport
 from fdn.values.durations import Duration, to_seconds
 
 __all__ = ("Cluster", "Which")
@@ -33,10 +38,11 @@ _SETTLE_S: Final = 60.0
 _MIDNIGHT: Final = 1_767_225_600.0  # of 1 January 2026, UTC: what the wall clock says when the virtual one starts
 _ALWAYS_SIMULATED_S: Final = 2 * 3600.0
 _BEFORE_JUMP_S: Final = 30.0  # for elections and failovers that are under way
+_USUAL_DELAYS_S: Final = (0.0001, 0.0005, 0.002, 0.01)
+_USUAL_SYNCS_S: Final = (0.0001, 0.001, 0.005, 0.02)
+_IDENTITY_FILE: Final = "identity.json"
+_TRUE_CLOCK: Final = SimulatedMachine("")
 _STEP_S: Final = 0.01  # between two jumps, for the messages that a timer has sent
-_PLANES: Final = ("coordination", "data")  # a channel of each
-
-Which = int | str | Node  # a node by its place in `nodes`, or by its name
 
 
 class _Plug(MemoryTransport):
@@ -51,7 +57,7 @@ class _Plug(MemoryTransport):
             connection.close()
 
 
-class Cluster:
+class Cluster(Hardware):
     """An in-process test cluster of nodes n1, n2 and so on. `async with` starts and stops the nodes.
 
     ```python
@@ -76,20 +82,24 @@ class Cluster:
     """
 
     def __init__(self, count: int = 0, *, app: App | Sequence[App] = (), seed: int = 0, **settings: Any) -> None:
-        self.network = MemoryNetwork()
-        self.nodes: list[Node] = []
+        self._trial = TRIAL.get()
+        super().__init__(seed if self._trial is None else self._trial.seed)
+        self._nemesis: Nemesis | None = None
         self._clients: list[Client] = []
         self._count = count
         self._apps: tuple[App, ...] = (app,) if isinstance(app, App) else tuple(app)
         self._settings = settings
-        self._seed = seed
         self._made = 0
         self._starts = 0
         self._skipped_s = 0.0
         self._recipes: dict[str, tuple[tuple[App, ...], dict[str, Any]]] = {}
         self._plugs: dict[Node, list[_Plug]] = {}
         self._killed: dict[Node, asyncio.Task[None]] = {}
+        self._disks: dict[str, SimulatedDisk] = {}
+        self._wipes: collections.Counter[str] = collections.Counter()
         self._identities: tempfile.TemporaryDirectory[str] | None = None
+        if self._trial is not None:
+            self.use_latencies()
 
     def __repr__(self) -> str:
         return f"<Cluster running={[node.name for node in self._running()]}>"
@@ -99,6 +109,9 @@ class Cluster:
             for _ in range(self._count):
                 await self.start()
             await self.settle()
+            if self._trial is not None and self._trial.nemesis is None:
+                self._nemesis = self._trial.nemesis = Nemesis(self, self._trial.faults)
+                await self._nemesis.begin_on_founded_cluster()
         except BaseException:
             await self.close()
             raise
@@ -110,6 +123,10 @@ class Cluster:
     async def close(self) -> None:
         """Close the clients of `client`, and stop all nodes, the last first."""
         try:
+            if self._nemesis is not None:
+                await self._nemesis.end()
+            for node in self.nodes:
+                self.resume(node)
             while self._clients:
                 await self._clients.pop().close()
             for node in reversed(self.nodes):
@@ -118,6 +135,8 @@ class Cluster:
             for ending in list(self._killed.values()):
                 await ending
         finally:
+            for disk in self._disks.values():
+                disk.unmount()
             if self._identities is not None:
                 self._identities.cleanup()
 
@@ -128,18 +147,28 @@ class Cluster:
     def __getitem__(self, which: int | str) -> Node:
         return self._find(which)
 
-    def client(self, *nodes: Which, **options: Any) -> Client:
+    def client(self, *nodes: Which, name: str = "", **options: Any) -> Client:
         """Return a client in the cluster's virtual time. The cluster closes it.
 
         Args:
             *nodes: The client's seeds. The default is all running nodes.
+            name: The name of the client's machine, for faults. The default is the next of c1, c2 and so on.
             **options: The keyword arguments of `fdn.Client`.
         """
         seeds = [*map(self._find, nodes)] or self._running()
         assert seeds, "no node runs"
         defaults: dict[str, Any] = {"cluster": seeds[0].settings.cluster, "key_file": ""}
-        self._clients.append(Client(*(node.endpoint for node in seeds), **defaults | options))
-        return self._clients[-1]
+        client = Client(*map(self._address, seeds), **defaults | options)
+        self._clients.append(client)
+        machine = SimulatedMachine(name or f"c{len(self.network.clients) + 1}")
+        self._machines[machine.name] = self.network.clients[client.id] = machine
+        return client
+
+    async def recover(self) -> None:
+        """End the faults of `under_faults`, restart the nodes, and wait until they see each other."""
+        if self._nemesis is not None:
+            await self._nemesis.end()
+        await self.settle()
 
     # -- nodes
 
@@ -181,12 +210,18 @@ class Cluster:
             node = self.make(which, *apps, **settings)
         else:
             if former in self._killed:
-                await self._killed.pop(former)
+                await asyncio.shield(self._killed[former])
+                del self._killed[former]
             kept_apps, kept = self._recipes[former.name]
             self._recipes[former.name] = apps or kept_apps, kept | settings
             node = self._make(former.name, self.nodes.index(former))
-        await node.start()
+        await self._machine(node).call(asyncio.create_task, node.start())
         return node
+
+    async def stop(self, which: Which) -> None:
+        """Emulate SIGTERM: the node drains and leaves. The call returns when the node has stopped or crashed."""
+        node = self._find(which)
+        await asyncio.wait([self._machine(node).call(asyncio.create_task, node.stop())])
 
     def kill(self, which: Which) -> None:
         """Emulate SIGKILL: remove the node from the network without notice.
@@ -199,7 +234,48 @@ class Cluster:
             plug.sever()
         if node._identity is not None:
             node._identity.release()  # its data directory is free at once, as after the end of a process
-        self._killed[node] = asyncio.get_running_loop().create_task(node._tear_down(), name=f"kill {node.name}")
+        self.resume(node)
+        self._killed[node] = self._machine(node).call(_tear_down, node)
+
+    def crash(self, which: Which) -> None:
+        """Emulate a power cut: `kill` the node, lose its unsynced writes, and perhaps tear the write under way.
+
+        The node may be starting or stopping. A handler that sleeps never goes on.
+        """
+        machine = self._machine_in_virtual_time(which)
+        self.kill(which)
+        machine.crashes += 1
+        machine.is_down = True
+        if machine.disk is not None:
+            machine.disk.crash()
+
+    async def wipe(self, which: Which) -> None:
+        """Empty the `data_dir` of a node that is down. Its next start makes it a new member with the same name."""
+        await self.put_back(which, {})
+        self._wipes[self._find(which).name] += 1
+
+    async def put_back(self, which: Which, copy: Files) -> None:
+        """Replace the `data_dir` of a node that is down by a result of `copy_directory`."""
+        node = self._find(which)
+        if self.is_up(node):
+            raise BadRequest(f"{node.name} runs", hint="crash or stop the node first")
+        if node in self._killed:
+            await asyncio.shield(self._killed[node])
+        self._disk(node).replace(copy)
+
+    def is_up(self, which: Which) -> bool:
+        """Return whether the node's process exists. It may be starting, paused or stopping."""
+        node = self._find(which)
+        return node not in self._killed and node._state not in ("new", "stopped")
+
+    def use_latencies(self) -> None:
+        """Give all links and disks the small, seeded latencies of real ones. Call this before the first start.
+
+        Messages and writes are then under way when a fault hits. `under_faults` makes this call.
+        """
+        self._usual_delay_s = self._rng.choice(_USUAL_DELAYS_S)
+        self._usual_sync_s = self._rng.choice(_USUAL_SYNCS_S)
+        self.network.latency_s = self._latency_s
 
     async def settle(self, timeout_s: Duration = _SETTLE_S) -> None:
         """Wait until all running nodes see each other and each other's services.
@@ -256,41 +332,12 @@ class Cluster:
             jump_s = min([left_s, *(part.idle_s() for part in parts)])
             if jump_s > 0:
                 self._skipped_s += jump_s
+                for node in self._running():
+                    node._clock.skip(jump_s)
                 for part in parts:
                     part.skip(jump_s)
             step_s = _STEP_S if jump_s > 0 else min(2 * step_s, 1.0)
             await asyncio.sleep(step_s)
-
-    # -- a bad network
-
-    def partition(self, *groups: Iterable[Which]) -> None:
-        """Cut all links between the groups silently. Messages are buffered until `heal`.
-
-        Pass one group to isolate it from all other nodes.
-        """
-        sides = [{self._find(which).name for which in group} for group in groups]
-        if len(sides) == 1:
-            sides.append({node.name for node in self.nodes} - sides[0])
-        for number, side in enumerate(sides):
-            for other in sides[number + 1 :]:
-                for one in sorted(side):
-                    for two in sorted(other):
-                        self.cut(one, two)
-
-    def cut(self, one: Which, other: Which) -> None:
-        """Cut the link between two nodes silently."""
-        for mine, theirs in self._cables(one, other):
-            self.network.cut(mine, theirs)
-
-    def heal(self, one: Which | None = None, other: Which | None = None) -> None:
-        """Restore the link between two nodes, or all links. Buffered messages arrive late and in order."""
-        if one is not None and other is not None:
-            pairs = [(one, other)]
-        else:
-            pairs = [(first, second) for first in self.nodes for second in self.nodes if first is not second]
-        for pair in pairs:
-            for mine, theirs in self._cables(*pair):
-                self.network.heal(mine, theirs)
 
     # -- how
 
@@ -300,16 +347,9 @@ class Cluster:
     def _running(self) -> list[Node]:
         return [node for node in self.nodes if node not in self._killed and node._state == "running"]
 
-    def _find(self, which: Which) -> Node:
-        node = self._former(which)
-        if node is None:
-            raise KeyError(f"no node is named {which!r}; there are {', '.join(node.name for node in self.nodes)}")
-        return node
-
-    def _former(self, which: Which) -> Node | None:
-        if isinstance(which, int):
-            return self.nodes[which]
-        return next((node for node in self.nodes if which in (node, node.name)), None)
+    def _address(self, node: Node) -> str:
+        """Return the node's address, which a node that is down or starting does not tell."""
+        return node.endpoint or f"memory://{node.name}.coordination"
 
     def _make(self, name: str, place: int | None = None) -> Node:
         apps, given = self._recipes[name]
@@ -318,15 +358,20 @@ class Cluster:
             settings["join"] = tuple(node.endpoint for node in self._running())
         settings.setdefault("data_dir", self._identity(name))
         plugs: list[_Plug] = []
+        machine = self._boot(name, str(settings["data_dir"] or ""))
 
         def plug(loop: asyncio.AbstractEventLoop, limits: Limits, keys: Keys | None) -> MemoryTransport:
-            plugs.append(_Plug(self.network, loop, limits, keys))
+            plugs.append(_Plug(self.network, loop, limits, keys, machine))
             return plugs[-1]
 
         loop = asyncio.get_running_loop()
         self.network.wall = lambda: self._wall(loop)
-        if not self._starts and isinstance(loop, VirtualLoop):
-            loop.keep_real_time(self.network.blocking_links.__len__)
+        if isinstance(loop, VirtualLoop):
+            if not self._starts:
+                loop.keep_real_time(self.network.blocking_links.__len__)
+            # The ids of a directory's former processes came from the same seed, perhaps in an earlier test.
+            past = machine.disk and machine.disk.synced.get(machine.disk.folder / _IDENTITY_FILE)
+            loop.draw_ids((self._seed, past), lambda: self._wall(loop) + (loop.machine or _TRUE_CLOCK).clock_offset_s)
         self._starts += 1
         node = Node(
             *(apps or self._apps),
@@ -334,7 +379,7 @@ class Cluster:
             control="inline",
             transport=plug,
             rng=random.Random(self._seed * _SEED_STRIDE + self._starts),
-            wall=self.network.wall,
+            wall=lambda: self._wall(loop) + machine.clock_offset_s,
             **settings,
         )
         self._plugs[node] = plugs
@@ -344,6 +389,19 @@ class Cluster:
             del self._plugs[self.nodes[place]]
             self.nodes[place] = node
         return node
+
+    def _boot(self, name: str, data_dir: str) -> SimulatedMachine:
+        """Return the machine of a node's next process, with the files that the last one has left."""
+        machine = self._machines.setdefault(name, SimulatedMachine(name))
+        machine.is_down = False
+        if data_dir and data_dir not in self._disks:
+            rng = random.Random(f"{self._seed} disk of {name}")
+            self._disks[data_dir] = SimulatedDisk(Path(data_dir), machine, rng)
+            self._disks[data_dir].latency_s = self._usual_sync_s
+        machine.disk = self._disks.get(data_dir)
+        if machine.disk is not None:
+            machine.disk.boot()
+        return machine
 
     def _identity(self, name: str) -> str:
         """Create a data directory whose identity depends only on the seed, because the order of node ids is
@@ -355,18 +413,26 @@ class Cluster:
         folder = Path(self._identities.name, f"{name}.{self._starts}" if taken else name)
         if not folder.exists():
             folder.mkdir()
-            bits = random.Random(f"{self._seed} {folder.name}").getrandbits(64)
+            bits = random.Random(f"{self._seed} {folder.name}" + "'" * self._wipes[name]).getrandbits(64)
             kept = {"node": f"{name}-{bits:016x}", "name": name, "generation": 0}
-            Path(folder, "identity.json").write_text(json.dumps(kept))
+            Path(folder, _IDENTITY_FILE).write_text(json.dumps(kept))
         return str(folder)
 
-    def _cables(self, one: Which, other: Which) -> Iterable[tuple[str, str]]:
-        """Endpoints of both: one for each plane, which is what a transport is known by."""
-        mine, theirs = self._find(one).endpoints, self._find(other).endpoints
-        for here in _PLANES:
-            for there in _PLANES:
-                if here in mine and there in theirs:
-                    yield mine[here], theirs[there]
+
+def _tear_down(node: Node) -> "asyncio.Task[None]":
+    """Release what a killed node holds, whether it was running, starting or stopping."""
+
+    async def release() -> None:
+        if node._starting is not None:
+            await node.stop()  # gives the start up
+        elif node._state == "stopping" and node._stopped is not None:
+            await node._stopped.wait()
+        elif node._state != "stopped":
+            if node._stopping is not None:
+                node._stopping.cancel()
+            await node._tear_down()
+
+    return asyncio.create_task(release(), name=f"kill {node.name}")
 
 
 def _span_s(seconds: Duration | None, to: str | datetime.datetime | None, now: datetime.datetime) -> float:

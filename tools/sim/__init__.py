@@ -4,9 +4,10 @@ One seed decides all randomness, so a failed run can be replayed exactly. Start 
 `tools.sim.process`; `tools.sim.scenarios` holds what `python3 -m tools sim` plays.
 """
 
+from fdn.testing.trials import shrink
 from tools.sim.clock import Clock
 from tools.sim.disk import Disk, DiskConditions, DiskOutcome, Journal
-from tools.sim.faults import KINDS, BadDisk, BadPath, ClockFault, Crash, Cut, Fault, Pause, plan, shrink, unleash
+from tools.sim.faults import KINDS, BadDisk, BadPath, ClockFault, Crash, Cut, Fault, Pause, plan, unleash
 from tools.sim.history import History, Operation, Outcome, from_json_lines
 from tools.sim.latency import Fixed, Latency, LogNormal, Uniform
 from tools.sim.linearizability import Model, Register, Verdict, check

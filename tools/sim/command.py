@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from tools.sim import Run, Scenario, lines_real, mutants, raft_real, run
+from tools.sim.cluster import command as cluster
 from tools.sim.scenarios import SCENARIOS, STUDIES
 from tools.sim.study import Study, StudyRequest
 
@@ -38,6 +39,9 @@ def play(arguments: Sequence[str]) -> int:
         return raft_real.play(arguments[1:])
     if arguments[:1] == ["lines-real"]:
         return lines_real.play(arguments[1:])
+    if arguments[:1] == ["cluster"]:
+        patch = _patch_of(arguments)
+        return cluster.main(arguments[1:]) if patch is None else _play_patched(patch, arguments)
     options = _parse(arguments)
     if options.patch is not None:
         return _play_patched(options.patch, arguments)
@@ -116,6 +120,7 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python3 -m tools sim",
         description=f"All of it in virtual time. {_MUTANTS} {_REAL}\n\n"
+        f"the whole product:\n  {'cluster':<{width}}  {cluster.SUMMARY}; see `sim cluster --help`\n\n"
         f"scenarios, for many seeds:\n{scenarios}\n\nstudies:\n{studies}",
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
@@ -164,6 +169,13 @@ def _hunt(arguments: Sequence[str]) -> int:
         return mutants.hunt(options.names, options.seeds, options.json)
     except ValueError as error:
         parser.error(str(error))
+
+
+def _patch_of(arguments: Sequence[str]) -> Path | None:
+    parser = argparse.ArgumentParser(add_help=False)
+    parser.add_argument("--patch", type=Path)
+    patch: Path | None = parser.parse_known_args(arguments)[0].patch
+    return patch
 
 
 def _play_patched(patch: Path, arguments: Sequence[str]) -> int:

@@ -1,4 +1,4 @@
-"""The nemesis: a schedule of faults, drawn from the seed before the run begins, and shrunk when the run has failed.
+"""The nemesis: a schedule of faults, drawn from the seed before the run begins.
 
 Each fault begins at a time and ends by itself, so that any of them can be left out without changing what the others
 mean; the seed and the places in the schedule of those that matter replay a failure. The dice of the schedule are not
@@ -8,7 +8,7 @@ those of the network, the disks and the programs.
 import dataclasses
 import functools
 import random
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final, Protocol
 
 from tools.sim.disk import DiskConditions
@@ -26,7 +26,6 @@ __all__ = (
     "Fault",
     "Pause",
     "plan",
-    "shrink",
     "unleash",
 )
 
@@ -265,44 +264,3 @@ def unleash(simulation: Simulation, faults: Sequence[Fault]) -> None:
 
     for fault in faults:
         simulation.world.after(fault.at_s, begin, fault)
-
-
-def shrink(
-    faults: Sequence[Fault], fails: Callable[[Sequence[Fault]], bool], runs_max: int = 200
-) -> tuple[tuple[int, ...], int]:
-    """Find a small part of a schedule that still makes the run fail. Delta debugging (Zeller and Hildebrandt, 2002).
-
-    Args:
-        faults: With all of them it fails.
-        fails: Runs with some of them.
-        runs_max: No more runs than this; the best so far is returned then.
-
-    Returns:
-        The places in `faults` of those that remain, and how many runs that took.
-    """
-    kept = [*range(len(faults))]
-    runs = 0
-    if runs_max > 0:
-        runs = 1
-        if fails(()):
-            return (), runs
-    parts = 2
-    while len(kept) >= 2 and runs < runs_max:
-        for left in _without_each_part(kept, parts):
-            runs += 1
-            if fails([faults[place] for place in left]):
-                kept, parts = left, max(parts - 1, 2)
-                break
-            if runs >= runs_max:
-                break
-        else:
-            if parts >= len(kept):
-                break
-            parts = min(len(kept), parts * 2)
-    return tuple(kept), runs
-
-
-def _without_each_part(places: Sequence[int], parts: int) -> Iterator[list[int]]:
-    size = -(-len(places) // parts)
-    for start in range(0, len(places), size):
-        yield [*places[:start], *places[start + size :]]

@@ -141,7 +141,7 @@ def _hunt(mutant: Mutant, seeds: int) -> tuple[int | None, float, str]:
     with patched(mutant.path) as copy:
         which = ("--seed", str(mutant.seed), "--seeds", str(seeds))
         done = subprocess.run(
-            [sys.executable, "-c", _PLAY, mutant.scenario, *which, "--no-shrink", "--json"],
+            [sys.executable, "-c", _PLAY, *mutant.scenario.split(), *which, "--no-shrink", "--json"],
             cwd=copy,
             capture_output=True,
             text=True,

@@ -8,7 +8,8 @@ faults it takes, what happened last, and how to replay it.
 import dataclasses
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
-from tools.sim.faults import Fault, shrink
+from fdn.testing.trials import shrink
+from tools.sim.faults import Fault
 from tools.sim.simulation import Simulation
 
 __all__ = ("Failure", "Figures", "Run", "Scenario", "Violation", "run", "run_seeds")

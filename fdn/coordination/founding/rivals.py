@@ -4,10 +4,11 @@ Two groups never merge. Both groups give the same advice: keep the group that an
 last, or else the older group.
 """
 
-import os
 import re
 from collections.abc import Collection, Mapping
 from typing import Final
+
+from fdn.values.entropy import random_bytes
 
 __all__ = ("describe_groups", "new_cluster_id")
 
@@ -18,7 +19,7 @@ _NAMES_MAX: Final = 4  # per list: the report travels in the node record
 def new_cluster_id(wall_s: float, *, recovered: bool = False) -> str:
     """Make 16 hex digits. Recovered groups sort first, latest first; founded groups sort last, oldest first."""
     rank, seconds = ("00", ~int(wall_s)) if recovered else ("ff", int(wall_s))
-    return f"{rank}{seconds & _SECONDS_MASK:08x}{os.urandom(3).hex()}"
+    return f"{rank}{seconds & _SECONDS_MASK:08x}{random_bytes(3).hex()}"
 
 
 def describe_groups(groups: Mapping[str, Collection[str]], restored_at: Mapping[str, int] | None = None) -> str:

@@ -5,7 +5,6 @@ no read until it has fetched them from all other replicas. It learns the replica
 """
 
 import asyncio
-import secrets
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final
 
@@ -13,6 +12,7 @@ from fdn.consensus.storage import Copy
 from fdn.consensus.storage.mark import Trust
 from fdn.coordination.leaderless.eventual import Keep
 from fdn.errors import Error, Unreachable
+from fdn.values.entropy import random_bytes
 
 __all__ = ("SPACE", "ReplicaRollback")
 
@@ -53,7 +53,7 @@ class ReplicaRollback:
         """Record a new rollback. This must be the file's first write."""
         number, earlier = self._last.version
         version = (max(wall_ms, number + 1), int(max(trust, earlier)))
-        self._last, self._current = Copy(SPACE, b"", version, f"~{secrets.token_hex(4)}".encode()), set()
+        self._last, self._current = Copy(SPACE, b"", version, f"~{random_bytes(4).hex()}".encode()), set()
         self._keep(self._last)
 
     async def wait_until_current(self, name: str, others: Sequence[str]) -> None:

@@ -5,7 +5,6 @@ renews through any node.
 """
 
 import asyncio
-import time
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -19,6 +18,7 @@ from fdn.coordination.key_value.kv_requests import TIMEOUT_S, Seconds, bounded, 
 from fdn.coordination.requests.messages import Answer, LineFor, LineIs, LineShown, QuestionKind, Until
 from fdn.coordination.requests.requester import Requester, error_of, settle
 from fdn.errors import BadRequest
+from fdn.values.entropy import wall_ms
 
 __all__ = ("ClaimRequests",)
 
@@ -137,7 +137,7 @@ class ClaimRequests:
             wanted.waits,
             wanted.party,
             bytes_of(wanted.value),
-            int(time.time() * 1000),
+            wall_ms(),
             wanted.session,
         )
         if wanted.kind is not ClaimKind.QUEUE:

@@ -7,7 +7,6 @@ that stops waiting leaves nothing behind: its claim is released as soon as it is
 import asyncio
 import functools
 import logging
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol, Self
 
@@ -24,6 +23,7 @@ from fdn.coordination.requests.time_limit import before_deadline
 from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Error, NoQuorum
 from fdn.handle import Handle
 from fdn.scopes.context import current_scope
+from fdn.values.entropy import wall_ms
 
 if TYPE_CHECKING:
     from fdn.coordination.locks.lease_keeper import HeldLease
@@ -394,7 +394,7 @@ class MemberClaimService:
 
     async def _enter(self, wanted: Enter, lease: "HeldLease", ends_at: float) -> Claim | None:
         """The claim once it holds; None if it did not wait, or the lease has ended."""
-        self._asked_ms = max(self._asked_ms + 1, int(time.time() * 1000))  # no two claims have the same
+        self._asked_ms = max(self._asked_ms + 1, wall_ms())  # no two claims have the same
         wanted = msgspec.structs.replace(wanted, session=lease.session, asked_ms=self._asked_ms)
         if wanted.kind is ClaimKind.QUEUE and wanted.waits and self._bridge.is_confirmed:
             wanted = msgspec.structs.replace(wanted, value=UNSEEN)

@@ -68,6 +68,7 @@ from fdn.runtime.loops.storage_thread import StorageThread
 from fdn.runtime.parts.upgrade_confirmation import founding_version
 from fdn.transports.channel import Channel
 from fdn.transports.errors import OversizedEnvelope
+from fdn.values.entropy import wall_ms
 
 __all__ = ("ConsensusMember",)
 
@@ -451,7 +452,7 @@ class ConsensusMember:
             self._found_if_due()
 
     async def _found(self, backers: Sequence[str]) -> None:
-        cluster_id = new_cluster_id(time.time())
+        cluster_id = new_cluster_id(wall_ms() / 1000)
         await self._open(first_voters(self._consensus, backers), cluster_id)
         if self._identity.cluster_id == cluster_id:  # otherwise another node has founded while the log opened
             self._consensus.confirm(self._identity.confirmed or founding_version(self._consensus.members.values()))

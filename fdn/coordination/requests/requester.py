@@ -10,7 +10,6 @@ import functools
 import logging
 import math
 import random
-import secrets
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, Protocol
@@ -32,6 +31,7 @@ from fdn.coordination.requests.errors import stopped_meanwhile
 from fdn.coordination.requests.messages import Answer, Question, QuestionKind
 from fdn.coordination.requests.session import SessionRequests
 from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Error, NoQuorum, NotLeader, Overloaded, from_wire
+from fdn.values.entropy import random_bits
 from fdn.values.numbering import process_numbers
 
 __all__ = ("Done", "LeaderRoutes", "Requester", "SentCommand", "error_of", "new_handle", "settle")
@@ -494,7 +494,7 @@ class Requester:
 
 def new_handle() -> int:
     """Return an unguessable handle for a new session."""
-    return 1 << HANDLE_BITS - 1 | secrets.randbits(HANDLE_BITS - 1)
+    return 1 << HANDLE_BITS - 1 | random_bits(HANDLE_BITS - 1)
 
 
 def error_of(failure: Failure) -> Error:

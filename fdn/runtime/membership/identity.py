@@ -20,6 +20,7 @@ from fdn._dataclass import dataclass
 from fdn.consensus.storage.files import replace_file, verified, with_checksum
 from fdn.errors import ConfigError, Conflict
 from fdn.runtime.membership.view import FIRST_VERSION, rank
+from fdn.values.entropy import random_bytes
 
 __all__ = (
     "ACKNOWLEDGED_FILE",
@@ -143,7 +144,7 @@ def default_name() -> str:
     host = "".join(c if (c.isascii() and c.isalnum()) or c == "-" else "-" for c in socket.gethostname().lower()).strip(
         "-"
     )
-    return f"{host[:40] or 'node'}-{os.urandom(4).hex()}"
+    return f"{host[:40] or 'node'}-{random_bytes(4).hex()}"
 
 
 def kept_name(data_dir: str) -> str:
@@ -168,7 +169,7 @@ def establish(name: str, data_dir: str) -> NodeIdentity:
     """
     if not data_dir:
         name = name or default_name()
-        return NodeIdentity(f"{name}-{os.urandom(8).hex()}", name, generation=1)
+        return NodeIdentity(f"{name}-{random_bytes(8).hex()}", name, generation=1)
     directory = Path(data_dir)
     try:
         directory.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -228,7 +229,7 @@ def _renew(directory: Path, name: str, lock_fd: int) -> NodeIdentity:
     kept = _read(directory / _FILE)
     if kept is None:
         name = name or default_name()
-        identity = NodeIdentity(f"{name}-{os.urandom(8).hex()}", name, 1, lock_fd, folder=directory)
+        identity = NodeIdentity(f"{name}-{random_bytes(8).hex()}", name, 1, lock_fd, folder=directory)
     else:
         if name and name != kept["name"]:
             raise ConfigError(
@@ -239,7 +240,7 @@ def _renew(directory: Path, name: str, lock_fd: int) -> NodeIdentity:
         identity.generation += 1
         if identity.has_log and not (directory / LOG_FOLDER).exists():
             # The node has voted and lost its record of the vote. It may vote again only under a new id.
-            identity.node, identity.generation = f"{identity.name}-{os.urandom(8).hex()}", 1
+            identity.node, identity.generation = f"{identity.name}-{random_bytes(8).hex()}", 1
             identity.has_log = False
     identity.keep()
     return identity

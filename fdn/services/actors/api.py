@@ -20,6 +20,7 @@ from fdn.services.actors.messages import ActorCall, CallOutcome, is_lost, pack, 
 from fdn.services.actors.requests import ActorInfo, FindActorClass, ListActors, MoveActor, ShowActor, StopActor
 from fdn.services.tasks.worker.running import task_of
 from fdn.values.durations import Duration, to_seconds
+from fdn.values.entropy import random_bytes
 
 if TYPE_CHECKING:
     from fdn.services.actors.declaration import ActorClass
@@ -73,7 +74,7 @@ class CallIds:
 
 
 def _new_id() -> str:
-    return os.urandom(10).hex()
+    return random_bytes(10).hex()
 
 
 class _ActorCaller:

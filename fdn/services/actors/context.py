@@ -4,7 +4,6 @@ import contextvars
 import datetime
 import functools
 import logging
-import os
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
@@ -14,6 +13,7 @@ from fdn.errors import BadRequest, ConfigError
 from fdn.scopes.context import get_scope
 from fdn.services.actors.messages import ActorAlarm, pack
 from fdn.values.durations import Duration, refuse_months, to_seconds
+from fdn.values.entropy import random_bytes
 
 if TYPE_CHECKING:
     from fdn.services.actors.declaration import ActorClass
@@ -136,7 +136,7 @@ class ActorContext:
         effects, named = self._of_call("submit"), {**(kwargs or {}), **keywords}
         options = {"id": id or None, "after": after, "at": at, "priority": priority}
         refuse_ambiguous(task, args, named, [key for key, it in options.items() if it is not None])
-        id = id or os.urandom(12).hex()
+        id = id or random_bytes(12).hex()
         entry = task_entry(task, args, named, id=id, after=after, at=at, priority=priority, now=effects.now)
         effects.outbox.append((entry.partition, entry.tenant, entry.request))
         return id

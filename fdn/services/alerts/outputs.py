@@ -25,6 +25,7 @@ from fdn.errors import ConfigError
 from fdn.runtime.diagnostics.redaction import redacted, redacted_tree
 from fdn.services.alerts.ledger import Alert, AlertEvent, finding
 from fdn.services.alerts.settings import AlertSettings
+from fdn.values.entropy import random_bytes
 
 __all__ = ("RESEND_S", "AlertOutputs", "OutputBusy", "message_of", "trial_event")
 
@@ -60,7 +61,7 @@ def trial_event(now: float) -> AlertEvent:
         "test", "", "this is a test", "an operator ran fdn alerts test", "fdn alerts ls", severity="warning"
     )
     return AlertEvent(
-        os.urandom(8).hex(), now, "firing", msgspec.structs.replace(found.alert, state="firing", since=now)
+        random_bytes(8).hex(), now, "firing", msgspec.structs.replace(found.alert, state="firing", since=now)
     )
 
 

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import contextvars
-import secrets
 from collections.abc import AsyncIterator, Coroutine, Iterator
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -28,6 +27,7 @@ from fdn.services.backup.restore import RESTORE_KEY, BackupRestore
 from fdn.services.backup.schedule import LAST_KEY, BackupSchedule, change_last
 from fdn.services.backup.settings import BackupSettings
 from fdn.transports.offload import offload
+from fdn.values.entropy import random_bytes
 
 if TYPE_CHECKING:
     from fdn.kernel import Kernel
@@ -234,7 +234,7 @@ class BackupPart(Part):
         return await run.hook(request.part).answer(request.verb, request.payload)
 
     def _new_run(self) -> BackupRun:
-        run = BackupRun(self.kernel, secrets.token_hex(8))
+        run = BackupRun(self.kernel, random_bytes(8).hex())
         run.requester = key if isinstance(key := asking.get(), bytes) else None
         asking.set("")  # from here on, this node asks with its own rights
         return run

@@ -54,8 +54,6 @@ class _StoreThread(DiskExecutor):
     def __init__(self) -> None:
         self._jobs: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
         self.post = self._jobs.put
-        self.finished = 0  # jobs
-        self.is_busy = False
         self._thread = threading.Thread(target=self._work, name="fdn-streams", daemon=True)
         self._thread.start()
 
@@ -194,7 +192,7 @@ class StreamDisk:
                 timer.cancel()
         writes = [write for write, _ in self._waiting]
         if writes:  # after a failure, they would leave a gap
-            self._thread.post(lambda: None if self._failure else self._write(writes))
+            self._post(lambda: None if self._failure else self._write(writes))
 
     def _submit(self) -> None:
         if self._is_closed:
@@ -203,10 +201,13 @@ class StreamDisk:
         self._submitted.set()
         self._submitted.clear()
         self._watch()
+        self._post(functools.partial(self._write_and_tell, taken))
+
+    def _post(self, job: Callable[[], None]) -> None:
         if self._is_virtual:
-            self._loop.run_in_executor(self._thread, self._write_and_tell, taken)
+            self._loop.run_in_executor(self._thread, job)
         else:
-            self._thread.post(functools.partial(self._write_and_tell, taken))
+            self._thread.post(job)
 
     def _write_and_tell(self, taken: list[tuple[StoreWrite, Callable[[], None] | None]]) -> None:
         self._write([write for write, _ in taken])

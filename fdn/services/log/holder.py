@@ -7,7 +7,6 @@ import asyncio
 import contextlib
 import logging
 import math
-import secrets
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, Generic, Protocol, TypeVar
 
@@ -20,6 +19,7 @@ from fdn.services.log.messages import CopyMessage
 from fdn.services.log.placement import COPIES_DEFAULT, CopyHealth, is_majority
 from fdn.services.log.records import EventBatch, StreamRow, node_of
 from fdn.services.log.replication import LogWrite, StreamCopy
+from fdn.values.entropy import random_bits
 
 __all__ = ("CopyHolder", "Led", "LedLog")
 
@@ -253,7 +253,7 @@ class CopyHolder(Generic[Led]):
                 await asyncio.sleep(_SWEEP_S)
 
     def _add(self, row: StreamRow, ends: dict[int, int], commit: int) -> StreamCopy:
-        copy = self.copies[row.name] = StreamCopy(self, self.me, secrets.randbits(53), row, ends, commit)
+        copy = self.copies[row.name] = StreamCopy(self, self.me, random_bits(53), row, ends, commit)
         return copy
 
     def _set_trust(self, trust: Trust) -> None:

@@ -8,7 +8,6 @@ import contextlib
 import contextvars
 import logging
 import math
-import secrets
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic
@@ -49,6 +48,7 @@ from fdn.services.log.store import StreamStore
 from fdn.transports.channel import Channel
 from fdn.transports.errors import OversizedEnvelope
 from fdn.transports.wire.envelope import NIL, Envelope, Kind
+from fdn.values.entropy import random_bits
 
 if TYPE_CHECKING:
     from fdn.kernel import Kernel
@@ -110,7 +110,7 @@ class LogsPart(Part, Generic[Led]):
             self.watch.doubt,
             self._late,
         )
-        self._boot = secrets.randbits(53)
+        self._boot = random_bits(53)
         self._disk: StreamDisk | None = None
         self._holder: CopyHolder[Led] | None = None
         self._open_failure = ""

@@ -3,7 +3,6 @@
 import contextlib
 import itertools
 import math
-import os
 import sqlite3
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -12,6 +11,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from fdn.consensus.storage import device
 from fdn.consensus.storage.database import IN_MEMORY, open_database, transaction
 from fdn.consensus.storage.mark import ProgressMark, Trust
 from fdn.errors import ConfigError, Corrupt
@@ -267,8 +267,7 @@ class StreamStore:
         return used * _PAGE_BYTES, spare * _PAGE_BYTES + self._disk_free_bytes()
 
     def _disk_free_bytes(self) -> int:
-        disk = os.statvfs(self.path.parent)
-        return disk.f_bavail * disk.f_frsize
+        return device.current.free_bytes(self.path.parent)
 
     # -- opening
 

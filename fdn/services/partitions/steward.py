@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import logging
-import secrets
 from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, Final
 
@@ -14,6 +13,7 @@ from fdn.services.partitions.led import LedPartition
 from fdn.services.partitions.placement import first_row, is_wrecked, next_hand_over
 from fdn.services.partitions.requests import NAMES, AwaitPartitions, CreatePartitions
 from fdn.services.partitions.store import is_volatile
+from fdn.values.entropy import random_bytes
 
 if TYPE_CHECKING:
     from fdn.services.partitions.part import PartitionsPart
@@ -75,7 +75,7 @@ class PartitionSteward:
             if (found := recovered(row, health.up)) is not None:
                 return found
             if may_empty and health.fit:
-                return first_row(row, secrets.token_hex(8), health.fit, row.policy.copies)
+                return first_row(row, random_bytes(8).hex(), health.fit, row.policy.copies)
             hint = "start one of its nodes, or pass --empty to give its tasks and actors up"
             raise NoQuorum(f"no copy of partition {row.name} is running", hint=hint)
 
@@ -114,7 +114,7 @@ class PartitionSteward:
                 hint="start nodes with --data-dir, or upgrade them",
             )
         await self._catalog.declare_each(
-            NAMES, lambda row: row if row.uid else first_row(row, secrets.token_hex(8), stores, copies)
+            NAMES, lambda row: row if row.uid else first_row(row, random_bytes(8).hex(), stores, copies)
         )
 
     async def _step(self) -> bool:

@@ -3,7 +3,6 @@
 import asyncio
 import dataclasses
 import logging
-import secrets
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
@@ -25,6 +24,7 @@ from fdn.services.streams.requests import (
     UpdateStream,
 )
 from fdn.settings.streams import StreamSettings, checked_stream
+from fdn.values.entropy import random_bytes
 
 if TYPE_CHECKING:
     from fdn.services.streams.part import StreamsPart
@@ -166,7 +166,7 @@ class StreamDeclarations:
                     hint="start nodes with --data-dir, or lower `copies`",
                 )
             copies = tuple(ranked(name, stores)[: policy.copies or COPIES_DEFAULT])
-            return StreamRow(name, secrets.token_hex(8), row.version + 1, policy, epoch=1, copies=copies)
+            return StreamRow(name, random_bytes(8).hex(), row.version + 1, policy, epoch=1, copies=copies)
 
         async with self._turn:
             await catalog.declare(name, decide)

@@ -5,7 +5,6 @@ A restored stream keeps the sequence numbers and times of its events. A gap foll
 
 import asyncio
 import contextlib
-import secrets
 from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from typing import Any, Final
 
@@ -23,6 +22,7 @@ from fdn.services.log.replication import StreamCopy
 from fdn.services.log.settings import StreamingSettings
 from fdn.services.streams.led import LedStream
 from fdn.services.streams.requests import AwaitCatalog
+from fdn.values.entropy import random_bytes
 
 __all__ = ("RestoringStream", "StreamBackupServer", "StreamsBackup")
 
@@ -248,7 +248,7 @@ class StreamsBackup(LogsBackup):
                 if other != name and catalog.row(other).uid:
                     text = f"the subjects of stream {name} overlap those of stream {other}"
                     raise Conflict(text, hint=f"delete or change {other}, and repeat the restore")
-            uid = secrets.token_hex(8)
+            uid = random_bytes(8).hex()
             return StreamRow(name, uid, row.version + 1, policy, epoch=1, copies=copies, restoring=True)
 
         await catalog.declare(name, created)

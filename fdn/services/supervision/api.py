@@ -1,6 +1,5 @@
 """`spawn` and `children` on nodes and clients, and the descriptions `fdn.Child` and `fdn.Supervisor`."""
 
-import os
 from collections.abc import AsyncIterator, Callable, Mapping
 from typing import Any, Final, TypedDict, TypeVarTuple, Unpack, get_args, overload
 
@@ -26,6 +25,7 @@ from fdn.services.supervision.requests import (
     StopTree,
 )
 from fdn.values.durations import Duration, to_seconds
+from fdn.values.entropy import random_bytes
 
 __all__ = ("Child", "ChildTree", "Children", "Supervisor", "spawn")
 
@@ -336,7 +336,7 @@ async def spawn(  # type: ignore[misc]  # mypy does not match `*args: Any` with 
         Conflict: A different tree runs under that name, and `change` is false.
         Overloaded: The cluster has `supervision.children_max` children.
     """
-    token = os.urandom(8).hex()
+    token = random_bytes(8).hex()
     if not isinstance(child, Child | Supervisor):
         child = Child(child, *args, on=on, match=match, restart=restart)
     elif args or on or match or restart != "permanent" or (name and isinstance(child, Supervisor)):

@@ -1,7 +1,6 @@
 """Arguments and results on their way into a partition: encoding, size limit and chunks."""
 
 import hashlib
-import os
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
@@ -11,6 +10,7 @@ from fdn.errors import BadRequest, Corrupt
 from fdn.messages.encoding import encode_inline
 from fdn.services.tasks.arguments import split_arguments
 from fdn.services.tasks.requests import CHUNK_BYTES, INLINE_BYTES_MAX, StoredFile
+from fdn.values.entropy import random_bytes
 from fdn.values.units import format_size
 
 __all__ = ("chunks_of", "file_of", "joined", "outline_of", "pack_arguments", "pack_value", "too_large")
@@ -56,7 +56,7 @@ def outline_of(packed: bytes) -> bytes:
 
 def file_of(packed: bytes, file_id: str = "") -> StoredFile:
     """Name a new file for a large value. The default id is random."""
-    return StoredFile(file_id or os.urandom(12).hex(), len(packed), hashlib.sha256(packed).digest())
+    return StoredFile(file_id or random_bytes(12).hex(), len(packed), hashlib.sha256(packed).digest())
 
 
 def chunks_of(packed: bytes) -> Iterator[tuple[int, bytes]]:

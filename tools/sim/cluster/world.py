@@ -8,11 +8,13 @@ import asyncio
 import collections
 import dataclasses
 import random
+import traceback
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import Any, ClassVar, Final, Generic, Literal, TypeVar
 
 import fdn
+from fdn.testing.nemesis import Injected
 from tools.sim.history import History, Outcome
 
 __all__ = ("PASSING", "Answer", "Injected", "Process", "Workload", "World")
@@ -69,16 +71,6 @@ class Answer(Generic[_T]):
         return self.outcome is Outcome.OK
 
 
-@dataclasses.dataclass(kw_only=True)
-class Injected:
-    """A fault that happened. An oracle may excuse a result with it only where the manual states that limit."""
-
-    kind: str
-    names: tuple[str, ...]
-    began_at: float
-    ended_at: float | None = None
-
-
 class World:
     """The record of one run. All its times are seconds of the loop's clock, which no fault changes.
 
@@ -87,17 +79,25 @@ class World:
         folder: A directory that all processes share, and that no fault touches.
         state_nodes: The initial number of state nodes.
         processes: Every process so far.
-        faults: Every fault so far. A graceful stop, a new node and a retirement are faults too.
+        faults: Every fault so far. A graceful stop, a new node and a retirement are faults too. An oracle may excuse
+            a result with a fault only where the manual states that limit.
         is_busy: True until the faults heal.
         history: A record for `tools.sim.linearizability`.
         wall: Returns the true wall clock, in seconds since 1970.
     """
 
-    def __init__(self, seed: int, folder: Path, state_nodes: int, wall: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        seed: int,
+        folder: Path,
+        state_nodes: int,
+        loop: asyncio.AbstractEventLoop,
+        wall: Callable[[asyncio.AbstractEventLoop], float],
+    ) -> None:
         self.rng = random.Random(f"{seed} workloads")
         self.folder = folder
         self.state_nodes = state_nodes
-        self.wall = wall
+        self.wall: Callable[[], float] = lambda: wall(loop)
         self.processes: list[Process] = []
         self.faults: list[Injected] = []
         self.is_busy = True
@@ -106,7 +106,7 @@ class World:
         self.reached: collections.Counter[str] = collections.Counter()
         self.violations: list[str] = []
         self.trace: list[tuple[float, str]] = []
-        self._loop = asyncio.get_running_loop()
+        self._loop = loop
 
     @property
     def now(self) -> float:
@@ -130,7 +130,13 @@ class World:
         """
         if not condition:
             self.violations.append(f"{promise}\n  {evidence}")
-            self.note(f"VIOLATED {promise}: {evidence}")
+            self.note(f"VIOLATED {promise}")
+
+    def report(self, promise: str, error: BaseException, evidence: str = "") -> None:
+        """Fail the run because of an error that nothing expects."""
+        where = "".join(traceback.format_exception(error, limit=-6))
+        self.violations.append(f"{promise}: {type(error).__name__}\n  {evidence}\n{where}")
+        self.note(f"VIOLATED {promise}: {type(error).__name__}")
 
     async def ask(
         self, process: Process, what: str, request: Awaitable[_T], expected: tuple[type[Exception], ...] = ()
@@ -176,10 +182,12 @@ class Workload:
     Attributes:
         NAME: The feature, for the command line.
         RARE: The states that a long run must reach, each prefixed with `NAME`, such as `locks: lease expired`.
+        PROBLEMS: The kinds of problem that the workload causes on purpose.
     """
 
     NAME: ClassVar[str]
     RARE: ClassVar[tuple[str, ...]] = ()
+    PROBLEMS: ClassVar[tuple[str, ...]] = ()
 
     def __init__(self, world: World) -> None:
         self.world = world

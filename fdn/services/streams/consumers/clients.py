@@ -10,6 +10,7 @@ from fdn.services.streams.consumers.handling import event_handler
 from fdn.services.streams.consumers.options import durable_options
 from fdn.services.streams.consumers.subscription import DurableSubscription
 from fdn.values.durations import Duration, to_seconds
+from fdn.values.entropy import random_bytes
 
 __all__ = ("client_subscription", "subscribe_durably")
 
@@ -33,7 +34,7 @@ async def client_subscription(
 ) -> DurableSubscription[Any]:
     """Open a durable subscription. `options` are those of `durable_options`."""
     checked = durable_options(pattern, handler, **options)
-    consumer = f"{os.uname().nodename} pid {os.getpid()}//{os.urandom(5).hex()}"
+    consumer = f"{os.uname().nodename} pid {os.getpid()}//{random_bytes(5).hex()}"
     adapted = None if handler is None else event_handler(handler, payload)
     subscription = DurableSubscription[Any](port, checked, consumer, adapted, payload, on_closed)
     await subscription._open(to_seconds("timeout", timeout, error=ConfigError))

@@ -3,8 +3,6 @@
 import contextlib
 import datetime
 import logging
-import os
-import time
 import uuid
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, TypeAlias
@@ -16,6 +14,7 @@ from fdn.services.tasks.face.definition import TaskDefinition, definition_of, no
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, NewTask
 from fdn.services.tasks.values import pack_arguments
 from fdn.values.durations import Duration, refuse_months, to_seconds
+from fdn.values.entropy import random_bytes, wall_ms
 
 __all__ = ("StartTime", "new_task", "new_task_id", "read_call", "valid_arguments", "valid_task_id")
 
@@ -111,7 +110,7 @@ def new_task(
 
 def new_task_id() -> str:
     """Return a random id. Ids sort by time, which keeps the writes of an index close together."""
-    return f"{time.time_ns() // 1_000_000:011x}{os.urandom(7).hex()}"
+    return f"{wall_ms():011x}{random_bytes(7).hex()}"
 
 
 def valid_arguments(args: Sequence[Any]) -> Sequence[Any]:

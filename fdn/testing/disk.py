@@ -1,0 +1,308 @@
+"""The simulated disk of a node: real files, with latency, errors, and the losses of a power cut.
+
+The stores reach it through `fdn.consensus.storage.device`, and through the jobs of their executors. A job happens at
+the end of its latency, so a crash before that loses it. A power cut keeps the names of all files, and loses content.
+"""
+
+import asyncio
+import collections
+import concurrent.futures
+import contextlib
+import errno
+import fcntl
+import functools
+import os
+import random
+import shutil
+import sqlite3
+import sys
+import weakref
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
+
+from fdn.consensus.storage import device
+from fdn.transports.offload import DiskExecutor
+
+if TYPE_CHECKING:
+    from fdn.testing.machine import SimulatedMachine
+
+__all__ = ("Condition", "Files", "SimulatedDisk", "disk_of")
+
+Condition = Literal["healthy", "full", "failing"]
+Files = Mapping[Path, bytes]
+
+_T = TypeVar("_T")
+_Job = tuple[Callable[[], Any], "asyncio.Future[Any]"]
+_SECTOR_BYTES: Final = 512
+_WAL_HEADER_BYTES: Final = 32
+_FRAME_HEADER_BYTES: Final = 24
+_FRAME_CHECKSUM_AT: Final = 16
+_WRITES: Final = ("INSERT", "UPDATE", "DELETE", "REPLACE", "CREATE", "DROP", "ALTER", "VACUUM")
+_ERRORS: Final = {
+    "full": (errno.ENOSPC, sqlite3.SQLITE_FULL, "database or disk is full"),
+    "failing": (errno.EIO, sqlite3.SQLITE_IOERR, "disk I/O error"),
+}
+_mounted: "dict[Path, SimulatedDisk]" = {}
+_executors: "weakref.WeakKeyDictionary[concurrent.futures.Executor, SimulatedDisk]" = weakref.WeakKeyDictionary()
+
+
+class SimulatedDisk:
+    """The disk under one `data_dir`.
+
+    Attributes:
+        folder: The directory.
+        condition: A full or failing disk refuses every commit and every sync.
+        synced: The content of each file at its last sync.
+        latency_s: The mean duration of a job. Above 0, jobs run on the loop, and nothing is really synced.
+        torn_writes: The number of writes that a crash has left in part.
+    """
+
+    def __init__(self, folder: Path, machine: "SimulatedMachine", rng: random.Random) -> None:
+        self.folder = folder.resolve()
+        self.condition: Condition = "healthy"
+        self.latency_s = 0.0
+        self.torn_writes = 0
+        self._machine = machine
+        self._rng = rng
+        self._queues: dict[concurrent.futures.Executor, collections.deque[_Job]] = {}
+        self.synced: dict[Path, bytes] = {}
+        self._connections: weakref.WeakSet[sqlite3.Connection] = weakref.WeakSet()
+        self._watchers: list[asyncio.Future[None]] = []
+        self._self_syncing: set[Path] = set()  # databases whose every commit is synced, and their write-ahead logs
+        self._survivors: dict[Path, bytes] | None = None
+        _mounted[self.folder] = self
+        device.current = _MOUNTS
+
+    def next_job(self) -> "asyncio.Future[None]":
+        """Return a future that ends when the next job begins."""
+        self._watchers.append(future := asyncio.get_running_loop().create_future())
+        return future
+
+    def unmount(self) -> None:
+        """End the simulation of this disk."""
+        self.settle()
+        if _mounted.get(self.folder) is self:
+            del _mounted[self.folder]
+
+    # -- jobs
+
+    def run(self, executor: concurrent.futures.Executor, job: Callable[[], _T]) -> "asyncio.Future[_T]":
+        """Run a job after the executor's earlier jobs, and after the disk's latency."""
+        future: asyncio.Future[_T] = asyncio.get_running_loop().create_future()
+        queue = self._queues.setdefault(executor, collections.deque())
+        queue.append((job, future))
+        if len(queue) == 1:
+            self._begin(executor, queue)
+        return future
+
+    def _begin(self, executor: concurrent.futures.Executor, queue: collections.deque[_Job]) -> None:
+        loop = asyncio.get_running_loop()
+        latency_s = 0.0 if self._machine.is_down else self.latency_s * self._rng.uniform(0.5, 1.5)
+        if isinstance(executor, DiskExecutor):
+            executor.is_busy = True
+        while self._watchers:
+            self._watchers.pop().set_result(None)
+        self._machine.schedule(loop, loop.time() + latency_s, self._finish, executor, queue[0])
+
+    def _finish(self, executor: concurrent.futures.Executor, due: _Job) -> None:
+        queue = self._queues.get(executor)
+        if not queue or queue[0] is not due:
+            return  # a crash has finished it
+        job, future = due
+        if not future.cancelled():
+            try:
+                future.set_result(job())
+            except Exception as error:
+                future.set_exception(error)
+        queue.popleft()
+        if isinstance(executor, DiskExecutor):
+            executor.finished += 1
+            executor.is_busy = False
+        if queue:
+            self._begin(executor, queue)
+        else:
+            del self._queues[executor]
+
+    # -- a power cut
+
+    def boot(self) -> None:
+        """Prepare for a new process. All that the directory holds counts as synced."""
+        self.settle()
+        self.synced = self.read()
+
+    def crash(self) -> None:
+        """Decide what survives a power cut now. The files change in `settle`, when the process has closed them."""
+        before = self.read()
+        survivors = {path: self._after_cut(path, content) for path, content in before.items()}
+        for executor, queue in list(self._queues.items()):
+            self._machine.call(self._finish, executor, queue[0])  # shows the write that the cut interrupts
+        after = self.read() if self.latency_s else before
+        for path, old in before.items():
+            database = path.with_name(path.name.removesuffix("-wal"))
+            is_log = database != path and path in self._self_syncing
+            if is_log and after.get(path, old) != old and after.get(database) == before.get(database):
+                survivors[path] = self._torn_log(old, after[path])
+        self._survivors = survivors
+
+    def settle(self) -> None:
+        """Leave only what has survived the last crash."""
+        if self._survivors is None:
+            return
+        survivors, self._survivors = self._survivors, None
+        while self._connections:
+            self._connections.pop().close()
+        # A new file drops the locks of the former process. A `.origin` file must stay, or it would show a copy.
+        kept = {path for path in survivors if path.suffix == ".origin"}
+        for path in self._paths():
+            if path not in kept:
+                path.unlink()
+        self._write({path: content for path, content in survivors.items() if path not in kept})
+
+    def _after_cut(self, path: Path, content: bytes) -> bytes:
+        """Return a file after a power cut. Each sector that was written and not synced is old or new."""
+        if path in self._self_syncing or content in self.synced.values():  # a synced file may have been renamed
+            return content
+        old = self.synced.get(path, b"")
+        if self._rng.random() < 0.5:
+            return old
+        self.torn_writes += 1
+        versions = (old.ljust(len(content), b"\0"), content)
+        starts = range(0, len(content), _SECTOR_BYTES)
+        return b"".join(self._rng.choice(versions)[start : start + _SECTOR_BYTES] for start in starts)
+
+    def _torn_log(self, old: bytes, new: bytes) -> bytes:
+        """Return SQLite's write-ahead log with only a part of its next commit, which is too short to count."""
+        if len(new) < _WAL_HEADER_BYTES or old[:_WAL_HEADER_BYTES] != new[:_WAL_HEADER_BYTES]:
+            return old
+        size = _FRAME_HEADER_BYTES + int.from_bytes(new[8:12], "big")
+        changed = [at for at in range(_WAL_HEADER_BYTES, len(new), size) if old[at : at + size] != new[at : at + size]]
+        commit = next((at for at in changed if any(new[at + 4 : at + 8])), None)
+        if commit is None:
+            return old
+        self.torn_writes += 1
+        end = self._rng.randint(changed[0], commit + _FRAME_CHECKSUM_AT)
+        return new[:end] + old[end:]
+
+    # -- damage
+
+    def read(self) -> dict[Path, bytes]:
+        """Return the content of all files."""
+        return {path: path.read_bytes() for path in self._paths()}
+
+    def copy(self) -> Files:
+        """Return the files that a restart would find, if nothing more were lost."""
+        return self.read() if self._survivors is None else dict(self._survivors)
+
+    def replace(self, files: Files) -> None:
+        """Replace the directory by new files."""
+        self._survivors = None
+        shutil.rmtree(self.folder, ignore_errors=True)
+        self._write(files)
+
+    def flip_bits(self, count: int) -> list[Path]:
+        """Flip bits in bytes that are in use. Returns the damaged files."""
+        files = {path: bytearray(content) for path, content in self.copy().items() if any(content)}
+        damaged = self._rng.choices([*files], k=count if files else 0)
+        for path in damaged:
+            content = files[path]
+            at = self._rng.randrange(len(content.rstrip(b"\0")))
+            at += len(content[at:]) - len(content[at:].lstrip(b"\0"))
+            content[at] ^= 1 << self._rng.randrange(8)
+            if self._survivors is None:
+                path.write_bytes(content)
+            else:
+                self._survivors[path] = bytes(content)
+        return damaged
+
+    def _paths(self) -> list[Path]:
+        return sorted(Path(folder, name) for folder, _, names in os.walk(self.folder) for name in names)
+
+    def _write(self, files: Files) -> None:
+        for path, content in files.items():
+            path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+            path.touch(0o600)
+            path.write_bytes(content)
+
+
+class _Connection(sqlite3.Connection):
+    """A connection to a database on a simulated disk."""
+
+    def __init__(self, disk: SimulatedDisk, path: Path, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._disk = disk
+        self._path = path
+        disk._connections.add(self)
+
+    def execute(self, sql: str, parameters: Any = (), /) -> sqlite3.Cursor:
+        if self._disk.condition != "healthy":
+            self._refuse_commit(sql)
+        if sql == "PRAGMA synchronous=FULL":
+            self._disk._self_syncing |= {self._path, Path(f"{self._path}-wal")}
+            if self._disk.latency_s:
+                sql = "PRAGMA synchronous=OFF"
+        return super().execute(sql, parameters)
+
+    def executemany(self, sql: str, parameters: Any, /) -> sqlite3.Cursor:
+        if self._disk.condition != "healthy":
+            self._refuse_commit(sql)
+        return super().executemany(sql, parameters)
+
+    def executescript(self, script: str, /) -> sqlite3.Cursor:
+        if self._disk.condition != "healthy":
+            self._refuse_commit("COMMIT")
+        return super().executescript(script)
+
+    def _refuse_commit(self, sql: str) -> None:
+        if sql.startswith("COMMIT") or (not self.in_transaction and sql.lstrip().startswith(_WRITES)):
+            self.rollback()
+            _, code, text = _ERRORS[self._disk.condition]
+            error = sqlite3.OperationalError(text)
+            error.sqlite_errorcode = code
+            raise error
+
+
+class _Mounts(device.Device):
+    """Sends each request to the simulated disk of its path, or else to the real one."""
+
+    def sync(self, descriptor: int) -> None:
+        disk = _disk_at(path := _path_of(descriptor)) if _mounted else None
+        if disk is not None and disk.condition != "healthy":
+            code = _ERRORS[disk.condition][0]
+            raise OSError(code, os.strerror(code))
+        if disk is None or not disk.latency_s:
+            super().sync(descriptor)
+        if disk is not None and path not in disk._self_syncing and not path.name.endswith("-wal"):
+            with contextlib.suppress(IsADirectoryError, FileNotFoundError):
+                disk.synced[path] = path.read_bytes()
+
+    def connection_class(self, database: Path) -> Any:
+        disk = _disk_at(path := database.resolve())
+        return None if disk is None else functools.partial(_Connection, disk, path)
+
+    def free_bytes(self, folder: Path) -> int:
+        disk = _disk_at(folder.resolve())
+        return 0 if disk is not None and disk.condition == "full" else super().free_bytes(folder)
+
+
+_MOUNTS: Final = _Mounts()
+
+
+def disk_of(executor: concurrent.futures.Executor, machine: "SimulatedMachine | None") -> SimulatedDisk | None:
+    """Return the disk that runs an executor's next job, or None if a thread runs it."""
+    disk = _executors.get(executor) or (machine and machine.disk)
+    if disk is None:
+        return None
+    if isinstance(executor, DiskExecutor):
+        _executors[executor] = disk  # its jobs keep their order, even if the test itself causes one
+    return disk if disk.latency_s or executor in disk._queues else None
+
+
+def _disk_at(path: Path) -> SimulatedDisk | None:
+    return next((_mounted[it] for it in (path, *path.parents) if it in _mounted), None)
+
+
+def _path_of(descriptor: int) -> Path:
+    if sys.platform == "darwin":
+        return Path(os.fsdecode(fcntl.fcntl(descriptor, fcntl.F_GETPATH, bytes(1024)).rstrip(b"\0")))
+    return Path(os.readlink(f"/proc/self/fd/{descriptor}"))

@@ -1,0 +1,122 @@
+"""One machine of a test cluster. All machines share one loop, so each task and callback knows its machine.
+
+Tasks and futures also carry a number as their hash. A set of them then has the same order in every run.
+"""
+
+import asyncio
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from fdn.transports.cables import NetworkHost
+
+if TYPE_CHECKING:
+    from fdn.testing.disk import SimulatedDisk
+
+__all__ = ("NumberedFuture", "OwnedCallback", "OwnedTask", "OwnedTimer", "SimulatedMachine")
+
+_T = TypeVar("_T")
+_END_OF_SLEEP: Final = asyncio.futures._set_result_unless_cancelled  # type: ignore[attr-defined]
+
+
+class SimulatedMachine(NetworkHost):
+    """The machine of a node or a client. It outlives the node's restarts.
+
+    Attributes:
+        disk: The disk with the node's `data_dir`.
+        crashes: The number of its crashes. A sleep from before a crash never ends.
+        is_down: Whether its process has crashed, and no new one has started.
+    """
+
+    def __init__(self, name: str) -> None:
+        super().__init__(name)
+        self.disk: SimulatedDisk | None = None
+        self.crashes = 0
+        self.is_down = False
+        self._held: list[asyncio.Handle] = []
+
+    def __repr__(self) -> str:
+        return f"<SimulatedMachine {self.name}>"
+
+    def call(self, function: Callable[..., _T], *arguments: Any) -> _T:
+        """Call a function as this machine, so that the tasks and timers that it makes are the machine's."""
+        loop: Any = asyncio.get_running_loop()
+        if not hasattr(loop, "machine"):  # a loop in real time
+            return function(*arguments)
+        former, loop.machine = loop.machine, self
+        try:
+            return function(*arguments)
+        finally:
+            loop.machine = former
+
+    def schedule(
+        self, loop: asyncio.AbstractEventLoop, when: float | None, callback: Callable[..., None], *arguments: Any
+    ) -> asyncio.Handle:
+        return self.call(super().schedule, loop, when, callback, *arguments)
+
+    def resume(self) -> None:
+        """End a pause. The callbacks that became due meanwhile run in their order."""
+        self.is_paused = False
+        asyncio.get_running_loop()._ready.extend(self._held)  # type: ignore[attr-defined]
+        self._held.clear()
+
+    def run(self, handle: asyncio.Handle) -> None:
+        """Run a callback of this machine, or keep it for the end of the pause."""
+        if self.is_paused:
+            self._held.append(handle)
+            return
+        loop = handle._loop  # type: ignore[attr-defined]
+        loop.machine = self
+        try:
+            asyncio.Handle._run(handle)
+        finally:
+            loop.machine = None
+
+
+class OwnedCallback(asyncio.Handle):
+    """A callback of a machine."""
+
+    __slots__ = ("machine",)
+    machine: SimulatedMachine
+
+    def _run(self) -> None:
+        self.machine.run(self)
+
+
+class OwnedTimer(asyncio.TimerHandle):
+    """A timer of a machine's process. After a crash, only the timers that the teardown needs still fire."""
+
+    __slots__ = ("_crashes", "_machine")
+
+    def own(self, machine: SimulatedMachine) -> None:
+        """Give the timer to a machine, and mark it as scheduled."""
+        self._machine = machine
+        self._crashes = machine.crashes
+        self._scheduled = True
+
+    def _run(self) -> None:
+        if self._crashes == self._machine.crashes or self._callback is not _END_OF_SLEEP:  # type: ignore[attr-defined]
+            self._machine.run(self)
+
+
+class OwnedTask(asyncio.Task[Any]):
+    """A task of a machine, or of the test itself."""
+
+    __slots__ = ("_number", "machine")
+
+    def __init__(self, work: Any, number: int, machine: SimulatedMachine | None, **options: Any) -> None:
+        self._number = number
+        self.machine = machine
+        super().__init__(work, **options)
+
+    def __hash__(self) -> int:
+        return self._number
+
+
+class NumberedFuture(asyncio.Future[Any]):
+    """A future with a fixed hash."""
+
+    __slots__ = ("number",)
+    number: int
+
+    def __hash__(self) -> int:
+        return self.number

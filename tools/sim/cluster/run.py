@@ -1,0 +1,276 @@
+"""One seed of `sim cluster`: draw it, play it, and judge what no single workload judges."""
+
+import asyncio
+import collections
+import dataclasses
+import hashlib
+import importlib
+import logging
+import pkgutil
+import random
+import re
+import tempfile
+import time
+import traceback
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import fdn
+from fdn.scopes.context import clock_var
+from fdn.testing.clock import STARTS_AT, VirtualLoop
+from fdn.testing.nemesis import PlannedFault, draw_faults
+from fdn.testing.trials import repeatable
+from tools.sim.cluster import workloads
+from tools.sim.cluster.shapes import ShapeNemesis, SimCluster, draw_shape
+from tools.sim.cluster.world import PASSING, Process, Workload, World
+
+__all__ = ("RARE", "WORKLOADS", "Played", "Recipe", "play")
+
+_FAULTS_S: Final = (15.0, 30.0, 45.0)
+_FINISH_S: Final = 300.0  # for the work that is left after the healing
+_JUDGE_S: Final = 600.0
+_PROBLEMS_S: Final = 16 * 60.0  # the longest window of a problem is 15 minutes
+_BUSY_S_MAX: Final = 90.0
+# The manual lists these kinds for minutes after their cause has ended. They tell of the faults, and not of the present.
+_REMEMBERED: Final = (
+    *("crash_loop", "node_flapping", "leader_changes", "traffic_stopped", "error_budget", "service_missing"),
+    *("subscription_failing", "retry_storm", "service_slow", "instance_worse", "events_dropped"),
+)
+RARE: Final = (
+    "cluster: a crash tore a write",
+    "cluster: a node was retired",
+    "cluster: a damaged directory was replaced",
+    "cluster: a start failed",
+)
+
+
+def _find_workloads() -> Iterator[type[Workload]]:
+    for module in pkgutil.iter_modules(workloads.__path__):
+        found = vars(importlib.import_module(f"{workloads.__name__}.{module.name}")).values()
+        yield from (it for it in found if isinstance(it, type) and issubclass(it, Workload) and "NAME" in vars(it))
+
+
+WORKLOADS: Final[Mapping[str, type[Workload]]] = {kind.NAME: kind for kind in _find_workloads()}
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Recipe:
+    """All that decides a run.
+
+    Attributes:
+        features: The workloads to draw from.
+        kinds: The kinds of fault to draw from.
+        nodes: The number of state nodes, or None to draw it.
+        only: The numbers of the faults that happen, or None for all.
+    """
+
+    seed: int
+    features: Sequence[str]
+    kinds: Sequence[str]
+    nodes: int | None = None
+    only: Collection[int] | None = None
+
+    @property
+    def duration_s(self) -> float:
+        return random.Random(f"{self.seed} duration").choice(_FAULTS_S)
+
+    def faults(self) -> list[PlannedFault]:
+        drawn = draw_faults(self.seed, self.kinds, self.duration_s)
+        return [it for it in drawn if self.only is None or it.number in self.only]
+
+    def workloads(self) -> list[str]:
+        rng = random.Random(f"{self.seed} features")
+        return sorted(rng.sample(self.features, min(len(self.features), rng.randint(2, 4))))
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Played:
+    """The result of a run.
+
+    Attributes:
+        violations: The first line of each names the broken promise.
+        digest: A hash of the trace, and of the time and the hosts of every message.
+        trace: The requests, faults and log lines, if the run has failed or was asked for them.
+    """
+
+    recipe: Recipe
+    shape: str
+    violations: Sequence[str]
+    digest: str
+    acknowledged: int
+    faults: Sequence[str]
+    fault_kinds: Mapping[str, int]
+    reached: Mapping[str, int]
+    virtual_s: float
+    processor_s: float
+    trace: Sequence[str]
+
+
+class _Hygiene(logging.Handler):
+    """Fails the run for each traceback in a log, unless a workload has raised the error on purpose."""
+
+    def __init__(self, world: World, loop: VirtualLoop) -> None:
+        super().__init__()
+        self.lines: list[tuple[float, str]] = []
+        self._world = world
+        self._loop = loop
+
+    def emit(self, record: logging.LogRecord) -> None:
+        machine = self._loop.machine
+        if machine is not None and machine.is_down:
+            return  # a real process says nothing after its crash
+        who = "" if machine is None else machine.name
+        self.lines.append((self._loop.time(), f"    [{who} {record.levelname}] {record.getMessage()}"))
+        if record.exc_info and (error := record.exc_info[1]) is not None and not _is_planned(error):
+            self._world.report(f"hygiene: a traceback in the log of {record.name}", error, record.getMessage())
+
+
+def _is_planned(error: BaseException) -> bool:
+    """Return whether a workload's own code has raised the error, or has let an error of a request through."""
+    if "planned" in f"{type(error).__name__} {error}".lower():
+        return True
+    files = [frame.filename for frame in traceback.extract_tb(error.__traceback__)]
+    own = [name for name in files if name.startswith(workloads.__path__[0])]
+    return bool(own) and isinstance(error, fdn.Error)
+
+
+def play(recipe: Recipe, *, keeps_trace: bool = False) -> Played:
+    """Run one seed."""
+    began_s = time.process_time()
+    with repeatable(recipe.seed), tempfile.TemporaryDirectory(prefix="fdn-sim-") as folder:
+        loop = VirtualLoop(_BUSY_S_MAX)
+        run = _Run(recipe, Path(folder), loop)
+        try:
+            loop.run_until_complete(run.play())
+        except Exception as error:
+            run.world.report("liveness: the run did not end", error)
+        finally:
+            run.close()
+        return run.result(time.process_time() - began_s, keeps_trace)
+
+
+class _Run:
+    def __init__(self, recipe: Recipe, folder: Path, loop: VirtualLoop) -> None:
+        self._recipe = recipe
+        self._loop = loop
+        self._shape = draw_shape(recipe.seed, recipe.nodes)
+        self._cluster = cluster = SimCluster(recipe.seed, self._shape)
+        self._messages = hashlib.sha256()
+        self.world = cluster.world = World(recipe.seed, folder, self._shape.state_nodes, loop, cluster._wall)
+        self._hygiene = _Hygiene(self.world, loop)
+        self._logger = logging.getLogger("fdn")
+        self._logged_as = self._logger.level, self._logger.propagate
+
+    async def play(self) -> None:
+        cluster, world, shape = self._cluster, self.world, self._shape
+        self._watch()
+        cluster.workloads = [WORKLOADS[name](world) for name in self._recipe.workloads()]
+        nemesis = ShapeNemesis(cluster, self._recipe.faults())
+        world.faults = nemesis.injected
+        names = [f"n{it + 1}" for it in range(shape.state_nodes)] + [f"w{it + 1}" for it in range(shape.workers)]
+        starts = [asyncio.create_task(nemesis.first_start(name, cluster.settings_of(name))) for name in names]
+        await asyncio.sleep(0)
+        for number in range(shape.clients):
+            cluster.start_client(f"c{number + 1}")
+        nemesis.begin()
+        await asyncio.sleep(self._recipe.duration_s)
+        await nemesis.end()
+        await asyncio.gather(*starts)
+        world.is_busy = False
+        world.note("all faults have ended")
+        await self._judge(nemesis)
+        await cluster.close()
+
+    async def _judge(self, nemesis: ShapeNemesis) -> None:
+        cluster, world = self._cluster, self.world
+        try:
+            await cluster.settle()
+        except AssertionError as error:
+            world.require(False, "liveness: the members do not see each other", error)
+            return
+        judge = cluster.start_client("judge", drives=False)
+        ends_at = world.now + _FINISH_S
+        for workload in cluster.workloads:
+            while (left := await workload.unfinished(judge)) and world.now < ends_at:
+                await nemesis.replace_damaged()
+                await asyncio.sleep(1.0)
+            world.require(not left, f"liveness: {workload.NAME} has work that does not end", left)
+        for workload in cluster.workloads:
+            try:
+                async with asyncio.timeout(_JUDGE_S):
+                    await workload.judge(judge)
+            except Exception as error:
+                world.report(f"{workload.NAME}: the oracle raised", error)
+        if not world.violations:
+            await self._judge_problems(judge, nemesis)
+
+    async def _judge_problems(self, judge: Process, nemesis: ShapeNemesis) -> None:
+        expected = {*_REMEMBERED, *(kind for workload in self._cluster.workloads for kind in workload.PROBLEMS)}
+        ends_at, pause_s = self.world.now + _PROBLEMS_S, 1.0
+        while True:
+            await nemesis.replace_damaged()
+            try:
+                problems = await judge.api.problems.ls()
+                left = [f"{it.id}: {it.sentence}" for it in problems if it.kind not in expected]
+                left += [f"missing: {name} gives no answer" for name in problems.missing]
+            except PASSING as error:
+                left = [f"unanswered: {error}"]
+            if not left or self.world.now > ends_at:
+                break
+            self.world.note(f"problems: {[it.partition(': ')[0] for it in left]}")
+            await asyncio.sleep(pause_s := min(60.0, 1.5 * pause_s))
+        for line in left:
+            self.world.require(False, f"liveness: the problem {line.partition(':')[0]} does not end", line)
+
+    def _watch(self) -> None:
+        loop, network = self._loop, self._cluster.network
+        latency_s = network.latency_s
+        assert latency_s is not None
+
+        def traced_latency_s(sender: str, receiver: str) -> float:
+            self._messages.update(f"{loop.time()}{sender}{receiver}".encode())
+            return latency_s(sender, receiver)
+
+        def on_fault(_: object, fault: dict[str, Any]) -> None:
+            error = fault.get("exception") or RuntimeError(fault["message"])
+            if loop.machine is None or not loop.machine.is_down:
+                self.world.report("hygiene: an error reached the loop", error, fault["message"])
+
+        network.latency_s = traced_latency_s
+        clock_var.set(loop.time)
+        loop.set_exception_handler(on_fault)
+        self._logger.addHandler(self._hygiene)
+        self._logger.setLevel(logging.INFO)
+        self._logger.propagate = False
+
+    def close(self) -> None:
+        self._logger.removeHandler(self._hygiene)
+        self._logger.setLevel(self._logged_as[0])
+        self._logger.propagate = self._logged_as[1]
+        self._loop.close()
+
+    def result(self, processor_s: float, keeps_trace: bool) -> Played:
+        world, digest = self.world, self._messages.copy()
+        digest.update(repr(world.trace).encode())
+        world.reached["cluster: a crash tore a write"] += sum(it.torn_writes for it in self._cluster._disks.values())
+        world.reached["cluster: a start failed"] += sum("does not start" in text for _, text in world.trace)
+        wipes = self._cluster._wipes.total() - sum(it.kind == "wipe" for it in world.faults)
+        world.reached["cluster: a damaged directory was replaced"] += wipes
+        lines = [*world.trace, *self._hygiene.lines] if keeps_trace or world.violations else []
+        if lines:
+            lines += [(it.began_at, f"FAULT {it.kind} of {', '.join(it.names)}") for it in world.faults]
+            lines += [(it.ended_at, f"END of {it.kind} of {', '.join(it.names)}") for it in world.faults if it.ended_at]
+        return Played(
+            recipe=self._recipe,
+            shape=re.sub(r"^Shape\(|\)$", "", str(self._shape)),
+            violations=[*world.violations],
+            digest=digest.hexdigest()[:16],
+            acknowledged=world.acknowledged,
+            faults=[*map(str, world.faults)],
+            fault_kinds=collections.Counter(it.kind for it in world.faults),
+            reached=+world.reached,
+            virtual_s=self._loop.time() - STARTS_AT,
+            processor_s=processor_s,
+            trace=[f"{when:9.4f}  {text}" for when, text in sorted(lines, key=lambda line: line[0])],
+        )

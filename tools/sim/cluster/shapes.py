@@ -1,0 +1,235 @@
+"""The cluster of one run: its drawn shape, a workload in each process, and the faults that change the shape."""
+
+import asyncio
+import contextlib
+import dataclasses
+import logging
+import random
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, Literal
+
+import fdn
+from fdn.testing.cluster import Cluster, Which
+from fdn.testing.nemesis import Blow, Nemesis, PlannedFault, Skipped
+from tools.sim.cluster.world import Process, Workload, World
+
+__all__ = ("SHAPE_KINDS", "Shape", "ShapeNemesis", "SimCluster", "draw_shape")
+
+SHAPE_KINDS: Final = ("grow", "retire", "client_crash")
+_log = logging.getLogger("fdn.sim")
+_NODES_MAX: Final = 7
+_STATE_NODES: Final = {1: 2, 2: 1, 3: 12, 4: 2, 5: 2, 6: 0.3, 7: 0.7}  # with the weight of each
+_RETIRE_S: Final = 30.0
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Shape:
+    """The processes with which a run begins.
+
+    Attributes:
+        has_expect: Whether the state nodes found the cluster together. Otherwise n1 founds it.
+        workers_store: Whether the workers have a `data_dir`, and so keep their node id.
+    """
+
+    state_nodes: int
+    workers: int
+    clients: int
+    has_expect: bool
+    workers_store: bool
+
+
+def draw_shape(seed: int, state_nodes: int | None) -> Shape:
+    """Return a seed's shape, with the given number of state nodes if there is one."""
+    rng = random.Random(f"{seed} shape")
+    drawn = rng.choices([*_STATE_NODES], [*_STATE_NODES.values()])[0]
+    count = state_nodes or drawn
+    return Shape(
+        state_nodes=count,
+        workers=rng.choice((0, 0, 1, 1, 2)),
+        clients=rng.choice((1, 1, 2)),
+        has_expect=rng.random() < 0.7 and count > 1,
+        workers_store=rng.random() < 0.5,
+    )
+
+
+class SimCluster(Cluster):
+    """Gives each process an app of its own, and runs the workloads in it."""
+
+    def __init__(self, seed: int, shape: Shape) -> None:
+        super().__init__(seed=seed)
+        self.use_latencies()
+        self.shape = shape
+        self.world: World
+        self.workloads: Sequence[Workload] = ()
+        self.processes: dict[str, Process] = {}  # the latest of each name
+        self._drivers: dict[Process, list[asyncio.Task[None]]] = {}
+        self._farewells: list[asyncio.Task[None]] = []
+
+    async def close(self) -> None:
+        for process in self.processes.values():
+            self._end(process)
+        await super().close()
+        await asyncio.gather(*self._farewells)
+
+    def settings_of(self, name: str) -> dict[str, Any]:
+        """Return the settings of a node's first start."""
+        shape, settings = self.shape, _merged([workload.settings() for workload in self.workloads])
+        founders = [f"n{number + 1}" for number in range(shape.state_nodes if shape.has_expect else 1)]
+        settings["join"] = () if [name] == founders else tuple(f"memory://{it}" for it in founders)
+        if name.startswith("w"):
+            return settings | {"stateless": True} | ({} if shape.workers_store else {"data_dir": ""})
+        return settings | ({"expect": shape.state_nodes} if shape.has_expect and name in founders else {})
+
+    async def start(self, which: Which = "", *apps: fdn.App, **settings: Any) -> fdn.Node:
+        name = str(which)
+        process, app = self._new_process(name, "worker" if name.startswith("w") else "state"), fdn.App("sim")
+        for workload in self.workloads:
+            workload.declare(app, process)
+        try:
+            node = await super().start(name, app, **settings)
+        except fdn.Error as error:
+            self.world.note(f"{process.id} does not start: {type(error).__name__}")
+            _log.info("%s", error)
+            self._end(process)
+            raise
+        self._drive(process)
+        return node
+
+    async def stop(self, which: Which) -> None:
+        process = self.processes[self._find(which).name]
+        self.world.note(f"{process.id} stops")
+        # A program ends its own work first, and then leaves `async with fdn.Node(...)`.
+        if drivers := self._drivers.pop(process, []):
+            for task in drivers:
+                task.cancel()
+            await asyncio.wait(drivers, timeout=1.0)
+        await super().stop(which)
+        self._end(process)
+
+    def crash(self, which: Which) -> None:
+        self._end(self.processes[self._find(which).name])
+        super().crash(which)
+
+    def start_client(self, name: str, *, drives: bool = True) -> Process:
+        """Make a client whose seeds are the present nodes."""
+        process = self._new_process(name, "client")
+        seeds = [node.name for node in self.nodes]
+        process.rng.shuffle(seeds)
+        process.api = self.client(*seeds, name=process.id)
+        if drives:
+            self._drive(process)
+        return process
+
+    def crash_client(self, name: str) -> None:
+        """End a client without a goodbye."""
+        process = self.processes[name]
+        client = process.api
+        assert isinstance(client, fdn.Client)
+        self._end(process)
+        self._clients.remove(client)
+        self._machines[process.id].is_down = self._machines[process.id].is_gone = True
+        for node in self.nodes:
+            self.disconnect(process.id, node.name)
+        self._farewells.append(asyncio.create_task(client.close()))
+
+    def _make(self, name: str, place: int | None = None) -> fdn.Node:
+        node = self.processes[name].api = super()._make(name, place)
+        return node
+
+    def _new_process(self, name: str, kind: Literal["state", "worker", "client"]) -> Process:
+        id = f"{name}/{1 + sum(it.name == name for it in self.world.processes)}"
+        process = self.processes[name] = Process(name=name, id=id, kind=kind, rng=random.Random(f"{self._seed} {id}"))
+        self.world.processes.append(process)
+        self.world.note(f"{id} starts")
+        return process
+
+    def _drive(self, process: Process) -> None:
+        if process.is_alive:
+            machine = self._machine(process.id if process.kind == "client" else process.name)
+            work = [self._drive_one(workload, process) for workload in self.workloads]
+            self._drivers[process] = [machine.call(asyncio.create_task, each) for each in work]
+
+    async def _drive_one(self, workload: Workload, process: Process) -> None:
+        try:
+            await workload.drive(process)
+        except Exception as error:
+            if process.is_alive and process in self._drivers:
+                self.world.report(f"{workload.NAME}: the workload raised", error)
+
+    def _end(self, process: Process) -> None:
+        if process.is_alive:
+            process.ended_at = self.world.now
+            self.world.note(f"{process.id} has ended")
+        for task in self._drivers.pop(process, []):
+            task.cancel()
+
+
+class ShapeNemesis(Nemesis):
+    """Also adds and retires nodes, and crashes clients."""
+
+    cluster: SimCluster
+
+    def __init__(self, cluster: SimCluster, faults: Sequence[PlannedFault]) -> None:
+        super().__init__(cluster, faults)
+        self._is_founded = False
+        self._added = cluster.shape.state_nodes
+
+    def restart_settings(self, name: str) -> dict[str, object]:
+        """Keep `join`, which decides the founder, until a node has seen the cluster's consensus."""
+        return super().restart_settings(name) if self._is_founded else {}
+
+    async def first_start(self, name: str, settings: Mapping[str, object]) -> None:
+        """Start a new node. No other fault takes its process until it runs."""
+        self._taken[name] += 1
+        await self.revive(name, **settings)
+        self._taken[name] -= 1
+
+    async def grow(self, blow: Blow) -> None:
+        """Add a state node."""
+        if len(self._stores()) >= _NODES_MAX:
+            raise Skipped
+        self._added += 1
+        name = f"n{self._added}"
+        self._note(blow, name)
+        await self.first_start(name, self.cluster.settings_of(name) | self.restart_settings(name))
+
+    async def retire(self, blow: Blow) -> None:
+        """Retire a state node, and discard its disk if that succeeds. Other faults go on meanwhile."""
+        if len(self._stores()) < 2 or self._flipped or not await self._has_consensus(self._nodes()[0]):
+            raise Skipped
+        name = self._take(blow, self._stores())
+        self._note(blow, name)
+        is_retired = False
+        with contextlib.suppress(fdn.Conflict, fdn.DeadlineExceeded):
+            await self.cluster._machine(name).call(asyncio.create_task, self.cluster[name].retire(timeout=_RETIRE_S))
+            is_retired = True
+        await self.cluster.stop(name)
+        # The clients know only their seeds, so a cluster keeps one of its first nodes.
+        if is_retired and any(it != name and int(it[1:]) <= self.cluster.shape.state_nodes for it in self._stores()):
+            self.cluster.world.reach("cluster: a node was retired")
+            self.cluster.nodes.remove(self.cluster[name])
+        else:
+            await self.revive(name)
+
+    async def client_crash(self, blow: Blow) -> None:
+        """End a client abruptly, and start another."""
+        clients = [it for it in self.cluster.processes.values() if it.kind == "client" and it.is_alive]
+        name = self._choose(blow, [it.name for it in clients])
+        self._note(blow, self.cluster.processes[name].id)
+        self.cluster.crash_client(name)
+        await blow.wait(blow.plan.for_s / 3)
+        self.cluster.start_client(name)
+
+    async def _has_consensus(self, name: str) -> bool:
+        has_consensus = await super()._has_consensus(name)
+        self._is_founded |= has_consensus
+        return has_consensus
+
+
+def _merged(tables: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    merged: dict[str, Any] = {}
+    for table in tables:
+        for key, value in table.items():
+            is_table = isinstance(value, Mapping) and isinstance(merged.get(key), Mapping)
+            merged[key] = _merged([merged[key], value]) if is_table else value
+    return merged
