@@ -41,8 +41,8 @@ class RaceOwners:
             self._owners[task] = _BODY if is_operation else _digest([coroutine])
 
     def tasks(self) -> "list[asyncio.Task[Any]]":
-        """Return the tasks that have called an operation."""
-        return [it for it in self._owners if it is not None]
+        """Return the unfinished tasks that have called an operation."""
+        return [it for it in self._owners if it is not None and not it.done()]
 
     def forget_tasks(self) -> None:
         """Release the tasks of a pass that has ended."""

@@ -26,7 +26,6 @@ from fdn.services.workflows.playing import Pass, Undo, is_broken_code
 from fdn.services.workflows.shown import shown_arguments
 from fdn.services.workflows.step_errors import ErrorClasses, pack_error, pop_classes, unpack_error
 from fdn.services.workflows.steps import StepWorkers, define_step, step_signature
-from fdn.services.workflows.timers import owner_var
 from fdn.values.durations import Duration, refuse_months, to_seconds
 from fdn.values.units import format_size
 
@@ -41,11 +40,15 @@ _decode_update = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw]).decode
 
 
 class _Branch(NamedTuple):
-    """A branch of a race: the prefix of its keys, the tags of its races, and whether it has lost in the history."""
+    """A branch of a race: the prefix of its keys, and the tags of its races.
+
+    Attributes:
+        decisions: The ends of the stored races that the branch has lost. It begins and awaits nothing before them.
+    """
 
     prefix: str = ""
     races: str = ""
-    has_lost: bool = False
+    decisions: tuple[asyncio.Event, ...] = ()
 
 
 _NO_BRANCH: Final = _Branch()
@@ -249,10 +252,11 @@ class Flow:
         row, known = call.row, self._replay.find(call)
         winner: int | None = None if known is None else PLAIN.decode(known.packed)
         ended, tasks = asyncio.Queue[int](), list[asyncio.Task[Any]]()
+        decided = asyncio.Event()
         for place, branch in enumerate(branches):
             context = contextvars.copy_context()
-            has_lost = winner not in (None, place) or _branch.get().has_lost
-            context.run(_branch.set, _Branch(f"{row.key}/{place}/", row.races, has_lost))
+            decisions = _branch.get().decisions + (decided,) * (winner not in (None, place))
+            context.run(_branch.set, _Branch(f"{row.key}/{place}/", row.races, decisions))
             tasks.append(task := asyncio.get_running_loop().create_task(branch, context=context))
             task.add_done_callback(functools.partial(_note_end, ended, place))
         try:
@@ -270,6 +274,7 @@ class Flow:
         finally:
             for task in tasks:
                 task.cancel()
+            decided.set()
 
     async def patched(self, name: str) -> bool:
         """Return False if the workflow had passed this point before the code got this marker, and else True.
@@ -283,7 +288,7 @@ class Flow:
             known = self._replay.find(call)
             if known is None and (known := await self._admit(call)) is None:
                 row.state, row.packed = "succeeded", pack_value("the marker", not self._history.ahead())
-                known = await self._replay.write(row)
+                known = await self._replay.write(row) or row
             elif known.key in self._history.steps:
                 await self._replay.turn(known)
             self._markers.setdefault(name, PLAIN.decode(known.packed))
@@ -340,17 +345,19 @@ class Flow:
         await self._noted(call, self._replay.find(call))
 
     async def _admit(self, call: Call) -> StepRow | None:
-        return await (self._replay.stall() if _branch.get().has_lost else self._replay.admit(call))
+        await _after_decisions()
+        return await self._replay.admit(call)
 
-    async def _wait(self, call: Call) -> StepRow:
-        return await (self._replay.stall() if _branch.get().has_lost else self._replay.wait(call))
+    async def _wait(self, call: Call) -> StepRow | None:
+        await _after_decisions()
+        return await self._replay.wait(call)
 
     async def _noted(self, call: Call, known: StepRow | None) -> StepRow:
         """Return the entry of a call that has no function, after storing it if it is new."""
         if known is not None:
             await self._replay.turn(known)
             return known
-        return await self._admit(call) or await self._replay.write(call.row)
+        return await self._admit(call) or await self._replay.write(call.row) or call.row
 
     async def _received(self, name: str, timeout: Duration | None) -> tuple[Call, bytes]:
         call = self._next("signal", name, None)
@@ -358,11 +365,14 @@ class Flow:
         return call, await self._outcome(call, await self._waited(call), bytes)
 
     async def _waited(self, call: Call, child: NewTask | None = None) -> StepRow:
-        if (known := self._replay.find(call)) is None:
-            known = await self._admit(call) or await self._replay.write(call.row, child)
-        elif not known.is_open:
+        if (known := self._replay.find(call)) is not None and not known.is_open:
             await self._replay.turn(known)
-        return await self._wait(call) if known.is_open else known
+        while known is None or known.is_open:
+            if known is None:
+                known = await self._admit(call) or await self._replay.write(call.row, child)
+            else:
+                known = await self._wait(call)
+        return known
 
     async def _attempts(
         self,
@@ -374,28 +384,28 @@ class Flow:
     ) -> StepRow:
         if known is not None and known.state != "waiting":
             await self._replay.turn(known)
+            return known
+        values = own_copies(values)  # another branch may change them before the step starts
         while known is None or known.state == "waiting":
-            if known is not None and (known := await self._wait(call)).state != "waiting":
+            if known is not None and (known := await self._wait(call)) is not None and known.state != "waiting":
                 break
             if (stored := await self._admit(call)) is not None:
                 known = stored
                 continue
             attempt = msgspec.structs.replace(call.row, attempts=1 + (known.attempts if known else 0))
             attempt.arguments = shown_arguments(values)
-            await self._attempt(attempt, step, values, self._replay.undos.get(call), raises)
-            known = await self._replay.write(attempt)
+            work = functools.partial(self._attempt, attempt, step, values, self._replay.undos.get(call), raises)
+            known = await self._replay.perform(attempt, work)
         return known
 
     async def _attempt(
-        self, row: StepRow, step: TaskDefinition, values: Mapping[str, Any], undo: Undo | None, raises: ErrorClasses
-    ) -> None:
-        """Call a step's function once, and put the outcome into `row`."""
-        loop, task = asyncio.get_running_loop(), asyncio.current_task()
-        assert task is not None
+        self, row: StepRow, step: TaskDefinition, values: dict[str, Any], undo: Undo | None, raises: ErrorClasses
+    ) -> str:
+        """Call a step's function once, and put the outcome into `row`. Return why the workflow must park."""
+        loop = asyncio.get_running_loop()
         began, trouble = loop.time(), ""
-        self._replay.working[task] = undo is not None
         try:
-            result = await self._call(row, step, own_copies(values))
+            result = await self._call(row, step, own_copies(values) if step.retries else values)
         except Exception as error:
             row.state, row.packed = "failed", pack_error(error, raises)
             if step.pool.processes and isinstance(error, BadRequest) and error.facts.get("bad_result"):  # it has run
@@ -407,12 +417,8 @@ class Flow:
             _store(row, step, result)
             if row.state == "failed" and undo is not None:
                 trouble = await self._undo_at_once(row, undo.step, result)
-        finally:
-            row.started_at = loop.time() - began
-            del self._replay.working[task]
-            self._replay.stir()
-        if trouble:
-            await self._replay.park(trouble, "remove the cause and resume, which repeats the step with its key")
+        row.started_at = loop.time() - began
+        return trouble
 
     async def _call(self, row: StepRow, step: TaskDefinition, values: dict[str, Any]) -> Any:
         signature = step_signature(step.name, step.function)
@@ -420,12 +426,7 @@ class Flow:
         for key, kind in signature.supplied.items():
             values[key] = mark_running(context, self.name, self.id) if kind is TaskContext else self._supply(kind)
         assert self._workers is not None  # only a rehearsal has none
-        owner = owner_var.get()
-        owner_var.set(None)
-        try:
-            return await self._workers.call(step, *signature.call_with(values), context)
-        finally:
-            owner_var.set(owner)
+        return await self._workers.call(step, *signature.call_with(values), context)
 
     async def _undo_at_once(self, row: StepRow, undo: TaskDefinition, result: Any) -> str:
         """Undo a step whose result cannot be stored, while the result is in memory. Return why that has failed."""
@@ -471,6 +472,11 @@ class Flow:
 
 
 _STEP_OPTIONS: Final = ("retries", "backoff", "backoff_max", "no_retry", "timeout", "processes", "undo", "name")
+
+
+async def _after_decisions() -> None:
+    for decided in _branch.get().decisions:
+        await decided.wait()
 
 
 def _note_end(ended: "asyncio.Queue[int]", place: int, task: "asyncio.Task[Any]") -> None:

@@ -14,15 +14,16 @@ from fdn.services.tasks.records import FORMER, StepRow
 from fdn.services.tasks.requests import NewTask
 from fdn.services.workflows.calls import Call
 from fdn.services.workflows.cursor import FlowCursor
-from fdn.services.workflows.rest import until_rest
+from fdn.services.workflows.scheduler import Scheduler
 from fdn.services.workflows.shown import ShownState
 
 if TYPE_CHECKING:
     from fdn.services.workflows.flow import Flow
 
-__all__ = ("Body", "Pass", "Undo", "is_broken_code", "is_cause", "undo_key")
+__all__ = ("Body", "Pass", "Undo", "Work", "is_broken_code", "is_cause", "undo_key")
 
 Body = Callable[["Pass"], Coroutine[Any, Any, Any]]  # calls the workflow's function, with arguments of its own
+Work = Callable[[], Coroutine[Any, Any, str]]  # calls a step's function, and returns why the workflow must park
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -36,11 +37,13 @@ class Undo:
 class Pass:
     """One pass through a workflow's code. `Flow` calls it from the workflow's tasks.
 
+    Every outcome, stored or new, reaches the code as a turn: alone, by its sequence number, and while the code is at
+    rest. No other wake-up of an operation runs the workflow's own code. So a replay takes the path of the first run.
+
     Attributes:
         flow: The object that the code uses, once the function has been called.
         undos: The calls that have a compensation.
         raised: The errors that stored outcomes have raised into the workflow, by key.
-        working: The tasks that run a step's function now, each with whether the step has an undo.
     """
 
     def __init__(self, name: str, id: str, build: str, history: FlowCursor) -> None:
@@ -51,13 +54,15 @@ class Pass:
         self.flow: Flow | None = None
         self.undos: dict[Call, Undo] = {}
         self.raised: dict[str, BaseException] = {}
-        self.working: dict[asyncio.Task[Any], bool] = {}
         self.shown = ShownState()
         self._turns: list[tuple[float, int, int, asyncio.Future[None]]] = []  # a heap
         self._turns_taken = 0
         self._body: asyncio.Task[Any] | None = None
-        self._futures: set[asyncio.Future[None]] = set()
+        self._scheduler: Scheduler  # from `_begin` on
+        self._futures: dict[asyncio.Future[None], None] = {}  # those that operations wait for
         self._stirred = asyncio.Event()
+        self._rested = asyncio.Event()
+        self._is_undoing = False
         self._restart: bytes | None = None
         self._parking = ""
         self._hint = ""
@@ -82,12 +87,16 @@ class Pass:
         """Return None when a call may start, or an entry that stands for the call."""
         raise NotImplementedError
 
-    async def wait(self, call: Call) -> StepRow:
-        """Return a waiting entry when it has ended, or when its pause is over."""
+    async def wait(self, call: Call) -> StepRow | None:
+        """Return a waiting entry when it has ended, or when its pause is over. None says that a race has removed it."""
         raise NotImplementedError
 
-    async def write(self, step: StepRow, child: NewTask | None = None) -> StepRow:
-        """Commit an entry that `admit` has let start, and return it as stored."""
+    async def write(self, step: StepRow, child: NewTask | None = None) -> StepRow | None:
+        """Commit an entry that `admit` has let start, and return it as stored, unless a race has removed it."""
+        raise NotImplementedError
+
+    async def perform(self, step: StepRow, work: Work) -> StepRow | None:
+        """Run a step's function outside the scheduler, and then `write` the entry that it has filled."""
         raise NotImplementedError
 
     async def turn(self, step: StepRow) -> None:
@@ -95,10 +104,6 @@ class Pass:
 
         Equal calls in two branches differ only by occurrence, so branches must go on in the order of their first run.
         """
-        if asyncio.current_task() is self._body:
-            await asyncio.sleep(0)  # a branch that the body has just created reaches its first operation
-            if not self._turns:
-                return
         # Without `is_read`, the branches that a child's failure has cancelled may have stored later steps.
         place = math.inf if (step.kind, step.state, step.is_read) == ("child", "failed", None) else step.sequence
         await self._take_turn(place, step.sequence)
@@ -108,7 +113,7 @@ class Pass:
 
     async def stall(self) -> NoReturn:
         """Wait for the unloading."""
-        await self._future()
+        await self._until(self._future())
         raise AssertionError
 
     async def restart(self, packed: bytes) -> NoReturn:
@@ -139,44 +144,58 @@ class Pass:
             self.history.begin()
             return await contained(body(self))
 
-        self._body = asyncio.ensure_future(play())
+        self._scheduler = Scheduler(self.id, self._on_rest)
+        self._body = self._scheduler.spawn(play())
+        self._body.add_done_callback(self.stir)
         return self._body
 
     async def _unload(self, *tasks: "asyncio.Task[Any]") -> None:
         self._is_unloaded = True
-        for each in (*tasks, *self.working, *self._futures):
+        self._scheduler.close()
+        for each in (*tasks, *self._futures):
             each.cancel()
-        await asyncio.gather(*tasks, *self.working, return_exceptions=True)
+        await asyncio.gather(*tasks, return_exceptions=True)
         # Without these cycles, the pass needs no garbage collection.
         self.flow = self._body = None
         self.history.races.forget_tasks()
 
     def _future(self) -> "asyncio.Future[None]":
         self.check()
-        self._futures.add(future := asyncio.get_running_loop().create_future())
-        future.add_done_callback(self._on_done)
-        return future
+        return asyncio.get_running_loop().create_future()
 
-    def _on_done(self, future: "asyncio.Future[None]") -> None:
-        self._futures.discard(future)
-        self._stirred.set()
+    async def _until(self, future: "asyncio.Future[None]") -> None:
+        self._futures[future] = None
+        try:
+            await future
+        finally:
+            del self._futures[future]
 
-    def _take_turn(
-        self, place: float, sequence: int, future: "asyncio.Future[None] | None" = None
-    ) -> "asyncio.Future[None]":
-        future = future or self._future()
+    async def _take_turn(self, place: float, sequence: int) -> None:
+        self._queue_turn(place, sequence, future := self._future())
+        await self._until(future)
+
+    def _queue_turn(self, place: float, sequence: int, future: "asyncio.Future[None]") -> None:
         self._turns_taken += 1
         heapq.heappush(self._turns, (place, sequence, self._turns_taken, future))
-        return future
+        self._scheduler.wake()
 
-    async def _settle(self) -> None:
-        """Let the workflow's tasks run until all of them wait, and give them the stored outcomes one by one."""
-        while True:
-            await until_rest(self._stirred)
-            if not self._turns:
-                return
+    def _on_rest(self) -> bool:
+        """Hand the code its next outcome, and return whether there was one."""
+        has_ended = self._restart is not None or self._body is None or self._body.done()
+        # After the end, a step that still finishes must not change the result.
+        while self._turns and (not has_ended or self._is_undoing or self.history.unmatched):
             if not (turn := heapq.heappop(self._turns)[-1]).done():
                 turn.set_result(None)
+                return True
+        self._rested.set()
+        return False
+
+    async def _settle(self) -> None:
+        """Return when the code has received all outcomes, and is at rest."""
+        while self._scheduler.is_busy:
+            self._rested.clear()
+            await self._rested.wait()
+        self._stirred.clear()
 
 
 def undo_key(step: StepRow) -> str:

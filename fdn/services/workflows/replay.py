@@ -2,6 +2,8 @@
 
 import asyncio
 import contextlib
+import contextvars
+import functools
 import logging
 from collections.abc import Awaitable, Callable, Container
 from typing import Any, Final
@@ -18,10 +20,12 @@ from fdn.services.tasks.settings import TaskSettings
 from fdn.services.tasks.worker.runner import RunInterrupted
 from fdn.services.workflows.calls import Call, function_of
 from fdn.services.workflows.cursor import FlowCursor
-from fdn.services.workflows.playing import Body, Pass, Undo, is_cause, undo_key
+from fdn.services.workflows.playing import Body, Pass, Undo, Work, is_cause, undo_key
 from fdn.services.workflows.rehearsal import Rehearsal
+from fdn.services.workflows.scheduler import owner_var
 from fdn.services.workflows.steps import define_step
-from fdn.services.workflows.timers import has_timer, owner_var
+from fdn.services.workflows.timers import has_timer
+from fdn.services.workflows.waits import OpenWaits
 from fdn.values.units import format_duration
 
 __all__ = ("Replay",)
@@ -60,13 +64,14 @@ class Replay(Pass):
         self._starts: list[tuple[Call, asyncio.Future[None]]] = []
         self._writes: list[tuple[StepRow, NewTask | None, asyncio.Future[None]]] = []
         self._unstored: dict[str, StepRow] = {}  # the finished steps with an undo, until the leader has them
-        self._waits: dict[str, asyncio.Future[None]] = {}
+        self._waits = OpenWaits()
+        self._working: dict[asyncio.Task[str], StepRow] = {}  # the tasks that run a step's function
+        self._stopping: set[asyncio.Task[str]] = set()  # the cancelled ones, whose clean-up precedes new steps
         self._adopted: dict[str, str] = {}  # see `Rehearsal`
         self._cleared: dict[str, bool] = {}  # the new calls that a rehearsal has found harmless: whether inserted
         self._size = 0
         self._polls = 0
         self._must_undo = False
-        self._is_undoing = False
         self._limit_s = limit_s
         self._limit: asyncio.TimerHandle | None = None
         self._is_late = False  # whether the time limit has passed during this run
@@ -79,7 +84,7 @@ class Replay(Pass):
     async def admit(self, call: Call) -> StepRow | None:
         key = call.row.key
         self._starts.append((call, future := self._future()))
-        await future
+        await self._until(future)
         if key not in self._adopted:
             return None
         known = self.find(call)
@@ -87,17 +92,50 @@ class Replay(Pass):
             await self.turn(known)
         return known
 
-    async def write(self, step: StepRow, child: NewTask | None = None) -> StepRow:
-        if step.has_undo and step.attempts and step.state == "succeeded":
-            self._unstored[step.key] = step
+    async def write(self, step: StepRow, child: NewTask | None = None) -> StepRow | None:
         self._writes.append((step, child, future := self._future()))
-        await future
-        return self.history.steps[step.key]
+        await self._until(future)
+        return self.history.steps.get(step.key)
 
-    async def wait(self, call: Call) -> StepRow:
-        self._waits[call.row.key] = future = self._future()
-        await future
-        return self.history.steps[call.row.key]
+    async def perform(self, step: StepRow, work: Work) -> StepRow | None:
+        future, context = self._future(), contextvars.copy_context()
+        context.run(owner_var.set, None)
+        task = asyncio.get_running_loop().create_task(work(), context=context)
+        task.add_done_callback(functools.partial(self._on_worked, future), context=context)
+        self._working[task] = step
+        try:
+            await self._until(future)
+        except asyncio.CancelledError:  # the branch goes on at once, as it will in a replay
+            if not self._is_unloaded and task.cancel() and not step.races:
+                self._stopping.add(task)
+            raise
+        return self.history.steps.get(step.key)
+
+    async def wait(self, call: Call) -> StepRow | None:
+        if self._is_undoing and call.row.kind not in ("undo", "child"):
+            await self.stall()
+        if (step := self.history.steps.get(call.row.key)) is not None:
+            self._waits.add(step, future := self._future())
+            await self._until(future)
+        return self.history.steps.get(call.row.key)
+
+    def _on_worked(self, future: "asyncio.Future[None]", task: "asyncio.Task[str]") -> None:
+        step = self._working.pop(task)
+        self._stopping.discard(task)
+        self.stir()
+        if task.cancelled():
+            future.cancel()
+        elif (error := task.exception()) is not None:
+            if not future.done():
+                future.set_exception(error)
+        elif trouble := task.result():
+            self._set_aside(
+                trouble, "remove the cause and resume, which repeats the step with its key", is_misfit=False
+            )
+        else:
+            if step.has_undo and step.state == "succeeded":
+                self._unstored[step.key] = step
+            self._writes.append((step, None, future))
 
     # -- for the runner
 
@@ -113,9 +151,7 @@ class Replay(Pass):
         self._must_undo = has_undone or head.is_cancelling
         is_expired = bool(self._limit_s and now) and await self._watch_limit(now)
         self._must_undo |= is_expired
-        owning = owner_var.set(self)
         tasks = [code := self._begin(body)]
-        owner_var.reset(owning)
         try:
             await self._drive(code, body)
             error = _error_of(code)
@@ -133,7 +169,10 @@ class Replay(Pass):
                 await self._record(causes=causes)
             self._is_undoing = True
             self._parking = ""
-            tasks.append(undoing := asyncio.ensure_future(self._undo(await self._prepare_undos(body))))
+            self._turns.clear()  # the workflow's own branches go no further
+            self._waits = OpenWaits()
+            tasks.append(undoing := self._scheduler.spawn(self._undo(await self._prepare_undos(body))))
+            undoing.add_done_callback(self.stir)
             await self._drive(undoing, body)
             undoing.result()
             if error is None or head.is_cancelling:
@@ -142,7 +181,7 @@ class Replay(Pass):
         finally:
             if self._limit is not None:
                 self._limit.cancel()
-            await self._unload(*tasks)
+            await self._unload(*tasks, *self._working)
             if self._unstored:  # a cancellation has overtaken their results
                 await self._ask(
                     messages.RecordSteps(self.name, self._token, [*self._unstored.values()], build=self.build)
@@ -255,55 +294,40 @@ class Replay(Pass):
 
     async def _drive(self, task: "asyncio.Task[Any]", body: Body) -> None:
         """Serve a task until it has ended or restarts, or until the replay of a workflow to be undone is over."""
-        task.add_done_callback(self.stir)
-        if self._is_undoing:
-            self._waits.clear()  # the workflow's own branches go no further
         while True:
             await self._settle()
             is_replayed = self._must_undo and not self._is_undoing
             restarts = self._restart is not None and not self._is_undoing
-            awaited = [key for key, future in self._waits.items() if not future.done() and self._is_served(key)]
             if self._writes:
                 await self._flush()
             elif task.done() or is_replayed or restarts or self._parking:
-                if self.working:
+                if self._working:
                     await self._stirred.wait()
                 elif self._parking and not is_replayed:
                     raise self._parked()
                 else:
                     return
             elif self._is_late and not self._is_undoing:  # the next run undoes
-                if not any(self.working.values()):  # a step with an undo may finish, so that its undo can run
+                if not any(it.has_undo for it in self._working.values()):  # such a step may finish, for its undo
                     raise RunInterrupted(RunReport(self._token, "stopped"))
                 await self._stirred.wait()
-            elif self._starts:
+            elif self._starts and not self._stopping:
                 await self._start_all(body)
-            elif not awaited:
+            elif self._starts or not (awaited := self._waits.next_keys()):
                 await self._stirred.wait()
-            elif not await self._poll(awaited) and not self._stirred.is_set():
-                if not self.working:
+            elif not await self._poll(awaited) and not (self._stirred.is_set() or self._scheduler.is_busy):
+                if not self._working:
                     raise RunInterrupted(RunReport(self._token, "suspended", self._timer_warning()))
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(self._stirred.wait(), _POLL_S)
 
-    def _is_served(self, key: str) -> bool:
-        return not self._is_undoing or self.history.steps[key].kind in ("undo", "child")
-
     def _timer_warning(self) -> bytes:
-        if not has_timer(self, self.history.races.tasks()):
+        if not has_timer(self._scheduler, self.history.races.tasks()):
             return b""
         text = "a timer of asyncio, such as wait_for, timeout or sleep, cannot fire while the workflow waits"
         hint = "use flow.signal(timeout=), flow.sleep or flow.race"
         _log.warning("workflow %s %s: %s; %s", self.name, self.id, text, hint, extra={"task": self.name})
         return msgspec.msgpack.encode(to_wire(Error(text, hint=hint)))
-
-    def _resume(self, ended: "list[tuple[StepRow, asyncio.Future[None]]]") -> None:
-        """Let branches go on one after another, as a replay will."""
-        for step, future in ended:
-            if len(ended) > 1:
-                self._take_turn(step.sequence, step.sequence, future)
-            elif not future.done():
-                future.set_result(None)
 
     async def _start_all(self, body: Body) -> None:
         starts = [it for it in self._starts if not it[1].done() and (it[0].row.kind == "undo") == self._is_undoing]
@@ -356,18 +380,21 @@ class Replay(Pass):
         stored = await self._record(steps=[it[0] for it in batch], children=children)
         steps = self.history.steps
         for (step, _, _), row in zip(batch, stored, strict=True):
-            steps[step.key] = msgspec.structs.replace(step, sequence=row.sequence)
+            steps[step.key] = msgspec.structs.replace(step, sequence=row.sequence, due_at=row.due_at)
             self._size += len(step.packed)
             self._unstored.pop(step.key, None)
             if step.kind == "race":
                 self._drop_losers(step.key)
-        self._resume([(steps[step.key], future) for step, _, future in batch if step.key in steps])
+        for (_, _, future), row in zip(batch, stored, strict=True):
+            self._queue_turn(row.sequence, row.sequence, future)
 
     def _drop_losers(self, race: str) -> None:
         """Forget the waits that the leader removes with the decision of a race."""
         for step in [it for it in self.history.steps.values() if it.is_lost_with(race) and not it.is_owed_if_done]:
             del self.history.steps[step.key]
             self.history.unmatched.pop(step.key, None)
+            if (future := self._waits.pop(step.key)) is not None:  # a background task has outlived its branch
+                self._queue_turn(step.sequence, step.sequence, future)
 
     async def _poll(self, keys: list[str]) -> bool:
         self._polls += 1
@@ -376,7 +403,8 @@ class Replay(Pass):
         for step in stored:
             self.history.steps[step.key] = step
             self._size += len(step.packed)
-        self._resume([(step, self._waits.pop(step.key)) for step in stored])
+            if (future := self._waits.pop(step.key)) is not None:
+                self._queue_turn(step.sequence, step.sequence, future)
         return bool(stored)
 
     def _news(self) -> dict[str, Any]:

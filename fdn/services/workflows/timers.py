@@ -1,20 +1,18 @@
 """Finds the timers of `asyncio` that a workflow's own code has set. They end when the workflow is unloaded."""
 
 import asyncio
-import contextvars
 import gc
 import inspect
 from collections.abc import Iterable
 from typing import Any
 
-__all__ = ("has_timer", "owner_var")
+from fdn.services.workflows.scheduler import owner_var
 
-# The pass whose code runs. A step's function runs without one, and a timer keeps the context of its maker.
-owner_var: contextvars.ContextVar[object] = contextvars.ContextVar("fdn_flow_owner", default=None)
+__all__ = ("has_timer",)
 
 
 def has_timer(owner: object, tasks: "Iterable[asyncio.Task[Any]]") -> bool:
-    """Return whether a timer of this pass is pending. uvloop hides its timers, so the tasks must tell."""
+    """Return whether a timer of a scheduler is pending. uvloop hides its timers, so the tasks must tell."""
     if (timers := getattr(asyncio.get_running_loop(), "_scheduled", None)) is None:
         return any(_is_timed(it.get_coro()) for it in tasks)
     return any(it._context.get(owner_var) is owner and not it.cancelled() for it in timers)

@@ -1,0 +1,200 @@
+"""A workflow's own queue of ready callbacks. The workflow is at rest exactly when this queue is empty.
+
+The tasks and futures of a workflow belong to the node's loop, so its code may await a call, a thread or a module's
+lock. While a workflow is loaded, the loop's `call_soon` sorts callbacks by their context.
+"""
+
+import asyncio
+import collections
+import contextvars
+import itertools
+import operator
+import zlib
+from collections.abc import Callable, Coroutine
+from typing import Any, Final, TypeVar
+
+from fdn.services.workflows.start_order import rank_in_as_completed
+
+__all__ = ("Scheduler", "owner_var")
+
+_T = TypeVar("_T")
+_SLICE: Final = 200  # callbacks in one turn of the node's loop
+# Code that spins until a step ends never comes to rest. Past either count, it gets its outcomes while it spins.
+_YIELDS_MAX: Final = 100_000
+_CALLBACKS_MAX: Final = 2_000_000
+
+# The scheduler of the running code. A step's function has none.
+owner_var: "contextvars.ContextVar[Scheduler | None]" = contextvars.ContextVar("fdn_flow_owner", default=None)
+
+
+class _NumberedTask(asyncio.Task[_T]):
+    """A task whose place in a set, such as those of `asyncio.wait`, is equal in each replay."""
+
+    def __init__(self, coroutine: Coroutine[Any, Any, _T], number: int, **options: Any) -> None:
+        self._number = number
+        super().__init__(coroutine, **options)
+
+    def __hash__(self) -> int:
+        return self._number
+
+
+class Scheduler:
+    """Runs the callbacks of one pass through a workflow's code, in the order of their arrival.
+
+    Args:
+        workflow_id: Keeps the hashes of different workflows' tasks apart.
+        on_rest: Called when no callback is ready. It hands the code one outcome, or returns False.
+
+    Attributes:
+        is_busy: Whether the code has not come to rest since the last `wake`.
+        on_frozen: While it is set, it is called in place of any callback of the workflow.
+    """
+
+    def __init__(self, workflow_id: str, on_rest: Callable[[], bool]) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._on_rest = on_rest
+        self._context = contextvars.copy_context()
+        self._context.run(owner_var.set, None)
+        self._numbers = itertools.count(zlib.crc32(workflow_id.encode(errors="replace")))
+        self._ready: collections.deque[asyncio.Handle] = collections.deque()
+        self._unordered: list[tuple[list[bytes], asyncio.Handle]] = []  # the first steps of `as_completed`
+        self._running: contextvars.Context | None = None
+        self._is_planned = False
+        self._yields = 0
+        self._callbacks = 0
+        self.is_busy = False
+        self.on_frozen: Callable[[], None] | None = None
+        self.router: _Router | None = _Router.join(self._loop)
+
+    def spawn(self, work: Coroutine[Any, Any, _T]) -> "asyncio.Task[_T]":
+        """Start a task of the workflow."""
+        context = contextvars.copy_context()
+        context.run(owner_var.set, self)
+        return self._loop.create_task(work, context=context)
+
+    def wake(self) -> None:
+        """Run the ready callbacks soon, and then call `on_rest`."""
+        self.is_busy = True
+        self._plan()
+
+    def close(self) -> None:
+        """Leave the remaining and all later callbacks to the node's loop."""
+        if self.router is not None:
+            self.router.leave()
+            self.router = self.on_frozen = None
+            self._on_rest = bool
+            for handle in self._ready:
+                self._loop.call_soon(_run, handle, context=self._context)
+            self._ready.clear()
+
+    def call_soon(
+        self, callback: Callable[..., object], args: tuple[Any, ...], context: contextvars.Context | None
+    ) -> asyncio.Handle:
+        """Queue a callback."""
+        self._ready.append(handle := asyncio.Handle(callback, args, self._loop, context))
+        if self._running is None:
+            self.wake()
+        elif context is self._running and not args:  # `asyncio.sleep(0)`
+            self._yields += 1
+        return handle
+
+    def create_task(self, coroutine: Coroutine[Any, Any, _T], options: dict[str, Any]) -> "asyncio.Task[_T]":
+        """Return a new task of the workflow."""
+        task = _NumberedTask(coroutine, next(self._numbers), loop=self._loop, **options)
+        if self._running is not None and (rank := rank_in_as_completed(coroutine)) is not None:
+            self._unordered.append((rank, self._ready.pop()))
+        return task
+
+    def _plan(self) -> None:
+        if not self._is_planned and self.router is not None:
+            self._is_planned = True
+            self.router.call_soon(self._run_slice, context=self._context)
+
+    def _run_slice(self) -> None:
+        try:
+            if self.on_frozen is not None:
+                self.on_frozen()
+            elif self.router is not None:
+                self._run_ready()
+        finally:
+            self._is_planned, self._running = False, None
+            if (self._ready or self.is_busy) and self.on_frozen is None:
+                self._plan()
+
+    def _run_ready(self) -> None:
+        ready = self._ready
+        for _ in range(_SLICE):
+            if not ready:
+                self._yields = self._callbacks = 0
+                self._running = self._context
+                if not self._on_rest():
+                    self.is_busy = False
+                    return
+                continue
+            handle = ready.popleft()
+            self._running = handle._context  # type: ignore[attr-defined]
+            self._callbacks += 1
+            _run(handle)
+            if self._unordered:
+                ready.extend(it for _, it in sorted(self._unordered, key=operator.itemgetter(0)))
+                self._unordered.clear()
+        if self._yields > _YIELDS_MAX or self._callbacks > _CALLBACKS_MAX:
+            self.is_busy = self._on_rest()
+
+
+class _Router:
+    """Stands in for three methods of one loop, as long as that loop has a loaded workflow."""
+
+    def __init__(self, loop: Any) -> None:
+        self._loop = loop
+        self._users = 0
+        self.call_soon = loop.call_soon
+        self._call_soon_threadsafe = loop.call_soon_threadsafe
+        self._create_task = loop.create_task
+        self._routes = {
+            "call_soon": self._route_callback,
+            "call_soon_threadsafe": self._route_threadsafe,
+            "create_task": self._route_task,
+        }
+        self._shadowed = {name: vars(loop)[name] for name in self._routes if name in vars(loop)}
+        vars(loop).update(self._routes)
+
+    @classmethod
+    def join(cls, loop: asyncio.AbstractEventLoop) -> "_Router":
+        found = getattr(loop.call_soon, "__self__", None)
+        router = found if isinstance(found, cls) else cls(loop)
+        router._users += 1
+        return router
+
+    def leave(self) -> None:
+        self._users -= 1
+        attributes = vars(self._loop)
+        if not self._users and self._routes.items() <= attributes.items():  # otherwise a tracer has wrapped them
+            for name in self._routes:
+                del attributes[name]
+            attributes.update(self._shadowed)
+
+    def _route_callback(self, callback: Any, *args: Any, context: contextvars.Context | None = None) -> Any:
+        owner = owner_var.get() if context is None else context.get(owner_var)
+        if owner is None or owner.router is not self:
+            return self.call_soon(callback, *args, context=context)
+        return owner.call_soon(callback, args, context)
+
+    def _route_threadsafe(self, callback: Any, *args: Any, context: contextvars.Context | None = None) -> Any:
+        """The loop closes an abandoned asynchronous generator this way."""
+        owner = owner_var.get()
+        if owner is None or owner.router is not self or asyncio._get_running_loop() is not self._loop:
+            return self._call_soon_threadsafe(callback, *args, context=context)
+        return self._route_callback(callback, *args, context=context)
+
+    def _route_task(self, coro: Any, **options: Any) -> Any:
+        context = options.get("context")
+        owner = owner_var.get() if context is None else context.get(owner_var)
+        if owner is None or owner.router is not self:
+            return self._create_task(coro, **options)
+        return owner.create_task(coro, options)
+
+
+def _run(handle: asyncio.Handle) -> None:
+    if not handle.cancelled():
+        handle._run()

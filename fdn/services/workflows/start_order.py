@@ -1,0 +1,42 @@
+"""`asyncio.as_completed` starts coroutines in the order of their addresses. This order replaces it in a workflow."""
+
+import asyncio
+import inspect
+import sys
+from typing import Any, Final
+
+import msgspec
+
+__all__ = ("rank_in_as_completed",)
+
+_ITERATOR: Final[Any] = getattr(asyncio.tasks, "_AsCompletedIterator", None)  # from Python 3.13
+_CODE: Final = (asyncio.as_completed if _ITERATOR is None else _ITERATOR.__init__).__code__
+
+
+def rank_in_as_completed(coroutine: Any) -> list[bytes] | None:
+    """Return a key that is equal in each replay, or None unless `as_completed` is making the coroutine's task."""
+    frame: Any = sys._getframe(3)  # the caller of `loop.create_task`
+    while frame.f_code is not _CODE:
+        if frame.f_globals is not vars(asyncio.tasks):
+            return None
+        frame = frame.f_back
+    given = frame.f_locals[_CODE.co_varnames[_ITERATOR is not None]]
+    if isinstance(given, list | tuple):
+        return [given.index(coroutine).to_bytes(8)]
+    if not inspect.iscoroutine(coroutine):
+        return []
+    # A generator has been used up, so only the arguments tell its coroutines apart.
+    return [coroutine.__qualname__.encode(), *map(_content, inspect.getcoroutinelocals(coroutine).values())]
+
+
+def _content(value: Any) -> bytes:
+    try:
+        return msgspec.msgpack.encode(value, order="deterministic", enc_hook=_public_state)
+    except (TypeError, ValueError, OverflowError, RecursionError):
+        return b""
+
+
+def _public_state(value: Any) -> Any:
+    if inspect.isroutine(value) or inspect.isclass(value):
+        return value.__qualname__
+    return {key: it for key, it in getattr(value, "__dict__", {}).items() if not key.startswith("_")}
