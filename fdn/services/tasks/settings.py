@@ -40,6 +40,12 @@ class TaskSettings:
     steps_max: int = within(10_000, 1, 50_000)
     # Size of the results in a workflow's history above which the workflow is parked.
     history_bytes_max: int = within(16 * _MIB, 1024, 1024 * _MIB)
+    # Estimated memory of the waiting workflows that this node keeps loaded; 0 unloads a workflow at each wait.
+    cache_bytes_max: int = within(64 * _MIB, 0, 65_536 * _MIB)
+    # Longest time for which a waiting workflow stays loaded. A workflow with a short history is unloaded sooner.
+    cache_idle_s: Seconds = duration(120.0, 0.01, 86_400.0)
+    # Time for which the ids of signals and updates outlive `flow.restart`.
+    signal_ids_keep_s: Seconds = duration(7 * 86_400.0, 1.0, 3650 * 86_400.0)
     # Waiting time of a name's oldest ready task above which the backlog is a problem.
     backlog_s: Seconds = duration(300.0, 1.0, 30 * 86_400.0)
     # Age above which a run is a problem while no run of its name has succeeded. Then ten times the usual age applies.

@@ -3,7 +3,7 @@
 import asyncio
 import hashlib
 import inspect
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Iterator
 from typing import Any, Final
 
 from fdn.services.tasks.records import BEFORE, StepRow
@@ -40,9 +40,9 @@ class RaceOwners:
             is_operation = getattr(coroutine, "__qualname__", "").startswith("Flow.")
             self._owners[task] = _BODY if is_operation else _digest([coroutine])
 
-    def tasks(self) -> "list[asyncio.Task[Any]]":
+    def tasks(self) -> "Iterator[asyncio.Task[Any]]":
         """Return the unfinished tasks that have called an operation."""
-        return [it for it in self._owners if it is not None and not it.done()]
+        return (it for it in self._owners if it is not None and not it.done())
 
     def forget_tasks(self) -> None:
         """Release the tasks of a pass that has ended."""

@@ -39,11 +39,15 @@ _OVERRIDE: Final = f"{_RESTORE}; resume(keep=True) takes the stored result, and 
 
 
 class Replay(Pass):
-    """The pass that has effects. `run` alone talks to the leader.
+    """The pass that has effects. Only `run` and `resume` talk to the leader.
 
     Args:
         ask: Repeats a message until the leader answers, and returns the plain answer.
         limit_s: The time limit of the whole workflow; 0 for none.
+
+    Attributes:
+        size: The bytes of the stored results.
+        is_loaded: Whether `run` has left a waiting workflow loaded. Call `resume` or `unload` then.
     """
 
     def __init__(
@@ -69,7 +73,9 @@ class Replay(Pass):
         self._stopping: set[asyncio.Task[str]] = set()  # the cancelled ones, whose clean-up precedes new steps
         self._adopted: dict[str, str] = {}  # see `Rehearsal`
         self._cleared: dict[str, bool] = {}  # the new calls that a rehearsal has found harmless: whether inserted
-        self._size = 0
+        self.size = 0
+        self.is_loaded = False
+        self._is_disturbed = False  # whether a callback has arrived while the workflow was frozen
         self._polls = 0
         self._must_undo = False
         self._limit_s = limit_s
@@ -145,13 +151,16 @@ class Replay(Pass):
         Raises:
             RunInterrupted: The workflow waits, is parked, restarts, or was cancelled.
         """
-        now = 0.0 if self._is_fresh and not self._limit_s else await self._load()
-        head = self.history.head
-        has_undone = bool(head.undoing_from) or any(it.kind == "undo" for it in self.history.steps.values())
-        self._must_undo = has_undone or head.is_cancelling
-        is_expired = bool(self._limit_s and now) and await self._watch_limit(now)
-        self._must_undo |= is_expired
-        tasks = [code := self._begin(body)]
+        is_expired = has_undone = False
+        if (code := self._body) is None:
+            now = 0.0 if self._is_fresh and not self._limit_s else await self._load()
+            has_undone = any(it.kind == "undo" for it in self.history.steps.values())
+            has_undone |= bool(self.history.head.undoing_from)
+            is_expired = await self._watch_limit(now)
+            self._must_undo = has_undone or self.history.head.is_cancelling or is_expired
+            code = self._begin(body)
+        head, tasks = self.history.head, [code]
+        self.is_loaded = False
         try:
             await self._drive(code, body)
             error = _error_of(code)
@@ -181,11 +190,42 @@ class Replay(Pass):
         finally:
             if self._limit is not None:
                 self._limit.cancel()
-            await self._unload(*tasks, *self._working)
+            if not self.is_loaded:
+                await self._unload(*tasks, *self._working)
             if self._unstored:  # a cancellation has overtaken their results
                 await self._ask(
                     messages.RecordSteps(self.name, self._token, [*self._unstored.values()], build=self.build)
                 )
+
+    def freeze(self, on_callback: Callable[[], None]) -> None:
+        """Run none of a waiting workflow's code until `resume`. `on_callback` learns that something else wakes it."""
+
+        def on_frozen() -> None:
+            self._is_disturbed = True
+            on_callback()
+
+        self._scheduler.on_frozen = on_frozen
+
+    async def resume(self, grant: TaskGrant) -> bool:
+        """Prepare a loaded workflow for another `run`. Return False if only a replay can tell how it goes on."""
+        page, own = await self._page(_AFTER_ALL_KEYS), self.history.head
+        head = page.head
+        has_no_other_run = (head.poll, head.build) == ((self._token, self._polls), self.build)
+        is_unchanged = head.steps == len(self.history.steps) and _orders(head) == _orders(own)
+        if not (has_no_other_run and is_unchanged):
+            return False
+        self.history.head, self._token = head, grant.token
+        if await self._watch_limit(page.now) or self._is_disturbed or self._is_late:
+            return False
+        self._scheduler.on_frozen = None
+        return True
+
+    async def unload(self) -> None:
+        """Cancel the code of a loaded workflow."""
+        if self._limit is not None:
+            self._limit.cancel()
+        if self._body is not None:
+            await self._unload(self._body)
 
     # -- ends
 
@@ -196,6 +236,8 @@ class Replay(Pass):
             self._is_late = True
             self.stir()
 
+        if not (self._limit_s and now):
+            return False
         if not (began_at := self.history.head.began_at):
             await self._record()
         if (left_s := (began_at or now) + self._limit_s - now) > 0:
@@ -288,7 +330,7 @@ class Replay(Pass):
         while not page.is_last:
             steps += (page := await self._page(steps[-1].key)).steps
         self.history = FlowCursor(page.head, steps, self.build)
-        self._size = page.head.size
+        self.size = page.head.size
         self.shown.labels.update(page.head.labels)
         return page.now
 
@@ -317,7 +359,9 @@ class Replay(Pass):
                 await self._stirred.wait()
             elif not await self._poll(awaited) and not (self._stirred.is_set() or self._scheduler.is_busy):
                 if not self._working:
-                    raise RunInterrupted(RunReport(self._token, "suspended", self._timer_warning()))
+                    warning = self._timer_warning()
+                    self.is_loaded = not (warning or self._is_undoing or self._scheduler.is_spinning)
+                    raise RunInterrupted(RunReport(self._token, "suspended", warning))
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(self._stirred.wait(), _POLL_S)
 
@@ -339,7 +383,7 @@ class Replay(Pass):
             if adopting := [it for it in starts if it[0].row.key in self._adopted]:  # catch up before any effect
                 self._starts += [it for it in starts if it not in adopting]
                 starts, new = adopting, []
-        if new and (len(steps) + len(new) > limits.steps_max or self._size > limits.history_bytes_max):
+        if new and (len(steps) + len(new) > limits.steps_max or self.size > limits.history_bytes_max):
             reason = f"the step {new[0].row.name} would exceed tasks.steps_max or tasks.history_bytes_max"
             hint = "raise the setting and resume; flow.restart continues with an empty history"
             self._set_aside(reason, hint, is_misfit=False)
@@ -381,7 +425,7 @@ class Replay(Pass):
         steps = self.history.steps
         for (step, _, _), row in zip(batch, stored, strict=True):
             steps[step.key] = msgspec.structs.replace(step, sequence=row.sequence, due_at=row.due_at)
-            self._size += len(step.packed)
+            self.size += len(step.packed)
             self._unstored.pop(step.key, None)
             if step.kind == "race":
                 self._drop_losers(step.key)
@@ -402,7 +446,7 @@ class Replay(Pass):
         self.history.head.is_behind = bool(stored and self.history.head.exposed)
         for step in stored:
             self.history.steps[step.key] = step
-            self._size += len(step.packed)
+            self.size += len(step.packed)
             if (future := self._waits.pop(step.key)) is not None:
                 self._queue_turn(step.sequence, step.sequence, future)
         return bool(stored)
@@ -437,6 +481,11 @@ async def _replaced_undo() -> None:
 
 
 _REPLACED: Final = Undo(define_step(_replaced_undo, "replaced"), None)
+
+
+def _orders(head: FlowRow) -> tuple[object, ...]:
+    """Return what a restart, a retry or a cancellation changes."""
+    return head.round, head.rounds, head.accepted, head.kept, head.rewound, head.is_cancelling, head.undoing_from
 
 
 def _replaced(steps: dict[str, StepRow], registered: Container[str]) -> list[str]:

@@ -1,15 +1,20 @@
-"""Runs the workflows of one name on this node: each run is a replay of the workflow's history."""
+"""Runs the workflows of one name on this node: a run replays the history, or resumes a workflow that is still loaded."""
 
+import weakref
 from collections.abc import Awaitable
-from typing import Any
+from typing import Any, Final
+
+import msgspec
 
 from fdn.errors import BadRequest, Denied
+from fdn.runner.runner import Runner
 from fdn.scopes.context import Scope
 from fdn.services.tasks.face.definition import TaskDefinition
 from fdn.services.tasks.messages import ToTaskLeader
 from fdn.services.tasks.values import pack_value, too_large
 from fdn.services.tasks.worker.held_runs import RunInterrupted
 from fdn.services.tasks.worker.runner import HeldRun, RunnerHost, TaskRunner
+from fdn.services.workflows.cache import FlowCache
 from fdn.services.workflows.calls import build_of
 from fdn.services.workflows.flow import Flow
 from fdn.services.workflows.playing import Pass
@@ -17,6 +22,9 @@ from fdn.services.workflows.replay import Replay
 from fdn.services.workflows.steps import StepWorkers
 
 __all__ = ("WorkflowRunner",)
+
+_UNLOAD_S: Final = 0.5
+_caches: "weakref.WeakKeyDictionary[Runner, FlowCache]" = weakref.WeakKeyDictionary()  # one for each node
 
 
 class WorkflowRunner(TaskRunner):
@@ -26,15 +34,17 @@ class WorkflowRunner(TaskRunner):
         super().__init__(definition, host)
         self._build = build_of(definition.function)
         self._steps = StepWorkers(definition, host)
+        self._cache = _caches.setdefault(host.runner, FlowCache(host.settings))
 
     async def close(self) -> None:
         await super().close()
+        await self._cache.clear(self._name, _UNLOAD_S)
         await self._steps.close()
 
     def _read(self, packed: bytes) -> dict[str, Any]:
         return {}  # each pass reads its own arguments, because a misfit with a history may owe undos
 
-    def _invoke(self, run: HeldRun, scope: Scope, values: dict[str, Any], packed: bytes) -> Awaitable[Any]:
+    async def _invoke(self, run: HeldRun, scope: Scope, values: dict[str, Any], packed: bytes) -> Any:
         settings = self._host.settings
 
         async def play(replay: Pass) -> Any:
@@ -49,13 +59,42 @@ class WorkflowRunner(TaskRunner):
                     raise
                 raise RunInterrupted(self._misfit(run.grant, error)) from None
             result = await self._call(run, arguments, supply)
-            if replay.undos:  # a result that cannot be stored fails the workflow while it can still undo
-                size = len(pack_value(f"the result of task {self._name}", result))
-                if size > settings.value_bytes_max:
-                    raise too_large(self._name, size, settings.value_bytes_max)
-            return result
+            # Here, before another branch changes the result, and while a failure can still run the undos.
+            stored = pack_value(f"the result of task {self._name}", result)
+            if len(stored) > settings.value_bytes_max:
+                raise too_large(self._name, len(stored), settings.value_bytes_max)
+            return msgspec.Raw(stored)
 
         def ask(message: ToTaskLeader) -> Awaitable[Any]:
             return self._insist(message, Denied)
 
-        return Replay(self._name, run.grant, self._build, settings, ask, self._definition.limit_s).run(play)
+        replay = await self._resumed(run)
+        replay = replay or Replay(self._name, run.grant, self._build, settings, ask, self._definition.limit_s)
+        try:
+            return await replay.run(play)
+        finally:
+            if replay.is_loaded and self._takes_more and run.holding.blocked is None and run.probation is None:
+                self._cache.keep(replay, run)
+            elif replay.is_loaded:
+                await replay.unload()
+
+    async def _resumed(self, run: HeldRun) -> Replay | None:
+        """Return the loaded pass of a run's workflow, if that pass can go on."""
+        if (loaded := self._cache.take((self._name, run.grant.id))) is None:
+            return None
+        goes_on = False
+        try:
+            goes_on = run.probation is None and await loaded.replay.resume(run.grant)
+        finally:
+            if not goes_on:
+                await loaded.replay.unload()
+        if not goes_on:
+            return None
+        # The code holds these two objects of the former run.
+        run.holding.give_back(self._slots)
+        run.holding = loaded.run.holding
+        run.holding.take_now(self._slots)
+        if (context := loaded.run.context) is not None:
+            vars(context).update(vars(self._new_context(run)))
+            run.context = context
+        return loaded.replay

@@ -66,6 +66,11 @@ class Scheduler:
         self.on_frozen: Callable[[], None] | None = None
         self.router: _Router | None = _Router.join(self._loop)
 
+    @property
+    def is_spinning(self) -> bool:
+        """Whether the code has run for so long that it counts as being at rest."""
+        return self._yields > _YIELDS_MAX or self._callbacks > _CALLBACKS_MAX
+
     def spawn(self, work: Coroutine[Any, Any, _T]) -> "asyncio.Task[_T]":
         """Start a task of the workflow."""
         context = contextvars.copy_context()
@@ -138,7 +143,7 @@ class Scheduler:
             if self._unordered:
                 ready.extend(it for _, it in sorted(self._unordered, key=operator.itemgetter(0)))
                 self._unordered.clear()
-        if self._yields > _YIELDS_MAX or self._callbacks > _CALLBACKS_MAX:
+        if self.is_spinning:
             self.is_busy = self._on_rest()
 
 

@@ -25,7 +25,7 @@ def rank_in_as_completed(coroutine: Any) -> list[bytes] | None:
         return [given.index(coroutine).to_bytes(8)]
     if not inspect.iscoroutine(coroutine):
         return []
-    # A generator has been used up, so only the arguments tell its coroutines apart.
+    # An iterator has been used up, so only the arguments tell its coroutines apart.
     return [coroutine.__qualname__.encode(), *map(_content, inspect.getcoroutinelocals(coroutine).values())]
 
 

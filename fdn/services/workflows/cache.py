@@ -1,0 +1,76 @@
+"""The waiting workflows that a node keeps loaded, so that their next run needs no replay."""
+
+import asyncio
+import collections
+import contextvars
+import dataclasses
+import functools
+from typing import Final
+
+from fdn.services.tasks.settings import TaskSettings
+from fdn.services.tasks.worker.held_runs import HeldRun
+from fdn.services.workflows.replay import Replay
+
+__all__ = ("FlowCache", "LoadedFlow")
+
+_IDLE_S: Final = 0.5
+_IDLE_S_PER_ENTRY: Final = 0.1  # the replay that the cache saves grows with the history
+_FLOW_BYTES: Final = 16 * 1024  # an estimate, like the next
+_ENTRY_BYTES: Final = 1536
+_Key = tuple[str, str]  # a name and an id
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class LoadedFlow:
+    """A frozen pass, with the run whose slots and context its code knows."""
+
+    replay: Replay
+    run: HeldRun
+    size: int
+    timer: asyncio.TimerHandle
+
+
+class FlowCache:
+    """Unloads a workflow after its idle time, when it needs the room, or when anything but its history wakes it."""
+
+    def __init__(self, settings: TaskSettings) -> None:
+        self._settings = settings
+        self._flows: collections.OrderedDict[_Key, LoadedFlow] = collections.OrderedDict()
+        self._size = 0
+        self._unloading: dict[asyncio.Task[None], str] = {}  # with the workflow's name
+
+    def keep(self, replay: Replay, run: HeldRun) -> None:
+        """Take over a pass that waits."""
+        key, entries = (replay.name, replay.id), len(replay.history.steps)
+        self.drop(key)
+        drop = functools.partial(self.drop, key)
+        idle_s = min(_IDLE_S + entries * _IDLE_S_PER_ENTRY, self._settings.cache_idle_s)
+        size = _FLOW_BYTES + entries * _ENTRY_BYTES + replay.size
+        self._flows[key] = LoadedFlow(replay, run, size, asyncio.get_running_loop().call_later(idle_s, drop))
+        self._size += size
+        replay.freeze(drop)
+        if size > self._settings.cache_bytes_max:
+            drop()
+        while self._size > self._settings.cache_bytes_max:
+            self.drop(next(iter(self._flows)))
+
+    def take(self, key: _Key) -> LoadedFlow | None:
+        """Return a loaded workflow, which the caller must resume or unload."""
+        if (found := self._flows.pop(key, None)) is not None:
+            found.timer.cancel()
+            self._size -= found.size
+        return found
+
+    def drop(self, key: _Key) -> None:
+        """Unload a workflow, if it is loaded."""
+        if (found := self.take(key)) is not None:
+            task = asyncio.get_running_loop().create_task(found.replay.unload(), context=contextvars.Context())
+            self._unloading[task] = found.replay.name
+            task.add_done_callback(self._unloading.pop)
+
+    async def clear(self, name: str, timeout_s: float) -> None:
+        """Unload the workflows of one name, and wait for their `finally` blocks."""
+        for key in [it for it in self._flows if it[0] == name]:
+            self.drop(key)
+        if tasks := [task for task, it in self._unloading.items() if it == name]:
+            await asyncio.wait(tasks, timeout=timeout_s)

@@ -1,0 +1,263 @@
+"""Generates ordinary asyncio programs over `fdn.Flow`, as trees, and runs them.
+
+All branches of a program write to one list. That list is an argument of steps, selects branches, and is the result. So
+any other order of two callbacks shows.
+"""
+
+import asyncio
+import contextlib
+import dataclasses
+import random
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
+from typing import Any, Final
+
+import fdn
+
+__all__ = ("CONSTRUCTS", "Interpreter", "Tree", "generate")
+
+_LEAVES: Final = ("equal", "equal", "step", "sleep", "signal", "update", "child", "yields")
+_NESTING: Final = (
+    "sequence gather group race background wait as_completed queue event lock semaphore condition generator recursion"
+    " branch catch"
+)
+CONSTRUCTS: Final = (*dict.fromkeys(_LEAVES), *_NESTING.split())
+_ERRORS: Final = (fdn.Error, ExceptionGroup)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Tree:
+    """One construct. `number` selects its variant, and names it in the shared list."""
+
+    kind: str
+    number: int
+    parts: tuple["Tree", ...] = ()
+
+    def __str__(self) -> str:
+        return f"{self.kind}{self.number}" + (f"({', '.join(map(str, self.parts))})" if self.parts else "")
+
+    def kinds(self) -> Iterator[str]:
+        """Yield the construct of each node."""
+        yield self.kind
+        for part in self.parts:
+            yield from part.kinds()
+
+
+def generate(rng: random.Random, size: int, leaves: tuple[str, ...] = _LEAVES) -> Tree:
+    """Return a program with `size` leaves, from a random subset of the constructs."""
+    chosen = ["equal", *rng.sample(leaves, rng.randint(1, len(leaves)))]
+    nesting = ["sequence", "gather", *rng.sample(_NESTING.split(), rng.randint(1, 6))]
+
+    def tree(size: int) -> Tree:
+        if size == 1 and rng.random() < 0.8:
+            return Tree(rng.choice(chosen), rng.randrange(1000))
+        cuts = sorted(rng.sample(range(1, size), min(size - 1, rng.randint(1, 2))))
+        parts = tuple(tree(end - start) for start, end in zip([0, *cuts], [*cuts, size], strict=True))
+        return Tree(rng.choice(nesting), rng.randrange(1000), parts)
+
+    return tree(size)
+
+
+class Interpreter:
+    """One pass through a program.
+
+    Args:
+        step: The function of each step and child. It takes a list.
+    """
+
+    def __init__(self, flow: fdn.Flow, step: Callable[..., Any]) -> None:
+        self._flow: Any = flow
+        self._function = step
+        self._seen: list[Any] = []
+        self._strays: list[asyncio.Future[Any]] = []
+
+    async def main(self, tree: Tree) -> list[Any]:
+        """Return the shared list."""
+        try:
+            await self._caught(tree)
+            return self._seen
+        finally:
+            for task in self._strays:
+                task.cancel()
+
+    async def _run(self, tree: Tree) -> None:
+        try:
+            self._seen.append([tree.number, await getattr(self, f"_{tree.kind}")(tree.number, tree.parts)])
+        except asyncio.CancelledError:
+            self._seen.append([tree.number, "cancelled"])
+            raise
+
+    async def _caught(self, tree: Tree) -> None:
+        try:
+            await self._run(tree)
+        except _ERRORS as error:
+            self._seen.append([tree.number, type(error).__name__])
+
+    def _spawn(self, work: Awaitable[Any]) -> "asyncio.Future[Any]":
+        self._strays.append(task := asyncio.ensure_future(work))
+        return task
+
+    async def _each(self, parts: tuple[Tree, ...], branch: Callable[[Tree], Coroutine[Any, Any, Any]]) -> None:
+        await asyncio.gather(*(self._spawn(branch(it)) for it in parts))
+
+    # -- operations of the workflow
+
+    async def _equal(self, number: int, parts: tuple[Tree, ...]) -> Any:
+        options = {"retries": 1, "backoff": 1} if number % 5 == 4 else {}
+        return await self._flow.step(self._function, [], **options)
+
+    async def _step(self, number: int, parts: tuple[Tree, ...]) -> Any:
+        return await self._flow.step(self._function, self._seen)
+
+    async def _sleep(self, number: int, parts: tuple[Tree, ...]) -> Any:
+        return await self._flow.sleep(1 + number % 2)
+
+    async def _signal(self, number: int, parts: tuple[Tree, ...]) -> Any:
+        return await self._flow.signal("ab"[number % 2], timeout=None if number % 3 else 2)
+
+    async def _update(self, number: int, parts: tuple[Tree, ...]) -> Any:
+        async def handle(value: int) -> int:
+            self._seen.append(value)
+            if number % 2:
+                await self._equal(0, ())
+            return len(self._seen)
+
+        return await self._flow.answer("u", handle)
+
+    async def _child(self, number: int, parts: tuple[Tree, ...]) -> Any:
+        return await self._flow.child("child", self._seen if number % 2 else [])
+
+    async def _now(self, number: int, parts: tuple[Tree, ...]) -> Any:
+        return (await self._flow.now()).timestamp()
+
+    async def _yields(self, number: int, parts: tuple[Tree, ...]) -> None:
+        for _ in range(number % 40):
+            await asyncio.sleep(0)
+
+    # -- constructs of asyncio and Python
+
+    async def _sequence(self, number: int, parts: tuple[Tree, ...]) -> None:
+        for part in parts:
+            await self._run(part)
+
+    async def _catch(self, number: int, parts: tuple[Tree, ...]) -> None:
+        for part in parts:
+            await self._caught(part)
+
+    async def _branch(self, number: int, parts: tuple[Tree, ...]) -> None:
+        await self._run(parts[0])
+        await self._sequence(number, parts[1:][:: 1 if len(self._seen) % 2 else -1])
+
+    async def _gather(self, number: int, parts: tuple[Tree, ...]) -> None:
+        await asyncio.gather(*(self._spawn(self._run(it)) for it in parts), return_exceptions=number % 2 == 0)
+
+    async def _group(self, number: int, parts: tuple[Tree, ...]) -> None:
+        async with asyncio.TaskGroup() as group:
+            for part in parts[1:]:
+                group.create_task(self._run(part))
+            await self._run(parts[0])
+
+    async def _race(self, number: int, parts: tuple[Tree, ...]) -> Any:
+        return (await self._flow.race(*map(self._run, parts)))[0]
+
+    async def _background(self, number: int, parts: tuple[Tree, ...]) -> None:
+        task = self._spawn(self._catch(number, parts[1:]))
+        await self._run(parts[0])
+        if number % 3 == 0:
+            await task
+        elif number % 3 == 1:
+            task.cancel()
+
+    async def _wait(self, number: int, parts: tuple[Tree, ...]) -> None:
+        tasks = {self._spawn(self._caught(it)): it.number for it in parts}
+        when = asyncio.FIRST_COMPLETED if number % 2 else asyncio.ALL_COMPLETED
+        done, pending = await asyncio.wait(tasks, return_when=when)
+        for task in pending:
+            task.cancel()
+        self._seen += [tasks[it] for it in done]
+
+    async def _as_completed(self, number: int, parts: tuple[Tree, ...]) -> None:
+        branches = map(self._caught, parts)
+        for ending in asyncio.as_completed([*branches] if number % 2 else branches):
+            await ending
+            self._seen.append(number)
+
+    async def _queue(self, number: int, parts: tuple[Tree, ...]) -> None:
+        queue = asyncio.Queue[Tree | None](1 + number % 2)
+
+        async def work() -> None:
+            while True:
+                if (part := await queue.get()) is not None:
+                    await self._caught(part)
+                    await self._caught(Tree("equal", 0))
+                queue.task_done()
+
+        workers = [self._spawn(work()) for _ in range(2)]
+        for part in parts:
+            for row in (part, *[None] * (number % 50)):
+                await queue.put(row)
+        await queue.join()
+        for worker in workers:
+            worker.cancel()
+
+    async def _event(self, number: int, parts: tuple[Tree, ...]) -> None:
+        event = asyncio.Event()
+
+        async def branch(part: Tree) -> None:
+            if part is not parts[0]:
+                await event.wait()
+            await self._caught(part)
+            event.set()
+
+        await self._each(parts, branch)
+
+    async def _guarded(self, guard: asyncio.Lock | asyncio.Semaphore, parts: tuple[Tree, ...]) -> None:
+        async def branch(part: Tree) -> None:
+            async with guard:
+                await self._run(part)
+
+        await self._each(parts, branch)
+
+    async def _lock(self, number: int, parts: tuple[Tree, ...]) -> None:
+        await self._guarded(asyncio.Lock(), parts)
+
+    async def _semaphore(self, number: int, parts: tuple[Tree, ...]) -> None:
+        await self._guarded(asyncio.Semaphore(2), parts)
+
+    async def _condition(self, number: int, parts: tuple[Tree, ...]) -> None:
+        condition, ended = asyncio.Condition(), list[int]()
+
+        async def branch(part: Tree) -> None:
+            await self._caught(part)
+            async with condition:
+                ended.append(part.number)
+                condition.notify_all()
+                await condition.wait_for(lambda: len(ended) == len(parts))
+            self._seen.append(part.number)
+
+        await self._each(parts, branch)
+
+    async def _generator(self, number: int, parts: tuple[Tree, ...]) -> None:
+        async def results() -> AsyncIterator[Tree]:
+            try:
+                for part in parts:
+                    await self._run(part)
+                    yield part
+            finally:
+                self._seen.append(number)
+
+        async for part in results():
+            if number % 2 and part is parts[-1]:
+                break  # the loop closes the generator
+
+    async def _recursion(self, number: int, parts: tuple[Tree, ...]) -> None:
+        async def descend(depth: int) -> None:
+            if not depth:
+                await self._sequence(number, parts)
+            elif number % 2:
+                await asyncio.gather(descend(depth - 1))
+            else:
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(descend(depth - 1))
+
+        with contextlib.suppress(*_ERRORS):
+            await descend(number % 16)

@@ -1,0 +1,255 @@
+"""`sim replay`: a generated program takes the same path however often it is unloaded or killed.
+
+The real leader and runners work over a table in memory. No step ends by itself: the first run draws one outcome at a
+time, and the other runs get the same outcomes. The oracle is that first run, in which the workflow stays loaded.
+"""
+
+import asyncio
+import bisect
+import contextlib
+import dataclasses
+import logging
+import math
+import random
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final, Literal
+
+import msgspec
+
+import fdn
+from fdn.services.partitions.tenant import OutboxEntry
+from fdn.services.tasks import messages
+from fdn.services.tasks.leader import TaskLeader
+from fdn.services.tasks.records import UPDATE, StepRow
+from fdn.services.tasks.requests import NewTask, TaskEnd
+from fdn.services.tasks.settings import TaskSettings
+from fdn.services.tasks.values import pack_arguments
+from fdn.services.tasks.worker.runner import RunnerHost, TaskRunner
+from fdn.services.workflows.runner import WorkflowRunner
+from fdn.testing.clock import VirtualLoop
+from tools.sim.faults import Fault
+from tools.sim.replay_programs import CONSTRUCTS, Interpreter, Tree, generate
+from tools.sim.report import Figures, Scenario, Violation
+from tools.sim.simulation import Simulation
+
+__all__ = ("REPLAY", "Mode", "compare")
+
+Mode = Literal["whole", "unloaded", "killed"]
+_Action = tuple[str, str]  # "step" with a stable key, "signal" with a name, or "tick"
+_SETTINGS: Final = TaskSettings()
+_QUIET_S: Final = 0.26  # while a step runs, a workflow looks at its waits four times a second
+_ACTIONS_MAX: Final = 60
+_KILL_TURNS_MAX: Final = 30
+_encode = msgspec.msgpack.encode
+
+
+class _Table:
+    """A partition that commits at once."""
+
+    number = epoch = 0
+    is_durable = True
+    refusal = None
+
+    def __init__(self) -> None:
+        self.leader: TaskLeader
+        self._rows: dict[str, bytes] = {}
+        self._keys: list[str] = []
+
+    def get(self, key: str) -> bytes | None:
+        return self._rows.get(key)
+
+    def scan(self, start: str, end: str, limit: int, *, reverse: bool = False) -> list[tuple[str, bytes]]:
+        keys = self._keys[bisect.bisect_left(self._keys, start) : bisect.bisect_left(self._keys, end)]
+        return [(it, self._rows[it]) for it in keys[:: -1 if reverse else 1][:limit]]
+
+    def write(self, changes: Mapping[str, bytes | None], outbox: Iterable[OutboxEntry] = ()) -> "asyncio.Future[None]":
+        for key, value in changes.items():
+            if value is not None:
+                if key not in self._rows:
+                    bisect.insort(self._keys, key)
+                self._rows[key] = value
+            elif self._rows.pop(key, None) is not None:
+                self._keys.remove(key)
+        loop = asyncio.get_running_loop()
+        for entry in outbox:
+            loop.call_soon(self.leader.answer, "outbox", entry.request)
+        (commit := loop.create_future()).set_result(None)
+        return commit
+
+
+@dataclasses.dataclass
+class _Trace:
+    """What one run has shown. `running` has the arguments of the unfinished steps, by key, after each action."""
+
+    actions: list[_Action] = dataclasses.field(default_factory=list)
+    running: list[dict[str, str]] = dataclasses.field(default_factory=list)
+    end: Any = None
+    passes: int = 0
+
+
+class _Run:
+    def __init__(self, tree: Tree, mode: Mode, rng: random.Random) -> None:
+        self._mode, self._rng = mode, rng
+        self.trace = _Trace()
+        self._now = 1e9
+        self._generation = 0
+        self._has_returned = False
+        self._running: dict[str, tuple[str, asyncio.Future[int]]] = {}
+        self._awaited: list[str] = []
+        self._entries: dict[str, StepRow] = {}
+        self._app = app = fdn.App("replay")
+
+        @app.task(name="child")
+        async def work(seen: list[Any], task: fdn.TaskContext) -> int:
+            key, ending = f"{task.id}/{task.attempt}", asyncio.get_running_loop().create_future()
+            self._running[key] = repr(seen), ending
+            try:
+                number: int = await ending
+            finally:
+                del self._running[key]
+                for _ in range(int(key[0], 16)):  # a clean-up, which no replay repeats
+                    await asyncio.sleep(0)
+            if number % 7 == 6:
+                raise ValueError(number)
+            return number
+
+        @app.workflow(name="main")
+        async def main(flow: fdn.Flow) -> list[Any]:
+            self.trace.passes += 1
+            seen = await Interpreter(flow, work).main(tree)
+            self._has_returned = True
+            return seen
+
+    async def play(self, script: Sequence[_Action] | None) -> _Trace:
+        """Follow a script, or draw one."""
+        table = _Table()
+        self._leader = table.leader = TaskLeader(
+            table, _SETTINGS, lambda: self._now, lambda node: 0, stopped_at=lambda node: math.inf
+        )
+        self._leader.on_members(frozenset({"main", "child"}))
+        children, self._runner = self._start(TaskRunner, "child"), self._start(WorkflowRunner, "main")
+        try:
+            await self._ask(messages.AddTasks("main", [NewTask("one", packed=pack_arguments("main", (), {}))]))
+            await self._rest(None)
+            for number in range(_ACTIONS_MAX if script is None else len(script)):
+                if (action := self._draw() if script is None else script[number]) is None:
+                    break
+                self.trace.actions.append(action)
+                await self._act(action, number)
+                await self._rest(action)
+                if script is None and await self._end():
+                    break
+            self.trace.end = await self._end()
+        finally:
+            await self._runner.close()
+            await children.close()
+            self._leader.close()
+        return self.trace
+
+    def _start(self, kind: type[TaskRunner], name: str) -> TaskRunner:
+        self._generation += 1
+        host = RunnerHost(name, name, self._generation, 0.0, _SETTINGS, self._send, random.Random(0))
+        runner = kind(self._app.tasks[name], host)
+        runner.start()
+        return runner
+
+    async def _send(self, message: messages.ToTaskLeader, timeout_s: float = 0.0) -> bytes:
+        answer: bytes = await asyncio.shield(self._leader.answer(message.name, _encode(message)))
+        if isinstance(message, messages.RecordSteps):
+            self._awaited = message.awaited or self._awaited
+            rows = msgspec.msgpack.decode(answer, type=list[StepRow] | None) or []
+            self._entries |= {it.key: it for it in rows}
+            if self._mode == "unloaded" and any(it.state != "waiting" for it in rows):
+                return _encode(None)  # the outcome is stored, and the grant is revoked
+        return answer
+
+    async def _ask(self, message: messages.ToTaskLeader) -> bytes:
+        return await self._leader.answer("user", _encode(message))
+
+    async def _end(self) -> Any:
+        ends = msgspec.msgpack.decode(await self._ask(messages.AwaitEnds("main", ["one"], 0.0)), type=list[TaskEnd])
+        return [(it.state, msgspec.msgpack.decode(it.packed) if it.packed else it.error) for it in ends]
+
+    def _draw(self) -> _Action | None:
+        actions = [("step", key) for key in sorted(self._running)]
+        for entry in (self._entries[key] for key in self._awaited):
+            if entry.state == "waiting":
+                actions += [("signal", entry.name)] * (entry.kind == "signal") + [("tick", "")] * bool(entry.due_at)
+        return self._rng.choice(actions) if actions else None
+
+    async def _act(self, action: _Action, number: int) -> None:
+        kind, what = action
+        if kind == "tick":
+            self._now += 2
+            self._leader.on_clock()
+        elif kind == "signal":
+            packed = _encode([str(number), number] if what.startswith(UPDATE) else number)
+            with contextlib.suppress(fdn.Conflict):
+                await self._ask(messages.DeliverSignal("main", "one", what, str(number), packed))
+        elif what in self._running:
+            self._running[what][1].set_result(number)
+
+    async def _rest(self, action: _Action | None) -> None:
+        """Let the workflow take an outcome, perhaps through a kill, and note the steps that then run."""
+        if self._mode == "killed" and self._rng.random() < 0.5:
+            for _ in range(self._rng.randrange(_KILL_TURNS_MAX)):
+                await asyncio.sleep(0)
+            self._leader.on_members(frozenset({"child"}))
+            await self._runner.close()
+            self._leader.on_members(frozenset({"main", "child"}))
+            self._runner = self._start(WorkflowRunner, "main")
+        await asyncio.sleep(_QUIET_S)
+        if self._mode == "killed" and action is not None and action[1] in self._running:  # its result was not stored
+            await self._act(action, len(self.trace.actions) - 1)
+            await asyncio.sleep(_QUIET_S)
+        running = {} if self._has_returned else self._running  # a replay does not begin a step that is abandoned
+        self.trace.running.append({key: arguments for key, (arguments, _) in running.items()})
+
+
+async def compare(tree: Tree, rng: random.Random) -> dict[str, int]:
+    """Run a program in all three modes, and return what was counted.
+
+    Raises:
+        Violation: Two runs differ.
+    """
+    first = await _Run(tree, "whole", rng).play(None)
+    passes = first.passes
+    for mode in ("unloaded", "killed"):
+        other = await _Run(tree, mode, rng).play(first.actions)
+        passes += other.passes
+        for number, (expected, found) in enumerate(zip(first.running, other.running, strict=True)):
+            if found != expected:
+                raise Violation(f"differed: {mode}, after {first.actions[:number]}\n{tree}\n{expected}\n{found}")
+        if other.end != first.end:
+            raise Violation(f"differed: {mode}, at the end\n{tree}\n{first.end}\n{other.end}")
+    if [state for state, _ in first.end] != ["succeeded"]:
+        raise Violation(f"stuck: {first.end} after {first.actions}\n{tree}")
+    if first.passes != 1:
+        raise Violation(f"interrupted: the first run was replayed\n{tree}")
+    return {"outcomes": len(first.actions), "replays": passes - 3}
+
+
+def _play(simulation: Simulation, nodes: int, faults: Sequence[Fault]) -> Figures:
+    rng, disabled = simulation.world.rng("program"), logging.root.manager.disable
+    tree = generate(rng, rng.randint(3, 7) if rng.random() < 0.95 else 16)
+    logging.disable(logging.CRITICAL)  # failed steps and abandoned tasks are the story
+    try:
+        with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+            figures = runner.run(compare(tree, rng))
+    finally:
+        logging.disable(disabled)
+    simulation.world.note("program", str(tree), figures)
+    simulation.world.event_count += figures["outcomes"]
+    kinds = [*tree.kinds()]
+    return figures | {kind: kinds.count(kind) for kind in CONSTRUCTS}
+
+
+REPLAY: Final = Scenario(
+    name="replay",
+    summary="generated asyncio programs take the same path after each unloading and each kill",
+    nodes=1,
+    plan=lambda simulation, nodes: (),
+    play=_play,
+    counted={kind: kind for kind in ("differed", "stuck", "interrupted")},
+    summed=("outcomes", "replays"),
+)
