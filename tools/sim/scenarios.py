@@ -14,6 +14,7 @@ from tools.sim.partition_study import PARTITION
 from tools.sim.plumtree_study import PLUMTREE
 from tools.sim.program_scenario import PROGRAMS
 from tools.sim.raft_deaths import RAFT_DEATHS
+from tools.sim.replay_scenario import REPLAY
 from tools.sim.report import Scenario
 from tools.sim.sites_study import SITES
 from tools.sim.stream_scenario import STREAMS
@@ -37,6 +38,7 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         STREAMS,
         TASKS,
         PROGRAMS,
+        REPLAY,
     )
 }
 

@@ -149,11 +149,15 @@ class Pass:
         self._body.add_done_callback(self.stir)
         return self._body
 
+    def _cancel(self, *tasks: "asyncio.Task[Any]") -> None:
+        if not self._is_unloaded:
+            self._is_unloaded = True
+            self._scheduler.close()
+            for each in (*tasks, *self._futures):
+                each.cancel()
+
     async def _unload(self, *tasks: "asyncio.Task[Any]") -> None:
-        self._is_unloaded = True
-        self._scheduler.close()
-        for each in (*tasks, *self._futures):
-            each.cancel()
+        self._cancel(*tasks)
         await asyncio.gather(*tasks, return_exceptions=True)
         # Without these cycles, the pass needs no garbage collection.
         self.flow = self._body = None

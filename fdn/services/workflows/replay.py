@@ -75,7 +75,6 @@ class Replay(Pass):
         self._cleared: dict[str, bool] = {}  # the new calls that a rehearsal has found harmless: whether inserted
         self.size = 0
         self.is_loaded = False
-        self._is_disturbed = False  # whether a callback has arrived while the workflow was frozen
         self._polls = 0
         self._must_undo = False
         self._limit_s = limit_s
@@ -198,10 +197,10 @@ class Replay(Pass):
                 )
 
     def freeze(self, on_callback: Callable[[], None]) -> None:
-        """Run none of a waiting workflow's code until `resume`. `on_callback` learns that something else wakes it."""
+        """Hold a waiting workflow until `resume`. Any other wake-up cancels it, and calls `on_callback`."""
 
         def on_frozen() -> None:
-            self._is_disturbed = True
+            self._cancel(*filter(None, [self._body]))
             on_callback()
 
         self._scheduler.on_frozen = on_frozen
@@ -215,7 +214,7 @@ class Replay(Pass):
         if not (has_no_other_run and is_unchanged):
             return False
         self.history.head, self._token = head, grant.token
-        if await self._watch_limit(page.now) or self._is_disturbed or self._is_late:
+        if await self._watch_limit(page.now) or self._is_unloaded or self._is_late:
             return False
         self._scheduler.on_frozen = None
         return True

@@ -1,5 +1,6 @@
-"""Runs the workflows of one name on this node: a run replays the history, or resumes a workflow that is still loaded."""
+"""Runs the workflows of one name on this node: a run replays the history, or resumes a loaded workflow."""
 
+import contextvars
 import weakref
 from collections.abc import Awaitable
 from typing import Any, Final
@@ -40,6 +41,9 @@ class WorkflowRunner(TaskRunner):
         await super().close()
         await self._cache.clear(self._name, _UNLOAD_S)
         await self._steps.close()
+
+    def _on_progress(self, run: HeldRun, done: float, total: float | None, message: str) -> None:
+        contextvars.Context().run(super()._on_progress, run, done, total, message)  # its timer is not the workflow's
 
     def _read(self, packed: bytes) -> dict[str, Any]:
         return {}  # each pass reads its own arguments, because a misfit with a history may owe undos

@@ -84,7 +84,18 @@ class Scheduler:
 
     def close(self) -> None:
         """Leave the remaining and all later callbacks to the node's loop."""
-        if self.router is not None:
+        if self.on_frozen is not None and self._ready:  # the cancellation must reach a woken task first
+            held = [*self._ready]
+            self._ready.clear()
+
+            def release() -> bool:
+                self._ready.extend(held)
+                self.close()
+                return False
+
+            self.on_frozen, self._on_rest = None, release
+            self.wake()
+        elif self.router is not None:
             self.router.leave()
             self.router = self.on_frozen = None
             self._on_rest = bool

@@ -1,0 +1,117 @@
+"""A workflow beside the rest of its loop: foreign awaits, code that spins, and the cache of waiting workflows."""
+
+import asyncio
+from typing import Any
+
+import pytest
+
+import fdn
+from fdn.services.tasks.decisions.workflow_rows import FlowHistories
+from fdn.services.workflows import scheduler
+from fdn.testing import Cluster, virtual
+
+
+async def same(value: Any) -> Any:
+    return value
+
+
+@virtual
+async def test_a_body_may_await_calls_threads_and_a_modules_lock_and_leaves_the_loop_as_it_was():
+    app, lock, before = fdn.App("shop"), asyncio.Lock(), set(vars(asyncio.get_running_loop()))
+    app.task(same)
+
+    @app.workflow
+    async def order(number: int, flow: fdn.Flow, node: fdn.Node) -> list[Any]:
+        async with lock:
+            found = [await asyncio.to_thread(abs, number), await (await node.submit(same, 2)).result()]
+            await asyncio.sleep(0.1)
+            return [*found, await flow.signal("go")]
+
+    async with Cluster(1, app=app) as cluster:
+        runs = [await cluster[0].submit(order, -1) for _ in range(3)]
+        await cluster.advance(5)
+        assert ([await it.status() for it in runs], lock.locked()) == (["scheduled"] * 3, False)
+        for run in runs:
+            await run.signal("go", 3)
+        assert [await it.result(10) for it in runs] == [[1, 2, 3]] * 3
+    assert "call_soon" not in set(vars(asyncio.get_running_loop())) - before
+
+
+@virtual
+async def test_code_that_spins_until_a_step_ends_gets_its_outcome(monkeypatch):
+    monkeypatch.setattr(scheduler, "_YIELDS_MAX", 500)
+    app = fdn.App()
+
+    @app.workflow
+    async def order(flow: fdn.Flow) -> int:
+        task = asyncio.create_task(flow.step(same, 7))
+        while not task.done():  # noqa: ASYNC110
+            await asyncio.sleep(0)
+        return task.result()
+
+    async with Cluster(1, app=app) as cluster:
+        assert await (await cluster[0].submit(order)).result(10) == 7
+
+
+@pytest.mark.parametrize(("settings", "expected"), [({}, 1), ({"cache_bytes_max": 0}, 21), ({"cache_idle_s": 0.1}, 21)])
+@virtual
+async def test_a_polling_workflow_is_replayed_only_without_the_cache(settings, expected):
+    app, passes, states = fdn.App(), [], set()
+
+    @app.workflow(slots=1)
+    async def poll(flow: fdn.Flow, task: fdn.TaskContext) -> None:
+        passes.append(flow.id)
+        for number in range(20):
+            await flow.sleep(0.5)
+            task.progress(await flow.step(same, number))
+
+    async with Cluster(1, app=app, parts={"tasks": settings}) as cluster:
+        runs = [await cluster[0].submit(poll) for _ in range(2)]
+        await cluster.advance(5.2)
+        states = {await it.status() for it in runs}
+        for run in runs:
+            await run.result(6)
+            assert (passes.count(run.id), (await run.info()).progress.done) == (expected, 19)
+    assert states == {"scheduled"}
+
+
+@virtual
+async def test_a_loaded_workflow_runs_no_code_while_it_waits_and_follows_a_retry():
+    app, outside, effects = fdn.App(), asyncio.Event(), []
+
+    @app.workflow
+    async def order(flow: fdn.Flow) -> None:
+        async def watch() -> None:
+            await outside.wait()
+            effects.append("woken")
+
+        await flow.step(effects.append, "step", name="note")
+        async with asyncio.TaskGroup() as group:
+            group.create_task(watch())
+            await flow.signal("go")
+
+    async with Cluster(1, app=app) as cluster:
+        run = await cluster[0].submit(order)
+        await cluster.advance(0.2)
+        await run.retry(step="note")
+        await cluster.advance(0.2)
+        outside.set()
+        await cluster.advance(0.2)
+        assert effects == ["step", "step"]
+        await run.signal("go")
+        await run.result(10)
+        assert effects == ["step", "step", "woken"]
+
+
+@virtual
+async def test_the_leader_reads_each_of_many_timers_a_few_times(monkeypatch):
+    app, reads, read = fdn.App(), [], FlowHistories._step
+    monkeypatch.setattr(FlowHistories, "_step", lambda *arguments: reads.append(1) or read(*arguments))
+
+    @app.workflow
+    async def remind(flow: fdn.Flow) -> None:
+        await asyncio.gather(*(flow.sleep(1 + number // 2 / 100) for number in range(100)))
+
+    async with Cluster(1, app=app) as cluster:
+        await (await cluster[0].submit(remind)).result(10)
+    assert len(reads) < 400
