@@ -140,3 +140,11 @@ class Kernel(msgspec.Struct, frozen=True, kw_only=True):
     publish_fact: Callable[[Fact], object]
     publish_offers: Callable[[], None]
     offer_bytes_left: Callable[[], int]
+
+    def generation(self) -> int:
+        """Return the boot generation that the members know, on the user's loop.
+
+        It exceeds `identity.generation` if the node runs on an older copy of its data directory.
+        """
+        me = self.view().members.get(self.identity.node)
+        return self.identity.generation if me is None else me.incarnation[0]

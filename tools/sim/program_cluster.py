@@ -62,7 +62,7 @@ class ProgramCluster:
         """Start a worker with a build."""
         generation = self._generations[name] = self._generations.get(name, 0) + 1
         ask = functools.partial(self._send, name)
-        host = RunnerHost(name, name, generation, self._loop.time(), _SETTINGS, ask, self._rng)
+        host = RunnerHost(name, name, lambda: generation, self._loop.time(), _SETTINGS, ask, self._rng)
         self._runners[name] = [WorkflowRunner(it, host) for it in app.tasks.values()]
         self.down.discard(name)
         self._leader.on_members(frozenset(self._runners))

@@ -145,7 +145,8 @@ class TaskCluster:
         """Start a node, or start it again."""
         node = self.nodes[name] = TaskNode(name, self.nodes[name].generation + 1 if name in self.nodes else 1)
         ask, rng = functools.partial(self.ask, node), self._world.rng(f"{name}/{node.generation}")
-        host = RunnerHost(name, name, node.generation, self._loop.time(), self._settings, ask, rng)
+        generation = node.generation
+        host = RunnerHost(name, name, lambda: generation, self._loop.time(), self._settings, ask, rng)
         node.runners = [(WorkflowRunner if it.is_workflow else TaskRunner)(it, host) for it in self._tasks_of(node)]
         self.declare(name, is_alive=True)
         for runner in node.runners:

@@ -106,7 +106,7 @@ class ClientTaskRunner(TaskRunner):
     def __init__(self, offer: WorkerOffer, pulls: int, host: RunnerHost) -> None:
         super().__init__(offer.definition, host)
         self.offers: dict[ClientWorker, WorkerOffer] = {}
-        self._number = pulls
+        self._number = max(self._number, pulls)
         self._build = self._origin = ""  # this node does not have the workers' functions
         self._node_slots = None  # `tasks.concurrency` protects the node's own processor
         self._takes_more = False

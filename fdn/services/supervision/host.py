@@ -22,6 +22,7 @@ from fdn.services.supervision.declaration import ChildContext, ChildFunction
 from fdn.services.supervision.lease import WorkerLease
 from fdn.services.supervision.messages import ChildRun, HostReport, RunEnd
 from fdn.services.supervision.settings import SupervisionSettings
+from fdn.values.numbering import number_at
 
 __all__ = ("ChildHost",)
 
@@ -43,7 +44,8 @@ class ChildHost:
 
     def __init__(
         self,
-        generation: int,
+        generation: Callable[[], int],
+        started_at: float,
         settings: SupervisionSettings,
         injected: Mapping[type, object],
         ask: Callable[[bytes, float], Awaitable[bytes]],
@@ -52,7 +54,7 @@ class ChildHost:
         self._runner = runner
         self._generation, self._settings, self._injected, self._ask = generation, settings, injected, ask
         self.functions: dict[str, ChildFunction] = {}
-        self._numbers = itertools.count(1)
+        self._numbers = itertools.count(number_at(started_at))
         self._tasks: dict[int, asyncio.Task[None]] = {}  # by run
         self._stopping: dict[int, tuple[RunEnd, asyncio.TimerHandle]] = {}
         self._ended: dict[int, RunEnd] = {}  # until the leader has them
@@ -126,7 +128,7 @@ class ChildHost:
     def _report(self, wait_s: float) -> HostReport:
         stopping, number = frozenset(self._stopping), next(self._numbers)
         running, wait_s = frozenset(self._tasks) - stopping, 0.0 if self._ended else wait_s
-        return HostReport(self._generation, number, running, stopping, dict(self._ended), self._is_draining, wait_s)
+        return HostReport(self._generation(), number, running, stopping, dict(self._ended), self._is_draining, wait_s)
 
     def _begin(self, run: int, wanted: ChildRun) -> None:
         if not self._is_draining:

@@ -51,7 +51,7 @@ class SupervisionPart(Part):
         super().__init__(kernel, declared)
         self._settings: SupervisionSettings = kernel.settings.section("supervision")
         self._host = ChildHost(
-            kernel.identity.generation, self._settings, kernel.injected, self._ask_leader, kernel.runner
+            kernel.generation, kernel.wall(), self._settings, kernel.injected, self._ask_leader, kernel.runner
         )
 
     async def declare(self, declarations: Sequence[ChildFunction]) -> Iterable[Declared]:

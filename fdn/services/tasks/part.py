@@ -74,7 +74,7 @@ class TasksPart(Part):
         super().__init__(kernel, declared)
         self._settings: TaskSettings = kernel.settings.section("tasks")
         me = kernel.identity
-        identity = me.node, me.name, me.generation, kernel.wall()
+        identity = me.node, me.name, kernel.generation, kernel.wall()
         self._host = RunnerHost(
             *identity,
             self._settings,

@@ -44,6 +44,7 @@ def answer_bytes_max(kernel: "Kernel") -> int:
 class _Consumer(msgspec.Struct):
     number: int = 0  # of its newest pull
     silent_beats: int = 0
+    generation: int = 0  # of its member at its first pull; its name has a lower one after an older `data_dir`
 
 
 class GroupHost:
@@ -100,7 +101,9 @@ class GroupHost:
         began = self._loop.time()
         if pull.consumer not in self._consumers and len(self._consumers) >= self._settings.group_consumers_max:
             raise Overloaded(f"group {self.name} has {len(self._consumers)} consumers (consumers.group_consumers_max)")
-        consumer = self._consumers.setdefault(pull.consumer, _Consumer())
+        if (consumer := self._consumers.get(pull.consumer)) is None:
+            member = self._kernel.view().members.get(pull.consumer.partition("/")[0])
+            consumer = self._consumers[pull.consumer] = _Consumer(generation=member.incarnation[0] if member else 0)
         runs = self.group.runs_of(pull.consumer, pull.number)  # a repeated pull gets the same events
         self._beat = self._beat or self._loop.call_later(self._beat_s, self._on_beat)
         consumer.silent_beats = 0
@@ -168,7 +171,8 @@ class GroupHost:
             member = members.get(node) if generation.isdecimal() else None
             # A member that is wrongly declared dead goes on, so its next pull makes it a consumer again.
             is_gone = member is not None and (
-                (member.incarnation[0], member.status in ("dead", "left")) > (int(generation), False)
+                (member.incarnation[0], member.status in ("dead", "left"))
+                > (max(int(generation), consumer.generation), False)
             )
             if not is_gone and consumer.silent_beats <= _BEATS:
                 continue

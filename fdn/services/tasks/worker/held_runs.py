@@ -47,7 +47,7 @@ class RunnerHost:
 
     node: str
     node_name: str
-    generation: int
+    generation: Callable[[], int]
     started_at: float
     settings: TaskSettings
     ask: Callable[[messages.ToTaskLeader, float], Awaitable[bytes]]

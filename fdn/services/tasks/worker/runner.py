@@ -42,6 +42,7 @@ from fdn.services.tasks.worker.execution import function_of, limits_of, reporter
 from fdn.services.tasks.worker.held_runs import HeldRun, RunInterrupted, RunnerHost, unconfirmed
 from fdn.services.tasks.worker.running import mark_running
 from fdn.transports.offload import offload
+from fdn.values.numbering import number_at
 
 if TYPE_CHECKING:
     from fdn.workers.pool import WorkerPool
@@ -90,7 +91,7 @@ class TaskRunner:
         self._slots = Slots(size, lent_max=host.settings.lent_max if self._setting else 0, on_lend=self._offer_more)
         self._node_slots = None if definition.is_workflow else host.slots  # a workflow's steps take them
         self._takes_more = True
-        self._number = 0
+        self._number = number_at(host.started_at)
         self._offered = 0  # the slots of the open pull
         self._blocked: set[int] = set()  # the tokens of the ended runs whose threads go on
         self._turn: asyncio.Task[None] | None = None  # waits for a slot of the node
@@ -186,7 +187,7 @@ class TaskRunner:
         host, held = self._host, self._held.items()
         running = [token for token, run in held if not run.is_ending]
         ending = [token for token, run in held if run.is_ending]
-        identity = host.node_name, host.generation, host.started_at
+        identity = host.node_name, host.generation(), host.started_at
         self._offered = self._capacity()
         slots = max(1, self._offered) if self._takes_more else 0  # to the leader, a node with 0 slots drains
         return messages.PullTasks(
