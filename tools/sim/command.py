@@ -18,6 +18,7 @@ from typing import Any, Final
 
 from tools.sim import Run, Scenario, lines_real, mutants, raft_real, run
 from tools.sim.cluster import command as cluster
+from tools.sim.options import command as options_command
 from tools.sim.scenarios import SCENARIOS, STUDIES
 from tools.sim.study import Study, StudyRequest
 
@@ -26,6 +27,7 @@ __all__ = ("play",)
 _SEEDS_PER_JOB: Final = 10
 _MUTANTS: Final = "`mutants` instead of a scenario plays each planted bug of tests/mutants until a seed sees it."
 _REAL: Final = (
+    "`options` compares tasks with a model of their options. "
     "`raft-real` is no simulation: it kills, stops and cuts off real nodes while clients use their store; `lines-real` "
     "does so while they use locks and all that is like them, registers and what converges."
 )
@@ -35,6 +37,8 @@ def play(arguments: Sequence[str]) -> int:
     """Play, and return 1 if a seed failed."""
     if arguments[:1] == ["mutants"]:
         return _hunt(arguments[1:])
+    if arguments[:1] == ["options"]:
+        return options_command.play(arguments[1:])
     if arguments[:1] == ["raft-real"]:
         return raft_real.play(arguments[1:])
     if arguments[:1] == ["lines-real"]:

@@ -1,42 +1,40 @@
 """The stored arguments of a task, as the leader reads them: without the function and its types. Pure."""
 
+import contextlib
 import hashlib
 from typing import Any, Final, TypeAlias
 
 import msgspec
 
-from fdn.services.tasks.records import QueuePolicy, TaskRecord
+from fdn.services.tasks.equality import COMPARED_BYTES_MAX, canonical, plain_value, read_shape
+from fdn.services.tasks.records import HEADER, QueuePolicy, TaskRecord
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, NewTask
 
 __all__ = (
     "NO_ARGUMENTS",
     "RawArguments",
-    "complete_options",
+    "arguments_digest",
+    "canonical_key",
+    "complete_times",
     "conflicting_id",
     "has_arguments",
-    "key_of",
+    "key_digests",
+    "needs_file",
     "split_arguments",
+    "unique_key",
 )
 
 RawArguments: TypeAlias = tuple[list[msgspec.Raw], dict[str, msgspec.Raw]]
 NO_ARGUMENTS: Final = b"\x92\x90\x80"
+_NIL: Final = b"\xc0"
 split_arguments: Final = msgspec.msgpack.Decoder(RawArguments).decode
 
 
 def has_arguments(known: TaskRecord | NewTask, task: NewTask, policy: QueuePolicy) -> bool:
-    """Return whether two submissions have equal arguments, whether they give them by position or by name."""
+    """Return whether two submissions spell equal arguments, whether they give them by position or by name."""
     if known.file is not None or task.file is not None:
         return _digest_of(known) == _digest_of(task)
-    if known.packed == task.packed:
-        return True
-    one, other = (
-        {name: _plain(value) for name, value in _by_name(each.packed, policy).items()} for each in (known, task)
-    )
-    return one == other
-
-
-def _digest_of(task: TaskRecord | NewTask) -> bytes:
-    return hashlib.sha256(task.packed).digest() if task.file is None else task.file.digest
+    return known.packed == task.packed or _values(known.packed, policy, ()) == _values(task.packed, policy, ())
 
 
 def conflicting_id(task: NewTask) -> str:
@@ -44,32 +42,87 @@ def conflicting_id(task: NewTask) -> str:
     return f"{task.id[:230]}~{_digest_of(task).hex()[:12]}"
 
 
-def key_of(packed: bytes, policy: QueuePolicy) -> str:
-    """Return a digest of the argument that `per` names."""
-    value = _by_name(packed, policy).get(policy.per, policy.per_default)
-    return hashlib.blake2b(repr(_plain(value)).encode(errors="replace"), digest_size=12).hexdigest()
-
-
-def complete_options(task: NewTask, policy: QueuePolicy) -> None:
-    """Give a submission the declared options that it lacks, and turn `unique` into a key or nothing."""
+def complete_times(task: NewTask, policy: QueuePolicy) -> None:
+    """Give a submission the declared `debounce` and `expires`, unless it has its own."""
     if task.debounce_s is None:
         task.debounce_s = policy.debounce_s
     if not task.expires_s and not task.expires_at:
         task.expires_s = policy.expires_s
-    if task.unique is True:
-        task.unique = _unique_key(task, policy, ())
-    elif not task.unique and (policy.unique is not None or task.debounce_s is not None):
-        task.unique = _unique_key(task, policy, policy.unique or ())
 
 
-def _unique_key(task: NewTask, policy: QueuePolicy, parameters: tuple[str, ...]) -> str:
-    """Return a digest of some arguments, or of all. It does not depend on how the call has passed them."""
+def needs_file(task: TaskRecord | NewTask, policy: QueuePolicy, parameters: tuple[str, ...]) -> bool:
+    """Return whether the outline of large arguments may lack what a key of these parameters, or of all, is made of."""
+    if task.file is None or not parameters:
+        return task.file is not None and task.file.size <= COMPARED_BYTES_MAX
+    return any(key in parameters and bytes(it) == _NIL for key, it in _by_name(task.packed, policy).items())
+
+
+def key_digests(record: TaskRecord, packed: bytes, policy: QueuePolicy) -> tuple[str, str]:
+    """Return the digests of the value that `per` names: as it is spelt, and in its canonical spelling."""
+    value: Any
+    if policy.per.startswith(HEADER):
+        value = (record.headers or {}).get(policy.per.removeprefix(HEADER))
+    else:
+        value = plain_value(_by_name(packed, policy).get(policy.per, policy.per_default))
+    usual = value
+    with contextlib.suppress(RecursionError):
+        usual = canonical(value, read_shape(policy.shape).fields.get(policy.per), keeps_types=False)
+    own = _digest(value, 12)
+    return own, own if usual is value else _digest(usual, 12)
+
+
+def unique_key(task: NewTask, packed: bytes, policy: QueuePolicy, parameters: tuple[str, ...]) -> str:
+    """Return the digest of some arguments, or of all, as every version stores it. `packed` holds these arguments."""
     if not parameters and (task.file is not None or len(task.packed) > INLINE_BYTES_MAX):
+        return _with_headers(_digest_of(task).hex()[:32], task, policy)
+    values = _values(packed, policy, parameters, dict(policy.defaults))
+    return _with_headers(_digest(sorted((key, _sorted(it)) for key, it in values.items()), 16), task, policy)
+
+
+def canonical_key(task: NewTask, packed: bytes, policy: QueuePolicy, parameters: tuple[str, ...]) -> str:
+    """Return a unique key that is equal for all spellings of the values that the function gets."""
+    return _with_headers(arguments_digest(task, packed, policy, parameters, keeps_types=True), task, policy)
+
+
+def arguments_digest(
+    task: TaskRecord | NewTask,
+    packed: bytes,
+    policy: QueuePolicy,
+    parameters: tuple[str, ...] = (),
+    *,
+    keeps_types: bool = False,
+) -> str:
+    """Return the digest of the canonical spelling of some arguments, or of all. `packed` holds these arguments."""
+    if not parameters and (task.file.size if task.file else len(packed)) > COMPARED_BYTES_MAX:
         return _digest_of(task).hex()[:32]
-    named: dict[str | int, msgspec.Raw | bytes] = dict(policy.defaults)
-    named.update(_by_name(task.packed, policy))
-    values = {str(key): _sorted(_plain(it)) for key, it in named.items() if key in parameters or not parameters}
-    return hashlib.blake2b(repr(sorted(values.items())).encode(errors="replace"), digest_size=16).hexdigest()
+    shape = read_shape(policy.shape)
+    values = _values(packed, policy, parameters, shape.defaults | dict(policy.defaults))
+    try:
+        values = {key: canonical(it, shape.fields.get(key), keeps_types=keeps_types) for key, it in values.items()}
+    except RecursionError:
+        return _digest_of(task).hex()[:32]
+    return _digest(sorted(values.items()), 16)
+
+
+def _digest(value: Any, size: int) -> str:
+    return hashlib.blake2b(repr(value).encode(errors="replace"), digest_size=size).hexdigest()
+
+
+def _digest_of(task: TaskRecord | NewTask) -> bytes:
+    return hashlib.sha256(task.packed).digest() if task.file is None else task.file.digest
+
+
+def _with_headers(key: str, task: NewTask, policy: QueuePolicy) -> str:
+    headers = [(it, (task.headers or {}).get(it)) for it in policy.unique_headers]
+    return _digest((key, headers), 16) if headers else key
+
+
+def _values(
+    packed: bytes, policy: QueuePolicy, parameters: tuple[str, ...], defaults: dict[str, bytes] | None = None
+) -> dict[str, Any]:
+    """Return the plain values of some parameters, or of all."""
+    named = [*(defaults or {}).items(), *_by_name(packed, policy).items()]
+    return {str(key): plain_value(it) for key, it in named if key in parameters or not parameters}
 
 
 def _sorted(value: Any) -> Any:
@@ -85,11 +138,3 @@ def _by_name(packed: bytes, policy: QueuePolicy) -> dict[str | int, msgspec.Raw]
     named: dict[str | int, msgspec.Raw] = {names[at] if at < len(names) else at: it for at, it in enumerate(args)}
     named.update(kwargs.items())
     return named
-
-
-def _plain(value: msgspec.Raw | bytes) -> Any:
-    """Decode a value, because encoders differ in the width of a number."""
-    try:
-        return msgspec.msgpack.decode(value, ext_hook=lambda code, data: (code, bytes(data)))
-    except (ValueError, TypeError, RecursionError):
-        return bytes(value)

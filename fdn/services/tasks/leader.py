@@ -3,6 +3,7 @@
 import asyncio
 import contextvars
 import functools
+import logging
 import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
@@ -18,7 +19,7 @@ from fdn.services.tasks.decisions.rows import PendingRows
 from fdn.services.tasks.decisions.shared_limits import SharedLimits, take_credits
 from fdn.services.tasks.decisions.views import counts_of, end_of_task, info_of, scan_tasks, schedule_info
 from fdn.services.tasks.messages import PULL_WAIT_S, PullAnswer
-from fdn.services.tasks.records import SEPARATOR, end_of, record_key
+from fdn.services.tasks.records import HEADER, NEVER, SEPARATOR, end_of, record_key
 from fdn.services.tasks.requests import ENDED, PAGE_MAX, GroupPage, TaskEnd
 from fdn.services.tasks.settings import TaskSettings
 from fdn.services.tasks.values import too_large
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
 
 __all__ = ("TaskLeader",)
 
+_log = logging.getLogger(__name__)
 _WRITE_BYTES_MAX: Final = 1024 * 1024
 _ANSWER_BYTES_MAX: Final = 512 * 1024
 _RECHECK_S: Final = 30.0  # the wall clock may be set while a timer waits
@@ -94,6 +96,7 @@ class TaskLeader:
         self._timer_at = math.inf
         self._is_closed = False
         self._greeted_at = self._loop.time() + _GREETING_S * (table.epoch > 1)
+        self._warned: set[str] = set()
         self.began_at = self._turned_at = wall()
 
     def answer(self, sender: str, request: bytes) -> "asyncio.Future[bytes]":
@@ -446,6 +449,7 @@ class TaskLeader:
         if timers or any(ledger.count(state) for state in ENDED):
             return False
         ledger.files.sweep(math.inf)
+        ledger.forget_ties(NEVER, 2**31)
         receipts = f"receipt/{ledger.name}{SEPARATOR}"
         for key in (f"n/{ledger.name}", *self._rows.scan(receipts, end_of(receipts), 2**31)):
             self._rows.put(key, None)
@@ -471,6 +475,8 @@ class TaskLeader:
                 queue = self.queues[name]
                 queue.step(now)
                 self._answer_waits(name, queue)
+                if queue.mixed_headers and name not in self._warned:
+                    self._warn_of_merge(name, queue.mixed_headers)
                 self._step_at[name] = queue.next_step_at()
                 self._checkpoint()
             if self._limits.step_at <= now:
@@ -484,6 +490,11 @@ class TaskLeader:
                 self._timer.cancel()
             pause_s = 0.0 if at <= now else min(at - now + 1e-5, _RECHECK_S)
             self._timer, self._timer_at = self._loop.call_later(pause_s, self.on_clock, context=self._context), at
+
+    def _warn_of_merge(self, name: str, headers: list[str]) -> None:
+        self._warned.add(name)
+        text = 'task %s has merged submissions that differ in the header %s; to keep them apart, add "%s" to unique='
+        _log.warning(text, name, ", ".join(headers), HEADER + headers[0], extra={"task": name})
 
     def _next_step_at(self) -> float:
         return min(min(self._step_at.values(), default=math.inf), self._limits.step_at)

@@ -13,6 +13,7 @@ from fdn.port import plain
 from fdn.services.dashboard.details.queries import Parameters, SystemAsk, ask_typed, history, selection
 from fdn.services.tasks.face.definition import read_span
 from fdn.services.tasks.face.groups import progress_of, size_of
+from fdn.services.tasks.face.steering import steer_all
 from fdn.services.tasks.face.submission import new_task_id
 from fdn.services.tasks.requests import (
     PAGE_MAX,
@@ -174,17 +175,12 @@ async def change_all(kind: type[CancelTasks | RetryTasks], ask: SystemAsk, field
     query = _query(
         {key: value for key, value in fields.items() if value} | {"name": fields.get("task") or ""}, PAGE_MAX
     )
-    for _ in range(_CHANGED_PAGES_MAX):
-        page = await ask_typed(ask, query)
-        for name in {info.name for info in page.tasks}:
-            await ask_typed(ask, kind(name, [info.id for info in reversed(page.tasks) if info.name == name]))
-        if not page.next:
-            return
-        query.before = page.next
-    raise BadRequest(
-        f"only the newest {_CHANGED_PAGES_MAX * PAGE_MAX:,} tasks were looked at and changed",
-        hint="`fdn task retry` and `fdn task cancel` have no limit",
-    )
+    await steer_all(functools.partial(ask_typed, ask), kind, query, _CHANGED_PAGES_MAX)
+    if query.before:
+        raise BadRequest(
+            f"only the newest {_CHANGED_PAGES_MAX * PAGE_MAX:,} tasks were looked at and changed",
+            hint="`fdn task retry` and `fdn task cancel` have no limit",
+        )
 
 
 def _named(parameters: Parameters) -> dict[str, str]:

@@ -241,6 +241,7 @@ class TasksPart(Part):
             raise BadRequest(f"the schedule cannot be read: {error}") from None
         if not (given.cron or given.every_s):
             raise BadRequest("the schedule has no times", hint="pass cron= or every=")
+        _check_headers(request.name, given.headers)
         given.id = valid_task_id(given.id, _SCHEDULE_ID_MAX)
         await self._send(messages.ChangeSchedule(valid_task_name(request.name), given.id, given, self._order(request)))
 
@@ -463,8 +464,7 @@ class TasksPart(Part):
         else:
             task.packed = pack_arguments(name, task.args, task.kwargs)
         task.args, task.kwargs = [], {}
-        if task.headers and unpack_headers(task.headers) is None:
-            raise BadRequest(f"the headers of task {name} exceed {HEADERS_BYTES_MAX} bytes", hint="send less")
+        _check_headers(name, task.headers)
         if len(task.packed) > self._settings.value_bytes_max:
             raise too_large(name, len(task.packed), self._settings.value_bytes_max)
         if len(task.packed) > INLINE_BYTES_MAX and task.file is None:
@@ -473,6 +473,11 @@ class TasksPart(Part):
                 await self._send(messages.StoreTaskChunk(name, task.file, index, data))
             task.packed = outline_of(task.packed)
         return task
+
+
+def _check_headers(name: str, headers: dict[str, str] | None) -> None:
+    if headers and unpack_headers(headers) is None:
+        raise BadRequest(f"the headers of task {name} exceed {HEADERS_BYTES_MAX} bytes", hint="send less")
 
 
 def _trimmed(ids: list[str]) -> list[str]:

@@ -14,6 +14,7 @@ from fdn.services.tasks.decisions.queue import TaskQueue
 from fdn.services.tasks.decisions.timetable import timing_of
 from fdn.services.tasks.decisions.views import counts_of, error_text, options_of
 from fdn.services.tasks.records import STAMP_DIGITS, position_of, stamp_of
+from fdn.services.tasks.requests import TaskCounts
 from fdn.services.tasks.schedules import next_due
 from fdn.services.tasks.settings import TaskSettings
 
@@ -51,7 +52,7 @@ def queue_problems(queue: TaskQueue, settings: TaskSettings, now: float, led_s: 
                 kind="task_without_node",
                 subject=name,
                 sentence=f"no node can run task {name}, with {waiting} waiting for up to {rough_duration(age_s)}",
-                reason="start a node whose app declares the task, or cancel the tasks if the name is misspelt",
+                reason=f"start a node whose app declares the task, or {_removal(counts)}",
                 look=f"fdn task ls {name} --state waiting",
                 numbers=numbers,
             )
@@ -87,6 +88,13 @@ def queue_problems(queue: TaskQueue, settings: TaskSettings, now: float, led_s: 
     yield from _disagreements(queue)
     yield from _flow_problems(queue, settings)
     yield from _retrying_steps(queue, now)
+
+
+def _removal(counts: TaskCounts) -> str:
+    """Say how to get rid of a name's tasks. A schedule would submit the next one."""
+    if counts.schedule or counts.schedules:
+        return f"cancel the tasks and delete their schedule with `fdn task forget {counts.name}`"
+    return "cancel the tasks if the name is misspelt"
 
 
 def _late_schedule(queue: TaskQueue, settings: TaskSettings, now: float) -> Iterator[Problem]:

@@ -5,12 +5,15 @@
 | `n/NAME` | the name's `QueueRow` |
 | `r/ID NAME` | a `TaskRecord` |
 | `i/NAME STATE STAMP ID` | none; orders the tasks of a state by time |
+| `entered/NAME STAMP ID` | none; orders the scheduled tasks by the time at which each became scheduled |
 | `q/NAME PRIORITY STAMP ID` | none; orders the waiting tasks for granting |
 | `b/NAME KEY PRIORITY STAMP ID` | none; replaces the `q/` row while the task's `per` key is at its limit |
 | `f/NAME FILE INDEX`, `u/NAME FILE` | a chunk of a file, and the mark of a file that no task names yet |
 | `front/NAME KEY`, `rest/NAME KEY` | the id of a lane's task in the queue; the end of a `key_rate` pause |
 | `unique/NAME KEY` | the ids of the unfinished tasks with a unique key |
-| `schedule/NAME ID` | a `StoredSchedule` |
+| `spelt-KIND/NAME KEY`, `canonical-KIND/NAME KEY` | the other digest of a `per` or `unique` value that has two |
+| `tie/NAME STAMP` | the number of submissions with this start |
+| `schedule/NAME ID`, `last/NAME ID` | a `StoredSchedule`; the id of a deleted schedule's unfinished task |
 | `timer/NAME STAMP KIND SUBJECT`, `late/NAME STAMP ID` | none; what is due, and the held-up schedules |
 | `runner/NAME NODE` | the boot generation of a node that takes the tasks |
 | `order/ NUMBER` | the answer to an order; see `fdn.services.log.orders` |
@@ -31,6 +34,7 @@ from fdn.services.tasks.requests import FlowAnswer, StoredFile, TaskProgress, Ta
 __all__ = (
     "BEFORE",
     "FORMER",
+    "HEADER",
     "MARKER",
     "NEVER",
     "SEPARATOR",
@@ -54,6 +58,7 @@ __all__ = (
 SEPARATOR: Final = "\x01"
 STAMP_DIGITS: Final = 14
 NEVER: Final = 2e10  # the due time of a workflow that is parked, or waits without a timeout
+HEADER: Final = "header:"  # begins the name of a header in `per` and `unique`
 _RATE_SLACK_S: Final = 0.02  # a late timer may catch up by this much
 # The prefixes of three kinds of keys in a history. Version 0.2.0 takes their entries for removed steps.
 BEFORE: Final = "before/"  # holds the undo that was registered before a step
@@ -75,6 +80,8 @@ class QueuePolicy(msgspec.Struct, frozen=True, omit_defaults=True):
         defaults: The MessagePack of each parameter's default, if there is a unique key.
         texts: The parameters that take only text.
         takes: The function's parameters, as in `TaskCounts`.
+        unique_headers: The headers whose values belong to the unique key.
+        shape: The MessagePack of the parameters' `ValueShape`.
     """
 
     parameters: tuple[str, ...] = ()
@@ -100,6 +107,14 @@ class QueuePolicy(msgspec.Struct, frozen=True, omit_defaults=True):
     expires_s: float = 0.0
     texts: tuple[str, ...] = ()
     takes: tuple[str, ...] | None = None
+    unique_headers: tuple[str, ...] = ()
+    shape: bytes = b"\x80"
+
+    @property
+    def key_limits(self) -> tuple[object, ...]:
+        """The options that decide which waiting tasks stand in the queue."""
+        limits = self.concurrency, self.key_gap_s, self.is_ordered and (self.priority,), self.is_fair
+        return (self.per, self.per_default, self.parameters, self.shape, *limits) if self.per else ()
 
     @property
     def has_lanes(self) -> bool:
@@ -115,6 +130,11 @@ class QueuePolicy(msgspec.Struct, frozen=True, omit_defaults=True):
     def needs_upgrade(self) -> bool:
         """Whether a leader of version 0.2.0 would ignore an option."""
         return self.has_lanes or self.shapes_submissions or bool(self.shared)
+
+    @property
+    def gap_s(self) -> float:
+        """The time between two starts under `rate`; 0 without a rate."""
+        return self._pace()[1] if self.rate_starts else 0.0
 
     def starts_due(self, next_start_at: float, now: float) -> int:
         """Return the number of starts that `rate` admits now."""
@@ -169,6 +189,8 @@ class QueueRow(msgspec.Struct, omit_defaults=True):
         paused_at: When the name was paused; 0 while it is not.
         schedules: The number of stored schedules.
         usual_s: The longest time of a successful run. Each further success lets it fade a little.
+        is_lined_up: Whether all stored tasks follow the limits of the keys in `policy`.
+        is_listed: Whether each scheduled task has its `entered/` row.
     """
 
     policy: QueuePolicy = QueuePolicy()
@@ -183,6 +205,8 @@ class QueueRow(msgspec.Struct, omit_defaults=True):
     schedules: int = 0
     usual_s: float = 0.0
     share: ShareRow | None = None
+    is_lined_up: bool = False
+    is_listed: bool = False
 
 
 class TaskRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
@@ -213,6 +237,11 @@ class TaskRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
         schedule: The id of the stored schedule that has submitted the task, or empty.
         start_at: The `at` of the submission, or 0.
         group_size: The `group_size` of the submission.
+        entered: The stamp at which the task last became scheduled, or 0.
+        debounced_at: The time of the latest debounced submission, or 0.
+        first_arguments: The digest of the arguments that a debounced submission has first replaced, or empty.
+        canonical: The unique key in its canonical spelling, if that differs from `unique`.
+        own_priority: The priority that `ordered` has replaced, or None.
     """
 
     id: str
@@ -253,6 +282,16 @@ class TaskRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
     due_at: float = 0.0
     schedule: str = ""
     group_size: int = 0
+    entered: int = 0
+    debounced_at: float = 0.0
+    first_arguments: str = ""
+    canonical: str = ""
+    own_priority: int | None = None
+
+    @property
+    def listed_position(self) -> str:
+        """The place of a scheduled task in a list."""
+        return position_of(self.entered or stamp_of(max(self.submitted_at, self.started_at)), self.id)
 
 
 class ParentLink(msgspec.Struct, frozen=True, array_like=True):
@@ -323,6 +362,11 @@ class FlowRow(msgspec.Struct, omit_defaults=True):
     labels: dict[str, str] = {}
     exposed: dict[str, FlowAnswer] = {}
     is_behind: bool = False
+
+    @property
+    def is_workflow(self) -> bool:
+        """Whether the row has a history or a wait. A plain task has a row to keep its key, or a link to its parent."""
+        return bool(self.sequence or self.build or self.is_suspended)
 
     def round_of(self, key: str) -> int:
         """Return the round in an entry's stable key. An undo has the round of its step."""

@@ -133,7 +133,7 @@ class NewTask(msgspec.Struct, omit_defaults=True):
 
 
 class NewSchedule(msgspec.Struct, omit_defaults=True):
-    """A schedule with `cron` and `timezone`, or with `every_s`. `packed` and `is_checked` are those of `NewTask`."""
+    """A schedule with `cron` and `timezone`, or with `every_s`. The other fields are those of `NewTask`."""
 
     id: str
     packed: Annotated[bytes, msgspec.Meta(max_length=INLINE_BYTES_MAX)] = b"\x92\x90\x80"
@@ -141,6 +141,7 @@ class NewSchedule(msgspec.Struct, omit_defaults=True):
     timezone: Annotated[str, msgspec.Meta(max_length=100)] = "UTC"
     every_s: _Seconds = 0.0
     is_checked: bool = False
+    headers: dict[str, str] | None = None
 
 
 class GroupPage(msgspec.Struct):
@@ -253,7 +254,7 @@ class AwaitTasks(Request[list[TaskEnd]]):
 
 @request("fdn.task.ls", _READ)
 class ListTasks(Request[TaskPage]):
-    """Lists tasks by the time at which each entered its state; a scheduled task counts with its due time.
+    """Lists tasks by the time at which each entered its state.
 
     `since` and `until` bound that time, with 0 for no bound. `error` selects by a part of the error's text, and `node`
     by the node's name. A page may be short or empty although `next` is set. `is_full` adds what `GetTask` adds.

@@ -16,6 +16,7 @@ from fdn.values.units import format_size
 __all__ = ("chunks_of", "file_of", "joined", "outline_of", "pack_arguments", "pack_value", "too_large")
 
 _OUTLINED_BYTES_MAX: Final = 1024
+_SETS: Final = frozenset((set, frozenset))
 
 
 def pack_value(what: str, value: Any) -> bytes:
@@ -36,11 +37,18 @@ def pack_value(what: str, value: Any) -> bytes:
 
 def pack_arguments(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
     """Return the stored form of a call's arguments."""
+    if not _SETS.isdisjoint(map(type, (*args, *kwargs.values()))):
+        args, kwargs = [_ordered(it) for it in args], {key: _ordered(it) for key, it in kwargs.items()}
     return pack_value(f"the arguments of task {name}", (args, kwargs))
 
 
+def _ordered(value: Any) -> Any:
+    """Sort a set of texts, whose order differs between processes. Without an annotation, a function gets a list."""
+    return sorted(value) if type(value) in _SETS and all(type(it) is str for it in value) else value
+
+
 def outline_of(packed: bytes) -> bytes:
-    """Return packed arguments with nil for each large one. The leader reads `per` from them, and shows them."""
+    """Return packed arguments with nil for each large one. The leader reads small keys from them, and shows them."""
     args, kwargs = split_arguments(packed)
     room = INLINE_BYTES_MAX // 2
 

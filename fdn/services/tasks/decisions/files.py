@@ -75,6 +75,10 @@ class TaskFiles:
             raise NotFound(f"chunk {index} of file {file.id} is not stored", hint="its task may have passed keep=")
         return data
 
+    def content(self, file: StoredFile) -> bytes:
+        """Return all chunks of a complete file."""
+        return b"".join(self.read(file, index) for index in range(file.chunks))
+
     def is_complete(self, file: StoredFile) -> bool:
         """Return whether the file is uploaded and unclaimed."""
         upload = self._upload(file)

@@ -54,11 +54,11 @@ class FutureTimes:
     def _bound_timers(self, now: float) -> bool:
         page = self._ledger.timers.last(now + AHEAD_S, self._cursor, _PAGE) if self._cursor else []
         is_suspect = self._ledger.row.stamp > stamp_of(now + AHEAD_S)
-        for at, subject in page:
+        for _, subject in page:
             if subject[0] == SCHEDULE_TIMER:
                 is_suspect |= self._timetable.bound(subject[1:], now)
             elif subject[0] == KEY_TIMER:
-                is_suspect |= self._keys.bound_rest(subject[1:], at, now)
+                is_suspect |= self._keys.bound_rest(subject[1:], now)
         self._cursor = position_of(stamp_of(page[-1][0]), page[-1][1]) if is_suspect and page else ""
         return bool(self._cursor)
 

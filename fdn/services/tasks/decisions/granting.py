@@ -7,11 +7,11 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from fdn.services.tasks.arguments import key_of
 from fdn.services.tasks.decisions.crashes import grant_of
 from fdn.services.tasks.decisions.keys import KeyLimits
 from fdn.services.tasks.decisions.ledger import TaskLedger
 from fdn.services.tasks.decisions.misfits import Misfits, is_misfit
+from fdn.services.tasks.decisions.reindexing import Reindexer
 from fdn.services.tasks.decisions.shared_limits import settle_share
 from fdn.services.tasks.messages import PullAnswer, PullTasks
 from fdn.services.tasks.records import TaskRecord
@@ -65,6 +65,7 @@ class Granter:
         parked = filter(None, map(ledger.get, ledger.flows.marked("p", 2**31)))
         self.misfits = Misfits(it.id for it in parked if is_misfit(it.error))
         self.keys = KeyLimits(ledger)
+        self._reindexer = Reindexer(ledger, self.keys)
         self.pullers: dict[str, Puller] = {}
         self.step_at = math.inf
 
@@ -110,6 +111,10 @@ class Granter:
             if youngest := max(self.pulls(), key=lambda it: it.started_at, default=None):
                 self._adopt(youngest, now)
         self.step_at = self._review_at
+        if self._reindexer.step(now):
+            self.step_at = now
+            if row.policy.is_ordered:  # a key's first task may not have its place yet
+                return
         if not row.paused_at and (ledger.count("waiting") or self.misfits):
             if row.next_start_at > now:
                 row.next_start_at = row.policy.bounded_start(row.next_start_at, now)
@@ -134,6 +139,8 @@ class Granter:
             row.schedule_at = first_due(new, now)
         if new.rate != old.rate:
             row.next_start_at = 0.0
+        if new.key_limits != old.key_limits:
+            self._reindexer.restart()
         row.policy = new
         row.policy_at = pull.started_at
         self._ledger.is_changed = True
@@ -179,7 +186,7 @@ class Granter:
                     continue
                 ledger.flows.mark("p", record.id, False)
                 record.error = b""
-                record.key = key_of(record.packed, policy) if policy.per else record.key
+                record.key = self.keys.key_of(record)
                 if policy.per and not self.keys.admits(record):
                     self._requeue(record, now)
                     has_requeued = True

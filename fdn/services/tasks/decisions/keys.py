@@ -10,8 +10,9 @@ from typing import Final
 
 import msgspec
 
-from fdn.services.tasks.arguments import key_of
+from fdn.services.tasks.arguments import key_digests
 from fdn.services.tasks.decisions.ledger import KEY_TIMER, TaskLedger
+from fdn.services.tasks.decisions.spellings import KeySpellings
 from fdn.services.tasks.records import TaskRecord
 
 __all__ = ("KeyLimits",)
@@ -25,15 +26,52 @@ class KeyLimits:
     def __init__(self, ledger: TaskLedger) -> None:
         self._ledger = ledger
         self._running = collections.Counter(record.key for record in ledger.held.values())
+        self._spellings = KeySpellings(ledger, "per", self._is_used)
 
-    def line_up(self, record: TaskRecord) -> None:
-        """Put a waiting record into its lane. The record is in no index."""
+    def key_of(self, record: TaskRecord) -> str:
+        """Return the key of the value that `per` names, or an empty text without `per`."""
+        policy = self._ledger.row.policy
+        if not policy.per:
+            return ""
+        return self._spellings.key_for(*key_digests(record, self._ledger.arguments(record, (policy.per,)), policy))
+
+    def follow_options(self, record: TaskRecord) -> None:
+        """Give a stored task the key, the place and the claim that the present options give it."""
+        ledger, policy, former = self._ledger, self._ledger.row.policy, record.key
+        head = ledger.flows.find(record.id)
+        if head is not None and (kept := head.key):
+            ledger.flows.own(record.id, head, self.key_of(record) if policy.is_ordered or head.is_workflow else "")
+            ledger.flows.save(record.id, head)
+            self.unblock(kept)
+        if record.holder:
+            key = self.key_of(record)
+            self.on_stop(record)
+            record.key = key
+            self._running[key] += 1
+            ledger.touch(record)
+        elif record.state == "waiting" and (policy.per or former):
+            record = ledger.get(record.id) or record  # `unblock` may have moved it
+            ledger.take_out(record)
+            record.key, record.is_blocked, record.turn = "", False, 0
+            self.enqueue(record)
+        if policy.has_lanes:
+            self.unblock(former)
+        else:
+            self._spellings.release(former)
+
+    def enqueue(self, record: TaskRecord) -> None:
+        """Put a waiting record into the queue, or into its lane. The record is in no index."""
         ledger, policy = self._ledger, self._ledger.row.policy
-        record.key = key_of(record.packed, policy)
+        if record.own_priority is not None:
+            record.priority, record.own_priority = record.own_priority, None
+        if not policy.has_lanes:
+            ledger.put_in(record)
+            return
+        record.key = self.key_of(record)
         record.is_blocked = True
         record.turn = 0
-        if policy.is_ordered:
-            record.priority = policy.priority
+        if policy.is_ordered and record.priority != policy.priority:
+            record.priority, record.own_priority = policy.priority, record.priority
         ledger.put_in(record)
         front = ledger.front(record.key)
         if front is not None and (record.priority, -record.stamp) > (front.priority, -front.stamp):
@@ -47,11 +85,11 @@ class KeyLimits:
     def blocks(self, record: TaskRecord) -> bool:
         """Set a task of the queue aside if it must wait for its key, and return whether it was."""
         ledger, policy = self._ledger, self._ledger.row.policy
-        former, key = record.key, key_of(record.packed, policy)
+        former, key = record.key, self.key_of(record)
         if policy.has_lanes:
             if is_blocked := not (record.turn and key == former and self.admits(record)):
                 ledger.take_out(record)
-                self.line_up(record)
+                self.enqueue(record)
         else:
             if record.turn:  # the name has had lanes
                 self._move(record, is_blocked=False)
@@ -66,6 +104,7 @@ class KeyLimits:
         """Return as many blocked tasks to the queue as their key has room for."""
         if not key:
             return
+        self._spellings.release(key)
         ledger, policy = self._ledger, self._ledger.row.policy
         if not policy.has_lanes:
             room = policy.concurrency - self._running[key] if policy.per else _UNBLOCKED_MAX
@@ -86,13 +125,21 @@ class KeyLimits:
             self._ledger.flows.own(record.id, head, record.key)
             self._ledger.flows.save(record.id, head)
 
+    def give_up(self, record: TaskRecord) -> None:
+        """Free the key of a task that is in no index, and gets new arguments."""
+        flows = self._ledger.flows
+        if (head := flows.find(record.id)) is not None and (kept := head.key):
+            flows.own(record.id, head, "")
+            flows.save(record.id, head)
+            self.unblock(kept)
+        self.unblock(record.key)
+
     def on_start(self, record: TaskRecord, now: float) -> None:
         """Count a grant."""
-        ledger, policy = self._ledger, self._ledger.row.policy
+        policy = self._ledger.row.policy
         self._running[record.key] += 1
         if policy.key_gap_s:
-            ledger.put_row("rest", record.key, msgspec.msgpack.encode(now + policy.key_gap_s))
-            ledger.timers.mark(now + policy.key_gap_s, KEY_TIMER + record.key, True)
+            self._rest(record.key, now + policy.key_gap_s)
         elif policy.has_lanes:
             self.unblock(record.key)
 
@@ -104,24 +151,33 @@ class KeyLimits:
 
     def end_rest(self, key: str) -> None:
         """End the pause that `key_rate` has put after a key's last start."""
-        if (stored := self._ledger.get_row("rest", key)) is not None:
-            self._ledger.put_row("rest", key, None)
-            self._ledger.timers.mark(msgspec.msgpack.decode(stored), KEY_TIMER + key, False)
+        if self._rest(key, None):
             self.unblock(key)
 
-    def bound_rest(self, key: str, at: float, now: float) -> bool:
-        """Shorten a key's pause that a clock which was ahead has prolonged. Return whether it had."""
-        ledger, latest = self._ledger, now + self._ledger.row.policy.key_gap_s
-        if at <= latest + 1 or (stored := ledger.get_row("rest", key)) is None:
-            return False
-        ledger.timers.mark(msgspec.msgpack.decode(stored), KEY_TIMER + key, False)
-        ledger.put_row("rest", key, msgspec.msgpack.encode(latest))
-        ledger.timers.mark(latest, KEY_TIMER + key, True)
-        return True
+    def bound_rest(self, key: str, now: float) -> bool:
+        """Shorten a key's pause that a former `key_rate` or a wrong clock has prolonged. Return whether it was."""
+        stored, latest = self._ledger.get_row("rest", key), now + self._ledger.row.policy.key_gap_s
+        return stored is not None and msgspec.msgpack.decode(stored) > latest and self._rest(key, latest)
 
     def is_full(self, key: str) -> bool:
         """Return whether a key's runs have reached `concurrency`."""
         return 0 < self._ledger.row.policy.concurrency <= self._running[key]
+
+    def _rest(self, key: str, until: float | None) -> bool:
+        """Set or end a key's pause, and return whether it had one."""
+        ledger = self._ledger
+        if (stored := ledger.get_row("rest", key)) is not None:
+            ledger.timers.mark(msgspec.msgpack.decode(stored), KEY_TIMER + key, False)
+        if until is not None:
+            ledger.timers.mark(until, KEY_TIMER + key, True)
+        if stored is not None or until is not None:
+            ledger.put_row("rest", key, None if until is None else msgspec.msgpack.encode(until))
+        return stored is not None
+
+    def _is_used(self, key: str) -> bool:
+        ledger = self._ledger
+        has_rows = any(ledger.get_row(kind, key) is not None for kind in ("front", "rest"))
+        return bool(self._running[key] or has_rows or ledger.blocked(1, key) or ledger.flows.owners(key, 1))
 
     def _is_closed(self, key: str) -> bool:
         is_paced = self._ledger.row.policy.key_gap_s > 0

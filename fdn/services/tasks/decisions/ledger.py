@@ -5,6 +5,7 @@ from typing import Final
 
 import msgspec
 
+from fdn.services.tasks.arguments import needs_file
 from fdn.services.tasks.decisions.files import TaskFiles
 from fdn.services.tasks.decisions.rows import PendingRows
 from fdn.services.tasks.decisions.timers import TimeIndex
@@ -19,7 +20,7 @@ from fdn.services.tasks.records import (
     record_key,
     stamp_of,
 )
-from fdn.services.tasks.requests import ENDED, STATES, TaskState
+from fdn.services.tasks.requests import ENDED, STATES, NewTask, TaskState
 from fdn.services.tasks.settings import TaskSettings
 
 __all__ = (
@@ -34,6 +35,8 @@ EXPIRY_TIMER: Final = "e"
 KEY_TIMER: Final = "k"
 SCHEDULE_TIMER: Final = "s"
 _PRIORITY_DIGITS: Final = 3
+_MOMENT_S: Final = 2e-6  # two stamps, because seconds since 1970 are rounded
+_LEAD_S_MAX: Final = 1.0  # beyond it, the clock has been set back
 _encode = msgspec.msgpack.Encoder().encode
 _decode_record = msgspec.msgpack.Decoder(TaskRecord).decode
 _decode_row = msgspec.msgpack.Decoder(QueueRow).decode
@@ -64,6 +67,8 @@ class TaskLedger:
         self._ready = f"q/{name}{SEPARATOR}"
         self._runner_prefix = prefix = f"runner/{name}{SEPARATOR}"
         self.runners = {key[len(prefix) :]: int(rows.get(key) or 0) for key in rows.scan(prefix, end_of(prefix), 2**31)}
+        self._entered = f"entered/{name}{SEPARATOR}"
+        self._moment = 0.0
         stored = rows.get(f"n/{name}")
         self.row = QueueRow() if stored is None else _decode_row(stored)
         self.is_changed = False
@@ -95,6 +100,39 @@ class TaskLedger:
         row, stamp = self.row, round(now * 1e6)  # `stamp_of`, without its two calls for each change of a task
         row.stamp = stamp if stamp > row.stamp else row.stamp + 1
         return row.stamp
+
+    def moment(self, now: float) -> float:
+        """Return `now`, or a little more, so that the times of one batch of requests keep its order."""
+        is_tied = now - _MOMENT_S < self._moment < now + _LEAD_S_MAX
+        self._moment = self._moment + _MOMENT_S if is_tied else now
+        return self._moment
+
+    def untied(self, start_at: float, now: float) -> float:
+        """Return a submission's `at`, moved behind the earlier submissions with the same `at`."""
+        if start_at <= now:
+            return start_at
+        subject = position_of(stamp_of(start_at))
+        count = int(self.get_row("tie", subject) or 0)
+        self.put_row("tie", subject, b"%d" % (count + 1))
+        return start_at + count * _MOMENT_S
+
+    def forget_ties(self, until: float, limit: int) -> None:
+        """Delete the counts of `untied` for starts that have passed."""
+        prefix = f"tie/{self.name}{SEPARATOR}"
+        for key in self._rows.scan(prefix, prefix + position_of(stamp_of(until)), limit):
+            self._rows.put(key, None)
+
+    def arguments(self, task: TaskRecord | NewTask, parameters: tuple[str, ...] = ()) -> bytes:
+        """Return packed arguments that hold the values of these parameters, or of all."""
+        return (
+            self.files.content(task.file)
+            if task.file and needs_file(task, self.row.policy, parameters)
+            else task.packed
+        )
+
+    def at(self, position: str) -> TaskRecord | None:
+        """Return the record for a position in the index of a state, or None."""
+        return self.get(position[STAMP_DIGITS:])
 
     def get(self, task_id: str) -> TaskRecord | None:
         """Return a task's record, or None."""
@@ -143,9 +181,34 @@ class TaskLedger:
             self._rows.put(f"n/{self.name}", _encode(self.row))
             self.is_changed = False
 
-    def positions(self, state: TaskState, limit: int, start: str = "", end: str = "~") -> list[str]:
+    def positions(
+        self, state: TaskState, limit: int, start: str = "", end: str = "~", *, is_rising: bool = False
+    ) -> list[str]:
         """Return the newest positions of a state's index. A task with a holder is in the index of `running`."""
-        return self._rows.positions(self._by_state[state], limit, start, end, reverse=True)
+        return self._rows.positions(self._by_state[state], limit, start, end, reverse=not is_rising)
+
+    def listed(self, state: TaskState, limit: int, start: str, end: str) -> list[str]:
+        """Return the positions of the tasks that have entered a state last."""
+        if state != "scheduled" or not self.row.is_listed:
+            return self.positions(state, limit, start, end)
+        return self._rows.positions(self._entered, limit, start, end, reverse=True)
+
+    def list_scheduled(self, record: TaskRecord) -> None:
+        """Add the `entered/` row of a task that an earlier version may have stored."""
+        position = record.listed_position
+        if not self._rows.positions(self._entered, 1, position, position + "\0"):
+            self._rows.mark(self._entered, position, True)
+
+    def entered(self, limit: int, after: str) -> list[str]:
+        """Return the first positions of the `entered/` rows that follow `after`."""
+        return self._rows.positions(self._entered, limit, after and after + "\0")
+
+    def unlist_if_stale(self, position: str) -> None:
+        """Delete an `entered/` row whose task a leader of an earlier version has changed."""
+        record = self.at(position)
+        is_stale = record is None or record.state != "scheduled" or record.listed_position != position
+        if is_stale and self._rows.positions(self._entered, 1, position, position + "\0"):
+            self._rows.mark(self._entered, position, False)
 
     def oldest(self, state: TaskState, limit: int) -> list[TaskRecord]:
         """Return the tasks of a state's index with the lowest stamps."""
@@ -201,7 +264,9 @@ class TaskLedger:
         self._rows.mark(self._by_state["running" if record.holder else record.state], position, is_set)
         if record.holder:
             return
-        if record.state == "waiting":
+        if record.state == "scheduled":
+            self._rows.mark(self._entered, record.listed_position, is_set)
+        elif record.state == "waiting":
             if record.turn:
                 position = position_of(record.turn, record.id)
                 self.put_row("front", record.key, record.id.encode() if is_set else None)

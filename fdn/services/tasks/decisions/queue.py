@@ -11,7 +11,7 @@ import msgspec
 
 from fdn.errors import BadRequest, Cancelled, Conflict, Error, NotFound, Overloaded, from_wire, to_wire
 from fdn.services.tasks import messages
-from fdn.services.tasks.arguments import complete_options, conflicting_id, has_arguments, key_of
+from fdn.services.tasks.arguments import arguments_digest, conflicting_id, has_arguments
 from fdn.services.tasks.decisions.child_ends import tell_parent
 from fdn.services.tasks.decisions.crashes import SUSPECT_FROM_STRIKES, acquit, count_death, grant_of
 from fdn.services.tasks.decisions.future_times import AHEAD_S, FutureTimes
@@ -20,7 +20,7 @@ from fdn.services.tasks.decisions.ledger import EXPIRY_TIMER, KEY_TIMER, TaskLed
 from fdn.services.tasks.decisions.misfits import is_misfit, parking
 from fdn.services.tasks.decisions.rows import PendingRows
 from fdn.services.tasks.decisions.timetable import Timetable
-from fdn.services.tasks.decisions.unique import UniqueKeys, debounced_until
+from fdn.services.tasks.decisions.unique import UniqueKeys, debounced_until, expiry_of
 from fdn.services.tasks.messages import PullAnswer, PullTasks, RunReport
 from fdn.services.tasks.records import NEVER, FlowRow, QueuePolicy, TaskRecord, stamp_of
 from fdn.services.tasks.requests import ENDED, INLINE_BYTES_MAX, NewTask, TaskState
@@ -51,6 +51,7 @@ class TaskQueue:
         last_error: The wire form of the latest of those errors, as MessagePack.
         expiry_lead: The number of recent expiries, minus the number of later successes.
         expired_at: When a task last expired.
+        mixed_headers: The headers in which a merged submission has last differed from its task.
     """
 
     def __init__(
@@ -73,6 +74,7 @@ class TaskQueue:
         self.errors_in_a_row, self.last_error = 0, b""
         self.expiry_lead = 0
         self.expired_at = 0.0
+        self.mixed_headers: list[str] = []
         self._settings, self._checkpoint = settings, checkpoint
         self._is_upgraded = is_upgraded
         self._keys = self.granter.keys
@@ -115,7 +117,7 @@ class TaskQueue:
             known = new.get(task.id) or ledger.get(task.id)
             if known is None:
                 new[task.id] = task
-            elif not (has_arguments(known, task, self.policy) or self._is_debounced(task)):
+            elif not self._is_repetition(known, task):
                 message = f"task {ledger.name} has the id {task.id!r} already, with other arguments"
                 if not is_promised:
                     raise Conflict(message, hint="use another id; an id is free again when its task has passed keep=")
@@ -167,9 +169,11 @@ class TaskQueue:
             return False
         self._rewind(record, order or messages.RewindFlow(self.ledger.name, task_id, "", False), now)
         self.ledger.take_out(record)
+        record.errors = 0
         if record.state != "scheduled":
-            record.errors, record.finished_at, record.expires_at, record.progress = 0, 0.0, 0.0, None
+            record.finished_at, record.expires_at, record.progress = 0.0, 0.0, None
             acquit(record)
+            self.unique.respell(record)
         self._enter(record, "waiting", now)
         return True
 
@@ -227,7 +231,9 @@ class TaskQueue:
             if report.outcome == "retry":
                 self.ledger.tally("retried")
                 self._keys.keep(record)
+                now = self.ledger.moment(now)
                 self._release(record, "waiting", now, now + report.pause_s)
+                self._drop_stale_retry(record.unique, now)
             else:
                 self._end(record, "failed", report, now)
         return is_valid
@@ -313,7 +319,7 @@ class TaskQueue:
             record.packed, record.file = report.packed, None
             record.is_checked = True  # by the workflow's own function
             flows.restart(record.id, head, now)
-            if self.policy.per and key_of(record.packed, self.policy) != record.key:
+            if self.policy.per and self._keys.key_of(record) != record.key:
                 flows.own(record.id, head, "")
         elif not head.is_woken:
             due_at = head.wake_at or NEVER
@@ -411,8 +417,10 @@ class TaskQueue:
         self._future.step(now)
         if 0 < ledger.row.schedule_at <= now:
             self.timetable.run_declared(now)
-        for record in ledger.due("scheduled", now, STEP_MAX):
+        for record in (due := ledger.due("scheduled", now, STEP_MAX)):
             self._requeue(record, now)
+        if any(it.start_at for it in due):
+            ledger.forget_ties(now, STEP_MAX)
         for state in ENDED:
             for record in ledger.due(state, now - self.policy.keep_s, STEP_MAX):
                 if not self._future.restores(record, now):
@@ -470,9 +478,17 @@ class TaskQueue:
             if not self.ledger.files.is_complete(file) or files.count(file) > 1:
                 raise BadRequest(f"file {file.id} is incomplete or taken", hint="upload each task's file before it")
 
-    def _is_debounced(self, task: NewTask) -> bool:
-        """Whether a later submission may have replaced a stored task's arguments."""
-        return task.debounce_s is not None or self.policy.debounce_s is not None
+    def _is_repetition(self, known: TaskRecord | NewTask, task: NewTask) -> bool:
+        """Whether a submission has the arguments of the task with its id, or those that a debounce has replaced."""
+        if has_arguments(known, task, self.policy):
+            return True
+        if any(it.file and not self.ledger.files.is_complete(it.file) for it in (known, task) if type(it) is NewTask):
+            return False
+        first = known.first_arguments if isinstance(known, TaskRecord) else ""
+        return self._digest_of(task) in (first, self._digest_of(known))
+
+    def _digest_of(self, task: TaskRecord | NewTask) -> str:
+        return arguments_digest(task, self.ledger.arguments(task), self.policy)
 
     def _submit_scheduled(self, task: NewTask, now: float, schedule: str) -> None:
         if self.ledger.get(task.id) is None:
@@ -490,26 +506,27 @@ class TaskQueue:
     ) -> str:
         """Store a new task, or merge it into an unfinished one. Return the id of the task that stands for it."""
         ledger, policy, is_upgraded = self.ledger, self.policy, self._is_upgraded()
+        now = ledger.moment(now)
         priority = policy.priority if task.priority is None else task.priority
         record = TaskRecord(task.id, "waiting", 0, priority, task.packed, task.file, task.trace, now)
         record.has_bare_keys = is_upgraded
         record.schedule = schedule
         record.start_at = task.at
         record.group_size = task.group_size
+        task.at = ledger.untied(task.at, now)
         due_at, twin = max(now + task.after_s, task.at), None
         if policy.shapes_submissions or (task.needs_upgrade and (is_upgraded or not is_promised)):
-            complete_options(task, policy)
-            if task.unique and may_merge and (twin := self.unique.twin_of(task)) is not None:
-                ledger.tally("merged")
-                ledger.is_changed = True
+            record.canonical = self.unique.complete(task)
+            twin = self.unique.twin_of(task) if task.unique and may_merge else None
+            record.expires_at = expiry_of(task, twin, now)
+            if twin is not None:
+                self._merge(task, twin, record.expires_at)
                 if task.debounce_s is None:
                     return twin.id
-                ledger.take_out(record := twin)
-                ledger.files.delete(twin.file)
-                self._keys.unblock(twin.key)
+                record = twin
             due_at = debounced_until(task, record.submitted_at, now)
             record.unique = str(task.unique or "")
-            record.expires_at = task.expires_at or (task.expires_s and due_at + task.expires_s)
+            record.debounced_at = 0.0 if task.debounce_s is None else now
         record.packed, record.file = task.packed, task.file
         record.headers = task.headers
         record.is_checked = task.is_checked
@@ -522,7 +539,35 @@ class TaskQueue:
         self._enter(record, "waiting" if error is None else "failed", now, due_at)
         if twin is None:
             ledger.tally("submitted")
+        if record.debounced_at:
+            self._drop_stale_retry(record.unique, now)
         return record.id
+
+    def _merge(self, task: NewTask, twin: TaskRecord, expires_at: float) -> None:
+        """Let a task stand for a submission. Under `debounce`, leave it without its arguments, and in no index."""
+        ledger = self.ledger
+        ledger.tally("merged")
+        ledger.is_changed = True
+        if differing := (task.headers or {}).items() ^ (twin.headers or {}).items():
+            self.mixed_headers = sorted({header for header, _ in differing})
+        if task.debounce_s is None and expires_at == twin.expires_at:
+            return
+        ledger.take_out(twin)
+        twin.expires_at = expires_at
+        if task.debounce_s is None:
+            ledger.put_in(twin)
+            return
+        twin.first_arguments = twin.first_arguments or self._digest_of(twin)
+        twin.errors = 0
+        ledger.files.delete(twin.file)
+        self._keys.give_up(twin)
+
+    def _drop_stale_retry(self, key: str, now: float) -> None:
+        """Cancel the task of a unique key whose retry would hold newer arguments up."""
+        if key and (found := self.unique.stale_retry(key)) is not None:
+            stale, newer = found
+            text = f"task {self.ledger.name} {stale.id} has failed, and the newer task {newer.id} replaces its retry"
+            self.cancel(stale.id, now, error=Cancelled(text, hint="wait for the newer task", replaced_by=newer.id))
 
     def _requeue(self, record: TaskRecord, now: float, due_at: float = 0.0) -> None:
         self.ledger.take_out(record)
@@ -532,7 +577,10 @@ class TaskQueue:
         """Put a record in with a new state. A held record keeps its stamp, which is the token."""
         if record.unique and state == "waiting" and not self.unique.join(record):
             record.due_at, due_at = due_at, NEVER
-        record.state, record.is_blocked = "scheduled" if state == "waiting" and due_at > now else state, False
+        if state == "waiting" and due_at > now:
+            state = "scheduled"
+            record.entered = record.entered if record.state == state else self.ledger.next_stamp(now)
+        record.state, record.is_blocked = state, False
         record.turn = 0
         if not record.holder:
             record.stamp = stamp_of(due_at) if record.state == "scheduled" else self.ledger.next_stamp(now)
@@ -551,8 +599,8 @@ class TaskQueue:
                 self._requeue(follower, now, follower.due_at)
 
     def _put_in(self, record: TaskRecord) -> None:
-        if record.state == "waiting" and not record.holder and self.ledger.row.policy.has_lanes:
-            self._keys.line_up(record)
+        if record.state == "waiting" and not record.holder:
+            self._keys.enqueue(record)
         else:
             self.ledger.put_in(record)
 

@@ -37,17 +37,23 @@ class _LimitRow(msgspec.Struct):
     turn: int = 0
 
     @property
+    def _policies(self) -> list[QueuePolicy]:
+        """The options that the youngest node has declared for the names that still share the limit."""
+        asks = [it.asked for it in self.sharers.values() if it.asked.policy.shared == it.asked.name]
+        youngest_at = max((it.policy_at for it in asks), default=0.0)
+        return [it.policy for it in asks if it.policy_at == youngest_at]
+
+    @property
     def policy(self) -> QueuePolicy:
-        """The options of the youngest node among the names that still share the limit."""
-        asks = [it.asked for it in self.sharers.values()]
-        return max(asks, key=lambda it: (it.policy.shared == it.name, it.policy_at)).policy
+        """The options with the strictest rate."""
+        rated = [it for it in self._policies if it.rate]
+        return min(rated, key=lambda it: it.rate_starts / it.rate_period_s, default=QueuePolicy())
 
     @property
     def room(self) -> int:
-        policy = self.policy
-        if policy.per or not policy.concurrency:
+        if not (limits := [it.concurrency for it in self._policies if it.concurrency and not it.per]):
             return _CREDITS_MAX
-        return policy.concurrency - sum(it.unused + it.asked.running for it in self.sharers.values())
+        return min(limits) - sum(it.unused + it.asked.running for it in self.sharers.values())
 
 
 def settle_share(ledger: TaskLedger, wanted: int, now: float) -> None:
@@ -108,6 +114,7 @@ class SharedLimits:
     def ask(self, message: AskCredits) -> None:
         """Take the present state of one name."""
         limit = self._limits.setdefault(message.name, _LimitRow())
+        gap_s = limit.policy.gap_s
         sharer = limit.sharers.setdefault(message.sharer, _Sharer(message))
         former, share = sharer.asked, message.share
         if message.sequence < former.sequence:
@@ -116,6 +123,7 @@ class SharedLimits:
         is_reset = has_left or share.epoch != former.share.epoch or share.granted < former.share.granted
         sharer.granted = share.granted if is_reset else max(sharer.granted, share.granted)
         sharer.asked = message
+        limit.next_start_at += limit.policy.gap_s - gap_s  # a changed rate counts from the last start
         self._save(message.name)
         self._due_at[message.name] = self.step_at = 0.0
 

@@ -12,7 +12,7 @@ import msgspec
 from fdn.errors import Overloaded
 from fdn.services.tasks.arguments import NO_ARGUMENTS
 from fdn.services.tasks.decisions.ledger import SCHEDULE_TIMER, TaskLedger
-from fdn.services.tasks.records import QueuePolicy, TaskRecord
+from fdn.services.tasks.records import QueuePolicy, TaskRecord, stamp_of
 from fdn.services.tasks.requests import ENDED, NewSchedule, NewTask
 from fdn.services.tasks.schedules import bounded_due, first_due, next_due, run_id
 from fdn.services.tasks.settings import TaskSettings
@@ -20,6 +20,7 @@ from fdn.services.tasks.settings import TaskSettings
 __all__ = ("StoredSchedule", "Timetable", "timing_of")
 
 _ROWS: Final = "schedule"
+_LAST: Final = "last"
 
 
 class StoredSchedule(msgspec.Struct):
@@ -58,12 +59,12 @@ class Timetable:
     def declared_at(self) -> float:
         """Return when `run_declared` has work."""
         row = self._ledger.row
-        return row.schedule_at if row.schedule_at and not self._is_busy(row.scheduled_id) else math.inf
+        return row.schedule_at if row.schedule_at and not self._is_busy(row.scheduled_id, row.schedule_at) else math.inf
 
     def run_declared(self, now: float) -> None:
         """Add one task for all runs that are due. A task of the schedule that still waits stands for them."""
         ledger, row = self._ledger, self._ledger.row
-        if self._is_busy(row.scheduled_id):
+        if self._is_busy(row.scheduled_id, row.schedule_at):
             return
         if self._has_ended(row.scheduled_id):
             row.scheduled_id = run_id(ledger.name, row.schedule_at)
@@ -113,12 +114,16 @@ class Timetable:
         is_unchanged = former is not None and timing_of(former.given) == timing_of(given)
         due_at = former.due_at if former and is_unchanged else first_due(timing_of(given), now)
         self.remove(given.id)
-        self._index(StoredSchedule(given, due_at, former.last_id if former else ""), True)
+        last_id = (self._ledger.get_row(_LAST, given.id) or b"").decode()
+        self._ledger.put_row(_LAST, given.id, None)
+        self._index(StoredSchedule(given, due_at, last_id), True)
 
     def remove(self, schedule_id: str) -> bool:
         """Delete a schedule, and return whether there was one. Its last task stays."""
         if (schedule := self.get(schedule_id)) is not None:
             self._index(schedule, False)
+            if not self._has_ended(schedule.last_id):  # a new schedule with this id must not overlap that task
+                self._ledger.put_row(_LAST, schedule_id, schedule.last_id.encode())
         return schedule is not None
 
     def run(self, schedule_id: str, now: float) -> None:
@@ -126,17 +131,22 @@ class Timetable:
         if (schedule := self.get(schedule_id)) is None:
             return
         self._index(schedule, False)
-        schedule.is_held_up = self._is_busy(schedule.last_id)
+        schedule.is_held_up = self._is_busy(schedule.last_id, schedule.due_at)
         if not schedule.is_held_up:
             if self._has_ended(schedule.last_id):
                 schedule.last_id = run_id(schedule_id, schedule.due_at)
-                task = NewTask(schedule.last_id, packed=schedule.given.packed, is_checked=schedule.given.is_checked)
+                given = schedule.given
+                task = NewTask(
+                    schedule.last_id, packed=given.packed, is_checked=given.is_checked, headers=given.headers
+                )
                 self._submit(task, now, schedule_id)
             schedule.due_at = next_due(timing_of(schedule.given), schedule.due_at, now)
         self._index(schedule, True)
 
     def on_end(self, record: TaskRecord) -> None:
         """Let the schedule go on that waits for a task."""
+        if self._ledger.get_row(_LAST, record.schedule) == record.id.encode():
+            self._ledger.put_row(_LAST, record.schedule, None)
         if (schedule := self.get(record.schedule)) is not None and schedule.is_held_up:
             self._index(schedule, False)
             schedule.is_held_up = False
@@ -153,9 +163,11 @@ class Timetable:
         ledger.row.schedules += 1 if is_set else -1
         ledger.is_changed = True
 
-    def _is_busy(self, last_id: str) -> bool:
-        last = self._ledger.get(last_id)
-        return last is not None and (bool(last.holder) or last.state == "scheduled")
+    def _is_busy(self, last_id: str, due_at: float) -> bool:
+        """Whether a task holds its schedule up. One that was ready at `due_at`, and has never begun, stands for it."""
+        if (last := self._ledger.get(last_id)) is None or (last.state in ENDED and not last.holder):
+            return False
+        return last.state != "waiting" or last.started_at > 0 or last.stamp > stamp_of(due_at)
 
     def _has_ended(self, last_id: str) -> bool:
-        return (last := self._ledger.get(last_id)) is None or last.state in ENDED
+        return (last := self._ledger.get(last_id)) is None or (last.state in ENDED and not last.holder)

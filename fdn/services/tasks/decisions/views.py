@@ -10,6 +10,7 @@ from fdn.services.tasks.decisions.ledger import TaskLedger
 from fdn.services.tasks.decisions.queue import TaskQueue
 from fdn.services.tasks.decisions.timetable import StoredSchedule, timing_of
 from fdn.services.tasks.records import (
+    HEADER,
     NEVER,
     SEPARATOR,
     STAMP_DIGITS,
@@ -108,7 +109,7 @@ def step_infos(name: str, task_id: str, head: FlowRow, steps: Iterable[StepRow])
 
 def end_of_task(record: TaskRecord) -> TaskEnd:
     """Describe the end of a finished task."""
-    error = _plain(record.error) if record.state == "failed" or record.expires_at else None
+    error = _plain(record.error) if record.state == "failed" or record.expires_at or record.unique else None
     return TaskEnd(record.id, record.state, record.result, record.result_file, error)
 
 
@@ -134,7 +135,7 @@ def scan_tasks(ledgers: Iterable[TaskLedger], query: ListTasks) -> list[tuple[st
         is_held = any(record.state in states for record in ledger.held.values())
         for state in STATES:
             if is_held if state == "running" else state in states and ledger.count(state):
-                positions = ledger.positions(state, query.limit, start, stop)
+                positions = ledger.listed(state, query.limit, start, stop)
                 found += [(f"{position}{SEPARATOR}{ledger.name}", ledger) for position in positions]
     found.sort(key=lambda each: each[0], reverse=True)
     page: list[tuple[str, TaskInfo | None]] = []
@@ -181,12 +182,13 @@ def counts_of(queue: TaskQueue, now: float) -> TaskCounts:
 
 def options_of(policy: QueuePolicy) -> list[str]:
     """Return the declared options that have no field in `TaskCounts`."""
+    parts = [*(policy.unique or ()), *(HEADER + it for it in policy.unique_headers)]
     options = {
         "ordered": policy.is_ordered,
         "fair": policy.is_fair,
         f"key_rate={policy.key_rate}": policy.key_rate,
         f"shared={policy.shared}": policy.shared,
-        f"unique={','.join(policy.unique or ())}".removesuffix("="): policy.unique is not None,
+        f"unique={','.join(parts)}".removesuffix("="): policy.unique is not None,
         f"debounce={format_duration(policy.debounce_s or 0)}": policy.debounce_s is not None,
         f"expires={format_duration(policy.expires_s)}": policy.expires_s,
     }

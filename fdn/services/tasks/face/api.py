@@ -20,6 +20,7 @@ from fdn.services.tasks.face.controls import NameControls
 from fdn.services.tasks.face.definition import definition_of
 from fdn.services.tasks.face.groups import TaskGroup
 from fdn.services.tasks.face.sending import TaskSender
+from fdn.services.tasks.face.steering import steer_all
 from fdn.services.tasks.face.submission import StartTime, new_task, read_call, valid_arguments, valid_task_id
 from fdn.services.tasks.face.task_run import TaskRun
 from fdn.services.tasks.requests import (
@@ -338,7 +339,10 @@ class Tasks(NameControls):
         return count
 
     async def retry_all(self, name: Callable[..., Any] | str = "", **filters: Unpack[_TaskFilters]) -> int:
-        """Retry the tasks that the filters of `list` select, by default the failed ones, and return their number."""
+        """Retry the tasks that the filters of `list` select, by default the failed ones, and return their number.
+
+        The tasks become ready in the order of their submission.
+        """
         return await self._steer_all(RetryTasks, name, filters)
 
     async def forget(self, name: Callable[..., Any] | str) -> None:
@@ -352,17 +356,10 @@ class Tasks(NameControls):
     async def _steer_all(
         self, kind: type[CancelTasks | RetryTasks], name: Callable[..., Any] | str, filters: _TaskFilters
     ) -> int:
-        count, query = 0, self._query(name, filters, ("failed",), PAGE_MAX)
-        while True:
-            page = await self._sender.ask(query)
-            for each in sorted({info.name for info in page.tasks}):
-                ids = [info.id for info in reversed(page.tasks) if info.name == each]
-                count += len(await self._sender.ask(kind(each, ids)))
-            if not page.next:
-                if not count:
-                    await self._warn_if_unknown(name)
-                return count
-            query.before = page.next
+        count = await steer_all(self._sender.ask, kind, self._query(name, filters, ("failed",), PAGE_MAX))
+        if not count:
+            await self._warn_if_unknown(name)
+        return count
 
     async def _warn_if_unknown(self, name: Callable[..., Any] | str) -> None:
         """Log a name that may be misspelt. It is no error, because the name's first node may start later."""

@@ -69,6 +69,7 @@ class NameControls(Handle):
         """Store a schedule that submits a task with these arguments, or replace the schedule with this `id`.
 
         Its runs never overlap, and missed runs are made up by one run. A repeated call keeps the next due time.
+        Each run gets the headers of this call.
         For a name, a warning is logged if no node runs the task, or if its function has other parameters.
 
         Args:
@@ -93,7 +94,15 @@ class NameControls(Handle):
         if len(new.packed) > INLINE_BYTES_MAX:
             raise BadRequest(f"the arguments of a schedule of {name} exceed 16 KiB", hint="pass a key to the data")
         given = NewSchedule(valid_task_id(id), new.packed, timing.cron, timezone, timing.every_s, new.is_checked)
-        await self._sender.ask(PutSchedule(name, given))
+        given.headers = new.headers
+        try:
+            await self._sender.ask(PutSchedule(name, given))
+        except BadRequest:
+            if not given.headers:
+                raise
+            given.headers = None  # a node of an earlier version refuses the field
+            await self._sender.ask(PutSchedule(name, given))
+            _log.warning("the schedule %s of %s is stored without its headers; upgrade all nodes", given.id, name)
         if definition is None and (call := (name, len(args), sorted(kwargs or ()))) != self._checked_call:
             self._checked_call = call
             with contextlib.suppress(Error):  # the schedule is stored, and the key may lack the right to read

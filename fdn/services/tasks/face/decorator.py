@@ -44,6 +44,7 @@ def task(self: AppContents, function: Any = None, /, **options: Any) -> Any:
             take turns. Names with an equal `shared` share `rate` and `concurrency`. `unique` keeps one unfinished task
             for equal arguments, or for the named parameters. `debounce` also waits for a pause in the submissions.
             `expires` cancels a task that has not begun in that time. `soft_timeout` raises `fdn.SoftTimeout` in a run.
+            In `per` and `unique`, `"header:NAME"` stands for a header of the submission.
 
     Raises:
         ConfigError: An option is invalid, or the app declares the name twice.

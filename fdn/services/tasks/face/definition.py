@@ -17,7 +17,7 @@ import msgspec
 
 from fdn.errors import BadRequest, ConfigError, Error
 from fdn.services.tasks.face.parameters import outline_parameters
-from fdn.services.tasks.records import QueuePolicy
+from fdn.services.tasks.records import HEADER, QueuePolicy
 from fdn.services.tasks.schedules import first_due
 from fdn.services.tasks.values import pack_value
 from fdn.values import annotations
@@ -120,9 +120,9 @@ class TaskDefinition:
             except BadRequest as error:
                 hint = "give each parameter of a scheduled task a default"
                 raise ConfigError(error.message, hint=hint) from None
-        if limits.per and limits.per not in stored:
+        if limits.per and limits.per not in stored and not _is_header(limits.per):
             raise _no_parameter(self.name, limits.per, list(stored))
-        if limits.per and (default := stored[limits.per].default) is not inspect.Parameter.empty:
+        if limits.per in stored and (default := stored[limits.per].default) is not inspect.Parameter.empty:
             limits = msgspec.structs.replace(limits, per_default=pack_value(f"the default of {limits.per}", default))
         if missing := [it for it in limits.unique or () if it not in stored]:
             raise _no_parameter(self.name, missing[0], list(stored), "unique")
@@ -138,6 +138,7 @@ class TaskDefinition:
             defaults=tuple(defaults),
             texts=self.signature.texts,
             takes=outline_parameters(self.signature.stored),
+            shape=self.signature.shape(),
         )
 
     def pause_s(self, errors: int) -> float:
@@ -213,7 +214,7 @@ def define_task(
         raise ConfigError(f"task {name}: {misfit}", hint="correct the options of @app.task")
     keys = () if isinstance(unique, bool) or not unique else (unique,) if isinstance(unique, str) else tuple(unique)
     for option, key in [("per", per)] * bool(per) + [("unique", it) for it in keys]:
-        if key not in (parameters := annotations.signature(function).parameters):
+        if not _is_header(key) and key not in (parameters := annotations.signature(function).parameters):
             raise _no_parameter(name, key, list(parameters), option)
     rate_text, starts, period_s = _read_rate("rate", rate)
     key_rate_text, key_starts, key_period_s = _read_rate("key_rate", key_rate)
@@ -231,7 +232,8 @@ def define_task(
         is_ordered=bool(ordered),
         is_fair=bool(fair),
         shared=shared and valid_task_name(shared, ConfigError),
-        unique=keys if unique or debounce is not None else None,
+        unique=tuple(it for it in keys if not _is_header(it)) if unique or debounce is not None else None,
+        unique_headers=tuple(sorted(it.removeprefix(HEADER) for it in keys if _is_header(it))),
         debounce_s=None if debounce is None else _seconds("debounce", debounce, 0.0),
         expires_s=0.0 if expires is None else _seconds("expires", expires, 0.001),
     )
@@ -391,6 +393,10 @@ def _read_rate(key: str, rate: str | float | None) -> tuple[str, float, float]:
     return rate.strip() if isinstance(rate, str) else f"{rate:g}/s", starts, period_s
 
 
+def _is_header(key: object) -> bool:
+    return isinstance(key, str) and key.startswith(HEADER) and key != HEADER
+
+
 def _no_parameter(name: str, key: str, parameters: list[str], option: str = "per") -> ConfigError:
-    hint = f"it takes {', '.join(parameters)}"
+    hint = f"it takes {', '.join(parameters)}; for a header, write {HEADER}NAME"
     return ConfigError(f"task {name} has {option}={key!r}, and no such parameter", hint=hint)

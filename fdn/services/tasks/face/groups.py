@@ -80,7 +80,7 @@ class TaskGroup(Handle, Generic[_R]):
                 if not found:
                     raise DeadlineExceeded(f"task {self.name} {left[0]} has not ended within {timeout_s:g} s")
                 ends.update((it.id, it) for it in found)
-        return [await self._run_of(it)._result_of(ends[it]) for it in ids]
+        return [await self._run_of(it)._result_of(ends[it], ends_at) for it in ids]
 
     async def cancel(self) -> int:
         """Cancel the unfinished tasks, and return their number."""

@@ -18,6 +18,7 @@ from fdn.runner.surroundings import node_classes
 from fdn.scopes.context import Context
 from fdn.services.tasks.arguments import split_arguments
 from fdn.services.tasks.context import TaskContext
+from fdn.services.tasks.face.shapes import shape_of
 from fdn.values import annotations
 
 __all__ = ("TaskSignature",)
@@ -49,6 +50,7 @@ class TaskSignature:
         parameters = self._whole.parameters
         self.supplied = {key: kind for key in parameters if (kind := _supplied_kind(hints.get(key))) is not None}
         self.stored = self._whole.replace(parameters=[it for it in parameters.values() if it.name not in self.supplied])
+        self._hints = hints
         self._decoders = {key: self._decoder(key, hints.get(key, Any)) for key in self.stored.parameters}
         self._is_positional = all(it.kind <= it.POSITIONAL_OR_KEYWORD for it in self.stored.parameters.values())
         is_positional = all(it.kind <= it.POSITIONAL_OR_KEYWORD for it in parameters.values())
@@ -64,6 +66,11 @@ class TaskSignature:
     def takes(self, keyword: str) -> bool:
         """Return whether a submitter may pass an argument under this keyword."""
         return any(it.name == keyword or it.kind is it.VAR_KEYWORD for it in self.stored.parameters.values())
+
+    def shape(self) -> bytes:
+        """Return the MessagePack of the parameters' `ValueShape`."""
+        single = (it for it in self.stored.parameters.values() if it.kind not in (it.VAR_POSITIONAL, it.VAR_KEYWORD))
+        return msgspec.msgpack.encode(shape_of({it.name: (self._hints.get(it.name, Any), it.default) for it in single}))
 
     def digest(self) -> str:
         """Return a text that is equal only for signatures that take the same arguments."""

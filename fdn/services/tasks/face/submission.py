@@ -9,7 +9,7 @@ from typing import Any, Final, TypeAlias
 
 from fdn.errors import BadRequest
 from fdn.scopes.context import scope_var
-from fdn.services.tasks.arguments import complete_options
+from fdn.services.tasks.arguments import complete_times, unique_key
 from fdn.services.tasks.face.definition import TaskDefinition, definition_of, note_if_date, read_span, valid_priority
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, NewTask
 from fdn.services.tasks.values import pack_arguments
@@ -84,10 +84,13 @@ def new_task(
         with contextlib.suppress(BadRequest):  # a large argument of another type fails in the run
             definition.signature.read(task.packed)
             task.is_checked = True
+    if (scope := scope_var.get()) is not None:
+        task.trace = scope.trace_id + scope.span_id
+        task.headers = dict(scope.headers) if scope.headers else None
     if unique is not False or debounce is not None or expires is not None:
         _shape(task, unique, debounce, expires)
     if definition is not None and (definition.limits.shapes_submissions or task.needs_upgrade):
-        complete_options(task, definition.policy())  # no node may have declared the name yet
+        _complete(task, definition)
     if after is not None and at is not None:
         raise BadRequest(f"after={after!r} with at={at!r}", hint="pass one of the two")
     if after is not None:
@@ -102,9 +105,6 @@ def new_task(
         task.priority = valid_priority(priority)
     elif definition is not None and definition.limits.priority:
         task.priority = definition.limits.priority
-    if (scope := scope_var.get()) is not None:
-        task.trace = scope.trace_id + scope.span_id
-        task.headers = dict(scope.headers) if scope.headers else None
     return task
 
 
@@ -149,6 +149,17 @@ def _shape(
         task.expires_s = read_span("expires", expires, 0.001)
         if task.expires_s >= _EPOCH_MIN:
             raise BadRequest(f"expires={expires!r} is more than 30 years", hint="pass a point in time as a datetime")
+
+
+def _complete(task: NewTask, definition: TaskDefinition) -> None:
+    """Apply the function's options, because no node may have declared the name yet. A stub knows no declared key."""
+    policy = definition.policy()
+    complete_times(task, policy)
+    is_keyed = policy.unique is not None or (task.debounce_s is not None and bool(definition.app))
+    if task.unique is True:
+        task.unique = unique_key(task, task.packed, policy, ())
+    elif not task.unique and is_keyed:
+        task.unique = unique_key(task, task.packed, policy, policy.unique or ())
 
 
 def _read_start(name: str, at: StartTime, now: float) -> float:

@@ -1,7 +1,9 @@
 """The handle of one task or workflow."""
 
 import contextlib
+import copy
 import logging
+import math
 import uuid
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, overload
@@ -70,6 +72,8 @@ class TaskRun(Handle, Generic[_R]):
     async def result(self, timeout: Duration | None = None) -> _R:
         """Wait until the task has ended, and return its result. The wait outlasts failovers.
 
+        If a newer debounced task has replaced this task's retry, the result is that of the newer task.
+
         Args:
             timeout: The longest wait. None sets no limit. The task goes on after a timeout.
 
@@ -80,17 +84,23 @@ class TaskRun(Handle, Generic[_R]):
             NotFound: No such task is stored.
         """
         timeout_s = to_seconds("timeout", timeout)
+        ends_at = self._port.steady() + (math.inf if timeout_s is None else timeout_s)
         end = await with_lent_slot(self._sender.wait(self.name, self.id, timeout_s), (self.name, self.id))
         if end is None:
             raise DeadlineExceeded(
                 f"task {self.name} {self.id} has not ended within {timeout_s:g} s",
                 hint=f"the task goes on; `fdn task show {self.id}` shows its state",
             )
-        return await self._result_of(end)
+        return await self._result_of(end, ends_at)
 
-    async def _result_of(self, end: TaskEnd) -> _R:
-        if end.state == "failed" or (end.error is not None and "expired" in from_wire(end.error).facts):
+    async def _result_of(self, end: TaskEnd, ends_at: float) -> _R:
+        facts = {} if end.error is None else from_wire(end.error).facts
+        if end.state == "failed" or "expired" in facts:
             raise from_wire(end.error)
+        if end.state == "cancelled" and "replaced_by" in facts:
+            newer = copy.copy(self)
+            newer.id = str(facts["replaced_by"])
+            return await newer.result(None if ends_at == math.inf else max(0.0, ends_at - self._port.steady()))
         if end.state == "cancelled":
             raise Cancelled(f"task {self.name} {self.id} was cancelled", hint="retry() runs it again")
         if end.state != "succeeded":

@@ -1,0 +1,447 @@
+"""What the manual says that task options mean together. The model imports nothing of the product.
+
+Where the manual leaves a choice, such as the turn among keys, the model follows the product: it is told of each start,
+and raises `Difference` if a rule forbids that start, or if a task that could start stays idle.
+"""
+
+import dataclasses
+import itertools
+import math
+from collections.abc import Iterable, Iterator
+from typing import Any, Final
+
+__all__ = ("ENDED", "Call", "Declared", "Difference", "Model", "Task")
+
+ENDED: Final = ("succeeded", "failed", "cancelled")
+_LATENCY_S: Final = 0.02
+_BURST_S: Final = 0.12  # a rate may catch up on a tenth of a second
+_DEBOUNCE_PAUSES_MAX: Final = 10
+
+
+class Difference(Exception):
+    """The product has done what the manual excludes."""
+
+
+@dataclasses.dataclass(frozen=True)
+class Declared:
+    """The options of `@app.task` for the function `(key, version)`. A rate is the seconds between two starts."""
+
+    slots: int = 100
+    priority: int = 0
+    retries: int = 0
+    backoff: float = 2.0
+    keep: float = 86_400.0
+    concurrency: int = 0
+    rate: float = 0.0
+    shared: str = ""
+    per: str = ""  # "key" or "tenant"
+    key_rate: float = 0.0
+    ordered: bool = False
+    fair: bool = False
+    unique: tuple[str, ...] | None = None  # the parts of the key, of "key", "version" and the header "tenant"
+    debounce: float | None = None
+    expires: float | None = None
+    every: float = 0.0
+
+
+@dataclasses.dataclass(frozen=True)
+class Call:
+    """What a function gets: two arguments, and one header."""
+
+    key: Any = None
+    version: int = 0
+    tenant: str = ""
+
+    def identity(self, parts: Iterable[str]) -> list[tuple[str, type, Any]]:
+        return [(part, type(getattr(self, part)), getattr(self, part)) for part in parts]
+
+    def has_arguments_of(self, other: "Call") -> bool:
+        return self.identity(("key", "version")) == other.identity(("key", "version"))
+
+
+@dataclasses.dataclass(eq=False)
+class Task:
+    """A stored task. `place` orders the tasks that are ready, and `number` counts the submissions."""
+
+    name: str
+    id: str
+    call: Call
+    first_call: Call
+    number: int
+    priority: int
+    unique_key: object
+    debounced_as: int  # the number of the latest debounced submission, or 0
+    expires_at: float
+    submitted_at: float
+    state: str = "new"
+    entered_at: float = 0.0
+    due_at: float = 0.0
+    place: tuple[float, int] = (0.0, 0)
+    errors: int = 0
+    has_begun: bool = False
+    holds_key: bool = False
+
+    @property
+    def is_fixed(self) -> bool:
+        """Whether the task keeps its arguments: it runs, or it is a stored schedule's task that has not failed."""
+        return self.state == "running" or (
+            "@" in self.id and not self.id.startswith(f"{self.name}@") and not self.errors
+        )
+
+
+@dataclasses.dataclass
+class _Schedule:
+    period: float
+    call: Call
+    due_at: float
+    is_held_up: bool = False
+
+
+@dataclasses.dataclass
+class _Name:
+    options: Declared
+    tasks: dict[str, Task] = dataclasses.field(default_factory=dict)
+    unfinished: list[Task] = dataclasses.field(default_factory=list)  # in the order of the unique keys' lines
+    schedules: dict[str, _Schedule] = dataclasses.field(default_factory=dict)
+    last_runs: dict[str, Task] = dataclasses.field(default_factory=dict)  # by schedule
+    starts: list[tuple[float, Any]] = dataclasses.field(default_factory=list)  # the time and the key of each
+    passed_over: list[tuple[Any, Any]] = dataclasses.field(default_factory=list)  # a key, and one that had its turn
+    changed_at: float = 0.0
+    is_paused: bool = False
+
+    def having(self, state: str) -> list[Task]:
+        return [it for it in self.unfinished if it.state == state]
+
+    def key_of(self, task: Task) -> Any:
+        return getattr(task.call, self.options.per, None)
+
+
+class Model:
+    """The tasks of a cluster with one worker. Call `advance` before each other method."""
+
+    def __init__(self, now: float) -> None:
+        self.now = now
+        self.names: dict[str, _Name] = {}
+        self.has_worker = False
+        self._shared_start_at = -math.inf
+        self._numbers = itertools.count(1)
+
+    # --- time
+
+    def advance(self, now: float) -> None:
+        """Let delays, expiries, schedules and `keep` fall due, in the order of their times."""
+        while (due := min(self._timers(), key=lambda it: it[:2], default=None)) and due[0] <= now:
+            at, _, act, subject = due
+            self.now = max(self.now, at)
+            act(*subject)
+        self.now = max(self.now, now)
+
+    def _timers(self) -> Iterator[tuple[float, tuple[int, int], Any, tuple[Any, ...]]]:
+        for title, name in self.names.items():
+            for task in name.tasks.values():
+                if task.state in ENDED:
+                    yield task.entered_at + name.options.keep, (0, 0), name.tasks.pop, (task.id,)
+                elif task.state != "running":
+                    if task.expires_at < math.inf:
+                        yield task.expires_at, (1, task.number), self._end, (task, "cancelled")
+                    if task.state == "scheduled" and self._line(name, task.unique_key)[:1] in ([], [task]):
+                        yield task.due_at, (2, task.place[1]), self._make_ready, (task,)
+            for id, schedule in name.schedules.items():
+                if not schedule.is_held_up or name.last_runs[id].state in ENDED:
+                    yield schedule.due_at, (3, 0), self._fire, (title, id, schedule)
+
+    def _fire(self, title: str, id: str, schedule: _Schedule) -> None:
+        """Submit one task for all due runs. A task that is ready, and has never begun, stands for them."""
+        last_runs = self.names[title].last_runs
+        last = last_runs.get(id)
+        if last is None or last.state in ENDED:
+            stored = self.submit(title, f"{id}@{int(schedule.due_at)}", schedule.call, may_merge=False)
+            last_runs[id] = self.names[title].tasks[stored]
+        elif last.state != "waiting" or last.has_begun:
+            schedule.is_held_up = True
+            return
+        schedule.is_held_up = False
+        while schedule.due_at <= self.now:
+            schedule.due_at += schedule.period
+
+    # --- submissions and orders
+
+    def submit(
+        self,
+        title: str,
+        id: str,
+        call: Call,
+        *,
+        start_at: float = 0.0,
+        priority: int | None = None,
+        unique: str | bool = False,
+        debounce: float | None = None,
+        expires: float | None = None,
+        may_merge: bool = True,
+    ) -> str:
+        """Return the id of the task that stands for the submission, or `Conflict`."""
+        name = self.names[title]
+        options = name.options
+        if known := name.tasks.get(id):
+            is_repeated = any((call.key, call.version) == (it.key, it.version) for it in (known.call, known.first_call))
+            return id if is_repeated else "Conflict"
+        debounce = options.debounce if debounce is None else debounce
+        expires = options.expires if expires is None else expires
+        parts = set(options.unique or ())
+        if unique is True or not parts - {"tenant"}:
+            parts |= {"key", "version"}
+        has_key = unique or options.unique is not None or debounce is not None
+        key = unique if isinstance(unique, str) else has_key and call.identity(sorted(parts))
+        due_at = max(start_at, self.now + (debounce or 0.0))
+        expires_at = math.inf if expires is None else due_at + expires
+        line = self._line(name, key)
+        if may_merge and line and (debounce is None or not line[-1].is_fixed):
+            twin = line[-1]
+            twin.expires_at = max(twin.expires_at, expires_at)
+            if debounce is not None:
+                self._replace(twin, call, start_at, debounce)
+            return twin.id
+        task = name.tasks[id] = Task(
+            name=title,
+            id=id,
+            call=call,
+            first_call=call,
+            number=next(self._numbers),
+            priority=options.priority if priority is None else priority,
+            unique_key=key,
+            debounced_as=0 if debounce is None else next(self._numbers),
+            expires_at=expires_at,
+            submitted_at=self.now,
+        )
+        name.unfinished.append(task)
+        self._delay(task, due_at)
+        self._drop_stale_retry(task)
+        return id
+
+    def _replace(self, task: Task, call: Call, start_at: float, debounce: float) -> None:
+        task.errors = 0
+        task.holds_key = False
+        task.call = call
+        task.debounced_as = next(self._numbers)
+        latest = task.submitted_at + _DEBOUNCE_PAUSES_MAX * debounce
+        self._delay(task, max(start_at, self.now, min(self.now + debounce, latest)))
+        self._drop_stale_retry(task)
+
+    def _drop_stale_retry(self, task: Task) -> None:
+        """A retry with older arguments does not hold a debounced submission up."""
+        first, *later = self._line(self.names[task.name], task.unique_key) or [task]
+        is_stale = any(it.debounced_as > max(first.number, first.debounced_as) for it in later)
+        if is_stale and first.errors and first.state != "running":
+            self._end(first, "cancelled")
+
+    def cancel(self, name: str, id: str) -> bool:
+        task = self.names[name].tasks[id]
+        if task.state in ENDED:
+            return False
+        self._end(task, "cancelled")
+        return True
+
+    def retry(self, name: str, id: str) -> bool:
+        task = self.names[name].tasks[id]
+        if task.state not in ("failed", "cancelled", "scheduled"):
+            return False
+        if task.state in ENDED:
+            self.names[name].unfinished.append(task)
+            task.expires_at = math.inf
+        task.errors = 0
+        self._delay(task, self.now)
+        return True
+
+    def cancel_all(self, name: str) -> int:
+        return sum(self.cancel(name, it.id) for it in list(self.names[name].unfinished))
+
+    def retry_all(self, name: str, state: str, group: str = "") -> int:
+        chosen = [it for it in self.names[name].tasks.values() if it.state == state and it.id.startswith(group)]
+        return sum(self.retry(name, it.id) for it in sorted(chosen, key=lambda it: it.number))
+
+    def pause(self, name: str, is_paused: bool) -> bool:
+        is_change = self.names[name].is_paused != is_paused
+        self.names[name].is_paused = is_paused
+        return is_change
+
+    def schedule(self, name: str, id: str, period: float, call: Call) -> None:
+        schedules = self.names[name].schedules
+        known = schedules.get(id)
+        due_at = known.due_at if known and known.period == period else self.now + period
+        schedules[id] = _Schedule(period, call, due_at, bool(known and known.is_held_up and known.period == period))
+
+    def unschedule(self, name: str, id: str) -> bool:
+        return self.names[name].schedules.pop(id, None) is not None
+
+    def forget(self, name: str) -> bool:
+        """Delete a name. Return False if that is a conflict."""
+        if self.has_worker or self.names[name].unfinished:
+            return False
+        self.names[name] = _Name(Declared())
+        return True
+
+    # --- the worker
+
+    def declare(self, title: str, options: Declared, default: Call) -> None:
+        """Take the options of a worker that has started. `default` is a call without arguments."""
+        name = self.names.setdefault(title, _Name(options))
+        if name.options != options:
+            name.changed_at = self.now
+        for task in name.unfinished:
+            task.holds_key &= options.ordered
+        name.options = options
+        name.passed_over.clear()
+        self.has_worker = True
+        if options.every:
+            self.schedule(title, title, options.every, default)
+        else:
+            self.unschedule(title, title)
+
+    def lose_worker(self) -> None:
+        """Let the running tasks wait again, in their places. That uses no retry."""
+        self.has_worker = False
+        for name in self.names.values():
+            for task in name.having("running"):
+                task.state = "waiting"
+                task.entered_at = task.place[0]
+
+    def start(self, title: str, id: str, call: Call) -> None:
+        name = self.names[title]
+        task = name.tasks.get(id)
+        if task is None or task.state != "waiting":
+            raise Difference(f"{title} {id} starts, but is {task.state if task else 'not stored'}")
+        if not call.has_arguments_of(task.call) or call.tenant != task.call.tenant:
+            raise Difference(f"{title} {id} starts with {call!r:.200}, not with {task.call!r:.200}")
+        if limit := self._limit(task, is_certain=True):
+            raise Difference(f"{title} {id} starts against {limit}")
+        options = name.options
+        others = [it for it in name.having("waiting") if it is not task and not self._limit(it, is_certain=False)]
+        takes_turns = options.fair or options.ordered or options.key_rate
+        for other in others:
+            if (not takes_turns or name.key_of(other) == name.key_of(task)) and self._rank(other) < self._rank(task):
+                raise Difference(f"{title} {id} starts before {other.id}")
+        if takes_turns:
+            self._take_turn(name, task, others)
+        task.state = "running"
+        task.entered_at = self.now
+        task.has_begun = True
+        name.starts.append((self.now, name.key_of(task)))
+        if options.shared:
+            self._shared_start_at = self.now
+
+    def _take_turn(self, name: _Name, task: Task, others: list[Task]) -> None:
+        """A key has no second turn while another key could start all the time."""
+        key = name.key_of(task)
+        idle = [name.key_of(it) for it in others if name.key_of(it) != key and self._rank(it)[0] <= self._rank(task)[0]]
+        name.passed_over = [pair for pair in name.passed_over if pair[0] in idle]
+        if any(served == key for _, served in name.passed_over):
+            raise Difference(f"{task.name} {task.id} takes a second turn before another key's first")
+        name.passed_over += [(it, key) for it in idle]
+
+    def finish(self, title: str, id: str, outcome: str, retry_after: float = 0.0) -> None:
+        """End a run that `returns`, `raises`, raises a class in `no_retry`, or raises `RetryAfter`."""
+        name = self.names[title]
+        task = name.tasks[id]
+        if outcome == "returns":
+            self._end(task, "succeeded")
+        elif outcome == "no_retry" or task.errors >= name.options.retries:
+            self._end(task, "failed")
+        else:
+            task.errors += 1
+            task.holds_key = name.options.ordered
+            self._delay(task, self.now + (retry_after or name.options.backoff * 2 ** (task.errors - 1)))
+            self._drop_stale_retry(task)
+
+    def check_idle(self) -> None:
+        """Raise if a task could start. Call this when the product has had the time to start it."""
+        for name in self.names.values():
+            for task in name.having("waiting"):
+                if not self._limit(task, is_certain=False):
+                    raise Difference(f"{task.name} {task.id} waits, and no limit holds it")
+
+    def check_list(self, title: str, listed: list[tuple[str, str]]) -> None:
+        """Compare a list of ids and states, in which the task that has entered its state last comes first."""
+        tasks = self.names[title].tasks
+        if wrong := sorted(set(listed) ^ {(it.id, it.state) for it in tasks.values()}):
+            id = wrong[0][0]
+            expected = tasks[id].state if id in tasks else "not stored"
+            raise Difference(f"{title} {id} is {dict(listed).get(id, 'not stored')}, not {expected}")
+        for first, second in itertools.pairwise(tasks[id] for id, _ in listed):
+            is_tie = first.entered_at == second.entered_at and first.state == second.state == "waiting"
+            if second.entered_at > first.entered_at + _LATENCY_S or (is_tie and second.place > first.place):
+                raise Difference(f"the list of {title} has {first.id} before {second.id}")
+
+    # --- limits
+
+    def _limit(self, task: Task, *, is_certain: bool) -> str:
+        """Name a limit that holds a waiting task back: for certain, or possibly."""
+        name = self.names[task.name]
+        options, key = name.options, name.key_of(task)
+        running = name.having("running")
+        peers = [it for it in self.names.values() if options.shared and it.options.shared == options.shared]
+        shared_most = min(filter(None, (it.options.concurrency for it in peers if not it.options.per)), default=0)
+        same_key = [it for it in name.unfinished if name.key_of(it) == key and it is not task]
+        counted = [it for it in same_key if it.state == "running"] if options.per else running
+        shared_gap_s = max((it.options.rate for it in peers), default=0.0)
+        started_at = max((at for at, _ in name.starts), default=-math.inf)
+        key_started_at = max((at for at, it in name.starts if it == key), default=-math.inf)
+        changed_at = max(it.changed_at for it in self.names.values())
+        limits = {
+            "an outage": not self.has_worker,
+            "a pause": name.is_paused,
+            "slots": len(running) >= options.slots,
+            "concurrency": 0 < options.concurrency <= len(counted),
+            "the shared concurrency": 0 < shared_most <= sum(len(it.having("running")) for it in peers),
+            "rate": self._is_early(started_at, options.rate, changed_at, is_certain),
+            "the shared rate": self._is_early(self._shared_start_at, shared_gap_s, changed_at, is_certain),
+            "key_rate": self._is_early(key_started_at, options.key_rate, changed_at, is_certain),
+            "ordered": options.ordered and any(self._goes_first(it, task) for it in same_key),
+        }
+        return next((limit for limit, holds in limits.items() if holds), "")
+
+    def _is_early(self, started_at: float, gap_s: float, changed_at: float, is_certain: bool) -> bool:
+        """A start under former options need not count, and may count for one new gap."""
+        if not gap_s or started_at == -math.inf:
+            return False
+        if is_certain:
+            return changed_at <= started_at and self.now < started_at + gap_s - _BURST_S
+        return self.now < max(started_at, changed_at) + gap_s + _LATENCY_S
+
+    def _goes_first(self, other: Task, task: Task) -> bool:
+        if other.state == "running" or (other.holds_key and not task.holds_key):
+            return True
+        return other.state == "waiting" and other.holds_key == task.holds_key and other.place < task.place
+
+    def _rank(self, task: Task) -> tuple[int, tuple[float, int]]:
+        return 0 if self.names[task.name].options.ordered else -task.priority, task.place
+
+    # --- changes of state
+
+    def _line(self, name: _Name, unique_key: object) -> list[Task]:
+        return [it for it in name.unfinished if it.unique_key == unique_key] if unique_key else []
+
+    def _delay(self, task: Task, due_at: float) -> None:
+        self._leave_queue(task)
+        if task.state != "scheduled":
+            task.entered_at = self.now
+        task.state = "scheduled"
+        task.due_at = due_at
+        task.place = (due_at, next(self._numbers))
+
+    def _leave_queue(self, task: Task) -> None:
+        """A key whose task stops waiting may lose its turn."""
+        name = self.names[task.name]
+        if task.state == "waiting":
+            name.passed_over = [pair for pair in name.passed_over if pair[0] != name.key_of(task)]
+
+    def _make_ready(self, task: Task) -> None:
+        task.state = "waiting"
+        task.entered_at = self.now
+        task.place = (self.now, task.place[1])
+
+    def _end(self, task: Task, state: str) -> None:
+        self._leave_queue(task)
+        self.names[task.name].unfinished.remove(task)
+        task.state = state
+        task.entered_at = self.now
+        task.holds_key = False
