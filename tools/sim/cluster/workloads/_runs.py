@@ -8,15 +8,18 @@ import math
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Final, Literal, TypeVar
 
-from tools.sim.cluster.world import Answer, Process, World
+from fdn.testing.clock import STARTS_AT
+from tools.sim.cluster.world import Answer, Injected, Process, World
 from tools.sim.history import Outcome
 
 __all__ = (
     "SLACK_S",
     "Planned",
+    "Rounds",
     "Run",
     "Runs",
     "crowd",
+    "faults_in",
     "has_true_clocks",
     "insist",
     "is_calm",
@@ -27,10 +30,12 @@ __all__ = (
 
 _T = TypeVar("_T")
 SLACK_S: Final = 0.5  # for the messages and commits between a due time and its run
-_FAULTS_S: Final = 45.0  # the usual length of the faults
+_FAULTS_S: Final = 40.0  # the usual length of the faults
 _AFTERMATH_S: Final = 15.0  # for reconnections, suspicions and failovers after a fault's end
 _PATIENCE_S: Final = 60.0  # of a healed cluster
-_SEVERING: Final = ("cut", "loss", "slow", "pause")
+_FOUNDING_S: Final = 5.0
+_SEVERING: Final = ("partition", "cut", "one_way_cut", "loss", "slow_link", "pause")
+_UNNOTICED_S: Final = 0.75  # no node is suspected for a shorter silence
 
 
 class Planned(Exception):
@@ -81,7 +86,7 @@ class Runs:
     def record(self, process: Process, id: str, attempt: int = 1) -> Iterator[Run]:
         """Record the body as one run. A crashed process begins none."""
         if not process.is_alive:
-            raise asyncio.CancelledError
+            raise Planned("the process has ended")
         run = Run(number=len(self.all), id=id, attempt=attempt, process=process, began_at=self._world.now)
         self.all.append(run)
         self.by_id[id].append(run)
@@ -100,6 +105,33 @@ class Runs:
                 self._world.note(f"{process.id} ends {id}: {end}")
 
 
+class Rounds:
+    """Starts about `count` rounds of requests in a run, spread over its processes."""
+
+    def __init__(self, world: World, count: int, play: Callable[[Process], Awaitable[object]]) -> None:
+        self._under_way = 0
+        self._world = world
+        self._count = count
+        self._play = play
+
+    async def drive(self, process: Process) -> None:
+        async with asyncio.TaskGroup() as group:
+            while await paced(self._world, process, self._count):
+                group.create_task(self._counted(process))
+
+    async def ended(self) -> None:
+        """Wait for the rounds that began during the faults."""
+        await wait_until(self._world, lambda: not self._under_way, 5 * _PATIENCE_S)
+        self._world.require(not self._under_way, "liveness: a request does not end in the healed cluster")
+
+    async def _counted(self, process: Process) -> None:
+        self._under_way += 1
+        try:
+            await self._play(process)
+        finally:
+            self._under_way -= 1
+
+
 def crowd(runs: Iterable[Run]) -> list[Run]:
     """Return the largest group of `runs` that ran at one moment."""
     largest: list[Run] = []
@@ -110,24 +142,27 @@ def crowd(runs: Iterable[Run]) -> list[Run]:
     return largest
 
 
-def is_calm(world: World, since: float, until: float, kinds: tuple[str, ...] = ("",)) -> bool:
-    """Return whether no fault, and no aftermath of one, touched the span. `kinds` selects faults by part of a name."""
-    return not any(
-        any(kind in fault.kind for kind in kinds)
-        and fault.began_at <= until
-        and since <= (fault.ended_at or (math.inf if world.is_busy else fault.began_at + _FAULTS_S)) + _AFTERMATH_S
-        for fault in world.faults
-    )
+def faults_in(world: World, since: float, until: float) -> list[Injected]:
+    """Return the faults that touched the span, by themselves or by their aftermath."""
+    return [it for it in world.faults if it.began_at <= until and since <= (it.ended_at or math.inf) + _AFTERMATH_S]
+
+
+def is_calm(world: World, since: float, until: float) -> bool:
+    """Return whether the cluster was founded before the span, and no fault touched the span."""
+    return since > STARTS_AT + _FOUNDING_S and not faults_in(world, since, until)
 
 
 def may_be_cut_off(world: World, since: float, until: float) -> bool:
     """Return whether a living node may have seemed dead in the span, so that its runs went on beside their repeats."""
-    return not is_calm(world, since, until, _SEVERING)
+    return any(
+        it.kind in _SEVERING and (it.ended_at or math.inf) - it.began_at > _UNNOTICED_S
+        for it in faults_in(world, since, until)
+    )
 
 
 def has_true_clocks(world: World) -> bool:
     """Return whether all wall clocks have been right so far."""
-    return not any("clock" in fault.kind for fault in world.faults)
+    return not any(fault.kind == "wrong_clock" for fault in world.faults)
 
 
 async def paced(world: World, process: Process, rounds: int) -> bool:

@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 
 import fdn
-from tools.sim.cluster.workloads._runs import insist, paced
+from tools.sim.cluster.workloads._runs import Rounds, insist
 from tools.sim.cluster.world import Answer, Process, Workload, World
 from tools.sim.history import Outcome
 
@@ -55,6 +55,7 @@ class Actors(Workload):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
+        self._rounds = Rounds(world, 30, self._round)
         self._keys = [f"k{number}" for number in range(world.rng.randint(2, 4))]
         self._idle_s = world.rng.choice([1, 5, 600])
         self._changes: dict[str, _Change] = {}
@@ -104,12 +105,12 @@ class Actors(Workload):
             await insist(world, process, f"actor.credit {target} {token}", credit)
 
     async def drive(self, process: Process) -> None:
+        await self._rounds.drive(process)
+
+    async def _round(self, process: Process) -> None:
         rng = process.rng
-        async with asyncio.TaskGroup() as group:
-            while await paced(self.world, process, rounds=30):
-                for _ in range(rng.randint(1, 4)):
-                    action = rng.choices([self._change, self._read, self._steer], [6, 2, 2])[0]
-                    group.create_task(action(process, rng.choice(self._keys)))
+        actions = rng.choices([self._change, self._read, self._steer], [6, 2, 2], k=rng.randint(1, 4))
+        await asyncio.gather(*(action(process, rng.choice(self._keys)) for action in actions))
 
     def _refusals(self) -> tuple[type[Exception], ...]:
         """reference/actors.md: `NotFound` means that no node has the class, and that it has no stored actor."""
@@ -165,6 +166,7 @@ class Actors(Workload):
         return books
 
     async def unfinished(self, process: Process) -> str:
+        await self._rounds.ended()
         tokens = {token for it in (await self._books(process)).values() for token in it.log}
         owed = [it.token for it in self._changes.values() if it.target and it.token in tokens]
         return ", ".join(f"the credit of {token}" for token in owed if f"+{token}" not in tokens)

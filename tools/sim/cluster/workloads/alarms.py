@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 import fdn
-from tools.sim.cluster.workloads._runs import SLACK_S, Planned, Runs, has_true_clocks, insist, is_calm, paced
+from tools.sim.cluster.workloads._runs import SLACK_S, Planned, Rounds, Runs, has_true_clocks, insist, is_calm
 from tools.sim.cluster.world import Process, Workload, World
 from tools.sim.history import Outcome
 
@@ -54,6 +54,7 @@ class Alarms(Workload):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
+        self._rounds = Rounds(world, 40, self._round)
         self._idle_s = world.rng.choice([1, 1, 600])
         self._alarms: dict[str, _Alarm] = {}
         self._setters: dict[str, Process] = {}
@@ -96,15 +97,17 @@ class Alarms(Workload):
                     self.state.dropped.append(self.state.armed.pop(name))
 
     async def drive(self, process: Process) -> None:
+        await self._rounds.drive(process)
+
+    async def _round(self, process: Process) -> None:
         rng = process.rng
-        while await paced(self.world, process, rounds=50):
-            key = rng.choice(_KEYS)
-            name = rng.choice("xyz")
-            if rng.random() < 0.85:
-                await self._arm(process, key, name, rng.choice([0.1, 1, 3, 8, 20]))
-            else:
-                call = process.api.actor(_CLOCK, key, timeout=5).disarm(name)
-                await self.world.ask(process, f"actor.disarm {key} {name}", call, self._refusals())
+        key = rng.choice(_KEYS)
+        name = rng.choice("xyz")
+        if rng.random() < 0.85:
+            await self._arm(process, key, name, rng.choice([0.1, 1, 3, 8, 15]))
+        else:
+            call = process.api.actor(_CLOCK, key, timeout=5).disarm(name)
+            await self.world.ask(process, f"actor.disarm {key} {name}", call, self._refusals())
 
     def _refusals(self) -> tuple[type[Exception], ...]:
         """reference/actors.md: `NotFound` means that no node has the class, and that it has no stored actor."""
@@ -130,6 +133,7 @@ class Alarms(Workload):
         return msgspec.convert(info.state, _Face), sorted(info.alarms)
 
     async def unfinished(self, process: Process) -> str:
+        await self._rounds.ended()
         for key in _KEYS:
             face, names = await self._show(process, key)
             if face.armed or names:

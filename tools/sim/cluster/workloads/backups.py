@@ -13,7 +13,7 @@ import fdn
 from fdn.services.backup import requests
 from fdn.services.backup.file import RecordParser
 from fdn.testing import Cluster
-from tools.sim.cluster.workloads._runs import insist, paced
+from tools.sim.cluster.workloads._runs import Rounds, insist
 from tools.sim.cluster.world import Answer, Process, Workload, World
 from tools.sim.history import Outcome
 
@@ -45,6 +45,7 @@ class Backups(Workload):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
+        self._rounds = Rounds(world, 12, self._round)
         self._writes: dict[str, _Write] = {}
         self._backups: list[Answer[list[bytes]]] = []
         self._has_stream = False
@@ -58,11 +59,13 @@ class Backups(Workload):
                 self.state.append(token)
 
     async def drive(self, process: Process) -> None:
-        while await paced(self.world, process, rounds=12):
-            if isinstance(process.api, fdn.Node) and process.rng.random() < 0.6:
-                await asyncio.gather(self._write_all(process), self._write_all(process), self._back_up(process))
-            else:
-                await self._write_all(process)
+        await self._rounds.drive(process)
+
+    async def _round(self, process: Process) -> None:
+        if isinstance(process.api, fdn.Node) and process.rng.random() < 0.6:
+            await asyncio.gather(self._write_all(process), self._write_all(process), self._back_up(process))
+        else:
+            await self._write_all(process)
 
     async def _write_all(self, process: Process) -> None:
         if not self._has_stream:
@@ -113,6 +116,7 @@ class Backups(Workload):
         return answer.is_ok
 
     async def judge(self, process: Process) -> None:
+        await self._rounds.ended()
         world = self.world
         chosen = world.rng.sample(self._backups, min(len(self._backups), _RESTORES_MAX))
         if chosen:

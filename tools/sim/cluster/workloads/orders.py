@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Mapping
 from typing import Any, Final
 
 import fdn
-from tools.sim.cluster.workloads._runs import Planned, Runs, insist, may_be_cut_off, paced, wait_until
+from tools.sim.cluster.workloads._runs import Planned, Rounds, Runs, insist, may_be_cut_off, wait_until
 from tools.sim.cluster.world import Process, Workload, World
 from tools.sim.history import Outcome
 
@@ -57,6 +57,7 @@ class Orders(Workload):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
+        self._rounds = Rounds(world, 10, self._round)
         self._runs = Runs(world)
         self._batches: list[_Batch] = []
         self._free_gates = list(_GATES)
@@ -78,10 +79,10 @@ class Orders(Workload):
             app.task(name=name)(work)
 
     async def drive(self, process: Process) -> None:
-        stories = [self._steer, self._steer, self._steer, self._pause, self._pause, self._forget]
-        async with asyncio.TaskGroup() as group:
-            while await paced(self.world, process, rounds=10):
-                group.create_task(process.rng.choice(stories)(process))
+        await self._rounds.drive(process)
+
+    async def _round(self, process: Process) -> None:
+        await process.rng.choices([self._steer, self._pause, self._forget], [3, 2, 1])[0](process)
 
     def _new_id(self) -> str:
         self._count += 1
@@ -203,6 +204,7 @@ class Orders(Workload):
             world.reach("orders: a name was forgotten")
 
     async def unfinished(self, process: Process) -> str:
+        await self._rounds.ended()
         answer = await self.world.ask(process, "tasks.counts", process.api.tasks.counts(_FAILING))
         is_done = answer.value is not None and not any(it.waiting + it.running for it in answer.value)
         return "" if is_done else f"runs of {_FAILING}"

@@ -14,14 +14,15 @@ from typing import Any, Final
 import fdn
 from tools.sim.cluster.workloads._runs import (
     SLACK_S,
+    Rounds,
     Run,
     Runs,
     crowd,
+    faults_in,
     has_true_clocks,
     insist,
     is_calm,
     may_be_cut_off,
-    paced,
     wait_until,
 )
 from tools.sim.cluster.world import Process, Workload, World
@@ -55,6 +56,7 @@ class Schedules(Workload):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
+        self._rounds = Rounds(world, 8, self._round)
         self._period_s = world.rng.choice([3, 4, 5])
         self._is_cron = world.rng.random() < 0.5
         self._work_s = world.rng.choice([0.1, 1.0, 2.0])
@@ -101,9 +103,10 @@ class Schedules(Workload):
             world.require(is_wanted, "schedules: a removed schedule submitted a task", task.id)
 
     async def drive(self, process: Process) -> None:
-        async with asyncio.TaskGroup() as group:
-            while await paced(self.world, process, rounds=8):
-                group.create_task(self._keep(process, process.rng.uniform(0, 15)))
+        await self._rounds.drive(process)
+
+    async def _round(self, process: Process) -> None:
+        await self._keep(process, process.rng.uniform(0, 12))
 
     async def _keep(self, process: Process, keep_s: float) -> None:
         """Store a schedule, and remove it after a while."""
@@ -133,6 +136,7 @@ class Schedules(Workload):
             stored.is_there = True
 
     async def judge(self, process: Process) -> None:
+        await self._rounds.ended()
         world, tasks = self.world, process.api.tasks
         since = world.now
         await self._keep(process, self._period_s + SLACK_S)
@@ -182,7 +186,7 @@ class Schedules(Workload):
     def _judge_timer(self, runs: list[Run]) -> None:
         world = self.world
         # A paused holder may go on late. A holder that is cut off cancels its run.
-        held = [run for run in runs if is_calm(world, run.began_at, run.ended_at, ("pause",))]
+        held = [run for run in runs if all(it.kind != "pause" for it in faults_in(world, run.began_at, run.ended_at))]
         world.require(len(crowd(held)) <= 1, "schedules: a singleton timer ran twice at once", crowd(held))
         if len({run.process.name for run in runs}) > 1:
             world.reach("schedules: the singleton timer changed its node")

@@ -16,6 +16,7 @@ import fdn
 from tools.sim.cluster.workloads._runs import (
     SLACK_S,
     Planned,
+    Rounds,
     Run,
     Runs,
     crowd,
@@ -23,7 +24,6 @@ from tools.sim.cluster.workloads._runs import (
     insist,
     is_calm,
     may_be_cut_off,
-    paced,
 )
 from tools.sim.cluster.world import Process, Workload, World
 from tools.sim.history import Outcome
@@ -66,10 +66,11 @@ class Tasks(Workload):
         "tasks: a deadlock was reported",
         "tasks: the youngest declaration has gone",
     )
-    PROBLEMS = ("task_failures",)
+    PROBLEMS = ("task_failures", "task_options_differ")
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
+        self._rounds = Rounds(world, 12, self._round)
         rng = world.rng
         shared = {"shared": "tasks.pool", "concurrency": rng.randint(1, 2)}
         choices: list[dict[str, dict[str, Any]]] = [
@@ -124,9 +125,10 @@ class Tasks(Workload):
             app.task(name=_ROLLOUT, concurrency=len(self._declarers))(rolled_out)
 
     async def drive(self, process: Process) -> None:
-        async with asyncio.TaskGroup() as group:
-            while await paced(self.world, process, rounds=12):
-                group.create_task(self._burst(process, process.rng.choice(list(self._options))))
+        await self._rounds.drive(process)
+
+    async def _round(self, process: Process) -> None:
+        await self._burst(process, process.rng.choice(list(self._options)))
 
     async def _burst(self, process: Process, name: str) -> None:
         rng = process.rng
@@ -190,6 +192,7 @@ class Tasks(Workload):
             child.results.append(answer.value)
 
     async def unfinished(self, process: Process) -> str:
+        await self._rounds.ended()
         answer = await self.world.ask(process, "tasks.counts", process.api.tasks.counts())
         if answer.value is None:
             return "the counts of the tasks"

@@ -47,7 +47,7 @@ class Trees(Workload):
     def declare(self, app: fdn.App, process: Process) -> None:
         @app.child(_MEMBER)
         async def member(me: fdn.ChildContext) -> None:
-            with self._runs.record(process, me.path, me.run) as run:
+            with self._runs.record(process, _path(me.path), me.run) as run:
                 self._doom[run] = asyncio.Event()
                 await self._doom[run].wait()
                 raise Planned(f"run {run.number}.")
@@ -143,7 +143,7 @@ class Trees(Workload):
         await wait_until(world, self._is_whole, 20)
         await self._judge_restart()
         infos = (await insist(world, process, "tree.children", tree.children)).value or []
-        listed = sorted((it.path, it.node) for it in infos if it.runs == _MEMBER and it.state == "running")
+        listed = sorted((_path(it.path), it.node) for it in infos if it.runs == _MEMBER and it.state == "running")
         running = sorted((run.id, run.process.name) for run in self._running())
         world.require(listed == running, "trees: the list differs from the running children", (listed, running))
         stopped = self._running()
@@ -198,9 +198,14 @@ class Trees(Workload):
         for run in self._runs.all:
             own = [death for death in raised if f"run {run.number}." in death.reason]
             told += len(own)
-            is_true = all((death.path, death.node) == (run.id, run.process.name) for death in own)
+            is_true = all((_path(death.path), death.node) == (run.id, run.process.name) for death in own)
             world.require(is_true and len(own) <= 1, "trees: a death was told twice or wrongly", (run, own))
         world.require(raised and told == len(raised), "trees: the deaths do not match the exceptions", raised)
+
+
+def _path(path: str) -> str:
+    """Return one path for the first copy of a child, which has no number while it is the only copy."""
+    return path.removesuffix(".0")
 
 
 def _rank(run: Run) -> int:
