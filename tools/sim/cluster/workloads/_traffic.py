@@ -1,0 +1,52 @@
+"""The pace of requests, and the questions about processes and answers that several workloads ask."""
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+import fdn
+from tools.sim.cluster.world import Answer, Process, World
+from tools.sim.history import Outcome
+
+__all__ = ("draw_timeout", "had_no_effect", "in_bursts", "living", "living_nodes", "wait_errors")
+
+_BURST_SIZES = (1, 1, 2, 4)
+
+
+def living(world: World) -> list[Process]:
+    """Return the processes that run now."""
+    return [process for process in world.processes if process.is_alive]
+
+
+def living_nodes(world: World) -> list[Process]:
+    """Return the processes of state nodes and workers that run now."""
+    return [process for process in living(world) if process.kind != "client"]
+
+
+def draw_timeout(process: Process) -> float:
+    """Return a timeout that a short outage exceeds, or one that outlasts a failover."""
+    return process.rng.choice((2.0, 5.0, 15.0))
+
+
+def had_no_effect(answer: Answer[Any]) -> bool:
+    """Return whether the request's error promises that the request had no effect."""
+    is_denied = isinstance(answer.error, fdn.Error) and answer.error.facts.get("maybe_carried_out") is False
+    return answer.outcome is Outcome.FAIL or is_denied
+
+
+def wait_errors(process: Process) -> tuple[type[Exception], ...]:
+    """Return the errors that may end a wait for a hold: a client's lease may expire (docs/how-to/take-a-lock.md)."""
+    return (fdn.Conflict,) if process.kind == "client" else ()
+
+
+async def in_bursts(
+    world: World, process: Process, act: Callable[[Process], Coroutine[Any, Any, None]], per_s: float
+) -> None:
+    """Run `act` in concurrent bursts while the faults last. All processes together run it `per_s` times a second."""
+    burst_mean = sum(_BURST_SIZES) / len(_BURST_SIZES)
+    async with asyncio.TaskGroup() as acts:
+        while world.is_busy:
+            pause_s = burst_mean * len(living(world)) / per_s
+            for _ in range(process.rng.choice(_BURST_SIZES)):
+                acts.create_task(act(process))
+            await asyncio.sleep(process.rng.uniform(0, 2 * pause_s))
