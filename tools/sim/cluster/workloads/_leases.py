@@ -10,7 +10,7 @@ import itertools
 from typing import Any
 
 import fdn
-from tools.sim.cluster.workloads._traffic import draw_timeout, living, wait_errors
+from tools.sim.cluster.workloads._traffic import draw_timeout, is_warned_in_time, living, wait_errors
 from tools.sim.cluster.world import Process, Workload, World
 
 __all__ = ("Leases", "Tenure")
@@ -30,6 +30,7 @@ class Tenure:
         released_at: The time at which `release` returned True.
     """
 
+    world: World
     id: str
     process: Process
     name: str
@@ -44,7 +45,7 @@ class Tenure:
     @property
     def is_held(self) -> bool:
         """Whether a running holder may rely on the hold."""
-        if self.hold is None or self.is_leaving or not self.process.is_alive:
+        if self.hold is None or self.is_leaving or not is_warned_in_time(self.world, self.process):
             return False
         return bool(self.hold.state != fdn.LeaseState.EXPIRED)
 
@@ -89,7 +90,7 @@ class Leases(Workload):
 
     def new_tenure(self, process: Process, name: str, permits: int) -> Tenure:
         id = f"{process.id}#{next(self._numbers)}"
-        return Tenure(id=id, process=process, name=name, permits=permits, asked_at=self.world.now)
+        return Tenure(world=self.world, id=id, process=process, name=name, permits=permits, asked_at=self.world.now)
 
     async def _acquire_somehow(self, tenure: Tenure) -> None:
         rng = tenure.process.rng

@@ -8,9 +8,19 @@ import fdn
 from tools.sim.cluster.world import Answer, Process, World
 from tools.sim.history import Outcome
 
-__all__ = ("draw_timeout", "had_no_effect", "in_bursts", "living", "living_nodes", "wait_errors")
+__all__ = (
+    "draw_timeout",
+    "had_no_effect",
+    "in_bursts",
+    "is_warned_in_time",
+    "living",
+    "living_nodes",
+    "wait_errors",
+    "was_hit",
+)
 
 _BURST_SIZES = (1, 1, 2, 4)
+_THAW_S = 0.1  # for the timers that became due during a pause
 
 
 def living(world: World) -> list[Process]:
@@ -37,6 +47,17 @@ def had_no_effect(answer: Answer[Any]) -> bool:
 def wait_errors(process: Process) -> tuple[type[Exception], ...]:
     """Return the errors that may end a wait for a hold: a client's lease may expire (docs/how-to/take-a-lock.md)."""
     return (fdn.Conflict,) if process.kind == "client" else ()
+
+
+def was_hit(world: World, process: Process, kinds: tuple[str, ...], since: float) -> bool:
+    """Return whether a fault of these kinds has touched the process's node at any time from `since` on."""
+    faults = [it for it in world.faults if it.kind in kinds and process.name in it.names]
+    return any(it.ended_at is None or it.ended_at >= since for it in faults)
+
+
+def is_warned_in_time(world: World, holder: Process) -> bool:
+    """Return whether a holder runs. A paused holder may miss the end of its lease (docs/how-to/take-a-lock.md)."""
+    return holder.is_alive and not was_hit(world, holder, ("pause",), world.now - _THAW_S)
 
 
 async def in_bursts(

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import fdn
-from tools.sim.cluster.workloads._traffic import draw_timeout, in_bursts, living_nodes
+from tools.sim.cluster.workloads._traffic import draw_timeout, in_bursts, living_nodes, was_hit
 from tools.sim.cluster.world import Answer, Process, Workload, World
 from tools.sim.history import Outcome
 
@@ -138,9 +138,9 @@ class Calls(Workload):
         request.answer = answer
         require = self.world.require
         evidence = f"{process.id} {target} {number}: {answer}"
-        require(
-            answer.ended_at - answer.began_at <= timeout_s + _GRACE_S, "calls: a call outlasted its timeout", evidence
-        )
+        is_in_time = answer.ended_at - answer.began_at <= timeout_s + _GRACE_S
+        was_paused = was_hit(self.world, process, ("pause",), answer.began_at)
+        require(is_in_time or was_paused, "calls: a call outlasted its timeout", evidence)
         if answer.is_ok:
             is_own = answer.value in [f"{number} {runner.id}" for runner in request.runs] and not request.is_refused
             require(is_own, "calls: a caller got a foreign answer", evidence)

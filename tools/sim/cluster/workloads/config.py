@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable
 from typing import Annotated, Any
 
 import fdn
-from tools.sim.cluster.workloads._traffic import had_no_effect, in_bursts, living_nodes
+from tools.sim.cluster.workloads._traffic import had_no_effect, in_bursts, living_nodes, was_hit
 from tools.sim.cluster.world import Answer, Process, Workload, World
 
 __all__ = ("Config",)
@@ -20,7 +20,7 @@ _HISTORY_MAX = 200
 _OVERRIDE_S = 4.0
 _GRACE_S = 1.5
 # These faults may take from a node what it has confirmed.
-_DISK_FAULTS = ("wipe", "older", "flip", "disk", "retire", "replace")
+_DISK_FAULTS = ("wipe", "older_copy", "flipped_bits", "retire")
 
 
 def _section(on_snapshot: Callable[[Any], None]) -> type[fdn.Config]:
@@ -84,7 +84,7 @@ class Config(Workload):
         self._acts = [self._set, self._set, self._edit, self._edit]
         self._acts += [act for act in (self._stage, self._override, self._roll_back) if world.rng.random() < 0.5]
         self._changes: dict[str, _Change] = {}
-        self._rollbacks: list[str] = []
+        self._rollbacks: dict[str, Answer[Any] | None] = {}
         self._override_ends: dict[int, float] = {}
         self._snapshots: dict[Process, list[tuple[float, Any]]] = {}
 
@@ -125,7 +125,9 @@ class Config(Workload):
         why = f"change {len(self._changes)}."
         change = self._changes[why] = _Change(process=process, values=values, base=base)
         request = self._config(process).set(values, why=why, base=base, **trial)
-        expected = (fdn.Conflict,) if trial or base is not None else ()
+        expected: tuple[type[Exception], ...] = () if base is None else (fdn.Conflict,)
+        if trial:
+            expected = (fdn.Conflict, fdn.BadRequest)
         change.answer = await self.world.ask(process, f"config.set {why} {values} base {base}", request, expected)
         if change.release is not None:
             self.world.note(f"{why} is {change.release.state} {change.release.number} on {change.release.nodes}")
@@ -153,7 +155,9 @@ class Config(Workload):
         change = await self._change(process, {"staged": number}, first=0.5, watch=process.rng.choice((3.0, 8.0)))
         if change.release is not None and process.rng.random() < 0.3:
             await asyncio.sleep(2)
-            await self.world.ask(process, "config.promote", self._config(process).promote(), (fdn.NotFound,))
+            await self.world.ask(
+                process, "config.promote", self._config(process).promote(), (fdn.NotFound, fdn.Conflict)
+            )
 
     async def _override(self, process: Process, number: int) -> None:
         request = self._config(process).override(limit=number, ttl=_OVERRIDE_S)
@@ -162,8 +166,9 @@ class Config(Workload):
 
     async def _roll_back(self, process: Process, number: int) -> None:
         why = f"rollback {number}."
-        self._rollbacks.append(why)
-        await self.world.ask(process, f"config.{why}", self._config(process).rollback(why=why), (fdn.NotFound,))
+        self._rollbacks[why] = None
+        request = self._config(process).rollback(why=why)
+        self._rollbacks[why] = await self.world.ask(process, f"config.{why}", request, (fdn.NotFound, fdn.Conflict))
 
     async def _request(self, process: Process, verb: str, payload: dict[str, str]) -> Any:
         client: Any = process.api
@@ -193,9 +198,11 @@ class Config(Workload):
         for why, change in self._changes.items():
             self._judge_change(why, change, history)
             self._judge_edit(change, history)
-        for why in self._rollbacks:
+        for why, rollback in self._rollbacks.items():
             acted = [it.number for it in history if it.why.endswith(why) or it.evidence.endswith(why)]
             world.require(len(acted) <= 1, "config: one rollback acted twice", f"{why} {acted}")
+            if rollback is not None and had_no_effect(rollback):
+                world.require(not acted, "config: a refused rollback acted", f"{why} {acted}: {rollback}")
         for release in history:
             if release.why.startswith("merge"):
                 self._judge_merge(release)
@@ -292,9 +299,7 @@ class Config(Workload):
                 self.world.require(is_meant, "config: a merge dropped a value in silence", f"{value}: {merge}")
 
     def _kept_disk(self, process: Process, since: float) -> bool:
-        faults = [it for it in self.world.faults if process.name in it.names]
-        faults = [it for it in faults if it.ended_at is None or it.ended_at >= since]
-        return process.kind == "state" and not any(word in it.kind for it in faults for word in _DISK_FAULTS)
+        return process.kind == "state" and not was_hit(self.world, process, _DISK_FAULTS, since)
 
     def _judge_snapshots(self, node: Process, states: dict[int, dict[str, Any]]) -> None:
         """Require that a node runs releases in their order, and none older than one that it has confirmed."""

@@ -4,12 +4,14 @@ import asyncio
 from typing import Any
 
 from tools.sim.cluster.workloads._leases import Leases, Tenure
+from tools.sim.cluster.workloads._traffic import was_hit
 from tools.sim.cluster.world import Process, World
 
 __all__ = ("Locks",)
 
 # A reader takes one permit, and a writer takes all.
 _READERS_MAX = 1000
+_STOPS = ("restart", "crash_stopping", "retire", "wipe", "older_copy", "flipped_bits", "full_disk", "failing_disk")
 
 
 class Locks(Leases):
@@ -57,7 +59,7 @@ class Locks(Leases):
     def _check_delay(self, tenure: Tenure) -> None:
         for other, valid_at in self._valid_at.items():
             # A node that stops in order releases its locks, and a release has no delay.
-            is_lost = not other.is_leaving and other.process.is_alive
+            is_lost = not other.is_leaving and not was_hit(self.world, other.process, _STOPS, valid_at)
             if is_lost and other.name == tenure.name and other.permits + tenure.permits > self.size:
                 self.world.reach("locks: a lock delay followed a lost lease")
                 is_delayed = tenure.granted_at >= valid_at + self._delay_s

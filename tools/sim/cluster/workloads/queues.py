@@ -5,7 +5,14 @@ import dataclasses
 import itertools
 
 import fdn
-from tools.sim.cluster.workloads._traffic import draw_timeout, had_no_effect, in_bursts, living, wait_errors
+from tools.sim.cluster.workloads._traffic import (
+    draw_timeout,
+    had_no_effect,
+    in_bursts,
+    is_warned_in_time,
+    living,
+    wait_errors,
+)
 from tools.sim.cluster.world import Answer, Process, Workload, World
 
 __all__ = ("Queues",)
@@ -20,6 +27,7 @@ class _JobError(Exception):
 
 @dataclasses.dataclass(eq=False, kw_only=True)
 class _Delivery:
+    world: World
     process: Process
     hold: fdn.Hold
     asked_at: float
@@ -28,7 +36,8 @@ class _Delivery:
 
     @property
     def is_held(self) -> bool:
-        return self.process.is_alive and not self.is_leaving and self.hold.state != fdn.LeaseState.EXPIRED
+        is_valid = not self.is_leaving and self.hold.state != fdn.LeaseState.EXPIRED
+        return is_valid and is_warned_in_time(self.world, self.process)
 
 
 @dataclasses.dataclass(kw_only=True)
@@ -112,7 +121,9 @@ class Queues(Workload):
         if item is None or item.queue != name:
             self.world.require(False, "queues: a worker got a foreign item", f"{process.id} {name}: {hold.value!r}")
             return None
-        delivery = _Delivery(process=process, hold=hold, asked_at=answer.began_at, granted_at=answer.ended_at)
+        delivery = _Delivery(
+            world=self.world, process=process, hold=hold, asked_at=answer.began_at, granted_at=answer.ended_at
+        )
         self._check_delivery(item, delivery)
         item.deliveries.append(delivery)
         if self.world.is_busy:
