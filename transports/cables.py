@@ -135,7 +135,10 @@ class _Lane:
 
     def signal(self, callback: Callable[..., None], *arguments: Any) -> None:
         """Run a callback of flow control at the receiver. No fault hits it."""
-        self._network.post(self._receiver, callback, *arguments)
+        if self._network.latency_s is None or not self._sender.host.name or not self._receiver.host.name:
+            self._network.post(self._receiver, callback, *arguments)
+        else:
+            callback(*arguments)  # both ends are on one loop, and a simulation saves a third of its callbacks
 
     def release(self) -> None:
         """Deliver the held frames, unless the lane is still cut."""

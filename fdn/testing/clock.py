@@ -14,6 +14,7 @@ import itertools
 import math
 import random
 import selectors
+import threading
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, Final, ParamSpec, TypeVar, TypeVarTuple
@@ -33,6 +34,7 @@ _BUSY_S_MAX: Final = 20.0
 _THREAD_S_MAX: Final = 120.0  # for a thread that the loop waits for
 _JOB_S_MAX: Final = 1.0  # for which the loop blocks on a job of the library
 _RESOLUTION_S: Final = time.get_clock_info("monotonic").resolution
+_TURNS_PER_POLL: Final = 16
 _SAMPLES: Final = 3
 _SAMPLE_S: Final = 60.0
 STARTS_AT: Final = 1000.0
@@ -49,6 +51,8 @@ class _JumpingSelector(selectors.DefaultSelector):
         self._busy_s_max = busy_s_max
         self.now = STARTS_AT
         self.threads = 0  # calls in executors that the loop has not heard the end of
+        self.polls_rarely = False  # whether a busy loop saves most of its system calls
+        self._turns = itertools.count()
         self.needs_real_time: list[Callable[[], object]] = []
         self.ends_at = time.thread_time() + busy_s_max
         self._checks_from = time.perf_counter() + busy_s_max  # reading processor time costs a system call
@@ -60,6 +64,8 @@ class _JumpingSelector(selectors.DefaultSelector):
                 f"{self._busy_s_max:g} seconds of work brought no end, at {passed:.3f} virtual ones; "
                 "something on this loop never comes to rest, or never ends; to pass hours, use Cluster.skip"
             )
+        if self.polls_rarely and timeout is not None and timeout <= 0 and next(self._turns) % _TURNS_PER_POLL:
+            return []
         ready = super().select(0)
         if ready or (timeout is not None and timeout <= 0):
             return ready
@@ -130,6 +136,14 @@ class VirtualLoop(asyncio.SelectorEventLoop):
             handle.machine = machine
         self._ready.append(handle)  # type: ignore[attr-defined]
         return handle
+
+    def _write_to_self(self) -> None:
+        if self._thread_id != threading.get_ident():  # type: ignore[attr-defined]
+            super()._write_to_self()  # type: ignore[misc]
+
+    def poll_rarely(self) -> None:
+        """Look at the sockets and pipes mostly when no callback is ready, which makes a long simulation faster."""
+        self._jumping.polls_rarely = True
 
     def create_future(self) -> "asyncio.Future[Any]":
         """Return a future whose place in a set does not depend on its address."""

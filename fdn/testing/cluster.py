@@ -369,6 +369,8 @@ class Cluster(Hardware):
         if isinstance(loop, VirtualLoop):
             if not self._starts:
                 loop.keep_real_time(self.network.blocking_links.__len__)
+            if self._usual_delay_s:
+                loop.poll_rarely()
             # The ids of a directory's former processes came from the same seed, perhaps in an earlier test.
             past = machine.disk and machine.disk.synced.get(machine.disk.folder / _IDENTITY_FILE)
             loop.draw_ids((self._seed, past), lambda: self._wall(loop) + (loop.machine or _TRUE_CLOCK).clock_offset_s)

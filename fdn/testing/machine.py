@@ -51,7 +51,13 @@ class SimulatedMachine(NetworkHost):
     def schedule(
         self, loop: asyncio.AbstractEventLoop, when: float | None, callback: Callable[..., None], *arguments: Any
     ) -> asyncio.Handle:
-        return self.call(super().schedule, loop, when, callback, *arguments)
+        if not hasattr(loop, "machine"):  # a loop in real time
+            return super().schedule(loop, when, callback, *arguments)
+        former, loop.machine = loop.machine, self
+        try:
+            return loop.call_soon(callback, *arguments) if when is None else loop.call_at(when, callback, *arguments)
+        finally:
+            loop.machine = former
 
     def resume(self) -> None:
         """End a pause. The callbacks that became due meanwhile run in their order."""

@@ -116,8 +116,8 @@ def repeatable(seed: int) -> Iterator[None]:
         yield
     finally:
         random.setstate(state)
-        gc.collect(0)  # all objects of the run are still young
         if collects:
+            gc.collect(0)  # all objects of the run are still young
             gc.enable()
 
 

@@ -129,6 +129,7 @@ def _played(recipes: Sequence[Recipe], jobs: int, keeps_trace: bool = False) -> 
 
 def _play_and_send(recipe: Recipe, keeps_trace: bool, writer: Connection) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent ends its children
+    gc.disable()
     writer.send(play(recipe, keeps_trace=keeps_trace))
     os._exit(0)
 

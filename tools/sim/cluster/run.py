@@ -16,6 +16,8 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+import msgspec
+
 import fdn
 from fdn.scopes.context import clock_var
 from fdn.testing.clock import STARTS_AT, VirtualLoop
@@ -27,7 +29,7 @@ from tools.sim.cluster.world import PASSING, Process, Workload, World
 
 __all__ = ("RARE", "WORKLOADS", "Played", "Recipe", "play")
 
-_FAULTS_S: Final = (15.0, 30.0, 45.0)
+_FAULTS_S: Final = (10.0, 20.0, 20.0, 40.0)
 _FINISH_S: Final = 300.0  # for the work that is left after the healing
 _JUDGE_S: Final = 600.0
 _PROBLEMS_S: Final = 16 * 60.0  # the longest window of a problem is 15 minutes
@@ -156,7 +158,7 @@ class _Run:
         self._loop = loop
         self._shape = draw_shape(recipe.seed, recipe.nodes)
         self._cluster = cluster = SimCluster(recipe.seed, self._shape)
-        self._messages = hashlib.sha256()
+        self._messages: list[tuple[float, str, str]] = []
         self.world = cluster.world = World(recipe.seed, folder, self._shape.state_nodes, loop, cluster._wall)
         self._hygiene = _Hygiene(self.world, loop)
         self._logger = logging.getLogger("fdn")
@@ -229,7 +231,7 @@ class _Run:
         assert latency_s is not None
 
         def traced_latency_s(sender: str, receiver: str) -> float:
-            self._messages.update(f"{loop.time()}{sender}{receiver}".encode())
+            self._messages.append((loop.time(), sender, receiver))
             return latency_s(sender, receiver)
 
         def on_fault(_: object, fault: dict[str, Any]) -> None:
@@ -251,8 +253,8 @@ class _Run:
         self._loop.close()
 
     def result(self, processor_s: float, keeps_trace: bool) -> Played:
-        world, digest = self.world, self._messages.copy()
-        digest.update(repr(world.trace).encode())
+        world = self.world
+        digest = hashlib.sha256(msgspec.msgpack.encode([self._messages, world.trace]))
         world.reached["cluster: a crash tore a write"] += sum(it.torn_writes for it in self._cluster._disks.values())
         world.reached["cluster: a start failed"] += sum("does not start" in text for _, text in world.trace)
         wipes = self._cluster._wipes.total() - sum(it.kind == "wipe" for it in world.faults)
