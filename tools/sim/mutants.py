@@ -75,7 +75,7 @@ def patched(patch: Path) -> Iterator[Path]:
     with tempfile.TemporaryDirectory(prefix="fdn-mutant-") as folder:
         copy = Path(folder)
         for package in _PACKAGES:
-            shutil.copytree(ROOT / package, copy / package, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
+            shutil.copytree(ROOT / package, copy / package, symlinks=True)  # with the byte code, which saves seconds
         done = subprocess.run(
             ["git", "apply", "--verbose", str(patch.resolve())],
             cwd=copy,

@@ -30,10 +30,12 @@ from tools.sim.cluster.world import PASSING, Process, Workload, World
 __all__ = ("RARE", "WORKLOADS", "Played", "Recipe", "play")
 
 _FAULTS_S: Final = (10.0, 20.0, 20.0, 40.0)
-_FINISH_S: Final = 300.0  # for the work that is left after the healing
+_FINISH_S: Final = 180.0  # for the work that is left after the healing
 _JUDGE_S: Final = 600.0
-_PROBLEMS_S: Final = 16 * 60.0  # the longest window of a problem is 15 minutes
-_BUSY_S_MAX: Final = 90.0
+_PROBLEMS_S: Final = 150.0  # for the repair of copies, and for the problems that tell of the last minute
+_REMEMBERED_S: Final = 16 * 60.0  # the longest window of a problem is 15 minutes
+_PATIENT_ONE_IN: Final = 200  # of the seeds waits that long
+_BUSY_S_MAX: Final = 180.0
 # The manual lists these kinds for minutes after their cause has ended. They tell of the faults, and not of the present.
 _REMEMBERED: Final = (
     *("crash_loop", "node_flapping", "leader_changes", "traffic_stopped", "error_budget", "service_missing"),
@@ -208,8 +210,11 @@ class _Run:
             await self._judge_problems(judge, nemesis)
 
     async def _judge_problems(self, judge: Process, nemesis: ShapeNemesis) -> None:
-        expected = {*_REMEMBERED, *(kind for workload in self._cluster.workloads for kind in workload.PROBLEMS)}
-        ends_at, pause_s = self.world.now + _PROBLEMS_S, 1.0
+        is_patient = self._recipe.seed % _PATIENT_ONE_IN == _PATIENT_ONE_IN - 1
+        expected = {kind for workload in self._cluster.workloads for kind in workload.PROBLEMS}
+        expected.update(() if is_patient else _REMEMBERED)
+        ends_at = self.world.now + (_REMEMBERED_S if is_patient else _PROBLEMS_S)
+        pause_s = 1.0
         while True:
             await nemesis.replace_damaged()
             try:
@@ -221,7 +226,7 @@ class _Run:
             if not left or self.world.now > ends_at:
                 break
             self.world.note(f"problems: {[it.partition(': ')[0] for it in left]}")
-            await asyncio.sleep(pause_s := min(60.0, 1.5 * pause_s))
+            await asyncio.sleep(pause_s := min(20.0, 1.4 * pause_s))
         for line in left:
             self.world.require(False, f"liveness: the problem {line.partition(':')[0]} does not end", line)
 
