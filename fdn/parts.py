@@ -254,7 +254,7 @@ PARTS: Final = [
         ),
         settings=("streams", "fdn.services.log.settings:StreamingSettings"),
         requests=Requests("fdn.stream.", "fdn.services.streams.requests"),
-        record_bytes_max=32,
+        record_bytes_max=33,
         handle={"streams": "fdn.services.streams.api:StreamAdmin"},
         rows="streams",
         stores=("streams.*",),
@@ -293,7 +293,7 @@ PARTS: Final = [
             )
         },
         requests=Requests("fdn.partition.", "fdn.services.partitions.requests"),
-        record_bytes_max=22,
+        record_bytes_max=23,
         rows="partitions",
         stores=("partitions.*",),
         backup="fdn.services.partitions.backup:PartitionsBackup",

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from fdn.consensus.storage import device
+from fdn.consensus.storage.descriptors import await_descriptors
 from fdn.consensus.storage.files import make_private, private_opener, sync
 
 __all__ = (
@@ -47,6 +48,7 @@ def open_database(path: Path, *pragmas: str, has_readers: bool = False) -> sqlit
     """
     wal = Path(f"{path}-wal")
     if path != IN_MEMORY:
+        await_descriptors()
         with contextlib.suppress(FileExistsError):
             open(path, "xb", opener=private_opener).close()  # SQLite gives its write-ahead log the same mode
         make_private(path, wal)

@@ -5,8 +5,9 @@ import fcntl
 import os
 from pathlib import Path
 
+from fdn.consensus.storage.descriptors import await_descriptors, open_patiently
 from fdn.consensus.storage.errors import DirectoryLocked, StorageFailed
-from fdn.consensus.storage.files import make_private, sync_folder
+from fdn.consensus.storage.files import make_private, sync
 
 __all__ = ("LockedDirectory",)
 
@@ -26,6 +27,7 @@ class LockedDirectory:
         self.path = path
         self._descriptor = -1
         try:
+            await_descriptors()
             path.mkdir(parents=True, exist_ok=True, mode=0o700)
             self._descriptor = os.open(path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as error:
@@ -49,7 +51,11 @@ class LockedDirectory:
         Raises:
             OSError: They may not.
         """
-        sync_folder(self.path)
+        descriptor = open_patiently(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
+            sync(descriptor)
+        finally:
+            os.close(descriptor)
 
     def close(self) -> None:
         """Unlock. Idempotent."""

@@ -11,9 +11,10 @@ import blake3
 from fdn.consensus.identity import LogIndex, Term
 from fdn.consensus.raft.configuration import Configuration
 from fdn.consensus.raft.messages import Snapshot
+from fdn.consensus.storage.descriptors import open_patiently
 from fdn.consensus.storage.directory import LockedDirectory
 from fdn.consensus.storage.errors import LogCorrupted
-from fdn.consensus.storage.files import private_opener, sync
+from fdn.consensus.storage.files import sync
 
 __all__ = ("SnapshotFiles",)
 
@@ -34,7 +35,7 @@ class SnapshotFiles:
     def save(self, index: LogIndex, term: Term, configuration: Configuration, pieces: Iterable[bytes]) -> Snapshot:
         """Write one and sync it; it has its name from then on."""
         hasher, size = blake3.blake3(), 0
-        with open(self._path / _TAKEN, "wb", opener=private_opener) as file:
+        with open(self._path / _TAKEN, "wb", opener=open_patiently) as file:
             for piece in pieces:
                 file.write(piece)
                 hasher.update(piece)
@@ -48,7 +49,7 @@ class SnapshotFiles:
 
     def store_chunk(self, offset: int, data: bytes) -> None:
         """A piece of the one that is being received; it need not survive a crash."""
-        with open(self._path / _RECEIVED, "r+b" if offset else "wb", opener=private_opener) as file:
+        with open(self._path / _RECEIVED, "r+b" if offset else "wb", opener=open_patiently) as file:
             file.truncate(offset)
             file.seek(offset)
             file.write(data)
@@ -62,7 +63,7 @@ class SnapshotFiles:
         received = self._path / _RECEIVED
         if not snapshot.size:
             self.store_chunk(0, b"")  # a witness receives no pieces
-        with open(received, "rb") as file:
+        with open(received, "rb", opener=open_patiently) as file:
             for _ in _checked(file.fileno(), snapshot, received):
                 pass
             sync(file.fileno())
@@ -77,7 +78,7 @@ class SnapshotFiles:
         """
         path = self._file(snapshot)
         try:
-            file = open(path, "rb")  # noqa: SIM115  # closed below; what fails to open has its own meaning
+            file = open(path, "rb", opener=open_patiently)  # noqa: SIM115  # closed below; what fails to open has its own meaning
         except FileNotFoundError:
             raise LogCorrupted(f"{path} is missing: the snapshot of index {snapshot.index}") from None
         with file:
@@ -91,7 +92,7 @@ class SnapshotFiles:
         path = self._file(snapshot)
         if path not in self._sent:
             try:
-                self._sent[path] = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+                self._sent[path] = open_patiently(path, os.O_RDONLY | os.O_CLOEXEC)
             except FileNotFoundError:
                 return None
         self._read_lately.add(path)

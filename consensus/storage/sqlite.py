@@ -26,6 +26,7 @@ from fdn.consensus.raft.log import Log
 from fdn.consensus.raft.messages import Entry, EntryKind, Snapshot
 from fdn.consensus.storage.chain import START, link, seal
 from fdn.consensus.storage.database import is_damage, is_mostly_free, open_database, rebuild
+from fdn.consensus.storage.descriptors import is_shortage
 from fdn.consensus.storage.directory import LockedDirectory
 from fdn.consensus.storage.errors import LogCorrupted, StorageError, StorageFailed, StorageForeign
 from fdn.consensus.storage.interface import Opened, Write
@@ -48,7 +49,12 @@ _NO_ROOM: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 _NO_FLOOR: Final = (LogIndex(0), Term(0))
 
-_PRAGMAS: Final = (f"page_size={_PAGE_BYTES}", "wal_autocheckpoint=0", f"journal_size_limit={_WAL_BYTES_KEPT}")
+_PRAGMAS: Final = (
+    f"page_size={_PAGE_BYTES}",
+    "wal_autocheckpoint=0",
+    f"journal_size_limit={_WAL_BYTES_KEPT}",
+    "temp_store=MEMORY",  # a temporary file would need a descriptor
+)
 _INSERT: Final = "INSERT INTO log VALUES (?, ?, ?, ?, ?)"
 _INSERT_ROWS_MAX: Final = 32  # each number of rows is a statement that the connection caches
 _SCHEMA: Final = (
@@ -181,8 +187,8 @@ class SqliteStorage:
         try:
             self._note()
             if self._has_old_snapshots:
-                self._has_old_snapshots = False
                 self._files.keep_only(self._facts.snapshot)
+                self._has_old_snapshots = False
             if self._is_oversized:
                 rebuild(database)
                 self._is_oversized = self._has_room = False
@@ -192,7 +198,8 @@ class SqliteStorage:
             if self._wal_bytes > _WAL_ROOM_BYTES:
                 self._checkpoint(database)
         except (OSError, sqlite3.Error) as error:
-            self._fail(error)
+            if not is_shortage(error):  # without descriptors, the chores wait for the next call
+                self._fail(error)
 
     def save_snapshot(
         self, index: LogIndex, term: Term, configuration: Configuration, pieces: Iterable[bytes]

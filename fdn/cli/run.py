@@ -17,6 +17,7 @@ from fdn.cli.output import note
 from fdn.cli.serving import NodeOptions, node_options, serve
 from fdn.config_file import Loaded
 from fdn.errors import Error
+from fdn.hosting.init_process import leave_pid_1
 from fdn.transports.channel import Channel
 from fdn.values.addresses import Bind, parse_listen
 
@@ -77,6 +78,7 @@ def command(
     )
     for name in loaded.ignored:
         note(f"note: {name} is not a setting; ignored")
+    leave_pid_1()
     return asyncio.run(
         processes.supervise(order, processes.WorkerReporter(lambda rows: _ready(invocation, rows), note))
     )

@@ -162,12 +162,14 @@ def serve(invocation: Invocation, options: NodeOptions, apps: Sequence[str], loa
     """
     # Everything heavy is imported only now that the settings are known to be in order.
     from fdn.cli import log_setup
+    from fdn.hosting.init_process import leave_pid_1
     from fdn.hosting.loading import load_app
     from fdn.hosting.own_process import settle_process
     from fdn.hosting.restarts import ProcessRestarter
     from fdn.hosting.running import run_node
     from fdn.node import Node
 
+    leave_pid_1()
     restarter = ProcessRestarter(may_exec=True)
     log_setup.configure(loaded.settings.log)
     for name in apps:  # what they log is wanted as much as what fdn does

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import Error
 from fdn.exits import run_loop
+from fdn.hosting.init_process import leave_pid_1
 from fdn.hosting.own_process import settle_process
 from fdn.hosting.restarts import RESTART_STATUS, RESTARTERS, ProcessRestarter
 from fdn.hosting.stop_signals import StopSignals, ignore_sigterm_at_exit
@@ -79,6 +80,7 @@ def run_node(
 def run(*apps: "App", **settings: Any) -> None:
     """Run a node with these apps until Ctrl-C or SIGTERM; see `App.run`."""
     _check_place()
+    leave_pid_1()
     settle_process()
     handler = logging.StreamHandler()
     handler.addFilter(LogLimit())

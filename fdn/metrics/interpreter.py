@@ -11,6 +11,7 @@ import gc
 import logging
 import operator
 import os
+import resource
 import selectors
 import sys
 import threading
@@ -31,6 +32,9 @@ _CALLBACKS_S: Final = 0.25  # allowed for one pass of the loop, which competes f
 _BASELINE_S: Final = 0.02
 _THREAD_BASELINE_S: Final = 0.1
 _WARN_S: Final = 1.0
+_FREEZE_S: Final = 2.0  # from which the members may take the node for dead
+_WAKES_PER_S_MIN: Final = 50  # a thread that waits for the lock wakes once in each switch interval
+_FDN: Final = os.path.dirname(os.path.dirname(__file__)) + os.sep
 _STANDARD_LIBRARY: Final = (os.path.dirname(os.__file__) + os.sep, "<frozen ")
 
 
@@ -72,11 +76,13 @@ class GilWatch:
     """Holds of the interpreter lock.
 
     Attributes:
-        holds: Processor seconds of each hold, by `function (file:line)`.
+        holds: Seconds of each hold, by `function (file:line)`.
+        freezes: The latest long holds, each as its end in monotonic time, its seconds, and the application's function.
     """
 
     def __init__(self) -> None:
         self.holds: dict[str, HistogramMetric] = {}
+        self.freezes = collections.deque[tuple[float, float, str]]((), _PLACES_MAX)
         self._threads: dict[int, float] = {}
         self._threads_at = self._reported_at = 0.0  # both in processor time
 
@@ -87,13 +93,28 @@ class GilWatch:
 
     def report(self, frames: dict[int, FrameType], seconds: float, process_s: float) -> None:
         """Attribute a hold to the thread that used the most processor time since `mark`."""
-        if abs(process_s - self._reported_at) < _LATE_S:
+        is_told = time.monotonic() - self.freezes[-1][0] < _WARN_S if self.freezes else False
+        if is_told if seconds >= _FREEZE_S else abs(process_s - self._reported_at) < _LATE_S:
             return  # another node of this process has reported it
         self._reported_at = process_s
         places = {thread: _place(frame) for thread, frame in frames.items() if thread != threading.get_ident()}
         used = {thread: now - self._threads.get(thread, 0.0) for thread, now in _thread_times().items()}
         main = threading.main_thread().ident
-        place = places[max(places, key=lambda thread: (used.get(thread, 0.0), thread == main))] if places else "?"
+
+        def suspicion(thread: int) -> tuple[bool, bool, float, bool]:
+            """A holder that has used no processor time stands in a call that the application's code has made."""
+            is_own = not frames[thread].f_code.co_filename.startswith((*_STANDARD_LIBRARY, _FDN))
+            return (
+                used.get(thread, 0.0) > seconds / 4,
+                is_own and seconds >= _FREEZE_S,
+                used.get(thread, 0.0),
+                thread == main,
+            )
+
+        holder = max(places, key=suspicion, default=None)
+        place = "?" if holder is None else places[holder]
+        if holder is not None and seconds >= _FREEZE_S:
+            self.freezes.append((time.monotonic(), seconds, _handler(frames[holder]) or place))
         key = place if place in self.holds or len(self.holds) < _PLACES_MAX else "(other)"
         self.holds.setdefault(key, HistogramMetric("fdn_gil_hold_seconds")).observe(seconds)
         level = logging.WARNING if seconds >= _WARN_S else logging.DEBUG
@@ -106,6 +127,7 @@ class WatchingSelector(selectors.DefaultSelector):
     def __init__(self) -> None:
         super().__init__()
         self._woke_at = time.monotonic()
+        self._wakes = 0
         self._check(self._woke_at, 0.0, 0.0)
 
     def select(self, timeout: float | None = None) -> Any:
@@ -123,11 +145,16 @@ class WatchingSelector(selectors.DefaultSelector):
         process_s = time.process_time()
         others_s = process_s - time.thread_time()
         # A process that was stopped or starved is late too, but has used no processor time.
-        if frames is not None and others_s - self._others_s > allowed_s + _LATE_S:
+        wakes = resource.getrusage(resource.RUSAGE_THREAD).ru_nvcsw if sys.platform == "linux" else 0
+        late_s = elapsed_s - allowed_s
+        if frames is not None and late_s >= _FREEZE_S and wakes - self._wakes > _WAKES_PER_S_MIN * late_s:
+            GIL.report(frames, elapsed_s, process_s)  # the holder may have slept, as in a foreign library's request
+        elif frames is not None and others_s - self._others_s > allowed_s + _LATE_S:
             GIL.report(frames, min(elapsed_s, others_s - self._others_s), process_s)
         del frames  # it holds this frame: the cycle would keep every thread's variables alive
         GIL.mark(process_s)
         self._others_s: float = others_s
+        self._wakes = wakes
         self._check_at = now + _BASELINE_S
 
 
@@ -140,6 +167,17 @@ def _thread_times() -> dict[int, float]:
                 # The kernel's id of the clock: `pthread_getcpuclockid` can crash on a thread that has ended.
                 times[thread.ident] = time.clock_gettime(~thread.native_id << 3 | 6)
     return times
+
+
+def _handler(innermost: FrameType) -> str:
+    """Name the function that fdn has called, or else the outermost one."""
+    frame: FrameType | None = innermost
+    name = ""
+    while frame and not ((path := frame.f_code.co_filename).startswith(_FDN) and name):
+        if not path.startswith(_FDN) and (not path.startswith(_STANDARD_LIBRARY) or "-packages" in path):
+            name = f"{frame.f_code.co_qualname} ({os.path.basename(path)})"
+        frame = frame_attribute(frame, "f_back")
+    return name.encode(errors="replace").decode()
 
 
 def _place(innermost: FrameType) -> str:

@@ -3,11 +3,13 @@
 import contextlib
 import functools
 import inspect
+import time
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from fdn.messages.interceptors import FunctionRun, Interceptor, RunKind
 from fdn.messages.payloads import is_async_handler
+from fdn.metrics.interpreter import GIL
 from fdn.runner.surroundings import bad_hook, call_surrounded, entered, wraps_async
 
 if TYPE_CHECKING:
@@ -15,6 +17,8 @@ if TYPE_CHECKING:
     from fdn.runner.thread_run import ThreadRun
 
 __all__ = ("Runner",)
+
+_FREEZE_SHOWN_S: Final = 300.0
 
 
 class Runner:
@@ -35,6 +39,7 @@ class Runner:
             if inspect.iscoroutinefunction(hook) or inspect.isasyncgenfunction(inspect.unwrap(hook)):
                 raise bad_hook(hook, "is an async def")
         self.abandoned: set[ThreadRun] = set()
+        self._made_at = time.monotonic()
 
     def on_loop(self, kind: RunKind, name: str, function: Callable[..., Any], *, has_node: bool) -> Callable[..., Any]:
         """Return a handler in its surroundings, with its signature. A handler that needs none stays as it is.
@@ -71,7 +76,20 @@ class Runner:
         return functools.update_wrapper(wrapper, function if is_function else function.__call__)  # type: ignore[operator]
 
     def problems(self, node: str) -> "Iterator[Problem]":
-        """Report each name with blocked threads, and the stack of its oldest."""
+        """Report each name with blocked threads, and the stack of its oldest. Report each function that holds the GIL."""
+        since = max(self._made_at, time.monotonic() - _FREEZE_SHOWN_S)
+        for function, seconds in {name: held_s for at, held_s, name in [*GIL.freezes] if at > since}.items():
+            from fdn.problems import Problem
+
+            yield Problem(
+                kind="gil_held",
+                subject=f"{function.partition(' ')[0]}@{node}",
+                sentence=f"{function} has held the interpreter lock, and frozen {node} for {seconds:.0f} s",
+                reason="the members may take the node for dead, and repeat its work; give the function processes=",
+                look=f"fdn logs {node}",
+                numbers={"held_s": round(seconds, 1)},
+                node=node,
+            )
         if self.abandoned:
             from fdn.runner.thread_run import blocked_problems
 

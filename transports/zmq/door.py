@@ -9,6 +9,7 @@ worst, another of its peers has to dial again.
 """
 
 import asyncio
+import resource
 from collections.abc import Callable
 from typing import Final
 
@@ -21,6 +22,7 @@ from fdn.transports.zmq.unread import shut
 __all__ = ("Door",)
 
 _LOOKS: Final = 4
+_SPARE_DESCRIPTORS: Final = 16  # which no connection may keep, so that the stores can open their files
 
 
 class Door:
@@ -70,7 +72,7 @@ class Door:
     def on_event(self, event: int, descriptor: int) -> None:
         """Take in what the listener's monitor tells."""
         if event == zmq.EVENT_ACCEPTED:
-            if self._is_full():
+            if self._is_full() or 0 < resource.getrlimit(resource.RLIMIT_NOFILE)[0] <= descriptor + _SPARE_DESCRIPTORS:
                 self._shut(descriptor)
                 return
             if len(self._strangers) >= self._strangers_max:

@@ -21,7 +21,16 @@ from fdn.transports.channel import Channel
 from fdn.transports.detours import StagingBudget
 from fdn.transports.limits import Limits
 from fdn.transports.shm.handles import Lender
-from fdn.transports.transport import DETOURS, SHARED_MEMORY, Batch, ConnectionEvent, EventKind, Listener, Transport
+from fdn.transports.transport import (
+    DETOURS,
+    SHARED_MEMORY,
+    Batch,
+    Connection,
+    ConnectionEvent,
+    EventKind,
+    Listener,
+    Transport,
+)
 from fdn.transports.wire.envelope import Envelope
 from fdn.transports.wire.handshake import Refused, Welcome
 
@@ -29,6 +38,7 @@ __all__ = ("DATA_CHANNELS", "DataLinks")
 
 DATA_CHANNELS = (Channel.DATA, Channel.EVENTS)
 _HURRY_S = 1.0  # between two looks for idle links while too many are open
+_SILENT_LOOKS = 4  # over more than one retransmission
 _STALL_CHECK_S = 1.0  # between two looks for connections in a long retransmission back-off
 
 
@@ -362,6 +372,18 @@ class DataLinks:
                 if link.connection is None and link.losses:
                     link.reroute(self._transport)
         self._replace_stalled(self.to(node), self._settings.links.handshake_timeout_s)
+        for link in self.to(node):
+            self._watch_silent(link, link.connection, _SILENT_LOOKS)
+
+    def _watch_silent(self, link: Link, connection: Connection | None, looks: int) -> None:
+        """Replace a connection that goes on retransmitting although its member is back, as after a NAT's restart."""
+        if connection is None or link.connection is not connection or not connection.backoff_s or self.closed:
+            return
+        if looks:
+            pause_s = (connection.backoff_s + _STALL_CHECK_S) / _SILENT_LOOKS
+            self._loop.call_later(pause_s, self._watch_silent, link, connection, looks - 1)
+        else:
+            self._replace_stalled(iter([link]), 0.0)
 
     def _replace_stalled(self, links: Iterator[Link], backoff_s_max: float) -> None:
         for link in list(links):

@@ -20,6 +20,7 @@ from fdn._dataclass import dataclass
 from fdn.runtime.data.outlets import Outlet
 from fdn.runtime.data.relayed import RelayedListener
 from fdn.runtime.flow.transit import Transit
+from fdn.runtime.links.descriptor_room import shortage
 from fdn.runtime.links.greeting import HANDSHAKE_BYTES_MAX, Greeter
 from fdn.transports.channel import Channel
 from fdn.transports.credit import GrantWindow
@@ -276,6 +277,8 @@ class Sessions:
             listener.send(batch.source, _reply(Kind.REFUSED, refused))
             return None
         answer = self._greeter.answer(hello, channel, batch.key)
+        if hello.role is Role.CLIENT and isinstance(answer, Welcome) and (why := shortage()):
+            answer = Refused(RefusedCode.OVERLOADED, f"node {self._greeter.identity.name!r} is full: {why}", retry=True)
         if isinstance(answer, Refused):
             self._refused += 1
             listener.blame(batch.source, _HELLO_WEIGHT)

@@ -5,6 +5,7 @@ Loading happens on the control plane's loop. The user's loop reads only `_starte
 
 import asyncio
 import contextvars
+import errno
 import functools
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
@@ -33,6 +34,7 @@ __all__ = ("PartHost",)
 
 _log = logging.getLogger("fdn.runtime.part_host")
 _EARLY_MAX: Final = 256  # messages kept for a part while it loads; protocols on this plane repeat lost messages
+_DESCRIPTORS_S: Final = 0.5
 _T = TypeVar("_T")
 
 
@@ -303,7 +305,7 @@ class PartHost:
         if kind is None:
             # A thread imports, so that heartbeats go on. Two threads at once could get half-initialised modules.
             async with self._importing:
-                kind = await offload(resolve, declared.module)
+                kind = await _imported(declared.module)
             assert kind is not None
         part = self._to_close[name] = kind(kernel, declared)
         if kind.start is not Part.start:  # otherwise a request need not wait for the user's loop
@@ -355,6 +357,17 @@ class PartHost:
         if loop is asyncio.get_running_loop():
             return await work
         return await run_there(loop, work)
+
+
+async def _imported(module: str) -> Any:
+    """Import a part's class. A failed start is final, so wait while the process lacks file descriptors."""
+    while True:
+        try:
+            return await offload(resolve, module)
+        except OSError as error:
+            if error.errno not in (errno.EMFILE, errno.ENFILE):
+                raise
+        await asyncio.sleep(_DESCRIPTORS_S)
 
 
 def _report(part: Part, error: Exception) -> None:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from fdn.errors import BadRequest, ConfigError
-from fdn.scopes.context import get_scope
+from fdn.scopes.context import get_scope, loop_time
 from fdn.services.actors.messages import ActorAlarm, pack
 from fdn.values.durations import Duration, refuse_months, to_seconds
 from fdn.values.entropy import random_bytes
@@ -35,6 +35,7 @@ class TurnEffects(msgspec.Struct):
         alarms: The alarms that the call has set by name. None cancels an alarm.
         outbox: Requests to other tenants, each as partition, tenant and request.
         warnings: Problems of the state, each as its kind and detail.
+        began_at: The start of the call, in monotonic time.
     """
 
     now: float
@@ -44,6 +45,11 @@ class TurnEffects(msgspec.Struct):
     outbox: list[tuple[int, str, bytes]] = []
     notes: bytes = b""
     warnings: tuple[tuple[str, str], ...] = ()
+    began_at: float = msgspec.field(default_factory=loop_time)
+
+    def time(self) -> float:
+        """Return the present seconds since 1970. A delay counts from the line that asks for it."""
+        return self.now + loop_time() - self.began_at
 
 
 class ActorContext:
@@ -97,7 +103,7 @@ class ActorContext:
         if (after is None) == (at is None) or (at is not None and getattr(at, "tzinfo", None) is None):
             hint = 'pass after="5m", or at= a datetime with a time zone'
             raise BadRequest(f"alarm(after={after!r}, at={at!r})", hint=hint)
-        due = at.timestamp() if at else effects.now + to_seconds("after", after or 0.0)
+        due = at.timestamp() if at else effects.time() + to_seconds("after", after or 0.0)
         if isinstance(after, str):
             _warn_of_months(self.name, after)
         packed = [pack(each, f"an argument of {declared.target}") for each in args]
@@ -137,7 +143,7 @@ class ActorContext:
         options = {"id": id or None, "after": after, "at": at, "priority": priority}
         refuse_ambiguous(task, args, named, [key for key, it in options.items() if it is not None])
         id = id or random_bytes(12).hex()
-        entry = task_entry(task, args, named, id=id, after=after, at=at, priority=priority, now=effects.now)
+        entry = task_entry(task, args, named, id=id, after=after, at=at, priority=priority, now=effects.time())
         effects.outbox.append((entry.partition, entry.tenant, entry.request))
         return id
 

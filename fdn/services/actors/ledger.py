@@ -51,6 +51,7 @@ _PAGE: Final = 256  # due rows in one pass of the loop
 _WAKING_MAX: Final = 256
 _RETRY_S: Final = 1.0
 _REVIEW_S: Final = 60.0  # between two looks at the replies that one actor keeps for tasks
+_KEPT_S_MAX: Final = 120.0  # for which a due alarm may keep its actor on a silent holder
 _SLEEP_S_MAX: Final = 60.0  # the wall clock may be set
 _Changes = dict[str, bytes | None]
 
@@ -153,6 +154,8 @@ class ActorLedger:
         holder = record.holder
         if holder != sender and holder in self._alive and self._serves(holder, kind):
             return ActorRedirect(holder)
+        if holder not in ("", sender) and record.kept_until and 0 < record.kept_until - self._wall() <= _KEPT_S_MAX:
+            return ActorRedirect(holder)
         due_before = _due_rows(actor, record)
         if claim.declines or claim.version < record.version:
             if holder == sender:
@@ -171,6 +174,8 @@ class ActorLedger:
     def _commit(self, sender: str, commit: CommitActor, changes: _Changes, outbox: list[OutboxEntry]) -> bool:
         actor, record = commit.actor, self._record(commit.actor)
         if record is None or (record.holder, record.token) != (sender, commit.token):
+            if record is not None and commit.alarms is not None:
+                self._keep_holder(actor, record, changes)
             return False
         if commit.number <= record.number:
             return True
@@ -183,7 +188,7 @@ class ActorLedger:
         if commit.notes is not None:
             changes[f"n/{actor}"] = commit.notes or None
         if commit.alarms is not None:
-            record.alarms = commit.alarms
+            record.alarms, record.kept_until = commit.alarms, 0.0
             changes |= self._note_failures(actor, record)
         for call_id, reply in commit.replies.items():
             changes[f"r/{actor}\1{call_id}"] = None if reply is None else _encode(reply)
@@ -195,6 +200,13 @@ class ActorLedger:
         outbox += (OutboxEntry(*entry) for entry in commit.outbox)
         self._save(actor, record, due_before, changes)
         return True
+
+    def _keep_holder(self, actor: str, record: ActorRecord, changes: _Changes) -> None:
+        """A former holder has only paused. If its alarm has caused that, the alarm would pause node after node."""
+        now = self._wall()
+        if (late_s := now - min((it.at for it in record.alarms.values()), default=now)) > 0:
+            record.kept_until = now + min(2 * late_s, _KEPT_S_MAX)
+            changes[f"a/{actor}"] = _encode(record)
 
     def _commit_one(
         self, sender: str, commit: CommitActor, changes: _Changes, outbox: list[OutboxEntry]

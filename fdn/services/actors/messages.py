@@ -124,6 +124,7 @@ class ActorRecord(msgspec.Struct, omit_defaults=True):
         alarms: The alarms by name.
         sweep_at: When expired replies are deleted; 0 without replies.
         is_pinned: Whether an operator has chosen the holder.
+        kept_until: The time until which no node takes the actor from a silent holder, which may run a due alarm.
     """
 
     holder: str = ""
@@ -134,6 +135,7 @@ class ActorRecord(msgspec.Struct, omit_defaults=True):
     alarms: dict[str, ActorAlarm] = {}
     sweep_at: float = 0.0
     is_pinned: bool = False
+    kept_until: float = 0.0
 
 
 class ActorGrant(msgspec.Struct, tag="grant"):

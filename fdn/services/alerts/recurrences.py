@@ -57,7 +57,10 @@ def crash_loops(me: str, entries: Sequence[JournalEntry], members: int, now: flo
             what, reason = "crashed and restarted", "its process ends without leaving, as when it is killed for memory"
             yield _repeated("crash_loop", name, what, reason, times, now, "crashes")
     for name, times in flapping.items() if 2 * len(flapping) <= members else ():  # otherwise this member is cut off
-        what, reason = "was declared dead and returned", "its process runs on, so its host or its network pauses"
+        what, reason = (
+            "was declared dead and returned",
+            "its process runs on, so its code, its host or its network pauses",
+        )
         yield _repeated("node_flapping", name, what, reason, times, now, "deaths")
 
 

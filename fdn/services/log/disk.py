@@ -13,6 +13,7 @@ import logging
 import queue
 import sqlite3
 import threading
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final, NoReturn, TypeVar, TypeVarTuple
@@ -24,6 +25,7 @@ from fdn.services.log.records import Incident
 from fdn.services.log.replication import LogWrite
 from fdn.services.log.settings import StreamingSettings
 from fdn.services.log.store import StoreWrite, StreamStore
+from fdn.services.log.sync_pace import SyncPace
 from fdn.transports.offload import DiskExecutor
 from fdn.values.units import format_size
 
@@ -91,6 +93,7 @@ class StreamDisk:
         incidents: The incident files beside the store, at the last measurement.
         used_bytes: The store's size at the last measurement.
         syncs: The number of write transactions.
+        pace: The times of the recent writes. `on_problem` is also called when they have changed much.
     """
 
     def __init__(
@@ -119,6 +122,8 @@ class StreamDisk:
         self._watchdog: asyncio.TimerHandle | None = None
         self.problem = self._failure = self._damage = self._shortage = self._hang = ""
         self.fault = StoreFault.NONE
+        self.pace = SyncPace(settings.slow_after_s)
+        self._submitted_at = self._write_s = 0.0
         self.incidents: dict[Path, Incident] = {}
         self._found: dict[Path, Incident] = {}
         self.used_bytes = self.syncs = self._room_bytes = 0
@@ -198,6 +203,7 @@ class StreamDisk:
         if self._is_closed:
             return
         taken, self._waiting, self._is_writing = self._waiting, [], True
+        self._submitted_at = self._loop.time()
         self._submitted.set()
         self._submitted.clear()
         self._watch()
@@ -210,7 +216,9 @@ class StreamDisk:
             self._thread.post(job)
 
     def _write_and_tell(self, taken: list[tuple[StoreWrite, Callable[[], None] | None]]) -> None:
+        began = time.monotonic()
         self._write([write for write, _ in taken])
+        self._write_s = time.monotonic() - began
         with contextlib.suppress(RuntimeError):  # the program has closed the loop
             self._loop.call_soon_threadsafe(self._on_written, taken)
 
@@ -240,6 +248,9 @@ class StreamDisk:
             self._retry = self._loop.call_later(_RETRY_S, self._submit)
         else:
             self.syncs += 1
+            now, uids = self._loop.time(), (write.uid for write, _ in taken if isinstance(write, LogWrite))
+            if self.pace.note(now - self._submitted_at if self._is_virtual else self._write_s, uids, now):
+                self._loop.call_soon(self._on_problem)
             try:
                 for _, done in taken:
                     if done is not None:

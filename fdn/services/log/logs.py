@@ -60,6 +60,7 @@ _CORE: Final = int(Kind.CORE)
 _RETRY_S: Final = 0.5
 _POLL_S: Final = 0.02
 _PULL_S: Final = 2.0
+_SLOW_KEPT_S: Final = 300.0  # without a write, after which a slow store gets a new chance
 _PATIENCE: Final = 0.8  # of `calls.timeout_s`, so that the caller still gets the reason
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -72,6 +73,7 @@ class _StoreRecord(msgspec.Struct, array_like=True, frozen=True):
     planned: int  # a digest of the streams that its settings are about to create, or 0
     fault: int = 0  # a `StoreFault`
     is_stuck: bool = False  # whether its user's loop hangs in a read
+    peak: int = 0  # its longest recent write, as in `SyncPace`
 
 
 class LogsPart(Part, Generic[Led]):
@@ -84,6 +86,7 @@ class LogsPart(Part, Generic[Led]):
         is_behind: Whether a member knows a newer declaration.
         health: The state of the members' stores.
         faults: The `StoreFault` of each member that has one, by node id.
+        is_slow: Whether this node's writes take far longer than those of the other copies.
         watch: Knows the members that answer no message of the protocol.
     """
 
@@ -97,7 +100,8 @@ class LogsPart(Part, Generic[Led]):
         self._protocol, self._prefix = f"fdn.{self.NOUN}", f"fdn.{declared.rows}/"
         rows = DesiredRows(self._ask_store, timeout_s=kernel.settings.calls.timeout_s)
         self.catalog = StreamCatalog(rows, self._on_row, self._on_serial, self._prefix)
-        self.is_behind = False
+        self.is_behind = self.is_slow = False
+        self._slow_timer: asyncio.TimerHandle | None = None
         self._loop, self._node = kernel.loop, kernel.identity.node
         self.watch = ProgressWatch(
             self._loop, self._node, self.settings.silent_after_s, self.catalog.row, self._send, self._review
@@ -182,7 +186,7 @@ class LogsPart(Part, Generic[Led]):
             async with asyncio.timeout(_PULL_S):
                 while self.catalog.serial < serial:
                     await self._serial_changed.wait()
-        return self._holder.me if self._holder and self._holder.me in self.health.fit else ""
+        return self._holder.me if self._holder and (self._holder.me in self.health.fit or self.is_slow) else ""
 
     async def _find(self, is_found: Callable[[], bool], what: str) -> bool:
         """Return whether the catalog fulfils `is_found`. Only consensus, or a new cluster, can prove that it does not.
@@ -233,8 +237,8 @@ class LogsPart(Part, Generic[Led]):
         self._is_closed = True
         self._requests.close(self._stopped)
         self.watch.close()
-        if self._repair_timer is not None:
-            self._repair_timer.cancel()
+        for timer in filter(None, (self._repair_timer, self._slow_timer)):
+            timer.cancel()
         if self._holder is not None:
             self._holder.close()
             self._holder = None
@@ -367,8 +371,16 @@ class LogsPart(Part, Generic[Led]):
     def _record(self) -> _StoreRecord:
         holder = self._holder
         store, is_full = (holder.me.partition("/")[2], bool(holder.disk.problem)) if holder else ("", False)
-        stores = self.settings.stores and not self.kernel.settings.stateless
-        return _StoreRecord(self.catalog.serial, store, is_full, stores, self._planned, store_fault(self._disk, holder))
+        stores = self.settings.stores and not self.kernel.settings.stateless and not self.is_slow
+        return _StoreRecord(
+            serial=self.catalog.serial,
+            store=store,
+            is_full=is_full,
+            stores=stores,
+            planned=self._planned,
+            fault=store_fault(self._disk, holder),
+            peak=holder.disk.pace.peak if holder else 0,
+        )
 
     def _gossip(self) -> None:
         if self._is_started and not self._is_closed:
@@ -421,6 +433,9 @@ class LogsPart(Part, Generic[Led]):
             self._pulling.add_done_callback(lambda _: self._review())
         stores = {f"{node}/{record.store}": record for node, record in records.items() if record.store}
         full = frozenset(copy for copy, record in stores.items() if record.is_full)
+        self._judge_pace(
+            {copy: it.peak for copy, it in stores.items() if node_of(copy) in serving and copy not in full}
+        )
         fit = frozenset(copy for copy, record in stores.items() if record.stores and node_of(copy) in serving) - full
         lost = self._lost(fit)
         left = {node for node, member in view.members.items() if member.status == "left"}
@@ -438,6 +453,21 @@ class LogsPart(Part, Generic[Led]):
             self.health = health
             if self._holder is not None:
                 self._holder.on_health(health)
+
+    def _judge_pace(self, peaks: dict[str, int]) -> None:
+        """Declare this store unfit while it is far slower than the others. Its leaderships then move."""
+        if (holder := self._holder) is None:
+            return
+        pace = holder.disk.pace
+        if self._loop.time() >= pace.written_at + _SLOW_KEPT_S:
+            pace.forget()
+        if self._slow_timer is not None:
+            self._slow_timer.cancel()
+        if is_slow := pace.is_outrun((it.row for it in holder.copies.values()), peaks):
+            self._slow_timer = self._loop.call_at(pace.written_at + _SLOW_KEPT_S + _POLL_S, self._review)
+        if is_slow != self.is_slow:
+            self.is_slow = is_slow
+            self._loop.call_soon(self._gossip)
 
     def _lost(self, fit: frozenset[str]) -> frozenset[str]:
         """Return the copies that have been unfit for too long, and set a timer for the next one."""

@@ -13,7 +13,16 @@ from fdn.services.log.records import StreamRow, node_of
 if TYPE_CHECKING:
     from fdn.services.log.logs import LogsPart
 
-__all__ = ("absent_nodes", "is_joining", "outage", "shortfall", "store_fault", "store_problems", "stream_problems")
+__all__ = (
+    "absent_nodes",
+    "is_joining",
+    "outage",
+    "shortfall",
+    "slow_store",
+    "store_fault",
+    "store_problems",
+    "stream_problems",
+)
 
 _STREAMS_MAX: Final = 100  # with a problem of each level, in one node's report
 _HOLD_S: Final = 10.0  # longer than a restart or a failover
@@ -108,6 +117,21 @@ def store_problems(node: str, disk: StreamDisk, holder: CopyHolder[Any] | None, 
         what = "had diverged" if incident.kind == "diverged" else "may have lost " + work
         sentence, reason = f"{noun.title()} {incident.stream} {what}", f"{incident.text}; read {path}, then remove it"
         yield problem(f"{noun}_{incident.kind}", sentence, reason, incident.stream)
+
+
+def slow_store(part: "LogsPart[Any]", disk: StreamDisk) -> Iterator[Problem]:
+    """Yield the problem of a store that is far slower than the other copies."""
+    node, noun, write_s = part.kernel.identity.name, part.NOUN, disk.pace.slow_s
+    if part.is_slow and write_s:
+        yield Problem(
+            kind="store_slow",
+            subject=f"{noun}s@{node}",
+            sentence=f"A write to the disk of {node} takes {write_s:.1f} s, far longer than on the other nodes",
+            reason=f"other nodes lead its {noun}s meanwhile; check the disk of {disk.store.path}",
+            look=f"fdn {noun} ls",
+            numbers={"write_s": round(write_s, 2)},
+            node=node,
+        )
 
 
 def stream_problems(part: "LogsPart[Any]") -> Iterator[Problem]:

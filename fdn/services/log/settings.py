@@ -24,6 +24,8 @@ class StreamingSettings:
     repair_after_s: Seconds = duration(30.0, 0.1, 30 * 86_400.0)
     # Time without a finished read or write, after which the disk counts as hanging and other copies take over.
     hang_after_s: Seconds = duration(6.0, 1.0, 3600.0)
+    # Time of each write from which a disk counts as slow. Its leaderships move if most other copies are far faster.
+    slow_after_s: Seconds = duration(0.25, 0.01, 3600.0)
     # Time for which a leader may leave the other copies without an answer before they replace it.
     silent_after_s: Seconds = duration(4.0, 1.0, 3600.0)
     # Size of one stored event.

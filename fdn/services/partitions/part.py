@@ -21,7 +21,7 @@ from fdn.services.log.leader_requests import LeaderRequests
 from fdn.services.log.logs import LogsPart
 from fdn.services.log.messages import CopyMessage, LeaderAnswer, LeaderRequest
 from fdn.services.log.placement import CopyHealth
-from fdn.services.log.problems import outage, shortfall, store_problems
+from fdn.services.log.problems import outage, shortfall, slow_store, store_problems
 from fdn.services.log.records import StreamRow, node_of
 from fdn.services.log.replication import StreamCopy
 from fdn.services.partitions.hosting import TenantHost
@@ -131,6 +131,7 @@ class PartitionsPart(LogsPart[LedPartition]):
     def problems(self) -> Iterator[Problem]:
         if self._disk is not None:
             yield from store_problems(self.kernel.identity.name, self._disk, self._holder, self._open_failure)
+            yield from slow_store(self, self._disk)
         yield from stuck_problems(map(self.name_of, self.stuck(self.kernel.view())))
         yield from copy_problems(self)
         yield from tenant_problems(self._host.hosted.values())

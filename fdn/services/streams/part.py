@@ -27,7 +27,7 @@ from fdn.services.log.messages import (
     StreamMessage,
 )
 from fdn.services.log.pieces import stored_body
-from fdn.services.log.problems import outage, shortfall, store_problems, stream_problems
+from fdn.services.log.problems import outage, shortfall, slow_store, store_problems, stream_problems
 from fdn.services.log.records import EventPage, NewEvent, StreamRow
 from fdn.services.log.replication import StreamCopy
 from fdn.services.log.store import FILE, StreamStore
@@ -120,6 +120,7 @@ class StreamsPart(LogsPart[LedStream]):
     def problems(self) -> Iterator[Problem]:
         if self._disk is not None:
             yield from store_problems(self.kernel.identity.name, self._disk, self._holder, self._open_failure)
+            yield from slow_store(self, self._disk)
         yield from stream_problems(self)
 
     async def leave(self) -> None:

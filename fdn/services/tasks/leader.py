@@ -369,8 +369,8 @@ class TaskLeader:
     def _pull(self, node: str, pull: messages.PullTasks, reply: _Reply, now: float) -> Any:
         queue = self._queue(pull.name)
         if not self._is_alive(node, pull.generation):
-            if pull.running:  # its tasks went elsewhere
-                return PullAnswer(revoked=pull.running)
+            if gone := [token for token in pull.running if token not in queue.ledger.held]:  # they went elsewhere
+                return PullAnswer(revoked=gone)
             raise Unreachable(f"the leader of task {pull.name} takes node {node} for dead")
         if not queue.pull(node, pull, now):
             return PullAnswer()

@@ -204,6 +204,7 @@ class RunReport(msgspec.Struct, array_like=True, gc=False):
         is_settled: With `progress`: the run has outlived its probation.
         is_misfit: With `failed`: the arguments do not fit this node's function, which was not called.
         had_others: With `crashed`: the dead process may have run other tasks too, as a node does.
+        id: The task's id, if the run has lasted so long that its node may have been taken for dead.
     """
 
     token: int
@@ -228,6 +229,7 @@ class RunReport(msgspec.Struct, array_like=True, gc=False):
     is_settled: bool = False
     is_misfit: bool = False
     had_others: bool = False
+    id: str = ""
 
 
 class ReportRuns(_Message, tag="report"):

@@ -42,6 +42,7 @@ __all__ = (
     "UPDATE",
     "FlowExport",
     "FlowRow",
+    "LapsedRun",
     "ParentLink",
     "QueuePolicy",
     "QueueRow",
@@ -209,6 +210,16 @@ class QueueRow(msgspec.Struct, omit_defaults=True):
     is_listed: bool = False
 
 
+class LapsedRun(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A run whose node was taken for dead at the time `at`, and what that death has counted as."""
+
+    node: str
+    token: int
+    at: float
+    is_crash: bool
+    is_strike: bool
+
+
 class TaskRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
     """One task.
 
@@ -242,6 +253,8 @@ class TaskRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
         first_arguments: The digest of the arguments that a debounced submission has first replaced, or empty.
         canonical: The unique key in its canonical spelling, if that differs from `unique`.
         own_priority: The priority that `ordered` has replaced, or None.
+        lapsed: The runs whose nodes count as dead, and may yet report.
+        patience_s: The time for which the task stays with a holder that counts as dead, after a refuted death.
     """
 
     id: str
@@ -287,6 +300,8 @@ class TaskRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
     first_arguments: str = ""
     canonical: str = ""
     own_priority: int | None = None
+    lapsed: tuple[LapsedRun, ...] = ()
+    patience_s: float = 0.0
 
     @property
     def listed_position(self) -> str:

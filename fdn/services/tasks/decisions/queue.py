@@ -18,6 +18,7 @@ from fdn.services.tasks.decisions.future_times import AHEAD_S, FutureTimes
 from fdn.services.tasks.decisions.granting import STEP_MAX, Granter, Puller
 from fdn.services.tasks.decisions.ledger import EXPIRY_TIMER, KEY_TIMER, TaskLedger
 from fdn.services.tasks.decisions.misfits import is_misfit, parking
+from fdn.services.tasks.decisions.pauses import PausedHolders, note_lapse, refute
 from fdn.services.tasks.decisions.rows import PendingRows
 from fdn.services.tasks.decisions.timetable import Timetable
 from fdn.services.tasks.decisions.unique import UniqueKeys, debounced_until, expiry_of
@@ -79,6 +80,7 @@ class TaskQueue:
         self._is_upgraded = is_upgraded
         self._keys = self.granter.keys
         self._misfits = self.granter.misfits
+        self._paused = PausedHolders(self.ledger)
 
     @property
     def policy(self) -> QueuePolicy:
@@ -136,6 +138,7 @@ class TaskQueue:
         record = self.ledger.get(task_id)
         if record is None or record.state in ENDED:
             return False
+        record.lapsed = ()  # no late result overrides the cancellation, even after a retry
         if self._begins_undoing(record, now, may_skip):
             return True
         had_turn = record.state == "waiting" and not record.is_blocked
@@ -204,7 +207,7 @@ class TaskQueue:
         """Take news of a run, and return whether its token was valid. A repeated report changes nothing."""
         record = self.ledger.held.get(report.token)
         if record is None or record.holder != node:
-            return False
+            return bool(report.id) and self._report_late(node, report, now)
         is_valid = record.state == "running"
         if is_valid and report.progress is not None:
             record.progress = report.progress
@@ -240,13 +243,17 @@ class TaskQueue:
 
     def on_members(self, is_alive: Callable[[str, int], bool], has_left: Callable[[str], bool], now: float) -> None:
         """Free the tasks of each holder that is gone. `is_alive` takes a node id and a generation."""
+        awaited = []
         for record in list(self.ledger.held.values()):
             if is_alive(record.holder, record.generation):
                 continue
             if has_left(record.holder):  # on an order, although its event loop was blocked
                 self._release(record, "waiting", now)
+            elif record.patience_s and record.state == "running":
+                awaited.append(record)
             else:
-                self._crash(record, now, f"node {record.node} died")
+                self._crash(record, now, f"node {record.node} died", may_return=True)
+        self._paused.keep(awaited, now)
         self.granter.on_members(is_alive, now)
         self.waits = {node: it for node, it in self.waits.items() if node in self.pullers}
 
@@ -415,6 +422,8 @@ class TaskQueue:
         """Do a bounded share of what is due, and add grants to the open pulls."""
         ledger = self.ledger
         self._future.step(now)
+        for record in self._paused.overdue(now) if self._paused.step_at <= now else ():
+            self._crash(record, now, f"node {record.node} died", may_return=True)
         if 0 < ledger.row.schedule_at <= now:
             self.timetable.run_declared(now)
         for record in (due := ledger.due("scheduled", now, STEP_MAX)):
@@ -439,6 +448,7 @@ class TaskQueue:
         ended_at = min(earliest["succeeded"], earliest["failed"], earliest["cancelled"])
         return min(
             self._future.step_at,
+            self._paused.step_at,
             self.granter.step_at,
             earliest["scheduled"],
             ended_at + self.policy.keep_s + _EXPIRY_BATCH_S,
@@ -587,7 +597,7 @@ class TaskQueue:
             if state in ENDED and record.stamp > (now + AHEAD_S) * 1e6:  # the stamp decides the expiry
                 record.stamp = stamp_of(now)
         if state in ENDED and not record.finished_at:
-            record.finished_at = now
+            record.finished_at, record.lapsed = now, ()
             self.ledger.tally(state)
             self.ended.append(record)
             if (head := self.ledger.flows.find(record.id)) is not None:
@@ -643,9 +653,40 @@ class TaskQueue:
         else:
             self._release(record, state, now)
 
-    def _crash(self, record: TaskRecord, now: float, cause: str, *, is_worker: bool = False) -> None:
+    def _report_late(self, node: str, report: RunReport, now: float) -> bool:
+        """Take the end of a run whose node was taken for dead. Return whether its result counts."""
+        ledger, record = self.ledger, self.ledger.get(report.id)
+        if record is None or record.state in ENDED or not refute(record, node, report.token, now):
+            return False
+        ledger.touch(record)
+        is_final = report.outcome == "succeeded" or (report.outcome == "failed" and not report.is_misfit)
+        is_workflow = (head := ledger.flows.find(record.id)) is not None and bool(head.build or head.steps)
+        if not is_final or is_workflow or (report.file is not None and not ledger.files.is_complete(report.file)):
+            return False  # another run may have changed a workflow's history
+        had_turn = record.state == "waiting" and not record.is_blocked
+        ledger.take_out(record)
+        record.runs += 1
+        if report.outcome == "succeeded":
+            if report.file is not None:
+                ledger.files.claim(report.file)
+            record.result, record.result_file, record.error = report.packed, report.file, b""
+        else:
+            record.errors, record.error = record.errors + 1, report.packed
+        self._enter(record, "succeeded" if report.outcome == "succeeded" else "failed", now)
+        if (puller := self.pullers.get(record.holder)) and puller.answer is not None:
+            puller.answer.revoked.append(record.stamp)
+        if had_turn:
+            self._keys.unblock(record.key)
+        return True
+
+    def _crash(
+        self, record: TaskRecord, now: float, cause: str, *, is_worker: bool = False, may_return: bool = False
+    ) -> None:
         """Count a death, unless the task is a suspect that still waited for its turn."""
-        if record.state == "running" and (record.strikes < SUSPECT_FROM_STRIKES or record.is_begun):
+        is_counted = record.strikes < SUSPECT_FROM_STRIKES or record.is_begun
+        if record.state == "running" and may_return:
+            note_lapse(record, now, is_counted=is_counted)
+        if record.state == "running" and is_counted:
             self.ledger.tally("crashed")
             if count_death(record, self._settings, is_worker=is_worker):
                 error = Error(

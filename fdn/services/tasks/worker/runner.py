@@ -348,6 +348,8 @@ class TaskRunner:
             return
         report = RunReport(run.grant.token, "stopped") if task.cancelled() else task.result()
         report.progress = run.progress
+        if self._host.clock() - run.valid_at > _STALE_S:
+            report.id = run.grant.id
         self.outcomes["misfit" if report.is_misfit else report.outcome] += 1
         if (thread := run.holding.blocked) is None or thread.done():
             self._report(report)

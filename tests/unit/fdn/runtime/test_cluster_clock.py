@@ -1,7 +1,6 @@
 """One wrong clock harms nothing, and a corrected clock stops nothing. Whole nodes, in virtual time."""
 
 import asyncio
-import collections
 
 import pytest
 
@@ -9,20 +8,6 @@ import fdn
 from fdn.testing import Cluster, until, virtual
 
 YEAR_S = 365 * 86400.0
-
-
-class SkewedCluster(Cluster):
-    """`skews` holds the seconds by which each node's clock is ahead."""
-
-    def __init__(self, *arguments, **options):
-        super().__init__(*arguments, **options)
-        self.skews = collections.defaultdict(float)
-
-    def _make(self, name, *arguments, **options):
-        node = super()._make(name, *arguments, **options)
-        machine = node._clock.machine
-        node._clock.machine = lambda: machine() + self.skews[name]
-        return node
 
 
 def shop(runs: list[tuple[str, float]]) -> fdn.App:
@@ -62,6 +47,10 @@ def shop(runs: list[tuple[str, float]]) -> fdn.App:
     return app
 
 
+def skew(cluster: Cluster, name: str, seconds: float) -> None:
+    cluster.set_clock(name, ahead=max(seconds, 0), behind=max(-seconds, 0))
+
+
 async def stored(node: fdn.Node) -> list[int]:
     return [event.payload async for event in node.replay("orders.>")]
 
@@ -77,22 +66,24 @@ async def wrong_clocks(node: fdn.Node) -> list[str]:
 @virtual
 async def test_one_wrong_clock_of_three_changes_nothing_and_is_a_problem(wrong, skew_s, at_start):
     runs: list[tuple[str, float]] = []
-    cluster = SkewedCluster(3, app=shop(runs))
-    cluster.skews[wrong] = skew_s * at_start
-    async with cluster:
+    async with Cluster(app=shop(runs)) as cluster:
+        for node in [cluster.make(name, join=("memory://n1",) * (name != "n1")) for name in ("n1", "n2", "n3")]:
+            skew(cluster, node.name, skew_s * (at_start and node.name == wrong))
+            await node.start()
+        await cluster.settle()
         node, began = cluster[wrong], asyncio.get_running_loop().time()
         await node.publish("orders.new", 0, durable=True)
         await node.submit("later", after=30)
         assert [await node.actor("box", key, id="once").arm(30) for key in range(6)] == [1] * 6
         armed = asyncio.get_running_loop().time()
-        cluster.skews[wrong] = skew_s
+        skew(cluster, wrong, skew_s)
         await node.publish("orders.new", 1, durable=True)
         await asyncio.sleep(8)
         assert await wrong_clocks(cluster["n2"]) == [wrong]
         await cluster[wrong].stop()
         await cluster.start(wrong)
         assert [await cluster[0].actor("box", key, id="once").arm(30) for key in range(6)] == [1] * 6
-        cluster.skews[wrong] = 0
+        skew(cluster, wrong, 0)
         await asyncio.sleep(30)
         fired = [at for what, at in runs if what in ("later", "alarm")]
         assert [began + 30 <= at < armed + 33 for at in fired] == [True] * 7
@@ -105,10 +96,10 @@ async def test_one_wrong_clock_of_three_changes_nothing_and_is_a_problem(wrong, 
 
 @virtual
 async def test_a_copy_that_starts_alone_deletes_nothing_by_its_own_clock():
-    async with SkewedCluster(3, app=shop([])) as cluster:
+    async with Cluster(3, app=shop([])) as cluster:
         await cluster[0].publish("orders.new", 0, durable=True)
         await asyncio.sleep(3)
-        cluster.skews["n3"] = YEAR_S
+        skew(cluster, "n3", YEAR_S)
         for node in cluster.nodes:
             cluster.kill(node)
         await cluster.start("n3", join=())
@@ -122,7 +113,7 @@ async def test_a_copy_that_starts_alone_deletes_nothing_by_its_own_clock():
 async def test_a_lone_node_goes_on_after_its_clock_is_corrected(tmp_path, restarts):
     runs: list[tuple[str, float]] = []
     backup = {"dir": str(tmp_path / "backups"), "every_s": 60.0}
-    async with SkewedCluster(1, app=shop(runs), parts={"backup": backup}) as cluster:
+    async with Cluster(1, app=shop(runs), parts={"backup": backup}) as cluster:
 
         async def work(number: int) -> None:
             await cluster[0].publish("orders.new", number, durable=True)
@@ -130,7 +121,7 @@ async def test_a_lone_node_goes_on_after_its_clock_is_corrected(tmp_path, restar
                 await cluster[0].submit(name, id=f"{name}{number}")
 
         await cluster[0].tasks.schedule("stored", id="s", every="2s")
-        cluster.skews["n1"] = YEAR_S
+        skew(cluster, "n1", YEAR_S)
         await asyncio.sleep(3)
         await work(0)
         await until(lambda: len(runs) > 6)
@@ -138,7 +129,7 @@ async def test_a_lone_node_goes_on_after_its_clock_is_corrected(tmp_path, restar
         await asyncio.sleep(0.1)
         if restarts:
             await cluster["n1"].stop()
-        cluster.skews["n1"] = 0
+        skew(cluster, "n1", 0)
         if restarts:
             await cluster.start("n1")
         await asyncio.sleep(2)

@@ -1,0 +1,40 @@
+"""A lack of file descriptors passes, and says nothing about the disk. A store's thread waits for its end."""
+
+import errno
+import os
+import time
+from typing import Final
+
+__all__ = ("await_descriptors", "is_shortage", "open_patiently")
+
+_PAUSE_S: Final = 0.1
+_TRIES_MAX: Final = 3000
+_NEEDED: Final = 6  # by a database with its write-ahead log, its mark and its folder
+
+
+def is_shortage(error: BaseException) -> bool:
+    """Return whether an error says that the process or the system has too many open files."""
+    return isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE)
+
+
+def open_patiently(path: "str | os.PathLike[str]", flags: int) -> int:
+    """Open a private file, and block for up to five minutes while descriptors lack. It is an `opener` for `open`."""
+    for _ in range(_TRIES_MAX):
+        try:
+            return os.open(path, flags, 0o600)
+        except OSError as error:
+            if not is_shortage(error):
+                raise
+        time.sleep(_PAUSE_S)
+    return os.open(path, flags, 0o600)
+
+
+def await_descriptors() -> None:
+    """Block until a store can open its files."""
+    held: list[int] = []
+    try:
+        for _ in range(_NEEDED):
+            held.append(open_patiently(os.devnull, os.O_RDONLY))  # noqa: PERF401  # a failure must close the others
+    finally:
+        for descriptor in held:
+            os.close(descriptor)
