@@ -76,9 +76,10 @@ class Runner:
         return functools.update_wrapper(wrapper, function if is_function else function.__call__)  # type: ignore[operator]
 
     def problems(self, node: str) -> "Iterator[Problem]":
-        """Report each name with blocked threads, and the stack of its oldest. Report each function that holds the GIL."""
+        """Report each function that has held the GIL, and each name with blocked threads, with its oldest stack."""
         since = max(self._made_at, time.monotonic() - _FREEZE_SHOWN_S)
-        for function, seconds in {name: held_s for at, held_s, name in [*GIL.freezes] if at > since}.items():
+        latest = {name: held_s for at, held_s, name in [*GIL.freezes] if at > since}
+        for function, seconds in latest.items():
             from fdn.problems import Problem
 
             yield Problem(
