@@ -1,7 +1,8 @@
 """Runs calls, streams, tasks, workflows, actors, keys, configuration, alerts and healing at once, under faults.
 
-Each lap kills and freezes nodes, cuts one off, fills a disk, slows a worker, takes a backup, and restarts nodes in
-turn. The slopes come from one point for each lap after the warm-up, which is the first half.
+Each lap kills and freezes nodes, cuts one off, fills a disk, steps clocks, slows a disk and a worker, takes a backup,
+and restarts nodes in turn.
+The slopes come from one point for each lap after the warm-up, which is the first half.
 The run fails if anything is lost or doubled, if copies diverge, if fewer than 99.9 % of the client's first attempts
 succeed, or if a slope's 95 % interval lies wholly above zero.
 A run with fewer than three laps after the warm-up has no slopes, and fails too.
@@ -44,6 +45,7 @@ def run(arguments: Sequence[str]) -> int:
     parser.add_argument("--virtual-hours", type=float, help="play this many hours in virtual time instead")
     parser.add_argument("--scale", type=float, help=f"the factor for all rates (1, or {_VIRTUAL_SCALE} if virtual)")
     parser.add_argument("--seed", type=int, default=random.randrange(10**6), help="selects the victims")
+    parser.add_argument("--no-keys", action="store_true", help="run without keys; a cut then goes both ways")
     parser.new_folder()
     options = parser.parse_args(arguments)
     with contextlib.ExitStack() as stack:
@@ -53,6 +55,7 @@ def run(arguments: Sequence[str]) -> int:
         if hours := options.virtual_hours:
             result = run_virtual(hours, options.scale or _VIRTUAL_SCALE, hours / 2, options.seed)
         else:
-            result = run_real(options.minutes, options.scale or 1.0, options.minutes / 60 / 2, options.seed)
+            minutes, has_keys = options.minutes, not options.no_keys
+            result = run_real(minutes, options.scale or 1.0, minutes / 60 / 2, options.seed, has_keys=has_keys)
     result["seed"] = options.seed
     return report(options.json, result, verdict(result))

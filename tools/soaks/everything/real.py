@@ -21,6 +21,8 @@ from fdn.cli.connection import ask
 from fdn.services.partitions.requests import ListPartitions
 from fdn.testing import NodeProcess, ProcessCluster, eventually
 from tools.soaks.everything.app import SLOW
+from tools.soaks.everything.hardware import Hardware
+from tools.soaks.everything.keyed import OPERATOR_KEY, KeyedCluster
 from tools.soaks.everything.report import ENVIRONMENT, LapRecord, disk_mb, memory_mb, summarize
 from tools.soaks.everything.traffic import TIMEOUT_S, ClientTraffic
 
@@ -30,6 +32,10 @@ _HARM_S: Final = 12.0  # longer than the detection of a death
 _SLOW_S: Final = 45.0
 _CALM_S: Final = 10.0
 _MEND_S: Final = 180.0
+_YEAR_S: Final = 365 * 86_400
+_SYNC_S: Final = 1.0  # on a slow disk
+_STORES: Final = ("state1", "state2", "state3")
+_WORKERS: Final = ("worker1", "worker2", "worker3")
 _SMALL_DISK: Final = "size=256m"
 _SETTINGS: Final = """
 cluster = "test"
@@ -41,12 +47,13 @@ notify = "always"
 class _ClusterFaults:
     """The faults. The first node of each kind is never restarted, so that a leak in it shows."""
 
-    def __init__(self, cluster: ProcessCluster, rng: random.Random, small_disk: Path | None) -> None:
+    def __init__(
+        self, cluster: ProcessCluster, rng: random.Random, small_disk: Path | None, hardware: Hardware
+    ) -> None:
         self._cluster, self._rng, self._small_disk = cluster, rng, small_disk
-        self.stores = cluster.start(3, "--expect", "3", names=("state1", "state2", "state3"))
-        self.workers = cluster.start(
-            3, "--config", "worker.toml", app="tools.soaks.everything.app:app", names=("worker1", "worker2", "worker3")
-        )
+        self._hardware = hardware
+        self.stores = cluster.start(3, "--expect", "3", names=_STORES)
+        self.workers = cluster.start(3, "--config", "worker.toml", app="tools.soaks.everything.app:app", names=_WORKERS)
 
     def lap(self) -> Iterator[tuple[str, Callable[[], None]]]:
         """Yield the kind and the action of each fault."""
@@ -56,6 +63,9 @@ class _ClusterFaults:
         yield "cut", self._cut
         if self._small_disk is not None:
             yield "full_disk", self._fill_disk
+        if self._hardware.environment:
+            yield "stepped_clock", self._step_clock
+            yield "slow_disk", self._slow_disk
         yield "slow_worker", self._slow
         yield "backup", self._back_up
         yield "rolling_restart", self._roll
@@ -84,7 +94,11 @@ class _ClusterFaults:
         node.resume()
 
     def _cut(self) -> None:
-        self._cluster.cut([self._rng.choice(self._cluster.nodes)])
+        node = self._rng.choice(self._cluster.nodes)
+        if isinstance(self._cluster, KeyedCluster):  # the proxy takes every sender for a client
+            self._cluster.cut_clients(node)
+        else:
+            self._cluster.cut([node])
         time.sleep(_HARM_S)
         self._cluster.heal()
 
@@ -97,6 +111,25 @@ class _ClusterFaults:
         ballast.unlink()
         if not self.stores[2].runs:  # as its supervisor would
             self.stores[2].start()
+
+    def _step_clock(self) -> None:
+        for node in (self._rng.choice(self.stores), self._rng.choice(self.workers)):
+            self._hardware.harm(node.pid, ahead_s=self._rng.choice((_YEAR_S, -_YEAR_S)))
+            self._await_problem(f"clock_wrong:{node.name}")
+
+    def _slow_disk(self) -> None:
+        node = self._rng.choice(self.stores)
+        self._hardware.harm(node.pid, sync_s=_SYNC_S)
+        self._await_problem(f"store_slow:partitions@{node.name}")
+
+    def _await_problem(self, problem_id: str) -> None:
+        """Keep a fault of the hardware until the cluster has named it, and for a while longer."""
+        try:
+            with self.stores[0].client() as client:
+                eventually(problem_id, lambda: problem_id in {it.id for it in client.problems.ls()}, _MEND_S)
+            time.sleep(_HARM_S)
+        finally:
+            self._hardware.mend()
 
     def _slow(self) -> None:
         (switch := Path(self._rng.choice(self.workers).name + SLOW)).touch()
@@ -117,16 +150,19 @@ class _ClusterFaults:
             self.mend()
 
 
-def run_real(minutes: float, scale: float, warm_up_h: float, seed: int) -> dict[str, Any]:
+def run_real(minutes: float, scale: float, warm_up_h: float, seed: int, *, has_keys: bool = True) -> dict[str, Any]:
     """Cause faults for whole laps until `minutes` have passed. The working directory gets logs, records and data."""
     Path("fdn.toml").write_text(_SETTINGS)
     Path("worker.toml").write_text(f"stateless = true{_SETTINGS}")
     record, caused, errors = LapRecord(), collections.Counter[str](), list[str]()
+    hardware, kind_of_cluster = Hardware(Path.cwd()), KeyedCluster if has_keys else ProcessCluster
     with (
         _small_disk(Path("state3.data")) as small_disk,
-        ProcessCluster(Path.cwd(), faults=True, environment=ENVIRONMENT) as cluster,
+        kind_of_cluster(Path.cwd(), faults=True, environment=ENVIRONMENT | hardware.environment) as cluster,
     ):
-        faults = _ClusterFaults(cluster, random.Random(seed), small_disk)
+        if isinstance(cluster, KeyedCluster):
+            cluster.issue_keys((*_STORES, *_WORKERS))
+        faults = _ClusterFaults(cluster, random.Random(seed), small_disk, hardware)
         with _sending(cluster, scale) as traffic:
             began = time.monotonic()
             while time.monotonic() - began < 60 * minutes:
@@ -150,7 +186,7 @@ def run_real(minutes: float, scale: float, warm_up_h: float, seed: int) -> dict[
                 record.end_lap((time.monotonic() - began) / 3600, traffic)
                 print(f"soak: {record.laps[-1]}", file=sys.stderr)
         time.sleep(_CALM_S)  # for the handlers of the last events
-    found = {"faults": dict(caused), "errors": errors}
+    found = {"faults": dict(caused), "errors": errors, "keys": has_keys}
     return summarize(traffic, scale, record, warm_up_h) | found
 
 
@@ -191,7 +227,8 @@ def _small_disk(folder: Path) -> Iterator[Path | None]:
 def _sending(cluster: ProcessCluster, scale: float) -> Iterator[ClientTraffic]:
     """Run the client on a thread, because the main thread starts and ends the processes."""
     seeds = [node.endpoint for node in reversed(cluster.nodes)]
-    client = fdn.Client(*seeds, cluster=cluster.name, timeout=TIMEOUT_S, key_file="")
+    key_file = OPERATOR_KEY if isinstance(cluster, KeyedCluster) else ""
+    client = fdn.Client(*seeds, cluster=cluster.name, timeout=TIMEOUT_S, key_file=key_file)
     loop, stop, traffic = asyncio.new_event_loop(), asyncio.Event(), ClientTraffic(client, scale)
 
     async def send() -> None:

@@ -1,0 +1,34 @@
+"""A cluster of real processes in which each node has its own key."""
+
+from collections.abc import Sequence
+from typing import Final
+
+from fdn.sync import Client
+from fdn.testing import NodeProcess, ProcessCluster
+from fdn.values.durations import Duration
+
+__all__ = ("OPERATOR_KEY", "KeyedCluster")
+
+_OPERATOR: Final = "operator"
+OPERATOR_KEY: Final = f"keys/{_OPERATOR}.key"
+
+
+class _KeyedNode(NodeProcess):
+    def client(self, timeout_s: Duration = 20.0) -> Client:
+        key_file = str(self._plan.folder / OPERATOR_KEY)
+        return Client(self.endpoint, cluster=self._plan.cluster, timeout=timeout_s, reconnect=False, key_file=key_file)
+
+
+class KeyedCluster(ProcessCluster):
+    """Call `issue_keys` before the first start. The fault proxy cannot tell the senders apart in such a cluster."""
+
+    def issue_keys(self, names: Sequence[str]) -> None:
+        """Authorise these nodes and the operator. Commands then use the operator's key."""
+        for words in (("init",), *(("issue", name) for name in (*names, _OPERATOR))):
+            self.command("keys", *words).check_returncode()
+        self.environment["FDN_KEY_FILE"] = OPERATOR_KEY
+
+    def _make(self, name: str, arguments: Sequence[str], app: str) -> NodeProcess:
+        plain = super()._make(name, (*arguments, "--key-file", f"keys/{name}.key"), app)
+        node = self.nodes[-1] = self._all_nodes[-1] = _KeyedNode(name, plain._plan, self._seeds)
+        return node
