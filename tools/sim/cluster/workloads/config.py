@@ -125,9 +125,9 @@ class Config(Workload):
         why = f"change {len(self._changes)}."
         change = self._changes[why] = _Change(process=process, values=values, base=base)
         request = self._config(process).set(values, why=why, base=base, **trial)
-        expected: tuple[type[Exception], ...] = () if base is None else (fdn.Conflict,)
-        if trial:
-            expected = (fdn.Conflict, fdn.BadRequest)
+        expected = _undeclared(process)
+        if trial or base is not None:
+            expected += (fdn.Conflict, fdn.BadRequest) if trial else (fdn.Conflict,)
         change.answer = await self.world.ask(process, f"config.set {why} {values} base {base}", request, expected)
         if change.release is not None:
             self.world.note(f"{why} is {change.release.state} {change.release.number} on {change.release.nodes}")
@@ -161,7 +161,7 @@ class Config(Workload):
 
     async def _override(self, process: Process, number: int) -> None:
         request = self._config(process).override(limit=number, ttl=_OVERRIDE_S)
-        if (await self.world.ask(process, f"config.override {number}", request)).is_ok:
+        if (await self.world.ask(process, f"config.override {number}", request, _undeclared(process))).is_ok:
             self._override_ends[number] = self.world.now + _OVERRIDE_S + _GRACE_S
 
     async def _roll_back(self, process: Process, number: int) -> None:
@@ -324,6 +324,11 @@ class Config(Workload):
             evidence = f"{node.id} at {at:.3f} runs {snapshot} of the releases {fits}, after release {reached}"
             self.world.require(fits and fits[-1] >= reached, "config: a node runs an older release", evidence)
             reached = next((number for number in fits if number >= reached), reached)
+
+
+def _undeclared(process: Process) -> tuple[type[Exception], ...]:
+    """Return the error of a change that reaches only starting nodes, which have not declared the section yet."""
+    return (fdn.NotFound,) if process.kind == "client" else ()
 
 
 def _differences(release: fdn.ConfigRelease) -> dict[str, tuple[Any, Any]]:
