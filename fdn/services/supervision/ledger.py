@@ -257,8 +257,8 @@ class TreeLedger:
         if isinstance(request, StopTree):
             if token is None:
                 self._keep(message.order, name)
-            tree.stop()
-            self._settle(name)
+                tree.stop()
+                self._settle(name)
             return await self._until(f"/{name}", lambda: tree.has_ended, request.wait_s)
         after = request.after or max(self._headers[name].deaths_before, tree.deaths_count - self._settings.deaths_max)
         await self._until(f"/{name}", lambda: tree.deaths_count > after or tree.has_ended, request.wait_s)

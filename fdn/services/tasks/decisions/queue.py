@@ -276,7 +276,9 @@ class TaskQueue:
             self.add([message.start], now, None)
         if (record := self.ledger.get(message.id)) is None:
             raise NotFound(f"no workflow {message.name} has the id {message.id!r}")
-        if record.state in ENDED and not self.ledger.flows.has_signal(message):
+        if self.ledger.flows.has_signal(message):
+            return
+        if record.state in ENDED:
             raise Conflict(f"workflow {message.name} {message.id} takes no signal: its state is {record.state}")
         self.ledger.flows.signal(message, now)
         self.wake(message.id, now)

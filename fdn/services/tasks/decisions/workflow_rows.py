@@ -198,14 +198,12 @@ class FlowHistories:
         return bool(late)
 
     def signal(self, message: messages.DeliverSignal, now: float) -> None:
-        """Store a signal, unless its id is known.
+        """Store a new signal.
 
         Raises:
             Overloaded: The workflow has too many unread signals.
         """
         task_id, head = message.id, self.head(message.id)
-        if self.has_signal(message):
-            return
         if head.unread >= self._settings.steps_max:
             raise Overloaded(
                 f"workflow {self._name} {task_id} has {head.unread:,} unread signals, which is tasks.steps_max",
