@@ -422,7 +422,9 @@ class Verbs:
                 if pending.outgoing is None:
                     yield from self._linked("events", deadline_at)
                     self._send_event(pending, body, headers, wishes, redelivers)
-                return (yield from self.answer(pending))
+                receipt = yield from self.answer(pending)
+                # The stream may have the id from this very call, through the lost node.
+                return (receipt[0], None) if sent and receipt and receipt[1] else receipt
             except Error as error:
                 if sent:
                     may_have_run(error)

@@ -9,8 +9,8 @@ class Published(int):
     """The receipt for an event that a stream has stored. As a number, it counts the nodes that received the event.
 
     Attributes:
-        duplicate: Whether the stream already had an event with this `id`, and so dropped this event. None if the
-            client's node is too old to tell.
+        duplicate: Whether the stream already had an event with this `id`, and so dropped this event. None if a
+            client cannot tell: its node is too old, or it has lost a node that may have stored this very event.
     """
 
     duplicate: bool | None

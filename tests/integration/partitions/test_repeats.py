@@ -274,6 +274,20 @@ async def test_a_client_that_loses_its_node_with_the_answer_gets_the_first_answe
 
 
 @virtual
+async def test_a_client_does_not_call_its_own_repeated_event_a_duplicate(monkeypatch):
+    async with Cluster(3, expect=3) as cluster:
+        await cluster[0].streams.create("orders", subjects=["orders.>"])
+        entry = await cluster.start("entry", stateless=True)
+        client = cluster.client(entry)
+        await client.publish("orders.a", 1, id="first")
+        await cluster.advance(2)  # the client learns the other members
+        monkeypatch.setattr(entry._parts.get("streaming")._requests, "on_answer", lambda *_: cluster.kill(entry))
+        assert (await client.publish("orders.a", 2, id="second")).duplicate is None
+        assert (await client.publish("orders.a", 2, id="second")).duplicate is True
+        assert (await client.streams.info("orders")).events == 2
+
+
+@virtual
 async def test_a_client_omits_the_id_for_a_node_of_an_earlier_release(monkeypatch):
     class Earlier(fdn.port.Request[list[str]]):
         NAME = CancelTasks.NAME

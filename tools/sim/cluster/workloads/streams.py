@@ -137,6 +137,8 @@ class Streams(Workload):
         if answer.value.duplicate:
             world.reach("streams: a repeated id was dropped")
             world.require(len(event.tries) > 1, "streams: a new event was called a duplicate", number)
+        elif answer.value.duplicate is None:
+            world.require(process.kind == "client", "streams: a node could not tell whether an event was new", number)
         else:
             world.require(not was_stored, "streams: a stored id was not called a duplicate", number)
         event.acknowledged_ns = event.acknowledged_ns or world.history.now_ns()
