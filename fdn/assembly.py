@@ -44,7 +44,7 @@ from fdn.registry.system.topology import topology_answers
 from fdn.runner.runner import Runner
 from fdn.runtime.clocks.cluster_clock import ClusterClock
 from fdn.runtime.control.data_side import LoopSide
-from fdn.runtime.data.data_plane import DATA_FEATURES, DataPlane
+from fdn.runtime.data.data_plane import DATA_FEATURES, DataPlane, Origin, Ticket
 from fdn.runtime.data.send_options import MATCH, NO_OPTIONS
 from fdn.runtime.data.sharing import SHM, Sharing
 from fdn.runtime.diagnostics.call_site import call_site
@@ -387,6 +387,9 @@ class Assembly:
         def connected(clients: Collection[str], probe: Envelope) -> Awaitable[set[str]]:
             return self._host.call(lambda: self._control.links.probe_clients(clients, probe))
 
+        def is_offered_elsewhere(name: str) -> bool:
+            return any(it.node != kept.node for it in self._directory.index.serving(name))
+
         def make_workers() -> "ClientWorkers":
             from fdn.calls.client_workers import ClientWorkers
 
@@ -401,6 +404,7 @@ class Assembly:
             self._loop,
             self._announce,
             give_up,
+            is_offered_elsewhere,
             make_workers,
         )
         self._closers.append(self._client_services.close)
@@ -425,6 +429,7 @@ class Assembly:
         self._dispatcher.add(blob_requests(self._blobs.service))
 
     def _put_events_on_top(self, kept: NodeIdentity) -> None:
+        from fdn.calls.client_liveness import BEGUN
         from fdn.events.delivery.courier import Courier
         from fdn.events.gateway import EventGateway
         from fdn.events.service import Events
@@ -457,7 +462,14 @@ class Assembly:
         )
         self._closers.append(self._courier.close)
         self._events.on_numbered = self._dispatcher.on_numbered = self._courier.intake.on_message
-        self._data.handlers[Kind.ACK] = self._courier.on_ack
+
+        def on_ack(origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
+            if envelope.to == BEGUN:
+                self._client_services.on_begun(origin, envelope)
+            else:
+                self._courier.on_ack(origin, envelope, ticket)
+
+        self._data.handlers[Kind.ACK] = on_ack
         self._event_gateway = EventGateway(
             self._events, self._courier, self._client_probe, kept.node, self.settings, self._loop
         )

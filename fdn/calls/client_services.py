@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from fdn._dataclass import dataclass
+from fdn.calls.client_liveness import ClientLiveness
 from fdn.calls.client_probe import ClientProbe
 from fdn.calls.relay import relay
 from fdn.calls.stream_calls import OpenCall, StreamCaller
@@ -37,6 +38,8 @@ __all__ = ("ClientServices", "Serving")
 
 _log = logging.getLogger("fdn.messaging.client_services")
 _YEAR_S: Final = 86_400.0 * 365
+_QUIET_S: Final = 0.1  # after which a client must answer a ping before it gets a call that another could take
+_PATIENCE_S: Final = 0.25  # for that answer
 _raw = msgspec.msgpack.Decoder(msgspec.Raw)
 
 
@@ -67,6 +70,7 @@ class _Provider:
     """
 
     session: Session
+    liveness: ClientLiveness
     number: int
     concurrency: int
     running: int = 0
@@ -76,7 +80,8 @@ class _Provider:
 class _Served:
     """One name, and the clients that serve it."""
 
-    __slots__ = ("providers", "waiting")
+    __slots__ = ("providers", "service", "waiting")
+    service: Service
 
     def __init__(self) -> None:
         self.providers: list[_Provider] = []
@@ -100,6 +105,7 @@ class ClientServices:
     Args:
         announce: Tells the cluster what is offered here, and returns within the given timeout.
         give_up: Ends a client's session, for this reason.
+        is_offered_elsewhere: Whether another member offers a name.
         make_workers: Called for the first client that runs tasks or handles durable events.
     """
 
@@ -113,8 +119,11 @@ class ClientServices:
         loop: asyncio.AbstractEventLoop,
         announce: Callable[[float], Awaitable[object]],
         give_up: Callable[[Session, str], None],
+        is_offered_elsewhere: Callable[[str], bool],
         make_workers: "Callable[[], ClientWorkers]",
     ) -> None:
+        self._is_offered_elsewhere = is_offered_elsewhere
+        self._liveness: dict[Session, ClientLiveness] = {}
         self._make_workers = make_workers
         self._workers: ClientWorkers | None = None
         self._dispatcher = dispatcher
@@ -142,7 +151,7 @@ class ClientServices:
         try:
             if envelope.to.startswith((TASK_PREFIX, DURABLE_PREFIX)):
                 self._workers = self._workers or self._make_workers()
-                self._workers.add(origin, envelope)
+                self._workers.add(origin, self._liveness_of(origin), envelope)
                 return
             serving = _serving_decoder.decode(envelope.body) or Serving()
             self._add(origin, envelope.id, envelope.to, serving)
@@ -162,8 +171,16 @@ class ClientServices:
                 if worker.number == envelope.id:
                     worker.leave()
 
+    def on_begun(self, origin: Origin, envelope: Envelope) -> None:
+        """A worker begins a run."""
+        liveness = self._liveness.get(origin) if isinstance(origin, Session) else None
+        if liveness is not None and (on_notice := liveness.unannounced.pop(envelope.id, None)):
+            on_notice()
+
     def session_closed(self, session: Session) -> None:
         """A client is gone, or has said goodbye."""
+        if (liveness := self._liveness.pop(session, None)) is not None:
+            liveness.close()
         for key in [key for key in self._by_number if key[0] is session]:
             self._remove(*key)
         for worker in self._workers.of(session) if self._workers else ():
@@ -180,6 +197,8 @@ class ClientServices:
 
     async def close(self) -> None:
         """Give up what is under way."""
+        for liveness in self._liveness.values():
+            liveness.close()
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()
@@ -188,6 +207,30 @@ class ClientServices:
             await self._workers.close()
 
     # -- providers
+
+    def _liveness_of(self, session: Session) -> ClientLiveness:
+        if session not in self._liveness:
+            self._liveness[session] = ClientLiveness(session, self._streams)
+            self._liveness[session].watchers.add(self._on_liveness)
+        return self._liveness[session]
+
+    def _on_liveness(self) -> None:
+        """Let waiting calls choose again. While all clients of a name are blocked, callers prefer other members."""
+        is_changed = False
+        for name, served in self._served.items():
+            served.wake_all()
+            is_blocked = all(it.liveness.is_blocked for it in served.providers) and self._is_offered_elsewhere(name)
+            trouble = "the event loop of its client is blocked" if is_blocked else ""
+            is_changed |= trouble != served.service.trouble
+            served.service.trouble = trouble
+        if is_changed:
+            self._start(self._tell_health())
+
+    async def _tell_health(self) -> None:
+        try:
+            await self._announce(0.0)
+        except Error as error:
+            _log.warning("the health of the services of clients could not be announced: %s", error)
 
     def _add(self, session: Session, number: int, name: str, serving: Serving) -> None:
         if (session, number) in self._by_number:
@@ -212,9 +255,10 @@ class ClientServices:
         served = self._served.get(name)
         if served is None:
             served = self._offer(name, serving)
-        served.providers.append(_Provider(session, number, serving.concurrency))
+        served.providers.append(_Provider(session, self._liveness_of(session), number, serving.concurrency))
         self._by_number[session, number] = name
         self._probe.watch(session)
+        served.service.trouble = ""
         served.wake_all()
 
     def _offer(self, name: str, serving: Serving) -> _Served:
@@ -223,7 +267,7 @@ class ClientServices:
         def relay_job(job: Any) -> Coroutine[Any, Any, object]:
             return self._relay(served, job)
 
-        service = Service(
+        service = served.service = Service(
             name,
             _elsewhere,
             version=serving.version,
@@ -262,6 +306,7 @@ class ClientServices:
         for call in list(provider.calls):
             self._streams.fail(call, gone)
         if served.providers:
+            self._on_liveness()
             return
         served.wake_all()  # the waiting calls find that no provider is left
         del self._served[name]
@@ -290,8 +335,12 @@ class ClientServices:
             provider = await self._pick(served, envelope.to)
             provider.running += 1
             try:
+                if not await self._takes_it(served, provider):
+                    continue
                 if isinstance(job, CallJob) and job.sender is not None:
-                    return await self._pass_on(provider, job, meta)
+                    answer = await self._pass_on(provider, job, meta)
+                    provider.liveness.heard_at = self._loop.time()
+                    return answer
                 await self._pass_cast(provider, envelope, meta, job.deadline_at)
                 return None
             except _Untaken:
@@ -299,6 +348,15 @@ class ClientServices:
             finally:
                 provider.running -= 1
                 served.wake_one()
+
+    async def _takes_it(self, served: _Served, provider: _Provider) -> bool:
+        """Return whether to send to a client. A call that is sent is never taken back, so a doubt is cleared before."""
+        liveness = provider.liveness
+        if not liveness.is_told or self._loop.time() - liveness.heard_at < _QUIET_S:
+            return True
+        if all(it is provider or it.liveness.is_blocked for it in served.providers):
+            return True
+        return await liveness.answers(_PATIENCE_S) and provider in served.providers
 
     async def _pass_on(self, provider: _Provider, job: CallJob, meta: dict[int, Any]) -> object:
         envelope, incoming, sender = job.envelope, job.incoming, job.sender
@@ -337,7 +395,8 @@ class ClientServices:
         while True:
             if not served.providers:
                 raise NotFound(f"no client serves {name!r} any more", hint="`fdn service ls` shows what is offered")
-            provider = min(served.providers, key=lambda provider: provider.running / provider.concurrency)
+            free = [it for it in served.providers if not it.liveness.is_blocked] or served.providers
+            provider = min(free, key=lambda provider: provider.running / provider.concurrency)
             if provider.running < provider.concurrency:
                 # To the end of the line, so that those with as little to do take turns.
                 served.providers.remove(provider)

@@ -1,17 +1,20 @@
 """Clients that run tasks or handle durable events: each connection is a place in which a node runs work.
 
-A worker answers every CALL, also a cancelled one, so a run keeps its slot until its code has stopped. The part
-`client_workers` decides what runs. Wire format: spec 0001, section 4.24.
+A worker answers every CALL, also a cancelled one, so a run keeps its slot until its code has stopped. It announces each
+run before the handler begins, so the node can take the others back from a blocked worker. The part `client_workers`
+decides what runs. Wire format: spec 0001, section 4.24.
 """
 
 import asyncio
 import contextlib
 import contextvars
+import dataclasses
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
 from typing import Any, Final
 
 import msgspec
 
+from fdn.calls.client_liveness import ClientLiveness
 from fdn.calls.client_probe import PROBE
 from fdn.calls.stream_calls import OpenCall, StreamCaller
 from fdn.errors import BadRequest, Cancelled, Conflict, Error, NotFound, Overloaded, Unreachable, to_wire
@@ -25,11 +28,24 @@ from fdn.transports.errors import LocalProtocolError
 from fdn.transports.parcel import Body, Parcel
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
-__all__ = ("ClientWorker", "ClientWorkers", "WorkerGone", "in_one_piece", "join_pieces", "pieces_of")
+__all__ = (
+    "ClientWorker",
+    "ClientWorkers",
+    "Worker",
+    "WorkerGone",
+    "WorkerRun",
+    "in_one_piece",
+    "join_pieces",
+    "pieces_of",
+)
 
 _PROBE_S: Final = 1.0
 _FULL_PAUSE_S: Final = 0.5
+_OVERDUE_S: Final = 0.5  # after which an unannounced run leads to a ping
+_PATIENCE_S: Final = 1.0  # for the answer to that ping
+_PATIENCE_S_MAX: Final = 60.0
 _PIECE_BYTES: Final = 512 * 1024
+_encode = msgspec.msgpack.Encoder().encode
 
 
 class WorkerGone(Exception):
@@ -37,11 +53,82 @@ class WorkerGone(Exception):
 
     Attributes:
         is_crash: Whether the worker has vanished during the run, without notice.
+        is_begun: Whether the run's handler may have begun.
     """
 
-    def __init__(self, message: str, *, is_crash: bool) -> None:
+    def __init__(self, message: str, *, is_crash: bool, is_begun: bool = True) -> None:
         super().__init__(message)
         self.is_crash = is_crash
+        self.is_begun = is_begun
+
+
+@dataclasses.dataclass(eq=False)
+class WorkerRun:
+    """One task or event on its way to a worker.
+
+    Attributes:
+        body: The map that the worker gets.
+        timeout_s: The time limit that the worker is told. The caller enforces it by cancellation.
+        holding: The run's slots. After a cancellation they stay taken until the worker answers.
+        begun: Whether the handler has begun. After a cancellation, the answer may come later.
+    """
+
+    body: dict[str, Any]
+    result_bytes_max: int
+    timeout_s: float | None = None
+    holding: Holding | None = None
+    on_progress: Callable[[Body], None] | None = None
+    begun: "asyncio.Future[bool]" = dataclasses.field(default_factory=asyncio.Future)
+
+    def settle(self, *, is_begun: bool) -> None:
+        """Set `begun`, unless it is known."""
+        if not self.begun.done():
+            self.begun.set_result(is_begun)
+
+
+class Worker:
+    """A place outside the node in which the tasks of one name, or the events of one group, run.
+
+    Attributes:
+        name: `fdn.task.NAME` or `fdn.durable.GROUP`.
+        peer: The client, as the rules name it.
+        start: Runs a coroutine until the node stops.
+        rule: The act and the subject that its key must keep, or None.
+        is_leaving: Whether it takes no further run.
+        is_blocked: Whether it takes no run for now.
+        running: The runs that it has not answered.
+        abandoned: The loop time of the cancellation of each such run that was cancelled.
+        on_change: Called when it may have more or less room, and after each of its last runs.
+    """
+
+    def __init__(
+        self, name: str, peer: str, start: "Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]"
+    ) -> None:
+        self.name = name
+        self.peer = peer
+        self.start = start
+        self.rule: tuple[str, str] | None = None
+        self.is_leaving = self.is_blocked = False
+        self.running = 0
+        self.abandoned: dict[object, float] = {}
+        self.on_change: Callable[[], None] = lambda: None
+
+    def room(self, slots: int) -> int:
+        """Return how many of its slots are taken, or could be taken now."""
+        return self.running if self.is_leaving or self.is_blocked else slots
+
+    async def run(self, run: WorkerRun) -> bytes:
+        """Return the MessagePack of a run's result.
+
+        Raises:
+            Error: The worker's function has raised.
+            WorkerGone: The run has no outcome.
+        """
+        raise NotImplementedError
+
+    def refuse(self, error: BaseException) -> None:
+        """End the worker with an error, and take the open runs back."""
+        raise NotImplementedError
 
 
 def pieces_of(packed: bytes, settings: Settings) -> Iterator[bytes] | None:
@@ -85,72 +172,76 @@ async def join_pieces(received: StreamReceiver, bytes_max: int) -> bytes:
     return bytes(decode(msgspec.Raw(joined), decoder_for(msgspec.Raw)))
 
 
-class ClientWorker:
-    """One SUBSCRIBE of a worker.
+class ClientWorker(Worker):
+    """One SUBSCRIBE of a worker. `name` is the `to` of that SUBSCRIBE and of its CALLs."""
 
-    Attributes:
-        name: The `to` of its SUBSCRIBE and of its CALLs.
-        rule: The act and the subject that its key must keep, or None.
-        is_leaving: Whether it takes no further run.
-        running: The runs that it has not answered.
-        abandoned: The loop time of the CANCEL of each such run that was cancelled.
-        on_change: Called when the worker begins to leave, and after each of its last runs.
-        start: Runs a coroutine until the node stops.
-    """
-
-    def __init__(self, workers: "ClientWorkers", session: Session, number: int, name: str) -> None:
+    def __init__(
+        self, workers: "ClientWorkers", session: Session, liveness: ClientLiveness, number: int, name: str
+    ) -> None:
+        super().__init__(name, session.peer, workers.start)
         self.session = session
         self.number = number
-        self.name = name
-        self.rule: tuple[str, str] | None = None
-        self.is_leaving = False
-        self.running = 0
-        self.abandoned: dict[OpenCall, float] = {}
-        self.on_change: Callable[[], None] = lambda: None
-        self.start = workers.start
         self._workers = workers
+        self._liveness = liveness
+        self._patience_s = _PATIENCE_S
         self._calls: set[OpenCall] = set()
+        liveness.watchers.add(self._on_liveness)
 
-    async def run(
-        self,
-        packed: bytes,
-        result_bytes_max: int,
-        *,
-        timeout_s: float | None = None,
-        holding: Holding | None = None,
-        on_progress: Callable[[Body], None] | None = None,
-    ) -> bytes:
-        """Send one CALL with this body, and return the MessagePack of its result.
-
-        Args:
-            timeout_s: The time limit that the worker is told. The caller enforces it by cancellation.
-            holding: The run's slots. After a cancellation they stay taken until the worker answers.
-
-        Raises:
-            Error: The worker's function has raised.
-            WorkerGone: The run has no outcome.
-        """
+    async def run(self, run: WorkerRun) -> bytes:
         self.running += 1
         call: OpenCall | None = None
         try:
-            call = await self._open(packed, timeout_s)
-            call.on_progress = on_progress
-            return await join_pieces(call.received, result_bytes_max)
+            body = run.body | {"announce": True} if self._liveness.is_told else run.body
+            call = await self._open(_encode(body), run.timeout_s)
+            call.on_progress = run.on_progress
+            self._expect_notice(call, run)
+            return await join_pieces(call.received, run.result_bytes_max)
         except asyncio.CancelledError:
             if call is not None and not call.received.ended:
                 self.abandoned[call] = asyncio.get_running_loop().time()
                 call.send_exempt(Envelope(Kind.CANCEL, "", call.call_id))
-                ended = self.start(self._outlast(call))
-                if holding is not None:
-                    holding.blocked = ended
+                ended = self.start(self._outlast(call, run))
+                if run.holding is not None:
+                    run.holding.blocked = ended
             raise
-        except (Cancelled, NotFound) as error:
-            if self.is_leaving:
+        except Error as error:
+            is_refusal = isinstance(error, Cancelled | NotFound) or error.facts.get("not_begun") is True
+            if self.is_leaving and is_refusal:
                 raise WorkerGone(error.message, is_crash=False) from None
+            run.settle(is_begun=True)  # such as arguments that do not fit, which are the run's outcome
             raise
         finally:
             if call not in self.abandoned:
-                self._finish(call)
+                self._finish(call, run)
+
+    def _expect_notice(self, call: OpenCall, run: WorkerRun) -> None:
+        if not self._liveness.is_told:
+            run.settle(is_begun=True)
+            return
+
+        def on_notice() -> None:
+            self._patience_s = _PATIENCE_S
+            run.settle(is_begun=True)
+
+        self._liveness.unannounced[call.call_id] = on_notice
+        timer = asyncio.get_running_loop().call_later(_OVERDUE_S, lambda: self.start(self._recall(call, run)))
+        run.begun.add_done_callback(lambda _: timer.cancel())
+
+    async def _recall(self, call: OpenCall, run: WorkerRun) -> None:
+        """Take an unannounced run back, once the worker does not answer."""
+        while not run.begun.done():
+            patience_s = self._patience_s
+            if await self._liveness.answers(patience_s):
+                await asyncio.wait([run.begun], timeout=_OVERDUE_S)
+            elif not run.begun.done():
+                self._patience_s = min(2 * patience_s, _PATIENCE_S_MAX)  # a loop that is always slow still gets runs
+                gone = WorkerGone(f"worker {self.peer} is blocked", is_crash=False, is_begun=False)
+                self._workers.streams.fail(call, gone)
+                return
+
+    def _on_liveness(self) -> None:
+        self.is_blocked = self._liveness.is_blocked
+        self.on_change()
 
     def leave(self) -> None:
         """Take no further run. The open runs go on."""
@@ -159,7 +250,6 @@ class ClientWorker:
         self._forget_if_idle()
 
     def refuse(self, error: BaseException) -> None:
-        """End the subscription with an ERROR, and take the open runs back."""
         if not self.is_leaving:
             body = encode(to_wire(error, node=self._workers.node))
             self.session.answer(Envelope(Kind.ERROR, "", self.number, 0, None, body))
@@ -194,27 +284,31 @@ class ClientWorker:
         self._calls.add(call)
         return call
 
-    async def _outlast(self, call: OpenCall) -> None:
+    async def _outlast(self, call: OpenCall, run: WorkerRun) -> None:
         """Discard the answer of a cancelled run."""
         try:
             while call.received.take() is not None or not call.received.ended:
                 await call.received.wait()
         finally:
             del self.abandoned[call]
-            self._finish(call)
+            self._finish(call, run)
 
-    def _finish(self, call: OpenCall | None) -> None:
+    def _finish(self, call: OpenCall | None, run: WorkerRun) -> None:
+        run.settle(is_begun=False)
         if call is not None:
             call.close()
+            self._liveness.unannounced.pop(call.call_id, None)
             self._calls.discard(call)
         self.running -= 1
-        if self.is_leaving:
+        if self.is_leaving or self.is_blocked:
             self.on_change()
+        if self.is_leaving:
             self._forget_if_idle()
 
     def _forget_if_idle(self) -> None:
         if not self.running:
             self._workers.all.discard(self)
+            self._liveness.watchers.discard(self._on_liveness)
 
 
 class ClientWorkers:
@@ -248,7 +342,7 @@ class ClientWorkers:
         self._tasks: set[asyncio.Task[None]] = set()
         self._probing: asyncio.Task[None] | None = None
 
-    def add(self, session: Session, envelope: Envelope) -> None:
+    def add(self, session: Session, liveness: ClientLiveness, envelope: Envelope) -> None:
         """Take a worker's SUBSCRIBE, and answer it later.
 
         Raises:
@@ -262,7 +356,7 @@ class ClientWorkers:
         if any(it.session is session and it.name == envelope.to and not it.is_leaving for it in mine):
             raise Conflict(f"this client serves {envelope.to!r} already", hint="withdraw it first")
         options = decode(envelope.body, decoder_for(dict[str, Any] | None)) or {}
-        worker = ClientWorker(self, session, envelope.id, envelope.to)
+        worker = ClientWorker(self, session, liveness, envelope.id, envelope.to)
         self.all.add(worker)
         self.start(self._admit(worker, options))
         if self._probing is None or self._probing.done():

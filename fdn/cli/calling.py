@@ -18,6 +18,7 @@ import click
 from fdn.cli.arguments import fields_of, is_field
 from fdn.cli.completing import complete_targets
 from fdn.cli.connection import connected
+from fdn.cli.decimals import read_float, with_digits
 from fdn.cli.options import Invocation
 from fdn.cli.output import Output, Printer, jsonable, write_raw
 from fdn.errors import Error
@@ -109,6 +110,7 @@ def call(
         raise click.UsageError("--items is for one call: leave --count out")
     payload = read_payload(body, fields, as_bytes)
     with connected(invocation) as client:
+        payload = with_digits(client, target, payload)
         for _ in range(count):
             sent = None if items is None else _Kept(items_of(items))
             try:
@@ -228,7 +230,7 @@ def read_body(body: str | None, raw: bool = False) -> Any:
 
 def _json(content: bytes, where: str, hint: str) -> Any:
     try:
-        return json.loads(content)
+        return json.loads(content, parse_float=read_float)
     except UnicodeDecodeError:
         raise click.BadParameter(f"{where} is not UTF-8; --bytes sends a BODY as it is", param_hint=hint) from None
     except (ValueError, RecursionError) as error:

@@ -6,6 +6,7 @@ import click
 
 from fdn.cli.calling import header_option, items_of, items_option, key_option, priority_option, read_payload
 from fdn.cli.connection import connected
+from fdn.cli.decimals import note_rounded
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options, target_options
 
@@ -68,6 +69,7 @@ def command(
     if items is not None and event_id is not None:
         raise click.UsageError("--id names one event: leave it out with --items")
     payload = read_payload(body, fields, as_bytes)
+    note_rounded(payload)
     options: dict[str, Any] = {"headers": headers, "key": key, "priority": priority, "delivery": delivery}
     if event_id is not None or durable:
         options |= {"id": event_id, "durable": durable}

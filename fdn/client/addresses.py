@@ -32,6 +32,11 @@ class SeedAddresses:
         """Members that the last node told of."""
         return self._remembered
 
+    @property
+    def seed_count(self) -> int:
+        """The number of addresses that the program has given."""
+        return len(self._seeds)
+
     def is_seed(self, endpoint: str) -> bool:
         """Whether the user gave this endpoint. Every other endpoint came from a node."""
         return endpoint in self._seeds

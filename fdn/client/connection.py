@@ -435,7 +435,7 @@ class ClientConnection:
             "channel": link.name,
             "epoch": self._epoch,
             "role": "client",
-            "features": [FEATURE, "handled"],
+            "features": [FEATURE, "handled", "begun"],
         }
         frame = batch([envelope(Kind.HELLO, "", 0, 0, None, encode(hello))])
         link.begin(endpoint, self._epoch, frame, now + seconds)

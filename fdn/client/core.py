@@ -40,6 +40,8 @@ __all__ = ("Core", "Effect", "StartJob", "Stop", "closed_meanwhile")
 
 _MEMBERS: Final = "fdn.node.members"
 _MEMBERS_EVERY_S: Final = 30.0
+_REFUSED_S: Final = 0.1  # before a refused service tries again; it doubles
+_REFUSED_S_MAX: Final = 5.0
 _ALONE_EVERY_S: Final = 0.5  # the first pause between two questions to a node without other members
 _ALONE_GROWTH: Final = 1.1  # of that pause
 _MEMBERS_TIMEOUT_S: Final = 5.0
@@ -116,6 +118,7 @@ class Core(Owner):
         self._alone_every_s = _ALONE_EVERY_S
         self.members_asked: Pending | None = None
         self._rests_until = 0.0  # while our node drains, and may be left as soon as nothing is under way
+        self._serves_again_at = 0.0  # after a node has refused a service or a worker
         self.events_unconfirmed = 0
         self.lost_events = False
         self.node_drains = False
@@ -160,6 +163,11 @@ class Core(Owner):
         self.connection.tick(now)
         if self._members_at and now >= self._members_at:
             self._ask_members(now)
+        if self._serves_again_at and now >= self._serves_again_at:
+            self._serves_again_at = 0.0
+            self._rest(now)
+            if not self._rests_until:
+                self._serve_again()
         if self._rests_until:
             self._move_on(now)
         elif self.failover.due_at:
@@ -168,7 +176,9 @@ class Core(Owner):
     def next_deadline(self) -> float | None:
         """When to `tick` at the latest."""
         leaves_at = self._rests_until or self.failover.due_at
-        times = [at for at in (self.connection.next_deadline(), self._members_at, leaves_at) if at]
+        times = [
+            at for at in (self.connection.next_deadline(), self._members_at, self._serves_again_at, leaves_at) if at
+        ]
         return min(times, default=None)
 
     def close(self) -> None:
@@ -186,7 +196,7 @@ class Core(Owner):
         self._services.clear()
         for link in self.connection.links.values():
             link.outbox.clear()
-        self._members_at = self._rests_until = 0.0
+        self._members_at = self._rests_until = self._serves_again_at = 0.0
         self.failover.reset()
         self.connection.hang_up()
 
@@ -382,6 +392,11 @@ class Core(Owner):
         job.reply.sent(len(body))
         self._put("data", QueuedEnvelope(Kind.ITEM, "", job.number, body))
 
+    def announce(self, job: ClientJob) -> None:
+        """Tell the node that a worker's function begins."""
+        if not job.over:
+            self._put("data", QueuedEnvelope(Kind.ACK, "begun", job.number))
+
     def report_progress(self, job: ClientJob, progress: Any) -> None:
         """Send the progress of a worker's run, unless the connection is busy."""
         if not job.over and not self.connection.links["data"].outbox.full:
@@ -404,6 +419,7 @@ class Core(Owner):
                 if self._inboxes or len(self.connection.links["events"].outbox):
                     self.connection.want("events", now)
             case "data":
+                self._serves_again_at = 0.0
                 for service in self._services.values():
                     self._say_serve(service)
             case "events":
@@ -541,8 +557,21 @@ class Core(Owner):
                 if received.kind == Kind.REPLY:
                     service.on_confirmed()
                 elif received.kind == Kind.ERROR:
-                    del self._services[service.name]
-                    service.end(from_wire(received.body))
+                    self._on_refused(service, from_wire(received.body), now)
+
+    def _on_refused(self, service: ServedName, error: Error, now: float) -> None:
+        if not service.tries_again(error, self.connection.addresses.seed_count):
+            del self._services[service.name]
+            service.end(error)
+            return
+        if service.refusals == 1:
+            self._effects.append(LogNotice(f"{service.name} is refused, and tries other nodes: {error}", True))
+        self._serves_again_at = now + min(_REFUSED_S * 2 ** min(service.refusals, 10), _REFUSED_S_MAX)
+
+    def _serve_again(self) -> None:
+        for service in self._services.values():
+            if service.refusals and not service.confirmed and self.connection.links["data"].ready:
+                self._say_serve(service)
 
     # -- jobs
 
@@ -630,11 +659,13 @@ class Core(Owner):
         sent = (each for each in self._calls.values() if each.sent)
         under_way = any(each.channel != "coordination" or _is_brief(each.target) for each in sent)
         if not under_way and not self._jobs:
-            self.connection.move_on(f"the node at {self.connection.endpoint} drains", now)
+            why = "drains" if self.node_drains else "refuses a service"
+            self.connection.move_on(f"the node at {self.connection.endpoint} {why}", now)
         elif now >= self._rests_until:  # something takes its time; the node waits for it, and for what is new too
             self._rests_until = 0.0
             for link in self.connection.links.values():
                 link.outbox.go_on()
+            self._serve_again()
 
     # -- what is said on a fresh connection
 

@@ -88,7 +88,8 @@ class Handler:
         self._names = [each.name for each in taken]
         self._required = [each.name for each in taken if each.default is inspect.Parameter.empty]
         self._converters: dict[str, Callable[[Any], Any]] = {}
-        kinds = {each: hints.get(each, Any) for each in self._names}
+        whole = annotations.hints_of(called)  # with their constraints
+        kinds = {each: whole.get(each, Any) for each in self._names}
         kinds |= {each: next(iter(typing.get_args(hints[each])), Any) for each in streams}
         if typed := {each: kind for each, kind in kinds.items() if not _is_plain(kind)}:
             from fdn.client.typed import converters_for

@@ -8,7 +8,7 @@ from fdn.client.codec import Meta, ReceivedEnvelope, pair_of
 from fdn.client.flow import Inflow, Outflow
 from fdn.client.pending import WINDOW_BYTES, WINDOW_ITEMS
 from fdn.client.signals import Signal
-from fdn.errors import BadRequest, ConfigError, Error
+from fdn.errors import BadRequest, ConfigError, Conflict, Denied, Error, NotFound, Overloaded
 
 __all__ = ("WAITING_MAX", "ClientJob", "ServedName", "StartJob", "Stop")
 
@@ -86,6 +86,7 @@ class ServedName:
         error: Why it ended, once it has.
         withdrawn: Whether that was this client's wish.
         running: Jobs under way.
+        refusals: The refusals of nodes in a row.
         dropped: Casts that came while `WAITING_MAX` waited.
         signal: Fires when `confirmed` or `error` changes.
         answers_cancelled: Whether a cancelled job is answered too, as section 4.24 demands of a worker.
@@ -118,14 +119,23 @@ class ServedName:
         self.error: Error | None = None
         self.withdrawn = False
         self.running = 0
-        self.dropped = 0
+        self.dropped = self.refusals = 0
+        self._was_confirmed = False
         self.signal = Signal()
         self._waiting: collections.deque[ClientJob] = collections.deque()
 
     def on_confirmed(self) -> None:
         """The node offers it."""
-        self.confirmed = True
+        self.confirmed = self._was_confirmed = True
+        self.refusals = 0
         self.signal.fire()
+
+    def tries_again(self, refusal: Error, seed_count: int) -> bool:
+        """Count a refusal. A name that was served before tries without end, and a new worker once for each seed."""
+        self.refusals += 1
+        if self._was_confirmed:
+            return not self.confirmed and not isinstance(refusal, Denied | NotFound)
+        return self.answers_cancelled and isinstance(refusal, Conflict | Overloaded) and self.refusals < seed_count
 
     def on_lost(self) -> None:
         """Handle a lost connection: no answer can reach its caller any more."""

@@ -23,9 +23,9 @@ __all__ = ("converter_for", "converters_for", "make_proxy", "match_of", "members
 _log = logging.getLogger("fdn.client")
 
 
-def converter_for(kind: Any) -> Callable[[Any], Any]:
+def converter_for(kind: Any, *, checks: bool = False) -> Callable[[Any], Any]:
     """Return a function that converts plain values to `kind` with a node's decoder, or raises `BadRequest`."""
-    decoder = decoder_for(kind)
+    decoder = decoder_for(kind, checks=checks)
     return lambda value: decode(wire(encode(value)), decoder)
 
 
@@ -36,7 +36,7 @@ def converters_for(name: str, kinds: Mapping[str, Any], required: Collection[str
         with contextlib.suppress(BadRequest, TypeError):
             if parameter in required and undecodable_class(kind):
                 _log.warning("handler %s receives %r as plain values: fdn cannot decode %r", name, parameter, kind)
-            converters[parameter] = converter_for(kind)
+            converters[parameter] = converter_for(kind, checks=True)
     return converters
 
 

@@ -67,7 +67,7 @@ class _PlainSignature(TaskSignature):
         self._outer = inspect.signature(task.func, follow_wrapped=False)  # a decorator may supply arguments itself
         self._context = [None] * task.takes_context
 
-    def read(self, packed: bytes) -> dict[str, Any]:
+    def read(self, packed: bytes, *, checks: bool = False) -> dict[str, Any]:
         args, kwargs = PLAIN.decode(packed)
         self.bind(args, kwargs)
         return {"args": args, "kwargs": kwargs}

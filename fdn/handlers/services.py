@@ -145,7 +145,7 @@ class Method:
         self.fast_decode = single.decode if single is not None and alone and relay is None else None
         self.decode_run: Callable[[Any], list[Any]] | None = None
         if self.fast_decode is not None and single is not None:
-            self.decode_run = decoder_of(list[single.type]).decode  # type: ignore[name-defined]  # known at run time only
+            self.decode_run = decoder_of(list[single.type], checks=True).decode  # type: ignore[name-defined]  # known at run time only
         self.service = service
         self.counts: ServiceCounts = service.counts
         self.fresh_context = service.fresh_context
@@ -210,6 +210,7 @@ class Service:
         self.is_tunable = is_tunable and not threads
         self.retries = valid_retries(retries, target)
         self.version = version
+        self.trouble = ""  # why callers should prefer another instance
         self.capabilities = tuple(sorted(capabilities))
         self.concurrency = concurrency
         self.mailbox_max = mailbox_max
@@ -266,7 +267,7 @@ class Service:
             for full, method in self.methods.items()
             if method.idempotent
         )
-        return Offer(self.name, self._names, self.version, self.capabilities, idempotent=marked)
+        return Offer(self.name, self._names, self.version, self.capabilities, note=self.trouble, idempotent=marked)
 
     def close(self) -> None:
         """Give up the threads; a call that runs on one is not waited for."""

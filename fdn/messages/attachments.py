@@ -16,6 +16,7 @@ import msgspec
 
 from fdn.messages.blob import Blob
 from fdn.messages.blob_reference import EXT_BLOB, pack_reference, unpack_reference
+from fdn.messages.descriptions import describe, types_in
 from fdn.messages.encoding import array_ext, to_encodable
 from fdn.messages.models import load_model
 from fdn.transports.parcel import ATTACHED_BYTES_MIN, EXT_ARRAY, EXT_BUFFER, Buffer, Parcel, claim, index_of
@@ -91,7 +92,8 @@ def unpack(parcel: Parcel, decoder: "msgspec.msgpack.Decoder[T]") -> T:
     if kind is Any:
         return value  # type: ignore[no-any-return]
     converted: T = msgspec.convert(value, kind, builtin_types=_BUILTINS, dec_hook=load_model)
-    return converted
+    complete: Callable[[T], T] | None = getattr(decoder, "complete", None)  # of a `CompletingDecoder`
+    return converted if complete is None else complete(converted)
 
 
 def on_ext(code: int, data: memoryview, take: Callable[[int], Buffer] = _NOTHING) -> Any:
@@ -202,19 +204,4 @@ def _octets(value: Any) -> Buffer:
 @functools.lru_cache(maxsize=1024)
 def _wants_views(kind: Any) -> bool:
     """Whether a type says `memoryview` anywhere, and so asks for what was received, without a copy."""
-    seen: set[Any] = set()
-
-    def search(node: Any) -> bool:
-        if isinstance(node, msgspec.inspect.MemoryViewType):
-            return True
-        if isinstance(node, tuple):
-            return any(search(each) for each in node)
-        if not isinstance(node, msgspec.inspect.Type | msgspec.inspect.Field):
-            return False
-        named = getattr(node, "cls", None)
-        if named is not None and named in seen:
-            return False
-        seen.add(named)
-        return any(search(getattr(node, field)) for field in node.__struct_fields__)
-
-    return search(msgspec.inspect.type_info(kind))
+    return any(isinstance(it, msgspec.inspect.MemoryViewType) for it in types_in(describe(kind)))

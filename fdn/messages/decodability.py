@@ -3,10 +3,11 @@
 import datetime
 from typing import Any, Final
 
-import msgspec.inspect
+from msgspec.inspect import CustomType
 
 from fdn.messages.blob import Blob
-from fdn.messages.models import decodable, is_model
+from fdn.messages.descriptions import describe, types_in
+from fdn.messages.models import is_model
 from fdn.values.arrays import is_array_type
 
 __all__ = ("HINT", "undecodable_class")
@@ -21,20 +22,8 @@ def undecodable_class(kind: Any) -> type | None:
     Raises:
         TypeError: msgspec refuses `kind` as a whole.
     """
-    waiting: list[Any] = [msgspec.inspect.type_info(decodable(kind))]
-    seen: set[int] = set()
-    while waiting:
-        info = waiting.pop()
-        if isinstance(info, msgspec.inspect.CustomType) and not _is_decoded(info.cls):
-            return info.cls
-        if id(info) not in seen:
-            seen.add(id(info))
-            waiting += filter(
-                None, (getattr(info, part, None) for part in ("item_type", "key_type", "value_type", "type"))
-            )
-            waiting += (*getattr(info, "types", ()), *getattr(info, "item_types", ()))
-            waiting += (field.type for field in getattr(info, "fields", ()) if field.required)
-    return None
+    required = types_in(describe(kind), only_required=True)
+    return next((it.cls for it in required if isinstance(it, CustomType) and not _is_decoded(it.cls)), None)
 
 
 def _is_decoded(kind: Any) -> bool:

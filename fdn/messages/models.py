@@ -8,13 +8,13 @@ import collections
 import functools
 import sys
 import typing
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, ClassVar, Final
 
 import msgspec
 import msgspec.inspect
 
-__all__ = ("decodable", "dump_model", "is_model", "load_model")
+__all__ = ("decodable", "dump_model", "is_model", "load_model", "reads_own_aliases", "validator_of")
 
 _ERRORS_SHOWN: Final = 3
 # A strict model raises these errors for the text or list that stands for a UUID, a date, an Enum or a set on the wire.
@@ -49,7 +49,7 @@ def decodable(kind: Any) -> Any:
         msgspec.inspect.type_info(kind)
     except TypeError:
         stand_in: Any = _AcceptsAll("model", (_StandIn,), {"original": kind})
-        _adapter(stand_in)  # raises if pydantic cannot decode it either
+        _model_validator(stand_in)  # raises if pydantic cannot decode it either
         return stand_in
     return kind
 
@@ -70,42 +70,57 @@ def load_model(kind: Any, value: Any) -> Any:
     Raises:
         ValueError: The model refuses the value.
     """
-    if not is_model(kind):
-        return value
-    validate = _adapter(kind)
-    invalid = sys.modules["pydantic_core"].ValidationError
-    try:
-        try:
-            return validate(value)
-        except invalid as error:
-            if not all(each["type"] in _WIRE_FORMS for each in error.errors()):
-                raise
-            return validate(value, strict=False)
-    except invalid as error:
-        faults = [
-            f"{'.'.join(map(str, (error.title, *each['loc'])))}: {each['msg']}"
-            for each in error.errors()[:_ERRORS_SHOWN]
-        ]
-        raise ValueError("; ".join(faults)) from error
-    except Exception as error:  # from a validator; it must fail this message only
-        raise ValueError(f"a validator of {kind.__name__} raised {error!r}") from error
+    return _model_validator(kind)(value) if is_model(kind) else value
 
 
-@functools.lru_cache(maxsize=1024)
-def _adapter(kind: Any) -> Any:
+def validator_of(annotation: Any) -> Callable[[Any], Any]:
+    """Return the function by which pydantic validates a value. It raises `ValueError` with the place and the reason.
+
+    Raises:
+        TypeError: pydantic refuses the annotation.
+    """
     pydantic = sys.modules["pydantic"]
     try:
-        validate = pydantic.TypeAdapter(kind.original if issubclass(kind, _StandIn) else kind).validate_python
+        adapter = pydantic.TypeAdapter(annotation)
     except pydantic.PydanticUserError as error:
         raise TypeError(str(error).partition("\n")[0]) from error
     knows_by_name = tuple(map(int, pydantic.VERSION.split(".")[:2])) >= (2, 11)
-    return functools.partial(validate, by_name=True) if knows_by_name else validate
+    run = functools.partial(adapter.validate_python, by_name=True) if knows_by_name else adapter.validate_python
+    invalid = pydantic.ValidationError
+
+    def validate(value: Any) -> Any:
+        try:
+            try:
+                return run(value)
+            except invalid as error:
+                if not all(each["type"] in _WIRE_FORMS for each in error.errors()):
+                    raise
+                return run(value, strict=False)
+        except invalid as error:
+            faults = [
+                f"{'.'.join(map(str, (error.title, *each['loc'])))}: {each['msg']}"
+                for each in error.errors()[:_ERRORS_SHOWN]
+            ]
+            raise ValueError("; ".join(faults)) from error
+        except Exception as error:  # from a validator; it must fail this message only
+            raise ValueError(f"a validator of {getattr(annotation, '__name__', 'model')} raised {error!r}") from error
+
+    return validate
+
+
+@functools.lru_cache(maxsize=1024)
+def _model_validator(kind: Any) -> Callable[[Any], Any]:
+    return validator_of(kind.original if issubclass(kind, _StandIn) else kind)
 
 
 @functools.lru_cache(maxsize=1024)
 def _reads_own_aliases(kind: Any) -> bool:
+    return reads_own_aliases(kind.__pydantic_core_schema__)
+
+
+def reads_own_aliases(core_schema: Any) -> bool:
     """Return whether a model accepts every alias that it writes. Otherwise it is sent with its field names."""
-    waiting, seen = [kind.__pydantic_core_schema__], set()
+    waiting, seen = [core_schema], set()
     while waiting:
         part = waiting.pop()
         if not isinstance(part, Mapping | list | tuple) or id(part) in seen:

@@ -14,6 +14,7 @@ import msgspec
 
 from fdn.errors import BadRequest, ConfigError
 from fdn.messages.attachments import TooLarge, encode_rest, on_ext, pack, unpack
+from fdn.messages.completion import completing
 from fdn.messages.decodability import HINT, undecodable_class
 from fdn.messages.models import decodable, load_model
 from fdn.scopes.context import Context
@@ -151,17 +152,19 @@ def open_parcel(parcel: Parcel, decoder: "msgspec.msgpack.Decoder[Any]") -> Any:
         raise ValueError(str(error)) from error
 
 
-def decoder_of(kind: Any) -> "msgspec.msgpack.Decoder[Any]":
-    """A decoder of payloads of this type.
+def decoder_of(kind: Any, *, checks: bool = False) -> "msgspec.msgpack.Decoder[Any]":
+    """A decoder of payloads of this type. `checks` adds pydantic's constraints outside a model, for new input.
 
     Raises:
         TypeError: It cannot be decoded.
     """
-    return PLAIN if kind is Any else msgspec.msgpack.Decoder(decodable(kind), ext_hook=on_ext, dec_hook=load_model)
+    if kind is Any:
+        return PLAIN
+    return completing(msgspec.msgpack.Decoder(decodable(kind), ext_hook=on_ext, dec_hook=load_model), checks=checks)
 
 
 @functools.lru_cache(maxsize=1024)
-def decoder_for(returns: Any) -> "msgspec.msgpack.Decoder[Any]":
+def decoder_for(returns: Any, *, checks: bool = False) -> "msgspec.msgpack.Decoder[Any]":
     """The decoder of what a caller names as its `returns=`, kept for the next.
 
     Raises:
@@ -170,7 +173,7 @@ def decoder_for(returns: Any) -> "msgspec.msgpack.Decoder[Any]":
     try:
         if (foreign := undecodable_class(returns)) is not None:
             raise TypeError(f"fdn cannot decode the class {foreign.__qualname__}")
-        return decoder_of(returns)
+        return decoder_of(returns, checks=checks)
     except TypeError as error:
         raise BadRequest(f"returns={returns!r}: {error}", hint=HINT) from error
 
@@ -185,7 +188,7 @@ class Signature:
 
     One parameter: the body is its value. None: the body is nil. Several: the body is a map by name, or an array by
     position. A parameter annotated `fdn.Context` takes no part, nor does one annotated `AsyncIterator[T]`: it is given
-    the request stream.
+    the request stream. `checks` is that of `decoder_of`.
 
     Attributes:
         context_name: The parameter that wants the `Context`, or None.
@@ -196,7 +199,10 @@ class Signature:
         obstacle: The reason why no payload can ever fit, or None.
     """
 
-    def __init__(self, name: str, parameters: Mapping[str, inspect.Parameter], hints: Mapping[str, Any]) -> None:
+    def __init__(
+        self, name: str, parameters: Mapping[str, inspect.Parameter], hints: Mapping[str, Any], checks: bool = True
+    ) -> None:
+        decoder = functools.partial(decoder_of, checks=checks)
         wanted = (p for p in parameters if hints.get(p) is Context or Context in typing.get_args(hints.get(p)))
         self.context_name = next(wanted, None)
         streams = {
@@ -206,7 +212,7 @@ class Signature:
             raise TypeError(f"it takes {len(streams)} request streams ({', '.join(streams)}); expected one at most")
         self.stream_name = next(iter(streams), None)
         item = next(iter(typing.get_args(streams[self.stream_name])), Any) if self.stream_name else Any
-        self.stream_decoder: msgspec.msgpack.Decoder[Any] = decoder_of(item)
+        self.stream_decoder: msgspec.msgpack.Decoder[Any] = decoder(item)
         asides = {self.context_name, self.stream_name} - {None}
         taken = [p for p in parameters.values() if p.name not in asides]
         for parameter in taken:
@@ -220,10 +226,10 @@ class Signature:
         self._by_position: msgspec.msgpack.Decoder[Any] | None = None
         self._value: msgspec.msgpack.Decoder[Any] | None = None
         if len(taken) == 1:
-            self._value = decoder_of(hints.get(taken[0].name, Any))
+            self._value = decoder(hints.get(taken[0].name, Any))
         elif taken:
-            self._by_name = decoder_of(_struct(name, taken, hints, array_like=False))
-            self._by_position = decoder_of(_struct(name, taken, hints, array_like=True))
+            self._by_name = decoder(_struct(name, taken, hints, array_like=False))
+            self._by_position = decoder(_struct(name, taken, hints, array_like=True))
         self.single = None if self._optional else self._value
         required = {each.name: hints.get(each.name, Any) for each in taken if each.default is each.empty}
         self.obstacle = obstacle_of(name, required | {self.stream_name or "": item})
@@ -254,7 +260,7 @@ class Signature:
         return lambda *values, **context: function(**dict(zip(names, values, strict=False)), **context)
 
 
-def signature_of(name: str, function: Callable[..., Any], *, strict: bool = True) -> Signature:
+def signature_of(name: str, function: Callable[..., Any], *, strict: bool = True, checks: bool = True) -> Signature:
     """Read a handler's parameters and annotations (a bound method's `self` is not among them).
 
     Without `strict`, the caller decides what follows from `Signature.obstacle`.
@@ -267,7 +273,7 @@ def signature_of(name: str, function: Callable[..., Any], *, strict: bool = True
         if not (hints or annotations.is_function(function) or hasattr(function, "__annotations__")):  # Python 3.14
             parameters = inspect.signature(function, eval_str=True).parameters.values()
             hints = {each.name: each.annotation for each in parameters if each.annotation is not each.empty}
-        signature = Signature(name, annotations.signature(function).parameters, hints)
+        signature = Signature(name, annotations.signature(function).parameters, hints, checks)
     except (TypeError, NameError) as error:
         raise ConfigError(
             f"handler {name} cannot be served: {error}", hint="annotate it with types that MessagePack can hold"

@@ -8,6 +8,7 @@ from typing import Any, Final
 import msgspec
 
 from fdn.errors import BadRequest
+from fdn.messages.completion import completing
 from fdn.messages.decodability import HINT, undecodable_class
 from fdn.messages.models import decodable, dump_model, is_model, load_model
 from fdn.values.arrays import plain_scalar
@@ -67,7 +68,7 @@ def _cached_decoder(kind: Any) -> Callable[[bytes], Any]:
         return bytes if kind is bytes else bytes.decode
     if (foreign := undecodable_class(kind)) is not None:
         raise TypeError(f"fdn cannot decode {foreign!r}")
-    return msgspec.json.Decoder(decodable(kind), dec_hook=load_model).decode
+    return completing(msgspec.json.Decoder(decodable(kind), dec_hook=load_model)).decode
 
 
 def _to_encodable(value: Any) -> Any:

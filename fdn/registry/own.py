@@ -131,8 +131,10 @@ class OwnInstances:
             labels={**offer.labels, **said.labels},
             weight=said.weight,
             endpoint=said.endpoint,
-            health=condition.standing.health.value,
-            note="the healer has taken it out of service" if condition.is_ejected else condition.standing.note,
+            health="critical" if offer.note else condition.standing.health.value,
+            note="the healer has taken it out of service"
+            if condition.is_ejected
+            else offer.note or condition.standing.note,
             ready=condition.standing.is_ready and not condition.is_held and not condition.is_ejected,
             load=condition.load.told,
         )

@@ -12,7 +12,7 @@ from typing import Annotated, Any
 
 from fdn.errors import ConfigError
 
-__all__ = ("annotate", "hints_of", "is_function", "signature", "unless_undefined")
+__all__ = ("annotate", "hints_of", "is_function", "resolved", "signature", "unless_undefined")
 
 
 def hints_of(target: Any, *, include_extras: bool = True, needs_return: bool = False) -> dict[str, Any]:
@@ -69,6 +69,11 @@ def unless_undefined() -> Iterator[None]:
     except ConfigError as error:
         if not isinstance(error.__cause__, NameError):
             raise
+
+
+def resolved(kind: Any, bound: Mapping[Any, Any]) -> Any:
+    """Return a type with the value of each alias, and of each type variable in `bound`, in its place."""
+    return _unaliased(kind, bound, (), True)
 
 
 def _resolved(hints: Mapping[str, Any], include_extras: bool) -> dict[str, Any]:

@@ -131,7 +131,7 @@ def _chunk_decoder(places: list[Any], named: dict[str, Any]) -> Any:
     by_place = msgspec.defstruct("arguments", fields(places), array_like=True, forbid_unknown_fields=True)
     names = {f"f{at}": name for at, name in enumerate(named)}
     by_name = msgspec.defstruct("keywords", fields(named.values()), rename=names, forbid_unknown_fields=True)
-    return decoder_of(msgspec.defstruct("chunk", [("calls", list[tuple[by_place, by_name]])]))  # type: ignore[valid-type]
+    return decoder_of(msgspec.defstruct("chunk", [("calls", list[tuple[by_place, by_name]])]), checks=True)  # type: ignore[valid-type]
 
 
 class MapService:

@@ -29,7 +29,8 @@ _MUTANTS: Final = "`mutants` instead of a scenario plays each planted bug of tes
 _REAL: Final = (
     "`options` compares tasks with a model of their options. "
     "`raft-real` is no simulation: it kills, stops and cuts off real nodes while clients use their store; `lines-real` "
-    "does so while they use locks and all that is like them, registers and what converges."
+    "does so while they use locks and all that is like them, registers and what converges. `values` sends values of "
+    "generated types through a real gateway, a real Node.js process and storage."
 )
 
 
@@ -46,6 +47,10 @@ def play(arguments: Sequence[str]) -> int:
     if arguments[:1] == ["cluster"]:
         patch = _patch_of(arguments)
         return cluster.main(arguments[1:]) if patch is None else _play_patched(patch, arguments)
+    if arguments[:1] == ["values"]:
+        from tools.sim import values  # needs pydantic and Node.js
+
+        return values.play(arguments[1:])
     options = _parse(arguments)
     if options.patch is not None:
         return _play_patched(options.patch, arguments)

@@ -395,6 +395,7 @@ class Activation:
         now = self._host.peers.wall()
         version = self.record.version
         given = TurnInput(turn.method, turn.arguments, self.state, self._notes, version, now, chain, turn.context)
+        given.is_alarm = bool(turn.alarm)
         try:
             effects = await contained(self._instance(given))
         except asyncio.CancelledError:

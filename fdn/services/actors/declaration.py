@@ -70,8 +70,8 @@ class ActorMethod:
             )
         return {name: bytes(named[name]) for name in self._types if name in named}
 
-    def decode(self, arguments: Mapping[str, bytes]) -> dict[str, Any]:
-        """Return the arguments as their annotated types.
+    def decode(self, arguments: Mapping[str, bytes], *, checks: bool = True) -> dict[str, Any]:
+        """Return the arguments as their annotated types. `checks` is that of `decoder_of`.
 
         Raises:
             BadRequest: An argument does not fit its annotation.
@@ -79,7 +79,7 @@ class ActorMethod:
         values = {}
         for name, encoded in arguments.items():
             try:
-                values[name] = decoder_for(self._types[name]).decode(encoded)
+                values[name] = decoder_for(self._types[name], checks=checks).decode(encoded)
             except MISFITS as error:
                 hint = "compare it with the method's annotations"
                 raise BadRequest(f"the argument {name} of {self.target} does not fit: {error}", hint=hint) from None

@@ -40,6 +40,7 @@ class TurnInput(msgspec.Struct):
     now: float
     chain: tuple[tuple[str, str, int], ...]
     context: Context
+    is_alarm: bool = False
 
 
 class ActorInstance:
@@ -61,7 +62,7 @@ class ActorInstance:
     async def __call__(self, turn: TurnInput) -> TurnEffects:
         """Run one method."""
         declared, method = self._declared, self._declared.methods[turn.method]
-        arguments, effects = method.decode(turn.arguments), TurnEffects(turn.now)
+        arguments, effects = method.decode(turn.arguments, checks=not turn.is_alarm), TurnEffects(turn.now)
         if self._object is None:
             self._object = self._make()
         stored = turn.state, turn.notes

@@ -14,7 +14,9 @@ import msgspec
 import msgspec.inspect
 
 from fdn.errors import BadRequest, Corrupt, VersionMismatch
+from fdn.messages import descriptions
 from fdn.messages.attachments import on_ext
+from fdn.messages.completion import completing
 from fdn.messages.decodability import undecodable_class
 from fdn.messages.encoding import to_encodable
 from fdn.messages.models import decodable, load_model
@@ -69,7 +71,7 @@ class StateCodec:
     def __init__(self, kind: Any, version: int, migrations: Mapping[int, Callable[[Any], Any]]) -> None:
         self._kind, self._version, self._migrations = kind, version, migrations
         _decoder(kind)
-        types = [*_types_in(msgspec.inspect.type_info(decodable(kind)), set())]
+        types = [*descriptions.types_in(descriptions.describe(kind))]
         self._is_loose = any(isinstance(it, _LOOSE) for it in types)
         # Equality hides a container's class and options, and so the need for a note.
         self._needs_notes = any(_origin(getattr(it, "cls", None)) in _CONTAINERS for it in types)
@@ -198,7 +200,7 @@ def _decoder(kind: Any) -> "msgspec.msgpack.Decoder[Any]":
             decoder_for(kind)
     except TypeError:
         decoder_for(kind)  # raises with the reason
-    return msgspec.msgpack.Decoder(decodable(kind), ext_hook=on_ext, dec_hook=_load_custom)
+    return completing(msgspec.msgpack.Decoder(decodable(kind), ext_hook=on_ext, dec_hook=_load_custom))
 
 
 def _load_custom(kind: Any, value: Any) -> Any:
@@ -218,16 +220,6 @@ def _factory_of(kind: Any) -> Any:
 
 def _origin(kind: Any) -> Any:
     return typing.get_origin(kind) or kind
-
-
-def _types_in(info: Any, seen: set[int]) -> Iterator[Any]:
-    if id(info) not in seen:
-        seen.add(id(info))
-        yield info
-        inner = [getattr(info, it, None) for it in ("type", "item_type", "key_type", "value_type")]
-        inner += (*getattr(info, "types", ()), *getattr(info, "item_types", ()), *getattr(info, "fields", ()))
-        for each in filter(None, inner):
-            yield from _types_in(each, seen)
 
 
 def _to_encodable(value: Any) -> Any:

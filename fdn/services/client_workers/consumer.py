@@ -5,9 +5,7 @@ import inspect
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 
-import msgspec
-
-from fdn.calls.client_workers import ClientWorker, WorkerGone
+from fdn.calls.client_workers import Worker, WorkerGone, WorkerRun
 from fdn.errors import BadRequest, Error
 from fdn.messages.subjects import valid_pattern
 from fdn.services.client_workers.task_runner import refuse_unknown
@@ -26,10 +24,9 @@ __all__ = ("consume",)
 _CONCURRENCY_MAX: Final = 1024
 _RESULT_BYTES_MAX: Final = 1024  # of a streamed answer, which nobody reads
 _REJOIN_S: Final = 0.5
-_encode = msgspec.msgpack.Encoder().encode
 
 
-async def consume(kernel: "Kernel", worker: ClientWorker, group: str, options: Mapping[str, Any]) -> None:
+async def consume(kernel: "Kernel", worker: Worker, group: str, options: Mapping[str, Any]) -> None:
     """Join the group for a worker, and return when the group is stored. An outage only delays that.
 
     Raises:
@@ -43,7 +40,7 @@ async def consume(kernel: "Kernel", worker: ClientWorker, group: str, options: M
     if type(concurrency := chosen.get("concurrency")) is int and concurrency > _CONCURRENCY_MAX:
         raise BadRequest(f"concurrency={concurrency}", hint=f"expected at most {_CONCURRENCY_MAX}")
     worker.rule = "subscribe", valid_pattern(pattern)
-    if kernel.access is not None and (denied := kernel.access.permissions.objection(worker.session.peer, *worker.rule)):
+    if kernel.access is not None and (denied := kernel.access.permissions.objection(worker.peer, *worker.rule)):
         raise denied
 
     async def deliver(stream: str, event: StoredEvent, attempt: int) -> None:
@@ -58,9 +55,10 @@ async def consume(kernel: "Kernel", worker: ClientWorker, group: str, options: M
             "key": (event.meta or {}).get(MetaKey.PARTITION_KEY),
         }
         try:
-            await worker.run(_encode(body), _RESULT_BYTES_MAX)
+            await worker.run(WorkerRun(body, _RESULT_BYTES_MAX))
         except WorkerGone as gone:
-            raise DeliveryInterrupted(is_crash=gone.is_crash and kernel.identity.may_write("0.3.0")) from None
+            is_crash = gone.is_crash and kernel.identity.may_write("0.3.0")
+            raise DeliveryInterrupted(is_crash=is_crash, is_begun=gone.is_begun) from None
 
     part = await kernel.load(ConsumersPart)
     while not worker.is_leaving:
@@ -75,9 +73,16 @@ async def consume(kernel: "Kernel", worker: ClientWorker, group: str, options: M
             return
 
 
-async def _follow(worker: ClientWorker, subscription: DurableSubscription[Any]) -> None:
-    """Let the end of either side end the other."""
-    worker.on_change = subscription._stop
+async def _follow(worker: Worker, subscription: DurableSubscription[Any]) -> None:
+    """Let the end of either side end the other, and fetch nothing for a blocked worker."""
+
+    def on_change() -> None:
+        if worker.is_leaving:
+            subscription._stop()
+        else:
+            subscription._pause(is_paused=worker.is_blocked)
+
+    worker.on_change = on_change
     if worker.is_leaving:
         await subscription.close()
     try:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from fdn.calls.client_workers import ClientWorker, in_one_piece, join_pieces, pieces_of
+from fdn.calls.client_workers import Worker, in_one_piece, join_pieces, pieces_of
 from fdn.errors import BadRequest, Conflict, Overloaded
 from fdn.handlers.jobs import STREAMED
 from fdn.handlers.stream_flow import StreamReceiver, StreamSender
@@ -42,7 +42,7 @@ class ClientWorkersPart(Part):
         self._joining = asyncio.Semaphore(_JOINING_MAX)
         self._pulls = 0  # of the runners that were dropped
 
-    async def admit(self, worker: ClientWorker, options: dict[str, Any]) -> None:
+    async def admit(self, worker: Worker, options: dict[str, Any]) -> None:
         """Give work to a client from now on.
 
         Raises:
@@ -107,7 +107,7 @@ class ClientWorkersPart(Part):
     def problems(self) -> Iterator[Problem]:
         node, now = self.kernel.identity.name, asyncio.get_running_loop().time()
         for name, runner in self._runners.items():
-            ages = [(now - at, it.session.peer) for it in runner.offers for at in it.abandoned.values()]
+            ages = [(now - at, it.peer) for it in runner.offers for at in it.abandoned.values()]
             if blocked := [it for it in ages if it[0] >= _BLOCKED_S]:
                 age_s, worker = max(blocked)
                 yield Problem(

@@ -34,7 +34,7 @@ from fdn.sync.blocking import at_once
 __all__ = ("TaskWorker",)
 
 _WHOLE_BYTES_MAX: Final = 1024 * 1024  # a larger result leaves in pieces
-_FRESH_S: Final = 2.0  # well below the silence after which a node gives a client up
+_FRESH_S: Final = 0.5  # well below the silence after which a node takes a run back
 
 
 class TaskWorker(ServedName):
@@ -99,13 +99,18 @@ class TaskWorker(ServedName):
         client, definition = self._client, self._definition
         body = job.payload if job.request is None else await self._joined(job)
         await self._confirm(job)
+        await self._confirm(job)  # the loop may have been blocked during the first request
         try:
-            values = definition.signature.read(body["packed"])
+            values = definition.signature.read(body["packed"], checks=body.get("constrained", False))
         except Error as error:
             raise _final(error) from None
         about = FunctionRun("task", definition.name, body["id"], body["attempt"])
         values |= {key: self._supply(job, about, kind) for key, kind in definition.signature.supplied.items()}
         args, kwargs = definition.signature.call_with(values)
+        if body.get("announce"):
+            client._now(client._core.announce, job)
+            if not client._BLOCKS:
+                client._pump(client._wires.push)  # at once, because the function may block the loop
         try:
             if client._BLOCKS:
                 result = call_off_loop((), about, self._function, args, kwargs)

@@ -1,18 +1,19 @@
 """Runs the tasks of one name on the workers that are connected to this node."""
 
+import asyncio
 import contextlib
 import dataclasses
 import difflib
 import functools
 import inspect
 import logging
-from collections.abc import Awaitable, Mapping
+from collections.abc import Mapping
 from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
 
-from fdn.calls.client_workers import ClientWorker, WorkerGone
-from fdn.errors import BadRequest, Error
+from fdn.calls.client_workers import Worker, WorkerGone, WorkerRun
+from fdn.errors import BadRequest, Error, WorkerTimeout
 from fdn.messages.interceptors import FunctionRun
 from fdn.messages.payloads import decode, decoder_for
 from fdn.scopes.context import Scope
@@ -105,7 +106,7 @@ class ClientTaskRunner(TaskRunner):
 
     def __init__(self, offer: WorkerOffer, pulls: int, host: RunnerHost) -> None:
         super().__init__(offer.definition, host)
-        self.offers: dict[ClientWorker, WorkerOffer] = {}
+        self.offers: dict[Worker, WorkerOffer] = {}
         self._number = max(self._number, pulls)
         self._build = self._origin = ""  # this node does not have the workers' functions
         self._node_slots = None  # `tasks.concurrency` protects the node's own processor
@@ -130,33 +131,47 @@ class ClientTaskRunner(TaskRunner):
         self._takes_more = True
         self._renew_pull()
 
-    def _read(self, packed: bytes) -> dict[str, Any]:
+    def _read(self, packed: bytes, grant: TaskGrant) -> dict[str, Any]:
         return {}
 
-    def _invoke(self, run: HeldRun, scope: Scope, values: dict[str, Any], packed: bytes) -> Awaitable[Any]:
+    def _capacity(self) -> int:
+        unusable = (offer.slots - it.room(offer.slots) for it, offer in self.offers.items() if not it.is_leaving)
+        return super()._capacity() - sum(unusable)
+
+    async def _invoke(self, run: HeldRun, scope: Scope, values: dict[str, Any], packed: bytes) -> Any:
         about = FunctionRun("task", self._name, run.grant.id, run.grant.runs + 1)
         limits = limits_of("task", self._definition, run.holding, run.flag)
-        return self._place.run(about, self._send, (run, packed), {}, limits)
+        sent: list[WorkerRun] = []
+        try:
+            return await self._place.run(about, self._send, (run, packed, sent), {}, limits)
+        except WorkerTimeout:
+            if sent and not await asyncio.shield(sent[-1].begun):
+                raise RunInterrupted(RunReport(run.grant.token, "stopped")) from None
+            raise
 
-    async def _send(self, run: HeldRun, packed: bytes) -> msgspec.Raw:
+    async def _send(self, run: HeldRun, packed: bytes, sent: list[WorkerRun]) -> msgspec.Raw:
         grant = run.grant
-        free = [it for it, offer in self.offers.items() if not it.is_leaving and it.running < offer.slots]
-        if not free:  # a worker has left since the pull
+        slots = {it: offer.slots for it, offer in self.offers.items() if not it.is_leaving and not it.is_blocked}
+        free = [it for it in slots if it.running < slots[it]]
+        if not free:  # a worker has left since the pull, or is blocked
             raise RunInterrupted(RunReport(grant.token, "stopped"))
-        worker = min(free, key=lambda it: it.running / self.offers[it].slots)
+        worker = min(free, key=lambda it: (it.running >= it.room(slots[it]), it.running / slots[it]))
         body: dict[str, Any] = {"id": grant.id, "attempt": grant.runs + 1}
         if self.offers[worker].is_packed:
             body["packed"] = packed
+            body["constrained"] = grant.is_constrained
         else:
             body["args"], body["kwargs"] = split_arguments(packed)
+        given = WorkerRun(
+            body=body,
+            result_bytes_max=self._host.settings.value_bytes_max,
+            timeout_s=self._definition.pool.timeout,
+            holding=run.holding,
+            on_progress=functools.partial(self._take_progress, run),
+        )
+        sent.append(given)
         try:
-            result = await worker.run(
-                _encode(body),
-                self._host.settings.value_bytes_max,
-                timeout_s=self._definition.pool.timeout,
-                holding=run.holding,
-                on_progress=functools.partial(self._take_progress, run),
-            )
+            result = await worker.run(given)
         except WorkerGone as gone:
             if not gone.is_crash:
                 raise RunInterrupted(RunReport(grant.token, "stopped")) from None

@@ -8,7 +8,7 @@ import msgspec
 
 import fdn
 from fdn.services.gateway.routes import ROUTES, GatewayRoute
-from fdn.services.schema.document import SECTIONS, merge
+from fdn.services.schema.document import SECTIONS, merge, published
 from fdn.services.schema.json_schema import Schema, TypeDescriber, renamed
 from fdn.services.tasks.requests import STATES
 
@@ -58,7 +58,7 @@ def openapi_of(document: Schema, cluster: str, may: Callable[[str, str], bool], 
     shown = {
         section: {name: it for name, it in document[section].items() if may(section, name)} for section in SECTIONS
     }
-    document = merge([document | shown])
+    document = published(merge([document | shown]))
     paths: dict[str, Schema] = {}
     taken: set[str] = set()
     for route in ROUTES:

@@ -16,7 +16,7 @@ from fdn.messages.payloads import decode
 from fdn.messages.subjects import valid_pattern, valid_subject
 from fdn.port import Request
 from fdn.scopes.context import current_scope
-from fdn.services.gateway.bodies import typed, write_json
+from fdn.services.gateway.bodies import input_of, shown, typed, write_json
 from fdn.services.gateway.openapi import openapi_of
 from fdn.services.schema.document import merge
 from fdn.services.schema.json_schema import Schema
@@ -70,6 +70,7 @@ class GatewayOperations:
         self._node: Any = kernel.node  # a `Node`, which is a layer above
         self._has_tokens = has_tokens
         self._document = merge(())
+        self._has_base64 = False  # whether a model writes base64 itself, so that results need a walk
         self._described: set[tuple[str, int]] = set()  # the members whose signatures were asked for
         self._retry_at: float | None = None
         self._describing = asyncio.Lock()
@@ -100,7 +101,7 @@ class GatewayOperations:
         name = target.partition("@")[0]
         payload = await self._typed("services", name, asked.body)
         try:
-            return await self._node.call(target, payload, timeout=asked.query.timeout_s)
+            return self._shown("services", name, await self._node.call(target, payload, timeout=asked.query.timeout_s))
         except BadRequest as error:
             if name in self._document["streams"] and name not in self._document["services"]:
                 raise BadRequest(error.message, hint=f"read its stream with POST /v1/calls/{name}/items") from None
@@ -108,10 +109,10 @@ class GatewayOperations:
 
     async def stream(self, asked: GatewayRequest) -> Events:
         target = self._target(asked)
-        payload = await self._typed("streams", target.partition("@")[0], asked.body)
+        payload = await self._typed("streams", name := target.partition("@")[0], asked.body)
         async with self._node.stream(target, payload, timeout=asked.query.timeout_s) as items:
             async for item in items:
-                yield "item", item
+                yield "item", self._shown("streams", name, item)
         yield "end", None
 
     async def submit(self, asked: GatewayRequest) -> dict[str, str]:
@@ -133,9 +134,10 @@ class GatewayOperations:
         request = self._allowed(asked, GetTask(asked.path["id"], asked.path["name"], wait_s))
         info = await whole_task(await self._kernel.load("tasks"), request)
         self.check(asked)  # the rules may have changed during the wait
-        result = decode(info.result) if info.state == "succeeded" else None
-        args = [_shown(it) for it in info.args]
-        kwargs = {key: _shown(it) for key, it in info.kwargs.items()}
+        await self._schema()
+        result = self._shown("tasks", info.name, decode(info.result)) if info.state == "succeeded" else None
+        args = [_or_none(it) for it in info.args]
+        kwargs = {key: _or_none(it) for key, it in info.kwargs.items()}
         return msgspec.structs.replace(info, result=result, args=args, kwargs=kwargs, traceback="")
 
     async def cancel(self, asked: GatewayRequest) -> dict[str, bool]:
@@ -167,7 +169,7 @@ class GatewayOperations:
         self.check(asked, ("call", target := valid_name(f"{name}.{method}")))
         args, kwargs = _arguments(await self._typed("actors", target, asked.body))
         actor = self._node.actor(name, asked.path["key"], timeout=asked.query.timeout_s, id=asked.idempotency_key)
-        return await getattr(actor, method)(*args, **kwargs)
+        return self._shown("actors", target, await getattr(actor, method)(*args, **kwargs))
 
     async def publish(self, asked: GatewayRequest) -> dict[str, bool]:
         subject = valid_subject(asked.path["name"])
@@ -203,10 +205,12 @@ class GatewayOperations:
 
     async def _typed(self, section: str, name: str, body: Any) -> Any:
         document = await self._schema()
-        schema = document[section].get(name, {}).get("input", {})
-        if isinstance(body, list) and schema.get("additionalProperties") is False:  # arguments by position
-            schema = {"type": "array", "prefixItems": list(schema["properties"].values())}
-        return typed(body, schema, document["$defs"])
+        return typed(body, input_of(document[section].get(name, {}), body), document["$defs"])
+
+    def _shown(self, section: str, name: str, result: Any) -> Any:
+        if not self._has_base64:
+            return result
+        return shown(result, self._document[section].get(name, {}).get("result"), self._document["$defs"])
 
     async def _schema(self) -> Schema:
         """Return the cluster's signatures. They change only when a member starts. A repeated try delays one request."""
@@ -233,6 +237,7 @@ class GatewayOperations:
             missing = ", ".join(f"{name} ({why})" for name, why in found.missing.items())
             # The old signatures stay, because a task can be stored while none of its nodes runs.
             self._document = merge([found.document, self._document])
+            self._has_base64 = b'"format":"base64' in write_json(self._document)
         if missing and self._retry_at is None:
             _log.warning("the gateway lacks signatures, and passes their bytes and arrays on as JSON: %s", missing)
         self._described = members
@@ -253,7 +258,7 @@ def _matches(pattern: str, subject: str) -> bool:
     return fits and all(it in ("*", ">", token) for it, token in zip(wanted, tokens, strict=False))
 
 
-def _shown(argument: Any) -> Any:
+def _or_none(argument: Any) -> Any:
     """Return a task's argument, or None if JSON cannot hold it. The task's state and result stay readable."""
     try:
         write_json(argument)

@@ -41,12 +41,13 @@ def command(invocation: Invocation, /, apps: tuple[str, ...], form: str, out: Pa
     """
     if invocation.is_json and form != "json":
         raise click.UsageError(f"--json contradicts --format {form}")
+    from fdn.services.schema.document import published
     from fdn.services.schema.stubs import to_python
     from fdn.services.schema.typescript import to_typescript
 
     document, doubts = (_of_apps(apps), []) if apps else _of_cluster(invocation)
     write = {"typescript": to_typescript, "python": to_python}.get(form)
-    text = write(document) if write else json.dumps(document, indent=2) + "\n"
+    text = write(document) if write else json.dumps(published(document), indent=2) + "\n"
     if out is None:
         click.echo("".join(f"{printable(line)}\n" for line in text.splitlines()), nl=False)
     else:

@@ -12,9 +12,10 @@ from typing import Any, Final
 
 from fdn.declarations import AppContents
 from fdn.services.code.contracts import Contract, contracts_of
-from fdn.services.schema.json_schema import Schema, TypeDescriber, references, renamed, summary_of
+from fdn.services.schema.json_schema import Schema, TypeDescriber, needed, renamed, summary_of
+from fdn.values import annotations
 
-__all__ = ("SECTIONS", "describe_apps", "merge", "mixed_names")
+__all__ = ("SECTIONS", "describe_apps", "merge", "mixed_names", "published")
 
 SECTIONS: Final = ("services", "streams", "tasks", "actors", "events")
 _SECTION_OF: Final = {"service": "services", "task": "tasks", "actor": "actors", "subscription": "events"}
@@ -39,13 +40,28 @@ def merge(documents: Sequence[Schema]) -> Schema:
             section: {name: it for name, it in document.get(section, {}).items() if name not in merged[section]}
             for section in SECTIONS
         }
-        definitions = _needed(new, document["$defs"])
+        definitions = needed(new, document["$defs"])
         names = _new_names(definitions, merged["$defs"])
         for section in SECTIONS:
             merged[section] |= renamed(new[section], names)
         for name, body in definitions.items():
             merged["$defs"][names.get(name, name)] = renamed(body, names) | {"title": names.get(name, name)}
     return {key: dict(sorted(it.items())) if isinstance(it, dict) else it for key, it in merged.items()}
+
+
+def published(document: Schema) -> Schema:
+    """Return a document for validators. Among members, `additionalProperties` marks an object of arguments.
+
+    A service or a subscription ignores an unknown argument, so its published schema allows one.
+    """
+
+    def opened(signature: Schema) -> Schema:
+        if len(signature.get("parameters", ())) < 2:
+            return signature
+        return signature | {"input": {key: it for key, it in signature["input"].items() if it is not False}}
+
+    sections = ("services", "streams", "events")
+    return document | {key: {name: opened(it) for name, it in document[key].items()} for key in sections}
 
 
 def mixed_names(documents: Sequence[Schema]) -> list[str]:
@@ -55,19 +71,10 @@ def mixed_names(documents: Sequence[Schema]) -> list[str]:
     for document in (it for at, it in enumerate(documents) if it not in documents[:at]):
         for section in SECTIONS:
             for name, signature in document.get(section, {}).items():
-                whole = signature["input"], signature["result"], _needed(signature, document["$defs"])
+                whole = signature["input"], signature["result"], needed(signature, document["$defs"])
                 if section != "events" and first.setdefault((section, name), whole) != whole:
                     mixed.add(name)
     return sorted(mixed)
-
-
-def _needed(part: Any, definitions: Mapping[str, Schema]) -> dict[str, Schema]:
-    found: dict[str, Schema] = {}
-    wanted = references(part)
-    while wanted:
-        found |= {name: definitions[name] for name in sorted(wanted)}
-        wanted = references([found[name] for name in wanted]) - found.keys()
-    return found
 
 
 def _new_names(definitions: Mapping[str, Schema], taken: Mapping[str, Schema]) -> dict[str, str]:
@@ -92,15 +99,15 @@ def _signature(contract: Contract, declared: Any, describer: TypeDescriber) -> S
         function = declared.function
     elif contract.kind == "actor":
         function = getattr(declared.target, contract.name.removeprefix(f"{contract.owner}."))
-    hints = typing.get_type_hints(function, include_extras=True)
+    hints = annotations.hints_of(function, needs_return=True)
     parameters = [inspect.signature(function).parameters[it.name] for it in contract.parameters]
     result = hints.get("return", Any)
     if contract.streams:
         result = next(iter(typing.get_args(result)), Any)
-    signature = {**summary_of(function), "input": {}, "result": describer.describe(result)}
+    fields = {it.name: describer.describe(hints.get(it.name, Any)) for it in parameters}
+    signature = {**summary_of(function), "input": {}, "result": describer.describe(result, is_result=True)}
     if any(it.kind not in (it.POSITIONAL_OR_KEYWORD, it.KEYWORD_ONLY) for it in parameters) and contract.kind == "task":
         return signature | {"is_optional": True}
-    fields = {it.name: describer.describe(hints.get(it.name, Any)) for it in parameters}
     required = [it.name for it in parameters if it.default is it.empty]
     signature |= {"parameters": list(fields), "is_optional": not required}
     if contract.kind in ("service", "subscription") and len(fields) < 2:

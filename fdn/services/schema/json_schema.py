@@ -1,49 +1,47 @@
-"""Python types as JSON Schema. Unlike msgspec's own schemas, these mark every type that MessagePack sends natively.
-
-`contentEncoding` marks bytes, and the format `date-time` a timestamp. `x-keys` marks a map whose keys are integers, and
-`x-array` a numpy array.
-"""
+"""Descriptions of types as JSON Schema, with the forms and marks of `forms`."""
 
 import inspect
+import json
 import math
 import re
 import sys
-from typing import Any, Final, TypeAlias
+from collections.abc import Mapping
+from typing import Any, Final
 
-import msgspec
 import msgspec.inspect as kinds
 
-from fdn.messages.models import decodable, is_model
+from fdn.messages.descriptions import Constrained, RecordType, describe
+from fdn.messages.models import is_model
+from fdn.services.schema import forms
+from fdn.services.schema.forms import REF, Schema
 
-__all__ = ("REF", "Schema", "TypeDescriber", "references", "renamed", "summary_of")
+__all__ = ("REF", "Schema", "TypeDescriber", "needed", "references", "renamed", "summary_of")
 
-Schema: TypeAlias = dict[str, Any]
-REF: Final = "#/$defs/"
-_BYTES: Final = {"type": "string", "contentEncoding": "base64"}
 _PLAIN: Final[dict[type, Schema]] = {
     kinds.NoneType: {"type": "null"},
     kinds.BoolType: {"type": "boolean"},
-    kinds.IntType: {"type": "integer"},
+    kinds.IntType: forms.INTEGER,
     kinds.FloatType: {"type": "number"},
     kinds.StrType: {"type": "string"},
-    kinds.BytesType: _BYTES,
-    kinds.ByteArrayType: _BYTES,
-    kinds.MemoryViewType: _BYTES,
     kinds.DateType: {"type": "string", "format": "date"},
     kinds.TimeType: {"type": "string", "format": "time"},
-    kinds.TimeDeltaType: {"type": "string", "format": "duration"},
+    kinds.TimeDeltaType: forms.DURATION,
     kinds.UUIDType: {"type": "string", "format": "uuid"},
-    kinds.DecimalType: {"type": "string", "format": "decimal"},
+    kinds.DecimalType: {
+        "type": ["string", "number"],
+        "format": "decimal",
+        "pattern": f"^({forms.DECIMAL_PATTERN}|-?NaN|-?Infinity)$",
+        "x-decimal": True,
+    },
 }
 _BOUNDS: Final = {
     "ge": "minimum",
     "gt": "exclusiveMinimum",
     "le": "maximum",
     "lt": "exclusiveMaximum",
+    "multiple_of": "multipleOf",
     "pattern": "pattern",
 }
-_JSON_TYPES: Final = {str: "string", int: "integer", bool: "boolean", type(None): "null"}
-_Record: TypeAlias = kinds.StructType | kinds.DataclassType | kinds.TypedDictType | kinds.NamedTupleType
 
 
 def summary_of(target: Any) -> Schema:
@@ -55,8 +53,8 @@ def summary_of(target: Any) -> Schema:
 
 def references(value: Any) -> set[str]:
     """Return the names of the definitions that a part of a document refers to."""
-    if isinstance(value, dict) and isinstance(reference := value.get("$ref"), str):
-        return {reference.removeprefix(REF)}
+    if isinstance(value, dict) and (name := _reference(value)):
+        return {name}
     inner = value.values() if isinstance(value, dict) else value if isinstance(value, list) else ()
     return {name for each in inner for name in references(each)}
 
@@ -68,13 +66,29 @@ def renamed(value: Any, names: dict[str, str], prefix: str = REF) -> Any:
     if not isinstance(value, dict):
         return value
     copy = {key: renamed(it, names, prefix) for key, it in value.items()}
-    if isinstance(reference := value.get("$ref"), str):
-        copy["$ref"] = prefix + names.get(name := reference.removeprefix(REF), name)
+    if name := _reference(value):
+        copy["$ref"] = prefix + names.get(name, name)
     return copy
 
 
+def needed(part: Any, definitions: Mapping[str, Schema]) -> dict[str, Schema]:
+    """Return the definitions that a part of a document refers to, also through other definitions."""
+    found: dict[str, Schema] = {}
+    wanted = references(part)
+    while wanted:
+        found |= {name: definitions[name] for name in sorted(wanted)}
+        wanted = references([found[name] for name in wanted]) - found.keys()
+    return found
+
+
+def _reference(value: Schema) -> str:
+    """A field, or a key of a default, may be named `$ref` too."""
+    reference = value.get("$ref")
+    return reference.removeprefix(REF) if isinstance(reference, str) and reference.startswith(REF) else ""
+
+
 class TypeDescriber:
-    """Describes types, and collects the classes that they name.
+    """Describes types, and collects the classes that they name. Equal definitions share a name.
 
     Attributes:
         definitions: The `$defs` of the schemas so far.
@@ -82,124 +96,119 @@ class TypeDescriber:
 
     def __init__(self) -> None:
         self.definitions: dict[str, Schema] = {}
-        self._names: dict[Any, str] = {}
+        self._names: dict[str, str] = {}  # by a definition's text, with the text of all that it refers to
 
-    def describe(self, annotation: Any) -> Schema:
+    def describe(self, annotation: Any, *, is_result: bool = False) -> Schema:
         """Return the schema of an annotation. A type that no message can hold gets the empty schema."""
+        writer = _SchemaWriter(is_result)
         try:
-            return self._schema(kinds.type_info(decodable(annotation)))
+            return self.adopt(writer.schema(describe(annotation)), writer.describer.definitions)
         except (TypeError, NameError):
             return {}
 
-    def _schema(self, kind: kinds.Type) -> Schema:
-        if (plain := _PLAIN.get(type(kind))) is not None:
-            return plain | {
-                key: bound for name, key in _BOUNDS.items() if (bound := getattr(kind, name, None)) is not None
-            }
-        match kind:
-            case kinds.Metadata():
-                return self._schema(kind.type) | (kind.extra_json_schema or {})
-            case kinds.DateTimeType():
-                return {"type": "string", "format": "date-time-local" if kind.tz is False else "date-time"}
-            case kinds.UnionType():
-                return {"anyOf": [self._schema(it) for it in kind.types]}
-            case kinds.LiteralType():
-                return _choice(list(kind.values))
-            case kinds.CollectionType():
-                return {"type": "array", "items": self._schema(kind.item_type)}
-            case kinds.TupleType():
-                return _tuple([self._schema(it) for it in kind.item_types], len(kind.item_types))
-            case kinds.DictType():
-                keys = {"x-keys": "integer"} if isinstance(kind.key_type, kinds.IntType) else {}
-                return {"type": "object", "additionalProperties": self._schema(kind.value_type), **keys}
-            case (
-                kinds.EnumType()
-                | kinds.StructType()
-                | kinds.DataclassType()
-                | kinds.TypedDictType()
-                | kinds.NamedTupleType()
-            ):
-                return self._named(kind)
-            case kinds.CustomType() if is_model(kind.cls):
-                return self._model(getattr(kind.cls, "original", kind.cls))
-            case kinds.CustomType() if _is_array(kind.cls):
-                return {"type": "array", "items": {}, "x-array": True}
-        return {}
+    def adopt(self, schema: Schema, definitions: Mapping[str, Schema]) -> Schema:
+        """Take over a schema's definitions, and return the schema with their names here."""
+        names = {}
+        for name, body in definitions.items():
+            whole = json.dumps([name, body, needed(body, definitions)], default=repr)
+            if whole not in self._names:
+                self._names[whole] = self.reserve(name)
+            names[name] = self._names[whole]
+        for name, body in definitions.items():
+            self.definitions[names[name]] = renamed(body, names) | {"title": names[name]}
+        return dict(renamed(schema, names))
 
-    def _named(self, kind: kinds.EnumType | _Record) -> Schema:
-        cls = kind.cls
-        if cls not in self._names:
-            name = self._names[cls] = self._free_name(cls.__name__)
-            self.definitions[name] = {}  # the class may refer to itself
-            body = _choice([it.value for it in kind.cls]) if isinstance(kind, kinds.EnumType) else self._record(kind)
-            self.definitions[name] = {"title": name, **summary_of(getattr(cls, "__origin__", cls)), **body}
-        return {"$ref": REF + self._names[cls]}
-
-    def _free_name(self, wanted: str) -> str:
+    def reserve(self, wanted: str) -> str:
+        """Add an empty definition under a free name, and return that name."""
         name = wanted = re.sub(r"\W", "_", wanted, flags=re.ASCII)
         number = 1
         while name in self.definitions:
             name = f"{wanted}{(number := number + 1)}"
+        self.definitions[name] = {}
         return name
 
-    def _record(self, kind: _Record) -> Schema:
-        fields = {it.encode_name: self._schema(it.type) | _default(it.default) for it in kind.fields}
+
+class _SchemaWriter:
+    """Writes the schema of one description. A pydantic model may have another form as a result than as input."""
+
+    def __init__(self, is_result: bool) -> None:
+        self.describer = TypeDescriber()
+        self._is_result = is_result
+        self._names: dict[Any, str] = {}
+
+    def schema(self, kind: kinds.Type) -> Schema:
+        if (plain := _PLAIN.get(type(kind))) is not None:
+            bounds = {key: bound for name, key in _BOUNDS.items() if (bound := getattr(kind, name, None)) is not None}
+            return plain | bounds | _lengths(kind, "Length")
+        match kind:
+            case Constrained():
+                from fdn.services.schema.model_schemas import constraints_of
+
+                return constraints_of(kind, self.schema(kind.type))
+            case kinds.Metadata():
+                return self.schema(kind.type) | (kind.extra_json_schema or {})
+            case kinds.BytesType() | kinds.ByteArrayType() | kinds.MemoryViewType():
+                return forms.bytes_of(kind.min_length, kind.max_length)
+            case kinds.DateTimeType():
+                return {"type": "string", "format": "date-time-local" if kind.tz is False else "date-time"}
+            case kinds.UnionType():
+                return {"anyOf": [self.schema(it) for it in kind.types]}
+            case kinds.LiteralType():
+                return forms.choice(kind.values)
+            case kinds.CollectionType():
+                return {"type": "array", "items": self.schema(kind.item_type), **_lengths(kind, "Items")}
+            case kinds.TupleType():
+                return _tuple([self.schema(it) for it in kind.item_types], len(kind.item_types))
+            case kinds.DictType():
+                keys = forms.keys_of(self.schema(kind.key_type), lambda it: self.describer.definitions[_reference(it)])
+                values = self.schema(kind.value_type)
+                return {"type": "object", "additionalProperties": values, **keys, **_lengths(kind, "Properties")}
+            case kinds.CustomType() if is_model(kind.cls):
+                from fdn.services.schema.model_schemas import schema_of
+
+                model = getattr(kind.cls, "original", kind.cls)
+                return self.describer.adopt(*schema_of(model, is_result=self._is_result))
+            case kinds.CustomType() if _is_array(kind.cls):
+                return {"type": "array", "items": {}, "x-array": True}
+        return self._named(kind) if isinstance(kind, kinds.EnumType | RecordType) else {}
+
+    def _named(self, kind: kinds.EnumType | RecordType) -> Schema:
+        cls = kind.cls
+        if cls not in self._names:
+            name = self._names[cls] = self.describer.reserve(cls.__name__)  # the class may refer to itself
+            body = forms.enum_of(kind.cls) if isinstance(kind, kinds.EnumType) else self._record(kind)
+            self.describer.definitions[name] = {"title": name, **summary_of(getattr(cls, "__origin__", cls)), **body}
+        return {"$ref": REF + self._names[cls]}
+
+    def _record(self, kind: RecordType) -> Schema:
+        fields = {it.encode_name: self.schema(it.type) | _default(it.default) for it in kind.fields}
         required = [it.encode_name for it in kind.fields if it.required]
+        is_closed = getattr(kind, "forbid_unknown_fields", isinstance(kind, kinds.NamedTupleType))
         if isinstance(kind, kinds.StructType) and kind.tag_field is not None:
-            fields = {kind.tag_field: {"type": _JSON_TYPES[type(kind.tag)], "const": kind.tag}, **fields}
+            fields = {kind.tag_field: {"type": forms.choice([kind.tag])["type"], "const": kind.tag}, **fields}
             required.insert(0, kind.tag_field)
         if isinstance(kind, kinds.NamedTupleType) or getattr(kind, "array_like", False):
-            return _tuple(list(fields.values()), len(required))
-        return {"type": "object", "properties": fields, "required": required}
-
-    def _model(self, annotation: Any) -> Schema:
-        """Take pydantic's own schema of a model."""
-        pydantic = sys.modules["pydantic"]
-        try:
-            holder = pydantic.TypeAdapter(list[annotation]).json_schema(ref_template=REF + "{model}")
-        except pydantic.PydanticUserError:
-            return {}
-        own: dict[str, Schema] = _marked(holder.get("$defs", {}))
-        names = {}
-        for name, body in own.items():
-            key = name, msgspec.json.encode(body)
-            if is_new := key not in self._names:
-                self._names[key] = self._free_name(name)
-            names[name] = self._names[key]
-            if is_new:
-                self.definitions[names[name]] = {}
-        for name, body in own.items():
-            self.definitions[names[name]] = renamed(body, names) | {"title": names[name]}
-        schema: Schema = renamed(_marked(holder["items"]), names)
-        return schema
+            length_min = max((at for at, name in enumerate(fields, 1) if name in required), default=0)
+            return _tuple(list(fields.values()), length_min, is_closed=is_closed)
+        closed = {"additionalProperties": False} if is_closed else {}
+        return {"type": "object", "properties": fields, "required": required, **closed}
 
 
 def _is_array(cls: Any) -> bool:
     return getattr(cls, "__origin__", cls) is getattr(sys.modules.get("numpy"), "ndarray", None)
 
 
-def _choice(values: list[Any]) -> Schema:
-    types = {_JSON_TYPES.get(type(it)) for it in values}
-    return {"enum": values, **({"type": types.pop()} if len(types) == 1 and None not in types else {})}
+def _lengths(kind: kinds.Type, noun: str) -> Schema:
+    limits = {f"{end}{noun}": getattr(kind, f"{end}_length", None) for end in ("min", "max")}
+    return {key: it for key, it in limits.items() if it is not None}
 
 
-def _tuple(items: list[Schema], required: int) -> Schema:
-    return {"type": "array", "prefixItems": items, "minItems": required, "maxItems": len(items)}
+def _tuple(items: list[Schema], required: int, *, is_closed: bool = True) -> Schema:
+    places = {"prefixItems": items} if items else {}
+    return {"type": "array", **places, "minItems": required, **({"maxItems": len(items)} if is_closed else {})}
 
 
 def _default(value: Any) -> Schema:
     """Return the `default` of a field, if it is a plain scalar."""
-    is_plain = type(value) in _JSON_TYPES or (type(value) is float and math.isfinite(value))
+    is_plain = type(value) in (str, int, bool, type(None)) or (type(value) is float and math.isfinite(value))
     return {"default": value} if is_plain else {}
-
-
-def _marked(value: Any) -> Any:
-    """Return a pydantic schema with this module's marks, and with `anyOf` for each union."""
-    if isinstance(value, list):
-        return [_marked(it) for it in value]
-    if not isinstance(value, dict):
-        return value
-    if value.get("type") == "string" and value.get("format") == "binary":
-        return dict(_BYTES)
-    is_union = isinstance(value.get("oneOf"), list)
-    return {"anyOf": _marked(value["oneOf"])} if is_union else {key: _marked(it) for key, it in value.items()}

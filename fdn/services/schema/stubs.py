@@ -5,7 +5,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from fdn.services.schema.json_schema import REF, Schema
+from fdn.services.schema.json_schema import REF, Schema, references
 
 __all__ = ("to_python",)
 
@@ -24,6 +24,7 @@ import msgspec
 import fdn
 
 _stubs = fdn.App("stubs")  # it only marks the functions; no node may run it'''
+_ANY: Final = "typing.Any"
 _SCALARS: Final = {"null": "None", "boolean": "bool", "integer": "int", "number": "float", "string": "str"}
 _FORMATS: Final = {
     "date-time": "datetime.datetime",
@@ -79,6 +80,19 @@ def _identifier(name: str) -> str:
     return f"{name}_" if keyword.iskeyword(name) or name in _RESERVED else name
 
 
+def _free_name(wanted: str, taken: set[str]) -> str:
+    name = _identifier(wanted)
+    while name in taken:
+        name += "_"
+    taken.add(name)
+    return name
+
+
+def _tag_of(schema: Schema) -> str | None:
+    """Return the first field of a record that has a constant value."""
+    return next((key for key, it in schema.get("properties", {}).items() if type(it.get("const")) in (str, int)), None)
+
+
 class _StubWriter:
     def __init__(self, definitions: Mapping[str, Schema]) -> None:
         self.uses_numpy = False
@@ -86,26 +100,64 @@ class _StubWriter:
         self._taken = set(map(_identifier, definitions))
 
     def free_name(self, wanted: str) -> str:
-        name = _identifier(wanted)
-        while name in self._taken:
-            name += "_"
-        self._taken.add(name)
-        return name
+        return _free_name(wanted, self._taken)
 
     def record(self, name: str, schema: Schema) -> list[str]:
         fields, required = dict(schema["properties"]), schema.get("required", ())
         options = "kw_only=True, omit_defaults=True"
-        if tag := next((key for key, it in fields.items() if isinstance(it.get("const"), str | int)), None):
+        if (tag := _tag_of(schema)) is not None:
             options += f", tag_field={tag!r}, tag={fields.pop(tag)['const']!r}"
         lines = [f"class {_identifier(name)}(msgspec.Struct, {options}):", f"    {schema.get('description', name)!r}"]
+        taken = {"_stubs", *map(_identifier, references(fields))}  # an attribute would hide the class of its name
         for key, it in fields.items():
-            kind, attribute = self._type(it), _identifier(key)
+            kind, attribute = self._type(it), _free_name(re.sub("^_{2,}", "_", key), taken)
             arguments = [f"name={key!r}"] * (attribute != key)
-            if key not in required:
-                arguments.append(f"default={it['default']!r}" if "default" in it else "default=msgspec.UNSET")
-                kind += " | msgspec.UnsetType" * ("default" not in it)
+            if key not in required and self._has_plain_default(it):
+                arguments.append(f"default={it['default']!r}")
+            elif key not in required:  # the receiver knows the default
+                arguments.append("default=msgspec.UNSET")
+                kind = kind if kind == _ANY else f"{kind} | msgspec.UnsetType"
             lines.append(f"    {attribute}: {kind}" + f" = msgspec.field({', '.join(arguments)})" * bool(arguments))
         return lines
+
+    def _has_plain_default(self, schema: Schema) -> bool:
+        """Return whether the JSON of a field's default is also its value in the stub, and safe to share."""
+        default = schema.get("default", ...)
+        if isinstance(default, list | dict):
+            return not default and any(
+                self._type(it).startswith(type(default).__name__) for it in self._members(schema)
+            )
+        is_text = any(self._type(it).startswith(("str", "typing.")) for it in self._members(schema))
+        return default is not ... and (is_text or not isinstance(default, str))
+
+    def _members(self, schema: Any, within: tuple[str, ...] = ()) -> list[Any]:
+        """Return the members of a union, also those of the unions that it refers to."""
+        match schema:
+            case {"anyOf": choices}:
+                return [it for each in choices for it in self._members(each, within)]
+            case {"$ref": reference} if reference not in within and "anyOf" in self._body(schema):
+                return self._members(self._body(schema), (*within, reference))
+        return [schema]
+
+    def _body(self, schema: Schema) -> Schema:
+        return self._definitions[schema["$ref"].removeprefix(REF)] if "$ref" in schema else schema
+
+    def _is_decodable(self, union: Schema, within: tuple[str, ...]) -> bool:
+        """Return whether msgspec can tell a union's members apart: by their JSON types, and records by one tag."""
+        members = self._members(union, tuple(REF + it for it in within))
+        tags = [
+            (tag, it["properties"][tag]["const"]) for it in map(self._body, members) if (tag := _tag_of(it)) is not None
+        ]
+        # Members with one JSON type must agree in their second item.
+        forms: set[tuple[str, Any]] = set()
+        for member in members:
+            it = self._body(member)
+            kind = "string" if it.get("format") == "decimal" else str(it.get("type"))
+            if "properties" in it:
+                forms.add((kind, _tag_of(it) or id(it)))
+            else:
+                forms.add((kind, "literal" if it.keys() & {"enum", "const"} else self._type(member, within)))
+        return len(dict(forms)) == len(forms) and len(set(tags)) == len(tags)
 
     def methods(self, signatures: Mapping[str, Schema]) -> Iterator[str]:
         for name, signature in signatures.items():
@@ -142,13 +194,17 @@ class _StubWriter:
                 name = reference.removeprefix(REF)
                 if "properties" in self._definitions[name]:
                     return _identifier(name)
-                return "typing.Any" if name in within else self._type(self._definitions[name], (*within, name))
+                return _ANY if name in within else self._type(self._definitions[name], (*within, name))
             case {"const": value}:
                 return f"typing.Literal[{value!r}]"
             case {"enum": [_, *_] as values}:
                 return f"typing.Literal[{', '.join(map(repr, values))}]"
+            case {"anyOf": _} if not self._is_decodable(schema, within):
+                return _ANY
             case {"anyOf": choices}:
                 return " | ".join(dict.fromkeys(self._type(it, within) for it in choices))
+            case {"x-encoded": True}:
+                return _ANY
             case {"contentEncoding": "base64"}:
                 return "bytes"
             case {"format": str(name)} if name in _FORMATS:
@@ -156,13 +212,15 @@ class _StubWriter:
             case {"x-array": True}:
                 self.uses_numpy = True
                 return "numpy.ndarray"
+            case {"type": "array", "maxItems": 0}:
+                return "tuple[()]"
             case {"prefixItems": items}:
                 return f"tuple[{', '.join(self._type(it, within) for it in items) or '()'}]"
             case {"type": "array"}:
                 return f"list[{self._type(schema.get('items'), within)}]"
             case {"type": "object"}:
-                key = "int" if "x-keys" in schema else "str"
+                key = self._type(schema.get("x-key", {"type": schema.get("x-keys", "string")}), within)
                 return f"dict[{key}, {self._type(schema.get('additionalProperties'), within)}]"
             case {"type": str(name)}:
-                return _SCALARS.get(name, "typing.Any")
-        return "typing.Any"
+                return _SCALARS.get(name, _ANY)
+        return _ANY

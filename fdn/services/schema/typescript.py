@@ -66,6 +66,13 @@ def _key(name: str) -> str:
     return name if name.isascii() and name.isidentifier() else json.dumps(name)
 
 
+def _is_text(key: Schema, names: Schema) -> bool:
+    """Return whether a map's keys arrive as text. `names` is their schema in JSON."""
+    if "enum" in names:
+        return names.get("type") == "string"
+    return _type(key) == "string"
+
+
 def _type(schema: Any) -> str:
     match schema:
         case {"$ref": reference}:
@@ -76,12 +83,18 @@ def _type(schema: Any) -> str:
             return " | ".join(map(json.dumps, values)) or "never"
         case {"anyOf": choices}:
             return " | ".join(dict.fromkeys(map(_type, choices)))
+        case {"x-encoded": True}:
+            return "string | Uint8Array"
         case {"contentEncoding": "base64"}:
             return "Uint8Array"
+        case {"format": "decimal"}:
+            return "string"
         case {"format": "date-time"}:
             return "Date"
         case {"x-array": True}:
             return _ARRAY
+        case {"type": "array", "maxItems": 0}:
+            return "[]"
         case {"prefixItems": items}:
             required = schema.get("minItems", len(items))
             return f"[{', '.join(_type(it) if at < required else f'({_type(it)})?' for at, it in enumerate(items))}]"
@@ -95,6 +108,9 @@ def _type(schema: Any) -> str:
             return "Record<string, never>"
         case {"x-keys": "integer"}:  # an empty map does not tell the type of its keys
             return f"Map<number, {_type(schema['additionalProperties'])}> | Record<string, never>"
+        case {"x-key": key} if not _is_text(key, schema["propertyNames"]):
+            values = _type(schema["additionalProperties"])
+            return f"Map<{_type(key)}, {values}> | {{ [key: string]: {values} }}"
         case {"type": "object"}:
             return f"{{ [key: string]: {_type(schema.get('additionalProperties'))} }}"
         case {"type": str(name)}:

@@ -165,6 +165,7 @@ class TaskGrant(msgspec.Struct, array_like=True, gc=False):
     Attributes:
         is_fresh: Whether the task has no history to load. Version 0.2.0 never says so.
         has_bare_keys: With `is_fresh`, the value for the workflow's `FlowRow`.
+        is_constrained: Whether pydantic's constraints outside a model apply to the arguments.
     """
 
     id: str
@@ -182,6 +183,7 @@ class TaskGrant(msgspec.Struct, array_like=True, gc=False):
     probation_s: float = 0.0
     is_fresh: bool = False
     has_bare_keys: bool = False
+    is_constrained: bool = False
 
 
 class PullAnswer(msgspec.Struct, array_like=True):

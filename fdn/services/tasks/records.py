@@ -248,6 +248,7 @@ class TaskRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
         schedule: The id of the stored schedule that has submitted the task, or empty.
         start_at: The `at` of the submission, or 0.
         group_size: The `group_size` of the submission.
+        is_constrained: Whether pydantic's constraints outside a model apply. An earlier release stores False.
         entered: The stamp at which the task last became scheduled, or 0.
         debounced_at: The time of the latest debounced submission, or 0.
         first_arguments: The digest of the arguments that a debounced submission has first replaced, or empty.
@@ -295,6 +296,7 @@ class TaskRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
     due_at: float = 0.0
     schedule: str = ""
     group_size: int = 0
+    is_constrained: bool = False
     entered: int = 0
     debounced_at: float = 0.0
     first_arguments: str = ""

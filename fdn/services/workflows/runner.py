@@ -11,7 +11,7 @@ from fdn.errors import BadRequest, Denied
 from fdn.runner.runner import Runner
 from fdn.scopes.context import Scope
 from fdn.services.tasks.face.definition import TaskDefinition
-from fdn.services.tasks.messages import ToTaskLeader
+from fdn.services.tasks.messages import TaskGrant, ToTaskLeader
 from fdn.services.tasks.values import pack_value, too_large
 from fdn.services.tasks.worker.held_runs import RunInterrupted
 from fdn.services.tasks.worker.runner import HeldRun, RunnerHost, TaskRunner
@@ -45,7 +45,7 @@ class WorkflowRunner(TaskRunner):
     def _on_progress(self, run: HeldRun, done: float, total: float | None, message: str) -> None:
         contextvars.Context().run(super()._on_progress, run, done, total, message)  # its timer is not the workflow's
 
-    def _read(self, packed: bytes) -> dict[str, Any]:
+    def _read(self, packed: bytes, grant: TaskGrant) -> dict[str, Any]:
         return {}  # each pass reads its own arguments, because a misfit with a history may owe undos
 
     async def _invoke(self, run: HeldRun, scope: Scope, values: dict[str, Any], packed: bytes) -> Any:
@@ -57,7 +57,7 @@ class WorkflowRunner(TaskRunner):
 
             replay.flow = Flow(replay, self._definition, self._steps, supply)
             try:
-                arguments = self._signature.read(packed)
+                arguments = self._signature.read(packed, checks=run.grant.is_constrained)
             except BadRequest as error:
                 if replay.history.steps:
                     raise

@@ -21,7 +21,7 @@ __all__ = ("event_handler", "payload_handler", "stored_handler")
 
 def payload_handler(handler: Callable[..., Any], pattern: str, kernel: "Kernel") -> StoredHandler:
     """Adapt a node's handler, whose annotations ask for the payload and the `Context`."""
-    signature = signature_of(f"of {pattern}", handler)
+    signature = signature_of(f"of {pattern}", handler, checks=False)  # an event may be older than a constraint
     function, intercept, identity = signature.adapt(handler), kernel.events.intercept, kernel.identity
 
     def call(stream: str, event: StoredEvent, attempt: int, scope: Scope) -> Any:

@@ -54,8 +54,8 @@ _handling: contextvars.ContextVar[object] = contextvars.ContextVar("fdn_durable"
 class DeliveryInterrupted(Exception):
     """Ends a delivery without an outcome, because the client that handles it is gone. It costs no retry."""
 
-    def __init__(self, *, is_crash: bool) -> None:
-        self.kind = "crashed" if is_crash else "interrupted"
+    def __init__(self, *, is_crash: bool, is_begun: bool = True) -> None:
+        self.kind = "crashed" if is_crash else "interrupted" if is_begun else "unbegun"
 
 
 class DurableSubscription(Generic[T]):
@@ -101,6 +101,7 @@ class DurableSubscription(Generic[T]):
         self._refusal: Error | None = None  # why the last attempt to join has failed, unless that was an outage
         self._has_tried = self._has_joined = False
         self._is_noticed = False  # the program has closed the subscription, or has seen its error
+        self._is_paused = False
         self._watchers = 0  # tasks in `wait_closed`
         self._joins = itertools.count()
         self._rejoin = asyncio.Event()
@@ -262,6 +263,13 @@ class DurableSubscription(Generic[T]):
         if self._refusal is not None and not self._feeds:
             self._fail(self._refusal)
 
+    def _pause(self, *, is_paused: bool) -> None:
+        """Begin and fetch no event while the client that handles them is blocked."""
+        if is_paused != self._is_paused:
+            self._is_paused = is_paused
+            self._give_back(list(self._runs))
+            self._wake(len(self._idle))
+
     def _stop(self) -> None:
         if self._closing is None:
             self._closing = self._loop.create_task(self._close(), context=self._context.copy())
@@ -379,7 +387,7 @@ class DurableSubscription(Generic[T]):
 
     def _wanted(self) -> int:
         ahead = self._prefetch - self._unbegun
-        if self.closed or (ahead < self._prefetch / 2 and not self._idle):
+        if self.closed or self._is_paused or (ahead < self._prefetch / 2 and not self._idle):
             return 0
         return min(len(self._idle) + max(0, ahead), PULL_EVENTS_MAX)
 
@@ -387,7 +395,7 @@ class DurableSubscription(Generic[T]):
         self._unbegun += sum(len(run.events) for run in runs)
         self._runs += runs
         self._wake(len(runs))
-        self._loop.call_later(0 if self.closed else UNBEGUN_S, self._on_stale, runs)
+        self._loop.call_later(0 if self.closed or self._is_paused else UNBEGUN_S, self._on_stale, runs)
 
     def _on_stale(self, runs: list[EventRun]) -> None:
         if any(run.events for run in runs):
@@ -416,7 +424,7 @@ class DurableSubscription(Generic[T]):
         while self._closing is None:
             for feed in self._feeds.values():
                 feed.room.set()
-            while self._runs:
+            while self._runs and not self._is_paused:
                 if (run := self._runs.popleft()).stale_at < self._loop.time():  # a thaw may overtake the timer
                     self._on_stale([run])
                 elif run.events:

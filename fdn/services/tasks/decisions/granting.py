@@ -242,4 +242,5 @@ class Granter:
         grant = grant_of(record, self._settings)
         grant.is_fresh = ledger.flows.find(record.id) is None
         grant.has_bare_keys = record.has_bare_keys
+        grant.is_constrained = record.is_constrained
         puller.answer.grants.append(grant)

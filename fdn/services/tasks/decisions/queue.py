@@ -522,6 +522,7 @@ class TaskQueue:
         priority = policy.priority if task.priority is None else task.priority
         record = TaskRecord(task.id, "waiting", 0, priority, task.packed, task.file, task.trace, now)
         record.has_bare_keys = is_upgraded
+        record.is_constrained = not schedule  # a stored schedule may be older than the check
         record.schedule = schedule
         record.start_at = task.at
         record.group_size = task.group_size

@@ -52,6 +52,7 @@ class TaskSignature:
         self.stored = self._whole.replace(parameters=[it for it in parameters.values() if it.name not in self.supplied])
         self._hints = hints
         self._decoders = {key: self._decoder(key, hints.get(key, Any)) for key in self.stored.parameters}
+        self._checking = {key: self._decoder(key, hints.get(key, Any), checks=True) for key in self._decoders}
         self._is_positional = all(it.kind <= it.POSITIONAL_OR_KEYWORD for it in self.stored.parameters.values())
         is_positional = all(it.kind <= it.POSITIONAL_OR_KEYWORD for it in parameters.values())
         self._places = tuple(parameters) if is_positional else None
@@ -83,16 +84,17 @@ class TaskSignature:
             else hashlib.blake2b(text.encode(errors="replace"), digest_size=8).hexdigest()
         )
 
-    def read(self, packed: bytes) -> dict[str, Any]:
-        """Return stored arguments by parameter, each with its annotated type.
+    def read(self, packed: bytes, *, checks: bool = False) -> dict[str, Any]:
+        """Return stored arguments by parameter, each with its annotated type. `checks` is that of `decoder_of`.
 
         Raises:
             BadRequest: The arguments do not fit.
         """
         args, kwargs = split_arguments(packed)
         values = self.bind(args, kwargs)
+        decoders = self._checking if checks else self._decoders
         for key, raw in values.items():
-            decode, kind = self._decoders[key].decode, self.stored.parameters[key].kind
+            decode, kind = decoders[key].decode, self.stored.parameters[key].kind
             try:
                 if kind is inspect.Parameter.VAR_POSITIONAL:
                     values[key] = tuple(map(decode, raw))
@@ -136,11 +138,11 @@ class TaskSignature:
             hint = "correct the return annotation, or read the plain value with tasks.run(NAME, ID)"
             raise BadRequest(f"the result of {self._title} does not fit: {error}", hint=hint) from None
 
-    def _decoder(self, key: str, kind: Any) -> Any:
+    def _decoder(self, key: str, kind: Any, *, checks: bool = False) -> Any:
         try:
             if (foreign := undecodable_class(kind)) is not None:
                 raise TypeError(f"fdn cannot decode the class {foreign.__qualname__}")
-            return PLAIN if kind is object or kind is typing.NoReturn else decoder_of(kind)
+            return PLAIN if kind is object or kind is typing.NoReturn else decoder_of(kind, checks=checks)
         except TypeError as error:
             raise ConfigError(f"{self._title} cannot store its {key!r}: {error}", hint=HINT) from None
 

@@ -77,12 +77,12 @@ def new_task(
     task = NewTask(new_task_id() if id is None or id == "" else valid_task_id(id))
     task.packed = pack_arguments(name, args, kwargs)
     if definition is not None and len(task.packed) <= INLINE_BYTES_MAX:
-        definition.signature.read(task.packed)
+        definition.signature.read(task.packed, checks=True)
         task.is_checked = True
     elif definition is not None:
         definition.signature.bind(args, kwargs)
         with contextlib.suppress(BadRequest):  # a large argument of another type fails in the run
-            definition.signature.read(task.packed)
+            definition.signature.read(task.packed, checks=True)
             task.is_checked = True
     if (scope := scope_var.get()) is not None:
         task.trace = scope.trace_id + scope.span_id

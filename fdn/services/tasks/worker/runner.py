@@ -435,7 +435,7 @@ class TaskRunner:
         try:
             packed = grant.packed if grant.file is None else await self._download(grant.file)
             is_misfit = True
-            values = self._read(packed)
+            values = self._read(packed, grant)
             is_misfit = False
             if self._host.clock() - run.valid_at > _STALE_S:
                 await self._confirm(run)
@@ -468,8 +468,8 @@ class TaskRunner:
         _log.info("task %s %s: %s", self._name, grant.id, error.message, extra={"task": self._name})
         return RunReport(grant.token, "failed", _encode(to_wire(error, node=self._host.node)), is_misfit=True)
 
-    def _read(self, packed: bytes) -> dict[str, Any]:
-        return self._signature.read(packed)
+    def _read(self, packed: bytes, grant: TaskGrant) -> dict[str, Any]:
+        return self._signature.read(packed, checks=grant.is_constrained)
 
     def _invoke(self, run: HeldRun, scope: Scope, values: dict[str, Any], packed: bytes) -> Awaitable[Any]:
         """Call the function. `values` are its stored arguments, read from `packed`."""

@@ -18,12 +18,18 @@ import {
   SEND,
   type SendOptions,
 } from "./options.js";
-import { type Context, type Handle, Served } from "./serving.js";
+import { type Context, type Handle, Served, Starter } from "./serving.js";
 import { BACKLOG_MAX, encodeBody } from "./streams.js";
 import { newTaskId, type SubmitOptions, TaskRun, Tasks } from "./tasks.js";
 import { type Duration, deadlineOf, type Limits, milliseconds, within } from "./time.js";
 import { type Channel, Kind, Meta } from "./wire.js";
 import { consumer, type TaskContext, type WorkOptions, worker } from "./workers.js";
+
+// The language, loggers and test frameworks call these properties of any object. None of them names an actor's method.
+const PROBED = new Set([
+  ...Object.getOwnPropertyNames(Object.prototype),
+  ...["then", "toJSON", "asymmetricMatch", "$$typeof"],
+]);
 
 export interface ConnectOptions {
   /** The addresses of nodes, such as `tcp://10.0.0.1:7400`. The default is `FDN_JOIN`, or else the local node. */
@@ -87,6 +93,7 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
   readonly kv: Kv;
   readonly #connection: Connection;
   readonly #tasks: Tasks;
+  readonly #starter: Starter;
   readonly #emitter = new EventEmitter();
   readonly #locks = new Set<Lock>();
   readonly #served = new Set<Served>();
@@ -114,6 +121,7 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
         this.#emitter.listenerCount("warning") ? emit("warning", error) : process.emitWarning(error),
     });
     this.#tasks = new Tasks(this.#connection);
+    this.#starter = new Starter(this.#connection);
     this.kv = new Kv(this.#connection);
   }
 
@@ -244,7 +252,7 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
     handler: (event: DurableEvent<PayloadOf<A, Pattern>>) => unknown,
     options: ConsumeOptions,
   ): Promise<Handle> {
-    return this.#start(consumer(this.#connection, pattern, handler, options), options);
+    return this.#start(consumer(this.#connection, this.#starter, pattern, handler, options), options);
   }
 
   /** Stores a task or a workflow, through any failover. The input holds the arguments by name. */
@@ -266,7 +274,9 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
     handler: Handler<A["tasks"], Name, TaskContext>,
     options: WorkOptions = {},
   ): Promise<Handle> {
-    return this.#start(worker(this.#connection, checkedTarget(name), handler, options), { signal: options.signal });
+    return this.#start(worker(this.#connection, this.#starter, checkedTarget(name), handler, options), {
+      signal: options.signal,
+    });
   }
 
   /** Returns the methods of one actor. A call is repeated through a failover, and takes effect once. */
@@ -284,8 +294,10 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
       return this.#connection.insist(request, options, Number.POSITIVE_INFINITY, isLost);
     };
     return new Proxy({} as Actor<A["actors"][Name]>, {
-      get: (_, method) =>
-        typeof method === "string" && method !== "then" ? invoke.bind(undefined, method) : undefined,
+      get: (target, method) =>
+        typeof method === "string" && !PROBED.has(method)
+          ? invoke.bind(undefined, method)
+          : Reflect.get(target, method),
     });
   }
 

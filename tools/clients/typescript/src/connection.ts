@@ -57,6 +57,19 @@ export class Connection {
     return this.#closing.signal.aborted;
   }
 
+  get seedCount(): number {
+    return this.#settings.seeds.length;
+  }
+
+  /** Goes to the next address that answers. The seeds come first, and repeated moves visit every node. */
+  async moveOn(): Promise<void> {
+    const { session } = this;
+    if (!session) return;
+    const all = [...new Set([...this.#settings.seeds, ...this.#members])];
+    const at = all.indexOf(session.endpoint);
+    await this.#moveFrom(session, [...all.slice(at + 1), ...all.slice(0, at + 1)]);
+  }
+
   /** Dials each seed once. Rejects with the most telling failure. */
   async start(): Promise<void> {
     this.#adopt(await this.#dialAny(this.#settings.seeds));
@@ -224,9 +237,9 @@ export class Connection {
   }
 
   /** Goes to another node before leaving the draining one. Without another node, the client stays until BYE. */
-  async #moveFrom(draining: Session): Promise<void> {
+  async #moveFrom(draining: Session, candidates = this.#candidates(draining.endpoint)): Promise<void> {
     const own = draining.identity.endpoints.coordination;
-    const others = this.#candidates(draining.endpoint).filter((it) => it !== draining.endpoint && it !== own);
+    const others = candidates.filter((it) => it !== draining.endpoint && it !== own);
     const next = await this.#dialAny(others).catch(() => undefined);
     if (next) await this.#replace(draining, next);
   }

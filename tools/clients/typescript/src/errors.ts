@@ -1,5 +1,7 @@
 // Errors, and their form on the wire: section 4.3 of the specification.
 
+import { inspect, types } from "node:util";
+
 /** The codes that fdn uses. A handler may use others. */
 export type ErrorCode =
   | "bad_request"
@@ -65,6 +67,7 @@ export class NoRetryError extends FdnError {
 }
 
 const MESSAGE_MAX = 4096;
+const CAUSES_MAX = 8;
 const TRACEBACK_MAX = 16_384;
 const TRANSIENT = new Set(["unreachable", "no_quorum", "not_leader", "deadline_exceeded"]);
 
@@ -83,25 +86,53 @@ export function fromWire(body: unknown): FdnError {
   });
 }
 
-/** Returns the body of the ERROR for whatever a handler has thrown. */
+/** Returns the body of the ERROR for whatever a handler has thrown. It never throws, and `encode` takes its result. */
 export function toWire(thrown: unknown): Record<string, unknown> {
-  const error =
-    thrown instanceof Error ? thrown : new Error(typeof thrown === "string" ? thrown : "a value was thrown");
-  const message = clipped(String(error.message), MESSAGE_MAX);
-  const traceback = clipped(error.stack ?? "", TRACEBACK_MAX);
-  if (!(error instanceof FdnError)) {
-    const code = error.name === "AbortError" ? "cancelled" : "remote";
-    return { code, message, traceback, details: { type: error.name } };
+  try {
+    return describe(thrown);
+  } catch {
+    return { code: "remote", message: "a value was thrown that cannot be read" }; // such as by a getter that throws
   }
+}
+
+function describe(thrown: unknown): Record<string, unknown> {
+  const chain = chainOf(thrown);
+  const message = clipped(chain.map(messageOf).join(": "), MESSAGE_MAX);
+  const stacks = chain.map((it) => text(Object(it).stack) || inspect(it, { depth: 1 }));
+  const traceback = clipped(stacks.join("\nCaused by: "), TRACEBACK_MAX);
+  if (!(thrown instanceof FdnError)) {
+    const type = clipped(text(Object(thrown).name) || "Error", MESSAGE_MAX);
+    return { code: type === "AbortError" ? "cancelled" : "remote", message, traceback, details: { type } };
+  }
+  const details = Object.entries(thrown.details).filter(([, value]) => isScalar(value));
+  const wellFormed = (value: unknown) => (typeof value === "string" ? clipped(value, MESSAGE_MAX) : value);
   return {
-    code: error.code,
-    message,
+    code: clipped(String(thrown.code), MESSAGE_MAX),
+    message: clipped(messageOf(thrown), MESSAGE_MAX),
     traceback,
-    hint: clipped(error.hint, MESSAGE_MAX),
+    hint: clipped(text(thrown.hint), MESSAGE_MAX),
     // The failure of a nested request says nothing about what the handler did before it.
-    retryable: error.retryable && !error.node && !TRANSIENT.has(error.code),
-    details: Object.fromEntries(Object.entries(error.details).filter(([, value]) => isScalar(value))),
+    retryable: thrown.retryable === true && !thrown.node && !TRANSIENT.has(thrown.code),
+    details: Object.fromEntries(details.map((entry) => entry.map(wellFormed))),
   };
+}
+
+/** Returns what was thrown, followed by its causes and by the errors that it aggregates. */
+function chainOf(thrown: unknown): unknown[] {
+  const chain = [thrown];
+  for (const error of chain) {
+    const { cause, errors } = Object(error);
+    for (const inner of [cause, ...(Array.isArray(errors) ? errors.slice(0, CAUSES_MAX) : [])]) {
+      if (inner !== undefined && !chain.includes(inner) && chain.length <= CAUSES_MAX) chain.push(inner);
+    }
+  }
+  return chain;
+}
+
+function messageOf(thrown: unknown): string {
+  if (typeof thrown === "string") return thrown;
+  if (types.isNativeError(thrown)) return String(thrown.message) || String(thrown.name);
+  return text(Object(thrown).message) || inspect(thrown, { depth: 1, breakLength: Number.POSITIVE_INFINITY });
 }
 
 /** Whether an idempotent request should be repeated. */

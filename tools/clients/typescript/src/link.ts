@@ -28,6 +28,16 @@ const HEARTBEATS = { heartbeatInterval: 1000, heartbeatTimeout: 5000, receiveHig
 
 let lastEpoch = 0;
 
+// zeromq.js aborts the whole process if a worker thread ends with an open socket or observer.
+const observed = new Set<Dealer>();
+process.once("exit", () => {
+  for (const socket of observed) {
+    const { events } = socket;
+    socket.close();
+    events.close();
+  }
+});
+
 export interface Greeting {
   cluster: string;
   id: string;
@@ -88,6 +98,8 @@ export class Link {
       ...(channel === "coordination" && HEARTBEATS),
       ...curve,
     });
+    observed.add(this.#socket);
+    this.#socket.events.on("end", () => observed.delete(this.#socket));
     this.#socket.events.on("handshake:error:auth", () => this.#lose("does not admit this key", "denied"));
     const closed = new FdnError("unreachable", `the connection to ${endpoint} has ended`, {
       retryable: true,
@@ -98,7 +110,9 @@ export class Link {
     }
     const identity = { node: id };
     const hello = { versions: [1, 1], cluster, identity, channel, epoch: this.#epoch, role: "client" };
-    void this.#run(encodeEnvelope({ kind: Kind.HELLO, body: encode({ ...hello, features: ["attachments"] }) }, 0));
+    void this.#run(
+      encodeEnvelope({ kind: Kind.HELLO, body: encode({ ...hello, features: ["attachments", "begun"] }) }, 0),
+    );
   }
 
   /** The number of envelopes that have not left. */
@@ -114,6 +128,12 @@ export class Link {
     if (this.#isClosed) return;
     (needsCredit(envelope.kind) ? this.#waiting : this.#free).push(envelope);
     this.#wake();
+  }
+
+  /** Sends an envelope ahead of those that wait for credit, and resolves when the socket has it. */
+  async sendNow(envelope: Queued): Promise<void> {
+    this.send(envelope);
+    await this.changes.until(() => this.#isClosed || (envelope.isSent && !this.#isSending));
   }
 
   /** Says BYE behind the queued envelopes, and closes. */

@@ -9,6 +9,10 @@ import { encode } from "./values.js";
 import type { Channel, Incoming } from "./wire.js";
 
 const CONFIRMATION_MS = 30_000;
+const PAUSE_MS = 100;
+const PAUSE_MS_MAX = 5000;
+const LOCAL = new Set(["conflict", "overloaded"]); // refusals that say nothing of other nodes
+const FINAL = new Set(["denied", "not_found"]);
 
 export class Offer {
   readonly id = newId();
@@ -19,6 +23,9 @@ export class Offer {
   #end!: (error?: FdnError) => void;
   #confirm: ((answer: unknown) => void) | undefined;
   #session: Session | undefined;
+  #isConfirmed = false; // by the present node
+  #refusals = 0; // in a row
+  #retry: NodeJS.Timeout | undefined;
 
   constructor(
     connection: Connection,
@@ -70,18 +77,39 @@ export class Offer {
   }
 
   moveTo(session: Session): void {
+    clearTimeout(this.#retry);
     this.#session = session;
+    this.#isConfirmed = false;
     session.subscribe(this);
   }
 
   onConfirmed(answer: unknown): void {
+    this.#isConfirmed = true;
+    this.#refusals = 0;
     this.#confirm?.(answer);
   }
 
+  /** An offer that a node has taken before tries the other nodes without end. A new worker tries once for each seed. */
   onRefused(error: FdnError): void {
-    this.withdraw();
-    this.#end(error);
-    if (!this.#confirm) this.connection.events.onWarning(error);
+    const { connection } = this;
+    this.#refusals += 1;
+    const triesAgain = this.#confirm
+      ? this.to.startsWith("fdn.") && LOCAL.has(error.code) && this.#refusals < connection.seedCount
+      : !this.#isConfirmed && !FINAL.has(error.code);
+    if (triesAgain) {
+      this.#retry = setTimeout(() => this.#tryAgain(), Math.min(PAUSE_MS * 2 ** this.#refusals, PAUSE_MS_MAX));
+    } else {
+      this.withdraw();
+      this.#end(error);
+    }
+    if (!this.#confirm && (!triesAgain || this.#refusals === 1)) connection.events.onWarning(error);
+  }
+
+  async #tryAgain(): Promise<void> {
+    const refusing = this.#session;
+    await this.connection.moveOn();
+    const isStill = refusing === this.connection.session && refusing === this.#session;
+    if (refusing && isStill && this.connection.offers.has(this)) this.moveTo(refusing);
   }
 
   onEvent(_event: Incoming): void {}
@@ -89,6 +117,7 @@ export class Offer {
   async onJob(_job: Job): Promise<void> {}
 
   protected withdraw(): void {
+    clearTimeout(this.#retry);
     this.connection.offers.delete(this);
     this.#session?.unsubscribe(this);
   }

@@ -10,7 +10,7 @@ import { encode } from "./values.js";
 import { type Incoming, Kind, Meta, NIL } from "./wire.js";
 
 const PROGRESS_MS = 100;
-const FRESH_MS = 2000; // well below the silence after which a node gives a client up
+const FRESH_MS = 500; // well below the silence after which a node takes a run back
 const WAITING_MAX = 1024; // jobs beyond the limit of one offer
 
 /** What every handler knows of its call. */
@@ -66,6 +66,11 @@ export class Job {
   async body(): Promise<unknown> {
     this.request?.open();
     return this.request ? await this.request.whole() : this.envelope.value();
+  }
+
+  /** Tells the node that the handler begins, and resolves when a blocking handler can no longer hold that back. */
+  announce(): Promise<void> {
+    return this.#link.sendNow({ kind: Kind.ACK, to: "begun", id: this.envelope.id });
   }
 
   cancel(error: FdnError): void {
@@ -129,8 +134,6 @@ export class Served extends Offer implements Handle {
   #held = 0;
   #running = 0;
   #isStopping = false;
-  #askedAt = Number.NEGATIVE_INFINITY;
-  #answered: Promise<unknown> | undefined;
 
   /** `limit` also counts the handlers that go on after a change of node. */
   constructor(
@@ -158,7 +161,6 @@ export class Served extends Offer implements Handle {
     while (this.#running >= this.#limit) await this.#changes.until(() => this.#running < this.#limit);
     this.#running += 1;
     try {
-      if (!this.failsOnUnsubscribe) await this.#confirm();
       job.context.signal.throwIfAborted();
       await this.#run(job);
     } catch (error) {
@@ -180,15 +182,37 @@ export class Served extends Offer implements Handle {
   [Symbol.asyncDispose](): Promise<void> {
     return this.stop();
   }
+}
+
+/** Begins a client's runs one at a time, so that the node knows which of them a blocking handler holds up. */
+export class Starter {
+  readonly #connection: Connection;
+  #askedAt = Number.NEGATIVE_INFINITY;
+  #last: Promise<unknown> = Promise.resolve();
+
+  constructor(connection: Connection) {
+    this.#connection = connection;
+  }
+
+  /** Calls `handler`, unless the node has taken the run back. A node that wants to know has set `announces`. */
+  async run<T>(job: Job, announces: boolean | undefined, handler: () => T): Promise<T> {
+    const begun = this.#last.then(async () => {
+      await this.#confirm();
+      await this.#confirm(); // the loop may have been blocked during the first request
+      job.context.signal.throwIfAborted();
+      if (announces) await job.announce();
+      return { outcome: handler() }; // the next run waits only for the synchronous part
+    });
+    this.#last = begun.catch(() => {});
+    return (await begun).outcome;
+  }
 
   /** Waits for a recent answer of the node. A thawed process may read a run before it learns that it has lost it. */
   async #confirm(): Promise<void> {
-    if (performance.now() - this.#askedAt > FRESH_MS) {
-      const ping = { to: "fdn.node.ping", channel: "coordination", body: NIL } as const;
-      this.#askedAt = performance.now();
-      // A lost connection ends the request, and cancels the jobs.
-      this.#answered = this.connection.request({ ...ping, deadline: Number.POSITIVE_INFINITY }).catch(() => {});
-    }
-    await this.#answered;
+    if (performance.now() - this.#askedAt <= FRESH_MS) return;
+    const ping = { to: "fdn.node.ping", channel: "coordination", body: NIL } as const;
+    this.#askedAt = performance.now();
+    // A lost connection ends the request, and cancels the jobs.
+    await this.#connection.request({ ...ping, deadline: Number.POSITIVE_INFINITY }).catch(() => {});
   }
 }

@@ -1,13 +1,15 @@
 // Values and their MessagePack: section 4.25 of the specification. A value arrives as itself, or is refused.
 
-import { Decoder, Encoder, ExtData } from "@msgpack/msgpack";
+import { types } from "node:util";
+import { decodeTimestampToTimeSpec, Encoder, ExtData } from "@msgpack/msgpack";
 import { FdnError } from "./errors.js";
+import { Reader } from "./reader.js";
 
+const TIMESTAMP = -1;
 const BUFFER = 1;
 const ARRAY = 2;
 const BODY = 3;
 const DEPTH_MAX = 100;
-const MARK = "\0"; // begins a decoded key that is no plain text
 
 const TYPED = {
   "|i1": Int8Array,
@@ -35,14 +37,8 @@ export class NdArray {
 }
 
 const encoder = new Encoder({ useBigInt64: true, maxDepth: DEPTH_MAX + 2 });
-const decoder = new Decoder({
-  useBigInt64: true,
-  mapKeyConverter(key) {
-    if (typeof key === "string") return key.startsWith(MARK) ? `${MARK}s${key}` : key;
-    if (typeof key === "number" || typeof key === "bigint") return `${MARK}n${key}`;
-    throw new Error("a map has a key that is neither text nor a number");
-  },
-});
+// A Date holds milliseconds. One that is passed on unchanged keeps the microseconds that it came with.
+const finer = new WeakMap<Date, { time: number; extension: ExtData }>();
 
 /** Returns the MessagePack of a value. Throws `bad_request` for a value that would not arrive as itself. */
 export function encode(value: unknown): Uint8Array {
@@ -55,13 +51,15 @@ export function encode(value: unknown): Uint8Array {
 export function decode(bytes: Uint8Array, attachments: readonly Uint8Array[] = []): unknown {
   try {
     const left: (Uint8Array | undefined)[] = [...attachments];
-    let value = decoder.decode(bytes);
+    const onExtension = (type: number, data: Buffer) => revive(type, data, left);
+    let value = new Reader(bytes, onExtension).whole();
     if (value instanceof ExtData && value.type === BODY) {
-      const index = indexOf(value);
-      value = decoder.decode(take(left, index));
+      const index = Buffer.from(value.data as Uint8Array).readUInt16BE();
+      const body = take(left, index);
       left.splice(index, 1);
+      value = new Reader(body, onExtension).whole();
     }
-    return revive(value, left, 0);
+    return value;
   } catch (cause) {
     throw new FdnError("bad_request", `a value cannot be read: ${(cause as Error).message}`, { cause });
   }
@@ -91,29 +89,42 @@ function prepare(value: unknown, depth: number, found: { hasMap: boolean }): unk
   }
 }
 
+/** No test compares prototypes, because Jest and `node:vm` make objects in a realm with other ones. */
 function prepareObject(value: object, inner: (item: unknown) => unknown, found: { hasMap: boolean }): unknown {
   if (Array.isArray(value)) return value.map(inner);
   const prototype = Object.getPrototypeOf(value);
-  if (prototype === Object.prototype || prototype === null) {
+  if (prototype === null || (Object.getPrototypeOf(prototype) === null && Object.hasOwn(prototype, "isPrototypeOf"))) {
     const entries = Object.entries(value).filter(([, item]) => item !== undefined);
     return Object.fromEntries(entries.map(([key, item]) => [inner(key), inner(item)]));
   }
-  if (value instanceof Uint8Array || value instanceof ExtData) return value;
-  if (value instanceof Date) return Number.isNaN(value.getTime()) ? refuse("an invalid Date") : value;
+  if (types.isUint8Array(value) || value instanceof ExtData) return value;
+  if (types.isDate(value)) {
+    const time = value.getTime();
+    const received = finer.get(value);
+    return received?.time === time
+      ? received.extension
+      : Number.isNaN(time)
+        ? refuse("an invalid Date")
+        : new Date(time);
+  }
   if (value instanceof NdArray) return new ExtData(ARRAY, encode([value.dtype, value.shape, value.order, value.data]));
-  if (value instanceof Map) {
+  if (types.isMap(value)) {
     found.hasMap = true;
-    const keyOf = (key: unknown) => (typeof key === "object" ? refuse("a Map with an object as key") : inner(key));
+    const keyOf = (key: unknown) => (isKey(key) ? inner(key) : refuse("a Map with an object as key"));
     return new Map([...value].map(([key, item]) => [keyOf(key), inner(item)]));
   }
-  for (const [dtype, kind] of Object.entries(TYPED)) {
-    if (value instanceof kind) {
-      return inner(
-        new NdArray(dtype, [value.length], new Uint8Array(value.buffer, value.byteOffset, value.byteLength)),
-      );
-    }
+  if (types.isTypedArray(value)) {
+    const dtype = Object.entries(TYPED).find(([, kind]) => kind.name === value[Symbol.toStringTag])?.[0];
+    const data = new Uint8Array(value.buffer, value.byteOffset, value.byteLength);
+    if (dtype) return inner(new NdArray(dtype, [value.length], data));
   }
   return refuse(`an instance of ${prototype.constructor?.name ?? "an unknown class"}`);
+}
+
+/** Whether Python can take a value as a key. */
+function isKey(key: unknown, depth = 0): boolean {
+  if (Array.isArray(key)) return depth < DEPTH_MAX && key.every((item) => isKey(item, depth + 1));
+  return typeof key !== "object" || key === null || types.isUint8Array(key) || types.isDate(key);
 }
 
 /** Writes the containers here, because the encoder knows only maps whose keys are text. */
@@ -131,41 +142,23 @@ function header(short: number, long: number, count: number): Uint8Array {
   return count < 16 ? Uint8Array.of(short | count) : Uint8Array.of(long, count >> 24, count >> 16, count >> 8, count);
 }
 
-const narrow = (value: bigint): number | bigint => (Number.isSafeInteger(Number(value)) ? Number(value) : value);
-
-function revive(value: unknown, left: (Uint8Array | undefined)[], depth: number): unknown {
-  if (typeof value === "bigint") return narrow(value);
-  if (typeof value !== "object" || value === null || value instanceof Date) return value;
-  if (value instanceof Uint8Array) return new Uint8Array(value); // a view would keep its whole batch alive
-  if (value instanceof ExtData) return reviveExtension(value, left);
-  if (depth > 10 * DEPTH_MAX) throw new Error("it is nested too deeply");
-  if (Array.isArray(value)) return value.map((item) => revive(item, left, depth + 1));
-  const record = value as Record<string, unknown>;
-  const keys = Object.keys(record);
-  for (const key of keys) record[key] = revive(record[key], left, depth + 1);
-  if (!keys.some((key) => key.startsWith(MARK))) return record;
-  const entries = keys.map((key) => [keyOf(key), record[key]] as const);
-  return entries.every(([key]) => typeof key === "string") ? Object.fromEntries(entries) : new Map(entries);
-}
-
-function keyOf(key: string): string | number | bigint {
-  if (!key.startsWith(MARK)) return key;
-  const rest = key.slice(2);
-  if (key[1] === "s") return rest;
-  return /^-?\d+$/.test(rest) ? narrow(BigInt(rest)) : Number(rest);
-}
-
-function reviveExtension(extension: ExtData, left: (Uint8Array | undefined)[]): unknown {
-  if (extension.type === BUFFER) return new Uint8Array(take(left, indexOf(extension)));
-  if (extension.type !== ARRAY) return extension;
+function revive(type: number, data: Buffer, left: (Uint8Array | undefined)[]): unknown {
+  if (type === TIMESTAMP) return dateOf(data);
+  if (type === BUFFER) return new Uint8Array(take(left, data.readUInt16BE()));
+  if (type !== ARRAY) return new ExtData(type, new Uint8Array(data));
   type Fields = [dtype: string, shape: number[], order: "C" | "F", data: Uint8Array | number];
-  const [dtype, shape, order, data] = decoder.decode(extension.data as Uint8Array) as Fields;
-  const bytes = new Uint8Array(typeof data === "number" ? take(left, data) : data);
+  const [dtype, shape, order, held] = new Reader(data, () => undefined).whole() as Fields;
+  const bytes = new Uint8Array(typeof held === "number" ? take(left, held) : held);
   if (shape.length !== 1 || !Object.hasOwn(TYPED, dtype)) return new NdArray(dtype, shape, bytes, order);
   return new TYPED[dtype as keyof typeof TYPED](bytes.buffer);
 }
 
-const indexOf = (extension: ExtData): number => Buffer.from(extension.data as Uint8Array).readUInt16BE();
+function dateOf(data: Buffer): Date {
+  const { sec, nsec } = decodeTimestampToTimeSpec(data);
+  const date = new Date(sec * 1000 + Math.floor(nsec / 1e6));
+  if (nsec % 1e6) finer.set(date, { time: date.getTime(), extension: new ExtData(TIMESTAMP, new Uint8Array(data)) });
+  return date;
+}
 
 /** Gives each attachment once, so that a body which names one a million times cannot fill the memory. */
 function take(left: (Uint8Array | undefined)[], index: number): Uint8Array {

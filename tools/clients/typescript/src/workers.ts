@@ -4,7 +4,7 @@ import type { Connection } from "./connection.js";
 import { type FdnError, NoRetryError } from "./errors.js";
 import type { ConsumeOptions, DurableEvent } from "./events.js";
 import { snakeCase } from "./options.js";
-import { type Context, Served } from "./serving.js";
+import { type Context, Served, type Starter } from "./serving.js";
 import { type Duration, seconds } from "./time.js";
 import { encode } from "./values.js";
 import { NIL } from "./wire.js";
@@ -53,7 +53,7 @@ export interface TaskContext extends Context {
   progress(done: number, total?: number, message?: string): void;
 }
 
-type Run = { id: string; attempt: number; args: unknown[]; kwargs: Record<string, unknown> };
+type Run = { id: string; attempt: number; args: unknown[]; kwargs: Record<string, unknown>; announce?: boolean };
 
 const DURATIONS = ["backoff", "backoff_max", "timeout", "keep", "every"];
 
@@ -90,6 +90,7 @@ function inputOf(name: string, { args, kwargs }: Run, parameters: readonly strin
 
 export function worker(
   connection: Connection,
+  starter: Starter,
   name: string,
   handler: (input: never, task: TaskContext) => unknown,
   options: WorkOptions,
@@ -103,13 +104,15 @@ export function worker(
       attempt: run.attempt,
       progress: (done, total, message) => job.report({ done, total, message }),
     };
-    const result = await handler(inputOf(name, run, options.parameters ?? []) as never, task);
+    const input = inputOf(name, run, options.parameters ?? []);
+    const result = await starter.run(job, run.announce, () => handler(input as never, task));
     await job.succeed(await final(() => encode(result)), true);
   });
 }
 
 export function consumer(
   connection: Connection,
+  starter: Starter,
   pattern: string,
   handler: (event: DurableEvent<never>) => unknown,
   options: ConsumeOptions,
@@ -117,8 +120,9 @@ export function consumer(
   const { signal: _, timeout: __, group, since, ...others } = options;
   const fields = { ...wireOptions(others), pattern, since: since instanceof Date ? since.getTime() / 1000 : since };
   return new Served(connection, `fdn.durable.${group ?? ""}`, fields, options.concurrency ?? 1, async (job) => {
-    const event = (await job.body()) as Omit<DurableEvent<never>, "at"> & { at: number };
-    await handler({ ...event, ...job.context, at: new Date(event.at * 1000) });
+    type Delivery = Omit<DurableEvent<never>, "at"> & { at: number; announce?: boolean };
+    const { announce, ...event } = (await job.body()) as Delivery;
+    await starter.run(job, announce, () => handler({ ...event, ...job.context, at: new Date(event.at * 1000) }));
     await job.succeed(NIL, false);
   });
 }

@@ -46,7 +46,7 @@ test("any other value is refused", () => {
 });
 
 test("an unreadable body fails only its own envelope", () => {
-  const bodies = [Buffer.from("81a95f5f70726f746f5f5f01", "hex"), encode("good")];
+  const bodies = [Buffer.from("d40301", "hex"), encode("good")];
   const parts = bodies.flatMap((body) => encodeEnvelope({ kind: Kind.REPLY, id: 2n ** 64n - 1n, body }, 0));
   const [bad, good] = decodeBatch(encodeBatch(2, parts), []);
   assert.throws(() => bad?.value(), { code: "bad_request" });

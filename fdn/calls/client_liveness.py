@@ -1,0 +1,92 @@
+"""Tells whether the thread that runs a client's handlers is free. libzmq's heartbeats pass a blocked event loop.
+
+The node asks with a CALL that this thread must answer: after a second of silence, and when it has a doubt.
+Wire format: spec 0001, section 4.7.
+"""
+
+import asyncio
+import contextlib
+import contextvars
+from collections.abc import Callable, Coroutine
+from typing import Any, Final
+
+from fdn.calls.stream_calls import OpenCall, StreamCaller
+from fdn.errors import Error
+from fdn.runtime.links.sessions import Session
+
+__all__ = ("BEGUN", "ClientLiveness")
+
+BEGUN: Final = "begun"  # the feature in a client's HELLO, and the `to` of the ACK that announces a run
+_PING: Final = "fdn.client.ping"
+_SILENCE_S: Final = 1.0
+_PATIENCE_S: Final = 0.5  # for the ping that follows a silence
+_LATE_S: Final = 0.1  # a timer that fires this late shows that the node itself was held up
+
+
+class ClientLiveness:
+    """The working thread of one connection. A client without the feature `begun` always counts as free.
+
+    Attributes:
+        is_told: Whether the client has the feature.
+        is_blocked: Whether a ping has run out of time, and is still unanswered.
+        heard_at: The loop time of the thread's last sign of life.
+        watchers: Called at each change of `is_blocked`.
+        unannounced: What to call when the client announces a run, by the id of its CALL.
+    """
+
+    def __init__(self, session: Session, streams: StreamCaller) -> None:
+        self.is_told = BEGUN in session.hello.features
+        self.is_blocked = False
+        self.heard_at = 0.0
+        self.watchers: set[Callable[[], None]] = set()
+        self.unannounced: dict[int, Callable[[], None]] = {}
+        self._session = session
+        self._streams = streams
+        self._loop = asyncio.get_running_loop()
+        self._ping: asyncio.Task[None] | None = None
+        self._watching = self._start(self._watch()) if self.is_told else None
+
+    async def answers(self, timeout_s: float) -> bool:
+        """Return whether the thread answers in time. Otherwise the client is blocked until it does."""
+        if self._ping is None or self._ping.done():
+            self._ping = self._start(self._ask())
+        ping, due_at = self._ping, self._loop.time() + timeout_s
+        await asyncio.wait([ping], timeout=timeout_s)
+        if self._loop.time() > due_at + _LATE_S:
+            await asyncio.wait([ping], timeout=timeout_s)
+        if not ping.done():
+            self._set_blocked(True)
+        return ping.done()
+
+    def close(self) -> None:
+        """Ask no more."""
+        for task in filter(None, (self._ping, self._watching)):
+            task.cancel()
+
+    def _start(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
+        return self._loop.create_task(work, name="fdn-client-ping", context=contextvars.Context())
+
+    async def _watch(self) -> None:
+        while True:
+            await asyncio.sleep(_SILENCE_S)
+            if self._loop.time() - self.heard_at >= _SILENCE_S / 2:
+                await self.answers(_PATIENCE_S)
+
+    async def _ask(self) -> None:
+        call: OpenCall | None = None
+        try:
+            with contextlib.suppress(Error):  # any answer counts, and a lost client is given up elsewhere
+                call = await self._streams.open_to_client(self._session, _PING, None, None, {}, 0.0)
+                while call.received.take() is None and not call.received.ended:
+                    await call.received.wait()
+        finally:
+            if call is not None:
+                call.close()
+        self.heard_at = self._loop.time()
+        self._set_blocked(False)
+
+    def _set_blocked(self, is_blocked: bool) -> None:
+        if is_blocked != self.is_blocked:
+            self.is_blocked = is_blocked
+            for watcher in list(self.watchers):
+                watcher()

@@ -1,0 +1,48 @@
+"""Keeps the digits of a JSON number that a float would round, where the handler takes a `Decimal`."""
+
+import decimal
+import math
+from typing import Any
+
+from fdn.cli.output import note
+from fdn.errors import Error
+from fdn.values.json_numbers import WrittenNumber, read_number
+
+__all__ = ("note_rounded", "read_float", "with_digits")
+
+
+def read_float(text: str) -> float:
+    """The `parse_float` for JSON on the command line. Only a number that a float would round keeps its text."""
+    number = float(text)
+    return number if math.isinf(number) or decimal.Decimal(text) == decimal.Decimal(repr(number)) else read_number(text)
+
+
+def with_digits(client: Any, target: str, payload: Any) -> Any:
+    """Return a call's payload with such numbers as text, where its signature has a `Decimal`. Name the other ones."""
+    if not _rounded(payload):
+        return payload
+    from fdn.cli.gathered import ask_members
+    from fdn.services.gateway.bodies import input_of, with_decimals
+    from fdn.services.schema.requests import DescribeCluster
+
+    try:
+        document = ask_members(client, DescribeCluster()).document
+    except Error:
+        pass  # the note below tells the consequence
+    else:
+        signature = (document["streams"] | document["services"]).get(target.partition("@")[0], {})
+        payload = with_decimals(payload, input_of(signature, payload), document["$defs"])
+    note_rounded(payload)
+    return payload
+
+
+def note_rounded(payload: Any) -> None:
+    """Name the first number of a payload that loses digits."""
+    for number in _rounded(payload)[:1]:
+        note(f"note: {number} is sent as the number {float(number)!r}; write it in quotes to send text")
+
+
+def _rounded(value: Any) -> list[WrittenNumber]:
+    if isinstance(value, dict | list):
+        return [it for each in (value.values() if isinstance(value, dict) else value) for it in _rounded(each)]
+    return [value] if isinstance(value, WrittenNumber) else []

@@ -1,0 +1,235 @@
+"""Does to a decoded value what msgspec leaves undone: it stores dataclasses' defaults, and runs pydantic's checks.
+
+msgspec leaves a default on the dataclass itself, and then encodes the instance without that field. The checks apply to
+new input only, so that stored values keep loading. A type that needs neither step has no completion, and costs nothing.
+"""
+
+import dataclasses
+import datetime
+import decimal
+import functools
+import logging
+import typing
+import uuid
+from collections.abc import Callable
+from typing import Annotated, Any, Final, TypeAlias
+
+import msgspec
+import msgspec.inspect as kinds
+
+from fdn.messages.descriptions import Constrained, RecordType, describe, pydantic_fields, types_in
+from fdn.messages.models import validator_of
+
+__all__ = ("CompletingDecoder", "completing")
+
+_Completion: TypeAlias = Callable[[Any], Any]
+_D = typing.TypeVar("_D", bound="msgspec.msgpack.Decoder[Any] | msgspec.json.Decoder[Any]")
+_log = logging.getLogger(__name__)
+_CLASSES: Final[dict[type, type]] = {
+    kinds.BoolType: bool,
+    kinds.IntType: int,
+    kinds.FloatType: float,
+    kinds.StrType: str,
+    kinds.BytesType: bytes,
+    kinds.DecimalType: decimal.Decimal,
+    kinds.UUIDType: uuid.UUID,
+    kinds.DateTimeType: datetime.datetime,
+    kinds.DateType: datetime.date,
+    kinds.TimeType: datetime.time,
+    kinds.TimeDeltaType: datetime.timedelta,
+    kinds.ListType: list,
+    kinds.SetType: set,
+    kinds.FrozenSetType: frozenset,
+    kinds.VarTupleType: tuple,
+    kinds.TupleType: tuple,
+    kinds.DictType: dict,
+    kinds.TypedDictType: dict,
+}
+
+
+class _Refusal(ValueError):
+    """A check has failed. Each container adds its step to `path`."""
+
+    path = ""
+
+    def __str__(self) -> str:
+        return f"{self.args[0]} - at `${self.path}`"
+
+
+class CompletingDecoder:
+    """A msgspec decoder whose values are completed. `complete` may change its argument, and raises `ValueError`."""
+
+    def __init__(self, decoder: Any, complete: _Completion) -> None:
+        self.type = decoder.type
+        self.complete = complete
+        self._decode = decoder.decode
+
+    def decode(self, data: Any) -> Any:
+        return self.complete(self._decode(data))
+
+
+def completing(decoder: _D, *, checks: bool = False) -> _D:
+    """Return a decoder that completes its values, or `decoder` itself if they need nothing."""
+    complete = _Compiler(checks).compile(describe(decoder.type), checks)
+    return decoder if complete is None else typing.cast(_D, CompletingDecoder(decoder, complete))
+
+
+class _Compiler:
+    """Makes the completion of a description.
+
+    `checks` is off within a pydantic dataclass, which checks its own fields. It passes over each class within it.
+    """
+
+    def __init__(self, is_new: bool) -> None:
+        self._is_new = is_new
+        self._records: dict[tuple[int, bool], _Completion] = {}
+
+    def compile(self, kind: Any, checks: bool) -> _Completion | None:
+        if not any(map(self._has_work, types_in(kind))):
+            return None
+        match kind:
+            case Constrained() if checks:
+                return _in_turn(self.compile(kind.type, checks), _check_of(kind))
+            case kinds.Metadata():
+                return self.compile(kind.type, checks)
+            case kinds.UnionType():
+                members = {cls: self.compile(it, checks) for it in kind.types for cls in _classes_of(it)}
+                return lambda value: (members.get(type(value)) or _same)(value)
+            case kinds.CollectionType():
+                item = self.compile(kind.item_type, checks) or _same
+                return lambda value: type(value)([_at(at, item, it) for at, it in enumerate(value)])
+            case kinds.TupleType():
+                places = [self.compile(it, checks) or _same for it in kind.item_types]
+                return lambda value: tuple(_at(at, places[at], it) for at, it in enumerate(value))
+            case kinds.DictType():
+                key, entry = (self.compile(it, checks) or _same for it in (kind.key_type, kind.value_type))
+                return lambda value: {_at(name, key, name): _at(name, entry, it) for name, it in value.items()}
+        return self._record(kind, checks)
+
+    def _has_work(self, kind: kinds.Type) -> bool:
+        is_checked = isinstance(kind, Constrained) or pydantic_fields(kind) is not None
+        return (self._is_new and is_checked) or bool(_defaults_of(kind))
+
+    def _record(self, kind: RecordType, checks: bool) -> _Completion:
+        is_class = isinstance(kind, kinds.StructType | kinds.DataclassType)
+        is_pydantic = pydantic_fields(kind) is not None
+        checks = self._is_new and not is_pydantic if is_class else checks
+        if (known := self._records.get((id(kind), checks))) is not None:
+            return known
+        fields: list[tuple[str, _Completion]] = []
+        defaults = _defaults_of(kind)
+
+        def complete_map(value: Any) -> Any:
+            return value | {name: _at(name, step, value[name]) for name, step in fields if name in value}
+
+        def complete_tuple(value: Any) -> Any:
+            return value._replace(**{name: _at(name, step, getattr(value, name)) for name, step in fields})
+
+        def complete_object(value: Any) -> Any:
+            for name, missing, make in defaults:
+                if getattr(value, name, missing) is missing:
+                    object.__setattr__(value, name, make())
+            for name, step in fields:
+                held = getattr(value, name, None)
+                if type(held) in classes[name] and held is not declared.get(name):
+                    put(value, name, _at(name, step, held))
+            return value
+
+        # No check applies to the program's own values: a default, or another class from `__post_init__`.
+        declared = {it.name: it.default for it in kind.fields}
+        classes = {it.name: _classes_of(it.type) for it in kind.fields}
+        put = msgspec.structs.force_setattr if isinstance(kind, kinds.StructType) else object.__setattr__
+        complete: _Completion = complete_map if isinstance(kind, kinds.TypedDictType) else complete_tuple
+        if is_class:
+            complete = _in_turn(complete_object, _rebuilder_of(kind) if is_pydantic and self._is_new else None)
+        self._records[id(kind), checks] = complete  # before the fields, which may refer to this record
+        fields += [(it.name, step) for it in kind.fields if (step := self.compile(it.type, checks))]
+        return complete
+
+
+def _same(value: Any) -> Any:
+    return value
+
+
+def _in_turn(first: _Completion | None, second: _Completion | None) -> _Completion:
+    return (lambda value: second(first(value))) if first and second else first or second or _same
+
+
+def _at(place: Any, complete: _Completion, value: Any) -> Any:
+    try:
+        return complete(value)
+    except _Refusal as refusal:
+        refusal.path = (f".{place:.100}" if isinstance(place, str) else f"[{place!r:.100}]") + refusal.path
+        raise
+
+
+def _classes_of(kind: Any) -> list[Any]:
+    """Return the classes of a type's decoded values."""
+    if isinstance(kind, kinds.Metadata):
+        return _classes_of(kind.type)
+    if isinstance(kind, kinds.UnionType):
+        return [cls for it in kind.types for cls in _classes_of(it)]
+    if isinstance(kind, kinds.LiteralType):
+        return [*map(type, kind.values)]
+    if isinstance(kind, kinds.AnyType):
+        return [*_CLASSES.values()]
+    cls = _CLASSES.get(type(kind)) or getattr(kind, "cls", None)
+    return [typing.get_origin(cls) or cls]
+
+
+def _markers_of(kind: Any) -> dict[str, Any]:
+    """Return the `FieldInfo` that msgspec takes for the default of a pydantic dataclass's field."""
+    fields = dataclasses.fields(*_classes_of(kind)) if pydantic_fields(kind) else ()
+    return {it.name: it.default for it in fields if hasattr(it.default, "is_required")}
+
+
+def _defaults_of(kind: Any) -> list[tuple[str, Any, Callable[[], Any]]]:
+    """Return the name, the value that shows its absence, and the maker of each default that msgspec does not store."""
+    if not isinstance(kind, kinds.DataclassType):
+        return []
+    [cls], markers = _classes_of(kind), _markers_of(kind)
+    defaults: list[tuple[str, Any, Callable[[], Any]]] = []
+    for field in dataclasses.fields(cls):
+        if field.name in markers and not field.default.is_required():  # type: ignore[union-attr]
+            make = functools.partial(markers[field.name].get_default, call_default_factory=True, validated_data={})
+            defaults.append((field.name, field.default, make))
+        elif field.name not in markers and getattr(cls, field.name, dataclasses) is field.default:
+            defaults.append((field.name, field.default, functools.partial(_same, field.default)))
+    return defaults
+
+
+def _refusing(annotation: Any) -> _Completion:
+    validate = validator_of(annotation)
+
+    def check(value: Any) -> Any:
+        try:
+            return validate(value)
+        except ValueError as error:
+            raise _Refusal(str(error)) from error
+
+    return check
+
+
+def _check_of(kind: Constrained) -> _Completion | None:
+    """Let pydantic check the outermost level only, because it knows no Struct, and the inner levels are complete."""
+    classes = _classes_of(kind)
+    is_scalar = not any(isinstance(it, RecordType | Constrained | kinds.CustomType) for it in types_in(kind.type))
+    base = kind.annotation if is_scalar else classes[0] if classes in ([list], [set], [tuple], [dict]) else Any
+    try:
+        check = _refusing(Annotated[(base, *kind.metadata)])
+    except (TypeError, RuntimeError) as error:
+        _log.warning("pydantic cannot apply %r to %r, so fdn does not: %s", kind.metadata, kind.annotation, error)
+        return None
+    return check if is_scalar else lambda value: None if value is None else check(value)
+
+
+def _rebuilder_of(kind: Any) -> _Completion:
+    [cls], markers = _classes_of(kind), _markers_of(kind)
+    names = [it.name for it in dataclasses.fields(cls) if it.init]
+    check = _refusing(kind.cls)
+
+    def rebuild(value: Any) -> Any:
+        given = {name: getattr(value, name) for name in names}
+        return check({name: it for name, it in given.items() if it is not markers.get(name, check)})
+
+    return rebuild

@@ -1,0 +1,132 @@
+"""The one description of an annotation, from which validation, JSON Schema, the gateway and the stubs are derived.
+
+A description is the tree of `msgspec.inspect`. That tree omits pydantic's constraints, so `describe` adds them.
+A pydantic model is a leaf, because pydantic validates and describes it.
+"""
+
+import sys
+import types
+import typing
+from collections.abc import Iterator, Mapping
+from typing import Annotated, Any, Final
+
+import msgspec
+import msgspec.inspect as kinds
+
+from fdn.messages.models import decodable
+from fdn.values import annotations
+
+__all__ = ("Constrained", "RecordType", "describe", "pydantic_fields", "types_in")
+
+RecordType: typing.TypeAlias = kinds.StructType | kinds.DataclassType | kinds.TypedDictType | kinds.NamedTupleType
+_WRAPPERS: Final = ("Required", "NotRequired", "ReadOnly", "Final")  # of `typing` and `typing_extensions`
+# These classes of pydantic change how a value is written. Outside a model, fdn writes the plain value.
+_ENCODINGS: Final = ("EncodedBytes", "EncodedStr", "Json")
+
+
+class Constrained(kinds.Metadata, kw_only=True):
+    """A type with constraints or validators for pydantic. `annotation` is the type without that `metadata`."""
+
+    annotation: Any
+    metadata: tuple[Any, ...]
+
+
+def describe(annotation: Any) -> kinds.Type:
+    """Return the description of an annotation.
+
+    Raises:
+        TypeError: msgspec and pydantic both refuse the annotation.
+    """
+    annotation = decodable(annotation)
+    plain = kinds.type_info(annotation)
+    return _constrained(plain, annotation, {}, set()) if "pydantic" in sys.modules else plain
+
+
+def types_in(description: kinds.Type, *, only_required: bool = False) -> Iterator[kinds.Type]:
+    """Yield a type and each type within it, once. With `only_required`, skip the fields that have defaults."""
+    waiting: list[Any] = [description]
+    seen: set[int] = set()
+    while waiting:
+        if (kind := waiting.pop()) is not None and id(kind) not in seen:
+            seen.add(id(kind))
+            yield kind
+            waiting += (getattr(kind, part, None) for part in ("item_type", "key_type", "value_type", "type"))
+            waiting += (*getattr(kind, "types", ()), *getattr(kind, "item_types", ()))
+            waiting += (it.type for it in getattr(kind, "fields", ()) if it.required or not only_required)
+
+
+def pydantic_fields(kind: kinds.Type) -> Mapping[str, Any] | None:
+    """Return the `FieldInfo` of each field of a pydantic dataclass, or None for any other type."""
+    if not isinstance(kind, kinds.DataclassType):
+        return None
+    own = vars(typing.get_origin(kind.cls) or kind.cls)
+    return own.get("__pydantic_fields__") if "__pydantic_validator__" in own else None
+
+
+def _constrained(kind: Any, annotation: Any, bound: Mapping[Any, Any], seen: set[int]) -> Any:
+    """Return `kind` with the constraints of its annotation. `bound` has the arguments of its generic class."""
+    annotation, metadata = _unwrapped(annotations.resolved(annotation, bound))
+    inner = kind.type if isinstance(kind, kinds.Metadata) else kind
+    arguments = [it for it in typing.get_args(annotation) if it is not msgspec.UnsetType]
+    if isinstance(inner, RecordType) and not _is_union(annotation):
+        _constrain_fields(inner, seen)
+    elif _is_union(annotation):
+        members = getattr(inner, "types", (inner,))
+        if len(members) != len(arguments):  # msgspec has merged or flattened some
+            members = [kinds.type_info(it) for it in arguments]
+        members = [_constrained(it, arguments[at], {}, seen) for at, it in enumerate(members)]
+        inner = kinds.UnionType(tuple(members)) if len(members) > 1 else members[0]
+    elif isinstance(inner, kinds.CollectionType) and arguments:
+        inner.item_type = _constrained(inner.item_type, arguments[0], {}, seen)
+    elif isinstance(inner, kinds.TupleType):
+        inner.item_types = tuple(_constrained(it, arguments[at], {}, seen) for at, it in enumerate(inner.item_types))
+    elif isinstance(inner, kinds.DictType) and len(arguments) == 2:
+        inner.key_type = _constrained(inner.key_type, arguments[0], {}, seen)
+        inner.value_type = _constrained(inner.value_type, arguments[1], {}, seen)
+    kind = msgspec.structs.replace(kind, type=inner) if isinstance(kind, kinds.Metadata) else inner
+    return Constrained(kind, annotation=annotation, metadata=metadata) if metadata else kind
+
+
+def _constrain_fields(record: RecordType, seen: set[int]) -> None:
+    if id(record) in seen:
+        return
+    seen.add(id(record))
+    cls = typing.get_origin(record.cls) or record.cls
+    bound = dict(zip(getattr(cls, "__parameters__", ()), typing.get_args(record.cls), strict=False))
+    try:
+        hints = annotations.hints_of(cls)
+    except NameError:  # such as a `ClassVar` whose type is imported only for type checkers
+        return
+    for field in record.fields:
+        hint = hints.get(field.name, Any)
+        if (info := (pydantic_fields(record) or {}).get(field.name)) is not None:
+            hint = Annotated[(info.annotation, *info.metadata, None)]
+            field.required = info.is_required()
+            field.default = msgspec.NODEFAULT if field.required or info.default_factory else info.default
+        field.type = _constrained(field.type, hint, bound, seen)
+
+
+def _unwrapped(annotation: Any) -> tuple[Any, tuple[Any, ...]]:
+    """Return an annotation without `Annotated`, `NewType` and the like, and its metadata for pydantic."""
+    metadata: tuple[Any, ...] = ()
+    while True:
+        origin = typing.get_origin(annotation)
+        if origin is Annotated:
+            metadata = (*filter(_is_for_pydantic, annotation.__metadata__), *metadata)
+            annotation = annotation.__origin__
+        elif getattr(origin, "_name", "") in _WRAPPERS:
+            [annotation] = typing.get_args(annotation)
+        elif hasattr(annotation, "__supertype__"):
+            annotation = annotation.__supertype__
+        else:
+            return annotation, metadata
+
+
+def _is_for_pydantic(metadata: Any) -> bool:
+    families = {it.__module__.partition(".")[0] for it in type(metadata).__mro__}
+    is_known = bool(families & {"pydantic", "annotated_types"}) or hasattr(metadata, "__get_pydantic_core_schema__")
+    return is_known and type(metadata).__name__ not in _ENCODINGS
+
+
+def _is_union(annotation: Any) -> bool:
+    return typing.get_origin(annotation) in (typing.Union, types.UnionType)

@@ -1,0 +1,113 @@
+"""Pydantic's own schemas, corrected to what fdn sends. Only a program with pydantic imports this module."""
+
+import enum
+from typing import Annotated, Any, Literal
+
+import pydantic
+from pydantic.json_schema import GenerateJsonSchema
+
+from fdn.messages.descriptions import Constrained
+from fdn.messages.models import reads_own_aliases
+from fdn.services.schema import forms
+from fdn.services.schema.forms import REF, Schema
+
+__all__ = ("constraints_of", "schema_of")
+
+_CONSTRAINTS = (
+    *("minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum", "multipleOf", "pattern", "description"),
+    *("minLength", "maxLength", "minItems", "maxItems", "minProperties", "maxProperties"),
+)
+_STAND_INS = {"integer": int, "number": float, "string": str, "array": list, "object": dict}
+
+
+def schema_of(annotation: Any, *, is_result: bool) -> tuple[Schema, dict[str, Schema]]:
+    """Return the schema of a type that pydantic validates, and its definitions. Both are empty if pydantic has none."""
+    mode: Literal["validation", "serialization"] = "serialization" if is_result else "validation"
+    try:
+        adapter = pydantic.TypeAdapter(list[annotation])  # so that a model gets a definition
+        holder = adapter.json_schema(
+            by_alias=not is_result or reads_own_aliases(adapter.core_schema),
+            ref_template=REF + "{model}",
+            schema_generator=_Generator,
+            mode=mode,
+        )
+    except pydantic.PydanticUserError:
+        return {}, {}
+    return holder["items"], holder.get("$defs", {})
+
+
+def constraints_of(kind: Constrained, schema: Schema) -> Schema:
+    """Return `schema` with the keywords for the constraints of `kind`, as far as JSON Schema has them."""
+    if "anyOf" in schema:
+        return schema | {"anyOf": [constraints_of(kind, it) for it in schema["anyOf"]]}
+    is_decimal = "x-decimal" in schema
+    stand_in = float if is_decimal else _STAND_INS.get(schema.get("type", ""))
+    if stand_in is None or "contentEncoding" in schema or ("format" in schema and not is_decimal):
+        return schema
+    annotation: Any = Annotated[(stand_in, *kind.metadata)]
+    try:
+        own = pydantic.TypeAdapter(annotation).json_schema()
+    except (TypeError, RuntimeError):
+        return schema
+    return schema | {key: own[key] for key in _CONSTRAINTS if key in own}
+
+
+class _Generator(GenerateJsonSchema):
+    """fdn dumps a model in pydantic's Python mode and for a round trip, and then writes the forms of `forms`."""
+
+    ignored_warning_kinds = {"skipped-choice", "non-serializable-default"}  # noqa: RUF012
+
+    def generate_inner(self, schema: Any) -> Schema:
+        found = super().generate_inner(schema)
+        if "contentEncoding" in found and "format" in found:  # `Base64Bytes`: the model decodes the text itself
+            kept = {key: it for key, it in found.items() if key not in ("contentEncoding", "pattern")}
+            return kept | {"x-encoded": True}
+        return found
+
+    def int_schema(self, schema: Any) -> Schema:
+        return forms.INTEGER | super().int_schema(schema)
+
+    def bytes_schema(self, schema: Any) -> Schema:
+        return forms.bytes_of(schema.get("min_length"), schema.get("max_length"))
+
+    def timedelta_schema(self, schema: Any) -> Schema:
+        return dict(forms.DURATION)
+
+    def decimal_schema(self, schema: Any) -> Schema:
+        bounds = {key: float(schema[key]) for key in ("ge", "gt", "le", "lt", "multiple_of") if key in schema}
+        number = self.float_schema({"type": "float", **bounds})  # type: ignore[typeddict-item]
+        text = {"type": "string", "pattern": f"^{forms.DECIMAL_PATTERN}$"}
+        return {"anyOf": [number | {"x-decimal": True}, text]}
+
+    def enum_schema(self, schema: Any) -> Schema:
+        own = super().enum_schema(schema)
+        if not issubclass(schema["cls"], enum.Flag):
+            return own
+        return {key: it for key, it in own.items() if key != "enum"} | forms.enum_of(schema["cls"])
+
+    def set_schema(self, schema: Any) -> Schema:
+        return self.list_schema(schema)  # a repeated item is accepted
+
+    frozenset_schema = set_schema
+
+    def dict_schema(self, schema: Any) -> Schema:
+        values = self.generate_inner(schema["values_schema"]) if "values_schema" in schema else {}
+        key = self.generate_inner(schema["keys_schema"]) if "keys_schema" in schema else {}
+        found = {"type": "object", "additionalProperties": values or True}
+        self.update_with_validations(found, schema, self.ValidationsMapping.object)
+        return found | forms.keys_of(key, lambda it: self.get_schema_from_definitions(it["$ref"]) or {})
+
+    def tagged_union_schema(self, schema: Any) -> Schema:
+        return {"anyOf": super().tagged_union_schema(schema)["oneOf"]}
+
+    def model_fields_schema(self, schema: Any) -> Schema:
+        return super().model_fields_schema(schema | {"computed_fields": []})
+
+    def dataclass_args_schema(self, schema: Any) -> Schema:
+        return super().dataclass_args_schema(schema | {"computed_fields": []})
+
+    def json_schema(self, schema: Any) -> Schema:
+        return {"type": "string", "contentMediaType": "application/json"}
+
+    def ser_schema(self, schema: Any) -> Schema | None:
+        return None if schema.get("when_used", "").startswith("json") else super().ser_schema(schema)

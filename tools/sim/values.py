@@ -1,0 +1,158 @@
+"""`sim values`: sends values of generated types through a real gateway, a real Node.js process, and storage.
+
+The seeds of a batch share one node, which starts twice on one data directory. All batches share the Node.js process.
+"""
+
+import argparse
+import collections
+import contextlib
+import gc
+import http.client
+import json
+import logging
+import re
+import subprocess
+import sys
+import tempfile
+import types
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import fdn
+import fdn.sync
+from fdn.cli.root import run
+from tools.clients.typescript_build import PACKAGE, TSC, build
+from tools.sim import values_oracle as oracle
+from tools.sim.values_case import Borders, ValueCase, ValueFault
+from tools.sim.values_types import FEATURES
+
+__all__ = ("play", "play_seeds")
+
+_BATCH: Final = 25
+_KINDS: Final = ("changed", "wrongly_refused", "wrongly_accepted", "schema_disagrees", "bad_stub")
+_BORDERS: Final = ("python", "http", "typescript", "command", "constraint", "mutation", "storage", "reload", "stub")
+_SEEDS_FOR_ALL: Final = 200  # from which each feature and each border must occur
+_FAULTS_SHOWN: Final = 50
+
+
+def play(arguments: Sequence[str]) -> int:
+    """Play, and return 1 after any fault."""
+    parser = argparse.ArgumentParser(prog="python3 -m tools sim values", description=__doc__)
+    parser.add_argument("--seeds", type=int, default=None, metavar="N", help="how many seeds (50)")
+    parser.add_argument("--seed", type=int, default=None, metavar="S", help="the first; alone: print its type too")
+    parser.add_argument("--no-mypy", action="store_true", help="do not check the Python stubs with mypy")
+    parser.add_argument("--json", action="store_true", help="a summary for programs")
+    options = parser.parse_args(arguments)
+    first = options.seed or 0
+    count = options.seeds or (50 if options.seed is None else 1)
+    logging.getLogger("fdn").setLevel(logging.ERROR)
+    if count == 1:
+        print(ValueCase(first).source, file=sys.stderr)
+    summary = play_seeds(range(first, first + count), uses_mypy=not options.no_mypy)
+    if options.json:
+        print(json.dumps(summary, indent=2))
+    else:
+        for fault in summary["faults"]:
+            print("seed {seed}, {kind} at {border}: {reason!a}".format(**fault))
+        print(", ".join(f"{key} {summary[key]}" for key in ("seeds", "undeclarable", *_KINDS, "never_reached")))
+    return 1 if summary["faults"] or summary["never_reached"] else 0
+
+
+def play_seeds(seeds: range, *, uses_mypy: bool = True) -> dict[str, Any]:
+    """Return the summary of these seeds. The fault of a whole batch has the batch's first seed."""
+    faults: list[ValueFault] = []
+    reached: collections.Counter[str] = collections.Counter()
+    with tempfile.TemporaryDirectory(prefix="fdn-values-") as name:
+        folder = Path(name)
+        [program] = build(folder, Path(__file__).with_name("values_relay.mjs"))
+        with subprocess.Popen(["node", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as relay:
+            for at in range(0, len(seeds), _BATCH):
+                cases = [ValueCase(seed) for seed in seeds[at : at + _BATCH]]
+                app = fdn.App("values")
+                declared = [it for it in cases if it.declare(app)]
+                reached["undeclarable"] += len(cases) - len(declared)
+                faults += _play_batch(app, declared, folder, relay) if declared else []
+                for case in cases:
+                    faults += case.faults
+                    reached.update(case.reached)
+                    reached.update(case.drawer.used if case in declared else ())
+                    del sys.modules[f"values_{case.seed}"]
+                gc.collect()
+        faults += _check_stubs(folder, uses_mypy)
+    counts = collections.Counter(it.kind for it in faults)
+    expected = (*FEATURES, *_BORDERS) if len(seeds) >= _SEEDS_FOR_ALL else ()
+    first_faults = {(it.seed, it.kind): it for it in reversed(faults)}
+    return {
+        "seeds": len(seeds),
+        "undeclarable": reached.pop("undeclarable"),
+        **{kind: counts[kind] for kind in _KINDS},
+        "reached": dict(sorted(reached.items())),
+        "never_reached": [it for it in expected if not reached[it]],
+        "faults": [it._asdict() for it in sorted(first_faults.values())[:_FAULTS_SHOWN]],
+    }
+
+
+def _play_batch(app: fdn.App, cases: list[ValueCase], folder: Path, relay: "subprocess.Popen[str]") -> list[ValueFault]:
+    first = cases[0].seed
+    faults = []
+    with tempfile.TemporaryDirectory(dir=folder) as data_dir:
+        with _node(app, data_dir) as borders:
+            schemas = borders.openapi["components"]["schemas"]
+            inputs = [borders.schema(it.path, "input") for it in cases]
+            if why := oracle.check_schema({"$defs": schemas, "allOf": inputs}):
+                faults.append(ValueFault(first, "schema_disagrees", "meta-schema", why))
+            _point(relay, borders.address)
+            for case in cases:
+                case.cross(borders)
+            _point(relay, "")
+        with _node(app, data_dir) as borders:
+            for case in cases:
+                case.reload(borders)
+            for form, suffix in (("typescript", "ts"), ("python", "py")):
+                path = folder / f"stubs_{first}.{suffix}"
+                run(["schema", "--join", borders.address, "--format", form, "--out", str(path)])
+            stubs = sys.modules[path.stem] = types.ModuleType(path.stem)
+            try:
+                exec(path.read_text(encoding="utf-8"), vars(stubs))  # noqa: S102
+            except Exception as error:
+                return [*faults, ValueFault(first, "bad_stub", "import", repr(error))]
+            for case in cases:
+                case.use_stub(borders, getattr(stubs, f"keep{case.seed}"))
+    return faults
+
+
+@contextlib.contextmanager
+def _node(app: fdn.App, data_dir: str) -> Iterator[Borders]:
+    parts = {"gateway": {"listen": "127.0.0.1:0"}}
+    with fdn.sync.Node(app, name="values", bind="tcp://127.0.0.1:0", data_dir=data_dir, parts=parts) as node:
+        port = int(node.stats().parts["gateway"].address.rpartition(":")[2])
+        with (
+            fdn.sync.Client(node.endpoint, timeout=30) as client,
+            contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=60)) as gateway,
+        ):
+            borders = Borders(node.endpoint, client, gateway)
+            borders.openapi = borders.ask("GET", "/openapi.json")[1]
+            yield borders
+
+
+def _point(relay: "subprocess.Popen[str]", address: str) -> None:
+    """Move the Node.js process to a node, or with an empty address away from it."""
+    assert relay.stdout is not None
+    print(address, file=relay.stdin, flush=True)
+    if not relay.stdout.readline():
+        raise RuntimeError("the Node.js process has ended")
+
+
+def _check_stubs(folder: Path, uses_mypy: bool) -> Iterator[ValueFault]:
+    types_of_node = ["--types", "node", "--typeRoots", str(PACKAGE / "node_modules" / "@types"), "--skipLibCheck"]
+    checkers = {"ts": [str(TSC), "--strict", "--noEmit", "--module", "nodenext", *types_of_node]}
+    if uses_mypy:
+        checkers["py"] = [sys.executable, "-m", "mypy", "--strict", "--no-error-summary"]
+    for suffix, command in checkers.items():
+        if files := [*map(str, folder.glob(f"stubs_*.{suffix}"))]:
+            place = folder if suffix == "ts" else None  # mypy has its cache in the checkout
+            done = subprocess.run([*command, *files], cwd=place, capture_output=True, text=True, check=False)
+            for line in (done.stdout + done.stderr).splitlines() if done.returncode else ():
+                found = re.search(r"stubs_(\d+)", line)
+                yield ValueFault(int(found[1]) if found else -1, "bad_stub", suffix, line)

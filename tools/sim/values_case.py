@@ -1,0 +1,227 @@
+"""One seed of `sim values`: its type, its handlers, and the way of its values through each border."""
+
+import contextlib
+import dataclasses
+import http.client
+import io
+import sys
+import types
+from collections.abc import Callable, Iterator
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+import fdn
+import fdn.sync
+from fdn.cli.root import run
+from tools.sim import values_oracle as oracle
+from tools.sim.values_types import TypeDrawer
+
+__all__ = ("Borders", "ValueCase", "ValueFault")
+
+_SAMPLES: Final = 3
+_MUTATIONS: Final = 8
+_HANDLERS: Final = """
+received = []
+
+async def echo(value: T) -> T:
+    received.append(value)
+    return value
+
+async def keep(value: T) -> T:
+    received.append(value)
+    return value
+
+class Box:
+    state: list[T]
+
+    async def put(self, value: T) -> None:
+        self.state.append(value)
+
+    async def get(self) -> list[T]:
+        return self.state
+"""
+
+
+class ValueFault(NamedTuple):
+    """A broken promise. `kind` is a key of the summary, such as `changed`."""
+
+    seed: int
+    kind: str
+    border: str
+    reason: str
+
+
+@dataclasses.dataclass
+class Borders:
+    """The ways into one node. `openapi` is its gateway's document."""
+
+    address: str
+    client: fdn.sync.Client
+    gateway: http.client.HTTPConnection
+    openapi: Any = None
+
+    def ask(self, method: str, path: str, body: Any = None) -> tuple[int, Any]:
+        """Return the status and the JSON of the gateway's answer."""
+        data = oracle.write(body) if method == "POST" else None
+        self.gateway.request(method, path, data, {"Content-Type": "application/json"})
+        response = self.gateway.getresponse()
+        return response.status, oracle.read(response.read())
+
+    def schema(self, path: str, part: str) -> Any:
+        """Return the schema of an operation's `input` or `result`, with the definitions."""
+        [operation] = self.openapi["paths"][path].values()
+        if part == "input" and "requestBody" not in operation:
+            return {"type": "null"}
+        found = operation["requestBody"] if part == "input" else operation["responses"]["200"]
+        return found["content"]["application/json"]["schema"] | {"components": self.openapi["components"]}
+
+
+class ValueCase:
+    """Draws a type and values from a seed.
+
+    Attributes:
+        reached: The number of judgements at each border.
+    """
+
+    def __init__(self, seed: int) -> None:
+        self.seed = seed
+        self.faults: list[ValueFault] = []
+        self.reached: dict[str, int] = {}
+        self.drawer = TypeDrawer(seed)
+        self._type = self.drawer.draw_type()
+        self.source = f"{self.drawer.source}T = {self._type.annotation}\n"
+        self._module: Any = types.ModuleType(f"values_{seed}")
+        sys.modules[self._module.__name__] = self._module
+        exec(self.source + _HANDLERS, vars(self._module))  # noqa: S102
+        self._samples = [self._type.draw() for _ in range(_SAMPLES)]
+        self._values = [eval(it.source, vars(self._module)) for it in self._samples]  # noqa: S307
+        # Such a model leaves a field out, or writes it in another form, so it cannot be read again.
+        self._returns = "one_way" not in self.drawer.used
+        self._has_models = any(it in self.source for it in ("pydantic.BaseModel", "pydantic.dataclasses"))
+        self.path = f"/v1/calls/echo{seed}"
+
+    def declare(self, app: fdn.App) -> bool:
+        """Add the handlers. Return False for a union that msgspec cannot tell apart, which the manual excludes."""
+        try:
+            app.actor(f"box{self.seed}")(self._module.Box)
+            app.service(f"echo{self.seed}")(self._module.echo)
+            app.task(name=f"keep{self.seed}")(self._module.keep)
+        except fdn.ConfigError as error:
+            try:
+                msgspec.msgpack.Decoder(self._module.T)
+            except TypeError:
+                return False
+            self._fault("wrongly_refused", "declaration", error)
+            return False
+        return True
+
+    def cross(self, borders: Borders) -> None:
+        """Send the values through each border, and store them."""
+        kind, client = self._module.T, borders.client
+        for sample, value in zip(self._samples, self._values, strict=True):
+            self._by_http(borders, sample.json, value)
+            if self._returns:
+                with self._at("python"):
+                    self._compare("python", value, client.call(f"echo{self.seed}", value, returns=kind))
+                with self._at("typescript"):
+                    self._compare("typescript", value, client.call("relay", value, returns=kind))
+        self._by_command(borders, self._samples[0].json, self._values[0])
+        self._break_constraints(borders)
+        self._mutate(borders)
+        if self._returns:
+            with self._at("storage"):
+                client.submit(f"keep{self.seed}", self._values[0], id="python")
+                for path in (f"/v1/actors/box{self.seed}/a/put", f"/v1/tasks/keep{self.seed}"):
+                    status, answer = borders.ask("POST", path, {"value": self._samples[1].json})
+                    if status >= 300:
+                        raise fdn.BadRequest(answer["message"])
+                self._task_id = answer["id"]
+                client.tasks.run(f"keep{self.seed}", self._task_id).result(timeout=30)
+
+    def reload(self, borders: Borders) -> None:
+        """Read what `cross` has stored, from a node that has started again."""
+        if not self._returns or any(it.border == "storage" for it in self.faults):
+            return
+        with self._at("reload"):
+            result = borders.client.tasks.run(self._module.keep, "python").result(timeout=30)
+            self._compare("reload", self._values[0], result)
+            self._compare("reload", self._values[1:2], borders.client.actor(self._module.Box, "a").get())
+            _, task = borders.ask("GET", f"/v1/tasks/keep{self.seed}/{self._task_id}")
+            if not oracle.is_shown(self._values[1], task.get("result")):
+                self._fault("changed", "reload", f"{self._values[1]!r:.300} is shown as {task!r:.600}")
+            if why := oracle.misfit(task, borders.schema(f"/v1/tasks/keep{self.seed}/{{id}}", "result")):
+                self._fault("schema_disagrees", "reload", why)
+
+    def use_stub(self, borders: Borders, stub: Callable[..., Any]) -> None:
+        """Read a stored result with the stub's types, submit it through the stub, and compare what arrives."""
+        if self._returns and not self.faults:
+            with self._at("stub", "bad_stub"):
+                read = borders.client.tasks.run(stub, "python").result(timeout=30)
+                borders.client.submit(stub, read).result(timeout=30)
+                self._compare("stub", self._values[0], self._module.received[-1])
+
+    def _by_http(self, borders: Borders, sent: Any, value: Any) -> None:
+        with self._at("http"):
+            if why := oracle.misfit(oracle.read(oracle.write(sent)), borders.schema(self.path, "input")):
+                self._fault("schema_disagrees", "http", f"a right value does not fit: {why}")
+            status, answer = borders.ask("POST", self.path, sent)
+            if status != 200:
+                raise fdn.BadRequest(f"{status} {answer['message']} for {sent!r:.300}")
+            self._compare("http", value, self._module.received[-1])
+            if self._returns and not oracle.is_shown(value, answer):
+                self._fault("changed", "http", f"{value!r:.300} is shown as {answer!r:.300}")
+            if why := oracle.misfit(answer, borders.schema(self.path, "result")):
+                self._fault("schema_disagrees", "http", f"the answer does not fit: {why}")
+
+    def _by_command(self, borders: Borders, sent: Any, value: Any) -> None:
+        """The command line knows no types, so it may refuse bytes and keys. A model takes text as bytes."""
+        if self._has_models and "bytes" in self.source:
+            return
+        words = ["request", "--join", borders.address, f"echo{self.seed}", "--", oracle.write(sent).decode()]
+        output = io.TextIOWrapper(io.BytesIO())
+        with self._at("command"), contextlib.redirect_stdout(output), contextlib.redirect_stderr(output):
+            if run(words) == 0:
+                self._compare("command", value, self._module.received[-1])
+
+    def _break_constraints(self, borders: Borders) -> None:
+        for _ in range(_SAMPLES):
+            self.drawer.is_spoiling = True
+            sent = self._type.draw().json
+            if self.drawer.is_spoiling:
+                continue
+            with self._at("constraint"):
+                status, answer = borders.ask("POST", self.path, sent)
+                if status != 400:
+                    self._fault("wrongly_accepted", "constraint", f"{status} for {sent!r:.300}")
+                if not oracle.misfit(oracle.read(oracle.write(sent)), borders.schema(self.path, "input")):
+                    self._fault("schema_disagrees", "constraint", f"the schema allows {sent!r:.300}, {answer!r:.200}")
+        self.drawer.is_spoiling = False
+
+    def _mutate(self, borders: Borders) -> None:
+        for _ in range(_MUTATIONS):
+            sent = oracle.mutated(self.drawer.rng.choice(self._samples).json, self.drawer.rng)
+            with self._at("mutation"):
+                why = oracle.misfit(oracle.read(oracle.write(sent)), borders.schema(self.path, "input"))
+                status, answer = borders.ask("POST", self.path, sent)
+                # The manual states both: no message holds an integer beyond 64 bits, and a model converts more.
+                is_too_large = "any" in self.drawer.used and oracle.exceeds_64_bits(sent)
+                if status not in (200, 400) or (status == 400 and not why and not is_too_large):
+                    self._fault("schema_disagrees", "mutation", f"{status} {answer['message']} for {sent!r:.300}")
+                elif status == 200 and why and not self._has_models:
+                    self._fault("schema_disagrees", "mutation", f"the gateway takes {sent!r:.300}, but {why}")
+
+    @contextlib.contextmanager
+    def _at(self, border: str, kind: str = "wrongly_refused") -> Iterator[None]:
+        self.reached[border] = self.reached.get(border, 0) + 1
+        try:
+            yield
+        except fdn.Error as error:
+            self._fault(kind, border, error)
+
+    def _compare(self, border: str, value: Any, arrived: Any) -> None:
+        if not oracle.is_same(value, arrived):
+            self._fault("changed", border, f"{value!r:.300} arrives as {arrived!r:.300}")
+
+    def _fault(self, kind: str, border: str, reason: object) -> None:
+        self.faults.append(ValueFault(self.seed, kind, border, str(reason)))
