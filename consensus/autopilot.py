@@ -173,7 +173,7 @@ class Autopilot:
         return -1.0 if since is None else now - since
 
     def _observe(self, status: RaftStatus, candidates: Mapping[NodeId, Candidate], now: float) -> None:
-        for node in status.configuration.members:
+        for node in sorted(status.configuration.members):
             candidate = candidates.get(node)
             if candidate is not None and candidate.alive:
                 self._dead_since.pop(node, None)
@@ -315,7 +315,9 @@ class _Chooser:
 
     def _spares(self, beside: frozenset[NodeId], count: int) -> list[NodeId]:
         ready = [
-            node for node in self._learners if self._autopilot.well_for(node, self._now) >= self._settings.stable_s
+            node
+            for node in sorted(self._learners)
+            if self._autopilot.well_for(node, self._now) >= self._settings.stable_s
         ]
         return _spread(ready, beside, count, self._candidates)
 

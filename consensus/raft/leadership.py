@@ -254,7 +254,7 @@ class Leadership:
             self._change = MemberChange(change, newcomers, state.log.last_index, state.now, timeout_s)
             if newcomers - frozenset(current.learners):
                 self._configure(configuration.with_learners(current, newcomers))
-            for node in newcomers:
+            for node in sorted(newcomers):
                 if node in self._replication.followers:
                     self._on_match(node, self._replication.followers[node].match_index)
 

@@ -40,7 +40,7 @@ class MemberChange:
     ) -> None:
         self.wanted = wanted
         self.deadline = now + timeout_s
-        self._rounds = {node: _Round(last_index, now) for node in newcomers}
+        self._rounds = {node: _Round(last_index, now) for node in sorted(newcomers)}
 
     @property
     def is_catching_up(self) -> bool:

@@ -68,7 +68,7 @@ class Replication:
         members = self._state.configuration.members - {self._state.me}
         for node, progress in self.followers.items():
             progress.is_leaving = node not in members
-        for node in members - self.followers.keys():
+        for node in sorted(members - self.followers.keys()):
             self.followers[node] = Progress(LogIndex(self._state.log.last_index + 1), self._state.now)
         for node in self._state.configuration.witnesses:
             if node in members:

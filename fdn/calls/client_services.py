@@ -303,7 +303,7 @@ class ClientServices:
         provider = next(p for p in served.providers if p.session is session and p.number == number)
         served.providers.remove(provider)
         gone = Unreachable(f"client {session.peer} serves {name} no longer", hint="call again", maybe_carried_out=True)
-        for call in list(provider.calls):
+        for call in sorted(provider.calls, key=lambda it: it.call_id):
             self._streams.fail(call, gone)
         if served.providers:
             self._on_liveness()

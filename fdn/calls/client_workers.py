@@ -258,7 +258,7 @@ class ClientWorker(Worker):
 
     def lose(self) -> None:
         """End the open runs, because no answer will come."""
-        for call in list(self._calls):
+        for call in sorted(self._calls, key=lambda it: it.call_id):
             gone = WorkerGone(f"the connection to worker {self.session.peer} was lost", is_crash=not self.is_leaving)
             self._workers.streams.fail(call, gone)
         self.leave()

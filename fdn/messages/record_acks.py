@@ -60,7 +60,7 @@ class RecordAcks:
             The names of those that have not.
         """
         ends_at = self._loop.time() + timeout_s
-        told = {node: self._loop.create_task(self._told(node, ends_at)) for node in self._asked(is_start)}
+        told = {node: self._loop.create_task(self._told(node, ends_at)) for node in sorted(self._asked(is_start))}
         try:
             async with asyncio.timeout_at(ends_at):
                 await self._until_all(told)
@@ -107,7 +107,7 @@ class RecordAcks:
             either: list[asyncio.Future[Any]] = [*waiting, change]
             await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
             change.cancel()
-            for node in told.keys() - _living(self._control.view()):
+            for node in sorted(told.keys() - _living(self._control.view())):
                 told.pop(node).cancel()
 
     async def _told(self, node: str, ends_at: float) -> bool:

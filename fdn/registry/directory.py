@@ -61,7 +61,7 @@ class RegistryDirectory:
             if not stands_the_same or (encoded and sections(encoded)[0]) != (told and sections(told)[0]):
                 self._forget_routes_to(member)
                 changes += self.index.put(node, self._instances(member, encoded, stands_the_same))
-        for node in former.members.keys() - view.members.keys():
+        for node in sorted(former.members.keys() - view.members.keys()):
             self._known.pop(node, None)
             self._forget_routes_to(former.members[node])
             changes += self.index.put(node, ())

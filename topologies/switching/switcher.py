@@ -395,7 +395,9 @@ class Switcher:
             if led is not None and led.layer.epoch <= settled.epoch:  # another node believed us dead, and took over
                 self._end_lead("" if settled.layer == led.layer else "another member has decided otherwise", now)
             if not message.round and settled.layer != before:
-                unlinked = [peer for peer in self.neighbours() if not self._layers.is_up(peer)]  # told when it opens
+                unlinked = [
+                    peer for peer in sorted(self.neighbours()) if not self._layers.is_up(peer)
+                ]  # told when it opens
                 self._tell_all(Settle(settled), but=(sender, *unlinked))
         if message.round > self._settle_round:
             self._settle_round = message.round

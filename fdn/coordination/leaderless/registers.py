@@ -277,7 +277,7 @@ class Registers:
         while self._copies.hint_count:
             await asyncio.sleep(_HAND_OVER_S)
             living = {*self._cluster.living()}
-            for owner in living.intersection(self._copies.owners()):
+            for owner in sorted(living.intersection(self._copies.owners())):
                 with contextlib.suppress(Error):  # it is tried again
                     for key, register in self._copies.owed(owner):
                         told = {"key": key, "stamp": register.stamp, "value": register.value}

@@ -220,7 +220,7 @@ class RollbackGuard:
         intact = {node for node in others if not self._answers[node].is_rolled_back}
         if all(2 * len(intact.intersection(half)) > len(half) for half in configuration.halves):
             return ()
-        ends: dict[str, tuple[int, int]] = {node: self._answers[node].last_entry for node in others}
+        ends: dict[str, tuple[int, int]] = {node: self._answers[node].last_entry for node in sorted(others)}
         ends[self._me] = self._group.last_entry
         return tuple(node for node, end in ends.items() if end == max(ends.values()))
 

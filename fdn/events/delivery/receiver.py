@@ -196,7 +196,7 @@ class Receiver:
         freed: list[Arrival] = []
         while self._overdue_at and self._overdue_at[0][0] <= now:
             _, _, arrival = heapq.heappop(self._overdue_at)
-            past = [wait for wait in arrival.waits_for if wait[:2] != (arrival.peer, arrival.stream)]
+            past = [wait for wait in sorted(arrival.waits_for) if wait[:2] != (arrival.peer, arrival.stream)]
             if past:
                 self._overdue += 1
                 freed += [arrival for wait in past if self._stop_waiting(arrival, wait)]
@@ -291,7 +291,7 @@ class Receiver:
             arrival = inbound.held.pop(number)  # it went elsewhere, or is of no use any more
             self._held -= 1
             self._dropped.append(arrival.item)
-            for wait in list(arrival.waits_for):
+            for wait in sorted(arrival.waits_for):
                 self._stop_waiting(arrival, wait)
         return self._freed(key, inbound)
 
@@ -379,7 +379,7 @@ class Receiver:
             freed += self._stop_waiting_all(key, number)
         inbound = self._streams.pop(key, None)
         for _, arrival in sorted(() if inbound is None else inbound.held.items()):
-            for wait in list(arrival.waits_for):
+            for wait in sorted(arrival.waits_for):
                 self._stop_waiting(arrival, wait)
             if arrival not in freed:
                 freed.append(arrival)

@@ -71,7 +71,9 @@ class Balancing:
 
     def on_changes(self, changes: Iterable[Change]) -> None:
         """The directory has taken over the view. An instance that has gone is a newcomer when it is back."""
-        for service in {change.instance.service for change in changes if change.after is None} & self.pools.keys():
+        for service in sorted(
+            {change.instance.service for change in changes if change.after is None} & self.pools.keys()
+        ):
             pool = self.pools[service]
             pool.keep({instance.node for instance in self._directory.index.instances(service)})
             if not pool.backends:

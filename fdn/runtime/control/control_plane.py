@@ -751,7 +751,7 @@ class ControlPlane:
 
     def _make_view(self) -> View:
         assert self._swim is not None
-        changed, self._changed = self._changed, dict.fromkeys(self._neighbours or ())  # their round trips vary
+        changed, self._changed = self._changed, dict.fromkeys(sorted(self._neighbours or ()))  # their round trips vary
         self._view = make_view(
             self._swim.me,
             self._claims.values(),

@@ -292,7 +292,7 @@ class DataPlane:
                 self.links.choose_way(node, member.via)
             if member.reachable and was is not None and not was.reachable:
                 self.links.on_reachable(node)
-        for node in former.members.keys() - view.members.keys():
+        for node in sorted(former.members.keys() - view.members.keys()):
             self._forget(node, "it is forgotten")
 
     def give_up(self, session: Session, reason: str) -> None:

@@ -85,7 +85,7 @@ class DataRoutes:
 
     def failing(self) -> list[str]:
         """Members that are talked to over others because a direct connection could not be had."""
-        return [node for node in self._failing if node in self._routes]
+        return [node for node in sorted(self._failing) if node in self._routes]
 
     def forget(self, node: str) -> None:
         """A member is dead, has left or is forgotten."""
@@ -101,7 +101,7 @@ class DataRoutes:
         for node in [node for node, at in self._used_at.items() if now - at > _KEEP_S]:
             del self._used_at[node]
         used = dict.fromkeys(self._used_at, True)
-        for node in list(self._failing):
+        for node in sorted(self._failing):
             if node in self._routes and node not in used:
                 self._failing.discard(node)  # unused for long: the next sender will find out
             else:

@@ -179,7 +179,7 @@ class Joiner:
             self._told.add(by)
             for joining in self._joinings:
                 joining.learned(by, claim.endpoints.values())
-                for seed in joining.answered.intersection(members):  # its own list may have been lost
+                for seed in sorted(joining.answered.intersection(members)):  # its own list may have been lost
                     joining.learned(seed)
             for member in members if self._joinings else ():
                 self._look_for_seed(self._claims.get(member))

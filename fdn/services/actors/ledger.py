@@ -236,7 +236,7 @@ class ActorLedger:
         due = _due_rows(actor, record)
         changes[f"a/{actor}"] = _encode(record) if record.holder or record.state_bytes or due else None
         changes.update(dict.fromkeys(due_before.keys() - due.keys()))
-        for row in due.keys() - due_before.keys():
+        for row in sorted(due.keys() - due_before.keys()):
             changes[row] = b"1"
             self.look_at(due[row])
 

@@ -137,7 +137,9 @@ class ProblemBoard:
             reported = [replace(it, sources=(name,)) for name, each in vitals.items() for it in each.problems]
             fresh = {name: (now, each) for name, each in vitals.items() if not each.is_late}
             held = {name: it for name, it in self._heard.items() if name in alive and now - it[0] < _HELD_S}
-            reported += [replace(it, sources=(name,)) for name in held.keys() - vitals for it in held[name][1].problems]
+            reported += [
+                replace(it, sources=(name,)) for name in sorted(held.keys() - vitals) for it in held[name][1].problems
+            ]
             self._heard = held | fresh
             vitals = {name: replace(each, age_s=now - at) for name, (at, each) in self._heard.items()}
             found = merged([*symptoms(vitals, self._settings, kernel.wall(), just_lost), *reported])

@@ -209,7 +209,7 @@ def changes_between(
 ) -> tuple[ValueChange, ...]:
     """Return the changes at `keys`, or at all keys that differ. If one side is a secret, both are sealed."""
     if keys is None:
-        keys = (key for key in {*old, *new} if value_at(old, key) != value_at(new, key))
+        keys = (key for key in sorted({*old, *new}) if value_at(old, key) != value_at(new, key))
     changes = []
     for key in sorted(keys):
         sides = [value_at(old, key), value_at(new, key)]

@@ -312,7 +312,9 @@ class ConfigTree:
             if section.snapshot is None:  # no release has fitted this type yet
                 paths = fields.keys() & released.keys()
                 fitting = {
-                    path: released[path] for path in paths if section.schema.fits(path, released[path][-1].value)
+                    path: released[path]
+                    for path in sorted(paths)
+                    if section.schema.fits(path, released[path][-1].value)
                 }
                 yield from ((0, fitting), (0, {}))
 

@@ -270,7 +270,7 @@ class CopyHolder(Generic[Led]):
 
     async def _end_patience(self) -> None:
         await asyncio.sleep(_COPIED_WAIT_S)
-        for copy in [self.copies[name] for name in self._doubted]:
+        for copy in [self.copies[name] for name in sorted(self._doubted)]:
             if copy.trust is Trust.COPIED:
                 copy.set_trust(Trust.CURRENT)
 

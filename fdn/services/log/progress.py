@@ -97,7 +97,7 @@ class ProgressWatch:
             self._send(node, _PING)
             if waited_s >= _TELL_AFTER_S:
                 for row in map(self._row_of, self._stalled.pop(node, ())):
-                    for other in {node_of(copy) for copy in row.copies} - {node}:
+                    for other in sorted({node_of(copy) for copy in row.copies} - {node}):
                         self._send(other, LeaderRequest(row.name, 0, DOUBT, NIL))
             if waited_s >= self._silent_after_s:
                 self.silent.add(node)

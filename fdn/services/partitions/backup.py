@@ -231,7 +231,7 @@ class PartitionsBackup(LogsBackup):
 
     async def commit(self) -> None:
         await self._flush()
-        for tenant in {name.partition("/")[0] for name in self._names} - {SHARED}:
+        for tenant in sorted({name.partition("/")[0] for name in self._names} - {SHARED}):
             await self._tenant(tenant).on_restored(self._names)
         await self._reseal(restoring=False)
 

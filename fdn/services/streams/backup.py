@@ -144,7 +144,7 @@ class StreamsBackup(LogsBackup):
                     raise
 
     async def export(self) -> AsyncIterator[BackupRecord]:
-        for name in self._uids.keys() - self.held.keys():
+        for name in sorted(self._uids.keys() - self.held.keys()):
             yield BackupRecord(self.part, _PREFIX + name, VOID)
         for row, position in self.held.values():
             name, end, number = _PREFIX + row.name, msgspec.convert(position, _End), 0

@@ -116,7 +116,7 @@ class TreeLedger:
     def on_members(self, alive: frozenset[str]) -> None:
         """Free the children of the nodes that have gone."""
         self._hosts = {node: report for node, report in self._hosts.items() if node in alive}
-        gone = [child for node in self._held.keys() - alive for child in self._held.pop(node).values()]
+        gone = [child for node in sorted(self._held.keys() - alive) for child in self._held.pop(node).values()]
         for child in gone:
             self._tree_of(child).on_death(child, "lost", f"node {child.record.node_name} has gone", self._wall())
         self._settle(*map(_name_of, gone))

@@ -81,7 +81,7 @@ class SupervisionTree:
             self.entries[path].record = record
         self.deaths_count = deaths_count
         self.pending: TreeEntry | None = None
-        self.changed: set[TreeEntry] = set()
+        self.changed: dict[TreeEntry, None] = {}
         self.deaths: list[ChildDeath] = []
 
     @property
@@ -131,7 +131,7 @@ class SupervisionTree:
         for each in self.entries.values():
             if (old := former.get(each.identity)) and (old.record.state != "failed" or old.spec == each.spec):
                 each.record = old.record
-        self.changed = {*self.entries.values()}
+        self.changed = dict.fromkeys(self.entries.values())
         return True
 
     def step(self, now: float, place: Callable[[TreeEntry], bool]) -> None:
@@ -219,7 +219,7 @@ class SupervisionTree:
         self.deaths.append(death)
 
     def _edit(self, entry: TreeEntry) -> ChildRecord:
-        self.changed.add(entry)
+        self.changed[entry] = None
         return entry.record
 
 

@@ -513,7 +513,7 @@ class TaskLeader:
         for reply, found in ends.items():
             self._end_wait(reply, _bounded(found))
         while queue.ledger.flows.changed:
-            for reply in [*self._watchers.get((name, queue.ledger.flows.changed.pop() + SEPARATOR), ())]:
+            for reply in [*self._watchers.get((name, queue.ledger.flows.changed.popitem()[0] + SEPARATOR), ())]:
                 self._end_wait(reply, None)
 
     def _save(self) -> None:

@@ -71,7 +71,7 @@ class FlowHistories:
         self._is_used = bool(self._under("w", limit=1))  # spares plain tasks every read
         self._marks = {it for it in "plxt" if self.marked(it, 1)}  # those that any workflow may have
         self.outbox: list[messages.ToTaskLeader] = []
-        self.changed: set[str] = set()
+        self.changed: dict[str, None] = {}
         self._retrying: dict[tuple[str, str], None] = {}  # by id and key; the next failed attempt tells a new leader
 
     def find(self, task_id: str) -> FlowRow | None:
@@ -86,7 +86,7 @@ class FlowHistories:
     def save(self, task_id: str, head: FlowRow) -> None:
         """Store a task's row."""
         self._is_used = True
-        self.changed.add(task_id)
+        self.changed[task_id] = None
         self._rows.put(self._key("w", task_id), _encode(head))
 
     def marked(self, mark: str, limit: int) -> list[str]:
