@@ -17,7 +17,8 @@ from typing import Any, Final, Literal
 import msgspec
 
 import fdn
-from fdn.services.partitions.tenant import OutboxEntry
+from fdn.services.log.orders import OrderAnswers
+from fdn.services.partitions.tenant import ORDERS, OutboxEntry
 from fdn.services.tasks import messages
 from fdn.services.tasks.leader import TaskLeader
 from fdn.services.tasks.records import UPDATE, StepRow
@@ -49,6 +50,7 @@ class _Table:
     number = epoch = 0
     is_durable = True
     refusal = None
+    orders = OrderAnswers(ORDERS, (), 0)
 
     def __init__(self) -> None:
         self.leader: TaskLeader
@@ -148,7 +150,8 @@ class _Run:
 
     def _start(self, kind: type[TaskRunner], name: str) -> TaskRunner:
         self._generation += 1
-        host = RunnerHost(name, name, self._generation, 0.0, _SETTINGS, self._send, random.Random(0))
+        generation = self._generation
+        host = RunnerHost(name, name, lambda: generation, 0.0, _SETTINGS, self._send, random.Random(0))
         runner = kind(self._app.tasks[name], host)
         runner.start()
         return runner
