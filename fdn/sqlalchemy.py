@@ -1,7 +1,8 @@
 """The transactional outbox for SQLAlchemy: a task is stored if, and only if, its transaction commits."""
 
 import functools
-from collections.abc import Callable, Sequence
+import inspect
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import sqlalchemy as sql
@@ -39,8 +40,9 @@ class TaskOutbox:
             sql.Column("created_at", sql.Double, nullable=False),
             sql.Column("error", sql.String(500), nullable=False, default=""),
             sql.Index(f"{TABLE}_order", "name", "seq"),
-            schema=sql.schema.BLANK_SCHEMA,  # the relay's statements name no schema
+            schema=sql.schema.BLANK_SCHEMA,  # the relay reads the schema of its engine
         )
+        self._relays: list[sql.Engine] = []
 
     def submit(
         self,
@@ -52,7 +54,8 @@ class TaskOutbox:
     ) -> str:
         """Insert a task in the session's transaction, and return its id. Nothing connects to the cluster.
 
-        With asyncio, write `await session.run_sync(outbox.submit, task, ...)`.
+        With asyncio, write `await session.run_sync(outbox.submit, task, ...)`. Under `schema_translate_map`, the row
+        goes to the mapped schema, unless this object's relays for that database all read other schemas.
 
         Args:
             session: A session or a connection.
@@ -63,10 +66,19 @@ class TaskOutbox:
         Raises:
             BadRequest: The arguments do not fit the function, or the session is asynchronous.
         """
-        if hasattr(session, "run_sync"):
-            raise BadRequest("the session is asynchronous", hint="write await session.run_sync(outbox.submit, task)")
+        if inspect.iscoroutinefunction(getattr(session, "execute", None)):
+            hint = "write await session.run_sync(outbox.submit, task), with session() for an async_scoped_session"
+            raise BadRequest("the session is asynchronous", hint=hint)
+        if not hasattr(session, "execute"):
+            raise BadRequest(f"{session!r:.80} is no session", hint="pass the session or connection of the transaction")
         task_id, columns = new_row(task, args, options)
-        session.execute(self.table.insert().values(columns))
+        insert = self.table.insert().values(columns)
+        if isinstance(session, sql.Connection):
+            session.execute(insert, execution_options=self._placement(session))
+        else:
+            own = session() if callable(session) else session
+            bind = self._bind_arguments(own, insert)
+            own.execute(insert, execution_options=self._placement(own.connection(dict(bind))), bind_arguments=bind)
         return task_id
 
     def relay(self, app: "App", engine: sql.Engine, *, name: str = "") -> None:
@@ -74,8 +86,9 @@ class TaskOutbox:
 
         Args:
             app: The app of the nodes.
-            engine: A blocking engine of the database.
-            name: The name of the outbox, by default that of the database. Give each outbox of a cluster its own.
+            engine: A blocking engine of the database. The relay follows its `schema_translate_map`.
+            name: The name of the outbox, by default that of the database and its mapped schema. Give each outbox of
+                a cluster its own.
 
         Raises:
             ConfigError: The engine is asynchronous, or a node already runs with the app.
@@ -83,7 +96,46 @@ class TaskOutbox:
         if engine.dialect.is_async:
             raise ConfigError("the relay needs a blocking engine", hint="pass sqlalchemy.create_engine(URL)")
         app._check_unused("the relay of an outbox")
-        app.outboxes.append(OutboxTable(name or engine.url.database or "default", functools.partial(_execute, engine)))
+        self._relays.append(engine)
+        own_name, table = engine.url.database or "default", TABLE
+        if schema := _mapped_schema(engine):
+            own_name = f"{own_name}.{schema}"
+            table = f"{engine.dialect.identifier_preparer.quote_schema(schema)}.{TABLE}"
+        execute = functools.partial(_execute, engine)
+        app.outboxes.append(OutboxTable(name or own_name, execute, engine.dialect.name, table))
+
+    def _bind_arguments(self, session: "Session", insert: sql.Insert) -> dict[str, Any]:
+        """Return what selects a session's engine. `binds={Base: engine}` names none for a table without a class."""
+        try:
+            session.get_bind(clause=insert)
+        except sql.exc.UnboundExecutionError:
+            binds = getattr(session, "binds", {}).items()
+            found = {it for key, it in binds if getattr(key, "metadata", None) is self.table.metadata}
+            if len(found) != 1:
+                raise
+            return {"bind": found.pop()}
+        return {"clause": insert}
+
+    def _placement(self, connection: sql.Connection) -> dict[str, Any]:
+        """Return the execution options that put a tenant's row where a relay reads."""
+        if not (schema := _mapped_schema(connection)):
+            return {}
+        relays = [it for it in self._relays if _address(it) == _address(connection.engine)]
+        relayed = [_mapped_schema(it) or it.dialect.default_schema_name or _default_schema(it) for it in relays]
+        return {} if not relayed or schema in relayed else {"schema_translate_map": {None: relayed[0]}}
+
+
+def _mapped_schema(bind: sql.Engine | sql.Connection) -> str | None:
+    schemas: Mapping[str | None, str | None] = bind.get_execution_options().get("schema_translate_map") or {}
+    return schemas.get(None)
+
+
+def _default_schema(engine: sql.Engine) -> str | None:
+    return sql.inspect(engine).default_schema_name  # it connects
+
+
+def _address(engine: sql.Engine) -> tuple[object, ...]:
+    return engine.dialect.name, engine.url.host, engine.url.port, engine.url.database
 
 
 def _execute(engine: sql.Engine, statement: str, values: Sequence[Any]) -> Sequence[Sequence[Any]]:
@@ -92,4 +144,6 @@ def _execute(engine: sql.Engine, statement: str, values: Sequence[Any]) -> Seque
         # A frozen relay then holds no lock, and each statement is one round trip.
         connection.execution_options(isolation_level="AUTOCOMMIT")
         result = connection.execute(sql.text(statement % tuple(f":{key}" for key in named)), named)
-        return result.all() if result.returns_rows else []
+        rows = result.all() if result.returns_rows else []
+        connection.commit()  # an engine with real transactions on SQLite ignores `AUTOCOMMIT`
+        return rows

@@ -8,6 +8,7 @@ import traceback
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
+import msgspec
 from asgiref.sync import async_to_sync, iscoroutinefunction
 from django.utils import timezone
 
@@ -53,8 +54,9 @@ def define(path: str, backend: str, queue: str, *, may_share: bool = True) -> Ta
     function = _runner(path, backend, queue)
     vars(function)["__signature__"] = _named_parameters(task)
     definition = define_task(function, **options | {"name": name_of(path, queue)})
-    if iscoroutinefunction(task.func):  # `_call` applies the soft timeout
-        definition = dataclasses.replace(definition, soft_timeout_s=0.0).marked()
+    limits = msgspec.structs.replace(definition.limits, queue_of=name_of(path, "default"))
+    soft_timeout_s = 0.0 if iscoroutinefunction(task.func) else definition.soft_timeout_s  # or `_call` applies it
+    definition = dataclasses.replace(definition, limits=limits, soft_timeout_s=soft_timeout_s).marked()
     vars(definition)["signature"] = _PlainSignature(definition.name, function, task)
     return definition
 

@@ -118,7 +118,8 @@ class Interceptor:
         """Wrap each run of a user's function, where it runs: on the loop, on its thread or in its worker process.
 
         Write a generator that yields once. The function's exception is raised at the `yield`, and cannot be swallowed.
-        A worker process gets a copy of the interceptor.
+        A worker process gets a copy of the interceptor. After a timeout or the death of a worker process, the node
+        enters the hook once more on its loop, and raises that error at the `yield`.
         """
         yield
 

@@ -1,15 +1,17 @@
 """A task that waits for another task lends its slot, so that parents cannot fill the slots that their children need."""
 
 import contextvars
-from collections.abc import Awaitable
-from typing import TYPE_CHECKING, TypeAlias, TypeVar
+import time
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
 
 if TYPE_CHECKING:
     from fdn.runner.slots import Holding
 
-__all__ = ("AwaitedTask", "holding_var", "is_waiting_var", "with_lent_slot")
+__all__ = ("AwaitedTask", "holding_var", "is_waiting_var", "wait_in_slices", "with_lent_slot")
 
 _T = TypeVar("_T")
+_SLICE_S: Final = 0.25
 AwaitedTask: TypeAlias = tuple[str, str]  # a name and an id
 # The slots of the running task or step.
 holding_var: "contextvars.ContextVar[Holding | None]" = contextvars.ContextVar("fdn_holding", default=None)
@@ -32,3 +34,12 @@ async def with_lent_slot(wait: Awaitable[_T], awaited: AwaitedTask | bool = True
         return await wait
     finally:
         is_waiting_var.set(False)
+
+
+def wait_in_slices(wait: Callable[[float], object], ends_at: float) -> None:
+    """Repeat a blocking wait until it returns true, or until the monotonic time `ends_at`.
+
+    A timeout or a cancellation reaches a task's thread only between two blocking calls.
+    """
+    while (left_s := ends_at - time.monotonic()) > 0 and not wait(min(left_s, _SLICE_S)):
+        pass

@@ -7,7 +7,7 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from fdn.errors import Cancelled, Error, WorkerTimeout
+from fdn.errors import Cancelled, Error, WorkerDied, WorkerTimeout
 from fdn.exits import contained
 from fdn.messages.interceptors import FunctionRun
 from fdn.messages.payloads import is_async_handler
@@ -16,7 +16,7 @@ from fdn.runner.connections import mend_async_connections
 from fdn.runner.limits import RunLimits
 from fdn.runner.runner import Runner
 from fdn.runner.slots import Holding, RunTimeout, Slots
-from fdn.runner.surroundings import Hooks, call_off_loop, call_surrounded
+from fdn.runner.surroundings import Hooks, call_off_loop, call_surrounded, show_to_hooks
 from fdn.runner.thread_run import GRACE_S, ThreadRun
 from fdn.runner.threads import WorkerThreads
 from fdn.values.units import format_duration
@@ -90,7 +90,7 @@ class Place:
         """
         if self.pool is not None:
             sent = None if function is self._function else function
-            return await self._in_process(self.pool, (run, sent, args, kwargs), limits)
+            return await self._in_process(self.pool, run, (sent, args, kwargs), limits)
         if not (self._is_async if function is self._function else is_async_handler(function)):
             return await self._on_thread(run, function, args, kwargs, limits)
         mend_async_connections()
@@ -98,7 +98,7 @@ class Place:
             work = function(*args, **kwargs)
         else:
             work = call_surrounded(hooks, run, function, args, kwargs)
-        return await (work if limits.timeout_s is None else self._within(limits.timeout_s, work, limits))
+        return await (work if limits.timeout_s is None else self._within(run, limits.timeout_s, work, limits))
 
     async def warm(self) -> None:
         """Start the worker processes now."""
@@ -142,7 +142,7 @@ class Place:
         limit = format_duration(limits.timeout_s or 0)
         return WorkerTimeout(f"{self.name} ran longer than its timeout of {limit}", hint="raise timeout=")
 
-    async def _within(self, seconds: float, work: Any, limits: RunLimits) -> Any:
+    async def _within(self, run: FunctionRun | None, seconds: float, work: Any, limits: RunLimits) -> Any:
         limit = asyncio.timeout(None)
         timer = RunTimeout(seconds, limits.holding, functools.partial(limit.reschedule, 0))
         try:
@@ -151,17 +151,24 @@ class Place:
         except TimeoutError:
             if not limit.expired():
                 raise
-            raise self._late(limits) from None
+            raise self._shown(run, self._late(limits)) from None
         finally:
             timer.cancel()
 
-    async def _in_process(self, pool: "WorkerPool", arguments: tuple[Any, ...], limits: RunLimits) -> Any:
+    async def _in_process(
+        self, pool: "WorkerPool", run: FunctionRun | None, call: tuple[Any, ...], limits: RunLimits
+    ) -> Any:
         try:
-            return await pool.apply(None, arguments, None, limits.timeout_s, limits.holding)
-        except WorkerTimeout:
-            if limits.on_timeout is None:
-                raise
-            raise limits.on_timeout() from None
+            return await pool.apply(None, (run, *call), None, limits.timeout_s, limits.holding)
+        except WorkerTimeout as error:
+            raise self._shown(run, error if limits.on_timeout is None else limits.on_timeout()) from None
+        except WorkerDied as error:
+            self._shown(run, error)
+            raise
+
+    def _shown(self, run: FunctionRun | None, error: Error) -> Error:
+        show_to_hooks(self._runner.hooks, run, error)
+        return error
 
     async def _on_thread(
         self,
@@ -188,18 +195,20 @@ class Place:
             self._counts["runs"] += 1
             self._threads.submit(call, call.announce)
             with outside_the_loop(is_timed=limits.timeout_s is not None):
-                result = await self._outcome(call, began, holding, limits)
+                result = await self._outcome(run, call, began, holding, limits)
             if not inspect.iscoroutine(result):
                 return result
             work = loop.create_task(contained(result), context=call.context)
             if limits.timeout_s is None:
                 return await work
-            return await self._within(began + limits.timeout_s - holding.time(), work, limits)
+            return await self._within(run, began + limits.timeout_s - holding.time(), work, limits)
         finally:
             if limits.holding is None:
                 holding.release()
 
-    async def _outcome(self, call: ThreadRun, began: float, holding: Holding, limits: RunLimits) -> Any:
+    async def _outcome(
+        self, run: FunctionRun | None, call: ThreadRun, began: float, holding: Holding, limits: RunLimits
+    ) -> Any:
         must_stop = limits.holding is not None
         try:
             await asyncio.wait([call.ended], timeout=limits.timeout_s)
@@ -220,7 +229,7 @@ class Place:
             await asyncio.wait([call.ended], timeout=GRACE_S)
         if not call.ended.done() and self._counts["timed_out"].bit_count() == 1:  # the first, second, fourth and so on
             _log.warning("a thread of %s is blocked past its timeout; only processes= can end it", self.name)
-        raise late
+        raise self._shown(run, late)
 
     def _abandon(self, call: ThreadRun, holding: Holding) -> None:
         holding.blocked = call.ended

@@ -5,6 +5,7 @@ import contextvars
 import functools
 import gc
 import inspect
+import logging
 import sys
 import warnings
 from collections.abc import Callable, Coroutine, Mapping, Sequence
@@ -18,8 +19,18 @@ from fdn.messages.payloads import is_async_handler
 from fdn.runner.connections import close_stale_connections, mend_async_connections
 from fdn.scopes.context import get_scope
 
-__all__ = ("Hooks", "bad_hook", "call_off_loop", "call_surrounded", "entered", "node_classes", "wraps_async")
+__all__ = (
+    "Hooks",
+    "bad_hook",
+    "call_off_loop",
+    "call_surrounded",
+    "entered",
+    "node_classes",
+    "show_to_hooks",
+    "wraps_async",
+)
 
+_log = logging.getLogger(__name__)
 Hooks: TypeAlias = Sequence[Callable[[FunctionRun], Any]]
 _NODE_MODULES: Final = ("fdn.node", "fdn.sync.node")
 # The name of the last coroutine of fdn that the running code has dropped. Each drop sets a new tuple.
@@ -60,6 +71,22 @@ def entered(hooks: Hooks, run: FunctionRun) -> contextlib.ExitStack:
                     raise
                 raise bad_hook(hook, "does not yield") from None
         return stack.pop_all()
+
+
+def show_to_hooks(hooks: Hooks, run: FunctionRun | None, error: Error) -> None:
+    """Enter the hooks once more, and raise at their `yield` an error that has ended a run from outside."""
+    if not hooks or run is None:
+        return
+
+    def show() -> None:
+        with entered(hooks, run):
+            raise error
+
+    try:
+        contextvars.copy_context().run(show)
+    except Exception as raised:
+        if raised is not error:
+            _log.warning("a hook of %s %s has raised %r on the node's loop", run.kind, run.name, raised)
 
 
 def bad_hook(hook: Callable[..., Any], fault: str) -> ConfigError:

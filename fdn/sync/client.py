@@ -29,6 +29,7 @@ from fdn.client.verbs import END, FOREVER, Steps
 from fdn.client.wires import Wires
 from fdn.errors import ConfigError, Error, may_have_run, raised_by_handler
 from fdn.parts import TASK_WORKER, resolve
+from fdn.runner.lending import holding_var, wait_in_slices
 from fdn.runner.threads import WorkerThreads
 from fdn.sync.blocking import add_blocking_forms, at_once, blocking_proxy, run_at_once
 from fdn.sync.client_streams import ClientService, ClientStream, ClientSubscription
@@ -324,7 +325,9 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         self._push()
         try:
             self._lock.release()  # inside: an interrupt finds it released, or was raised before
-            if wait.until == FOREVER:
+            if holding_var.get() is not None:
+                wait_in_slices(lambda seconds: gate.acquire(timeout=seconds), wait.until)
+            elif wait.until == FOREVER:
                 gate.acquire()
             else:
                 gate.acquire(timeout=max(0.0, wait.until - time.monotonic()))

@@ -8,6 +8,7 @@ import atexit
 import concurrent.futures
 import functools
 import logging
+import math
 import os
 import threading
 import weakref
@@ -27,6 +28,7 @@ from fdn.messages.rerun_pauses import subscription_retries
 from fdn.parts import resolve
 from fdn.registry.check import Looking
 from fdn.runner.clock import outside_the_loop
+from fdn.runner.lending import holding_var, wait_in_slices
 from fdn.runtime.data.send_options import Key
 from fdn.runtime.diagnostics.call_site import call_site
 from fdn.settings import Settings
@@ -371,6 +373,10 @@ class Node(BlockingNodeVerbs):
             loop = self._check()
             future = asyncio.run_coroutine_threadsafe(run(), loop)
         try:
+            if timeout is None and holding_var.get() is not None:
+                ended = threading.Event()
+                future.add_done_callback(lambda _: ended.set())
+                wait_in_slices(ended.wait, math.inf)
             return future.result(timeout)
         except concurrent.futures.CancelledError:
             raise Error("this node was stopped meanwhile", hint="make a new Node") from None

@@ -49,7 +49,7 @@ def relay(app: "App", using: str = DEFAULT_DB_ALIAS, *, name: str = "") -> None:
     """
     app._check_unused("the relay of an outbox")
     name = name or str(connections.settings[using]["NAME"])
-    app.outboxes.append(OutboxTable(name, functools.partial(_execute, using)))
+    app.outboxes.append(OutboxTable(name, functools.partial(_execute, using), connections[using].vendor))
 
 
 def rows(using: str = DEFAULT_DB_ALIAS) -> Any:

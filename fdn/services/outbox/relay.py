@@ -1,12 +1,13 @@
 """Hands the rows of one outbox to the cluster, each exactly once.
 
 The leader of a task name stores a batch together with its receipt: the tokens of its rows. It takes a batch only from
-a relay that names the present receipt, and a relay deletes the rows of a receipt before it reads further rows. So no
+a relay that names the present receipt, and a relay names a receipt only when it has seen that its rows are gone. So no
 row is stored twice, however many relays run, and however long one of them was dead or frozen.
 """
 
 import asyncio
 import logging
+import math
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, Final, TypeVar
 
@@ -55,6 +56,9 @@ class OutboxRelay:
         self._unreadable = ""  # why the last count has failed
         self._failures: dict[str, str] = {}  # by name: why the last batch has failed
         self._receipts: dict[str, list[str]] = {}  # by name: the last receipt, whose rows are deleted
+        self._undeleted: set[str] = set()  # the names whose last deletion has failed
+        self._other_schemas: dict[str, float] = {}  # the time of the oldest row in each
+        self._searched_at = -math.inf
         self._sending: dict[str, asyncio.Task[None]] = {}
 
     async def run(self) -> None:
@@ -65,6 +69,7 @@ class OutboxRelay:
                 names = {it.name for it in self._backlogs if not it.error}
                 self._sending = {name: it for name, it in self._sending.items() if not it.done()}
                 self._failures = {name: it for name, it in self._failures.items() if name in names}
+                self._undeleted &= names
                 for name in sorted(names - self._sending.keys()):
                     self._sending[name] = group.create_task(self._relay(name), name=f"fdn-outbox-{name}")
                 await asyncio.sleep(max(self._settings.interval_s, pause_s))
@@ -84,6 +89,14 @@ class OutboxRelay:
                 hold_s=None,
             )
             return
+        for schema, oldest_at in self._other_schemas.items():
+            yield Problem(
+                kind="outbox_backlog",
+                subject=f"{outbox}.{schema}",
+                sentence=f"a row has waited for {rough_duration(self._wall() - oldest_at)} in {schema}.{TABLE}",
+                reason=f"the relay of {outbox} reads only its own schema; give {schema} a relay, or drop its table",
+                look=f"fdn logs {node}",
+            )
         for name, rows, oldest_at, error in self._backlogs:
             subject = f"{outbox}/{name}"
             what = f"the outbox of the database {outbox} has {counted(rows, 'row')} of task {name}"
@@ -96,7 +109,7 @@ class OutboxRelay:
                     look=f"fdn logs {node}",
                     numbers={"refused_rows": rows},
                 )
-            elif (age_s := self._wall() - oldest_at) >= self._settings.backlog_s:
+            elif (age_s := self._wall() - oldest_at) >= self._settings.backlog_s or name in self._undeleted:
                 yield Problem(
                     kind="outbox_backlog",
                     subject=subject,
@@ -111,6 +124,10 @@ class OutboxRelay:
         began = self._counting_since = self._loop.time()
         try:
             self._backlogs = await self._ask(self._table.backlogs)
+            if began >= self._searched_at + self._settings.backlog_s:
+                self._searched_at = began
+                found = (await self._ask(self._table.other_schemas)).items()
+                self._other_schemas = {it: at for it, at in found if self._wall() - at >= self._settings.backlog_s}
         except Exception as error:
             if not self._unreadable:
                 _log.warning("the outbox of the database %s cannot be read: %s", self._table.name, _describe(error))
@@ -149,7 +166,12 @@ class OutboxRelay:
                     _log.error("the outbox row %s of task %s is refused: %s", tokens[0], name, _describe(error))
                     await self._ask(self._table.refuse, tokens[0], _describe(error))
                 continue
-            await self._ask(self._table.delete, receipt)
+            try:
+                await self._ask(self._table.delete, receipt)
+            except Exception:
+                self._undeleted.add(name)
+                raise
+            self._undeleted.discard(name)
             self._receipts[name] = receipt
             self._failures.pop(name, None)
             limit = min(2 * limit, self._settings.batch_max)

@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from fdn.errors import Error
 from fdn.services.tasks.face.submission import read_call
 from fdn.services.tasks.requests import NewTask
 
@@ -26,6 +27,8 @@ __all__ = ("TABLE", "OutboxRow", "OutboxTable", "RowCount", "columns_of", "new_r
 TABLE: Final = "fdn_outbox"
 _BATCH_BYTES_MAX: Final = 512 * 1024
 _ERROR_CHARACTERS_MAX: Final = 500
+_SCHEMAS_MAX: Final = 1000
+_MYSQL: Final = ("mysql", "mariadb")
 
 read_task: Final = msgspec.msgpack.Decoder(NewTask).decode
 
@@ -74,34 +77,65 @@ class OutboxTable:
     Attributes:
         name: The name of the outbox in problems and receipts.
         execute: Runs and commits a statement with `%s` for each value, and returns its rows.
+        dialect: `postgresql`, `mysql` or `mariadb` for the statements that differ.
+        table: The table's name in SQL, with its schema if that is not the connection's.
     """
 
     name: str
     execute: Callable[[str, Sequence[Any]], Sequence[Sequence[Any]]]
+    dialect: str = ""
+    table: str = TABLE
 
     def backlogs(self) -> list[RowCount]:
         """Count the rows of each name."""
-        query = f"SELECT name, COUNT(*), MIN(created_at), MAX(error) FROM {TABLE} GROUP BY name, error = ''"
+        groups = f"GROUP BY {self._exact('name')}, error = ''"
+        query = f"SELECT MIN(name), COUNT(*), MIN(created_at), MAX(error) FROM {self.table} {groups}"
         return [RowCount(*row) for row in self.execute(query, ())]
+
+    def other_schemas(self) -> dict[str, float]:
+        """Return the time of the oldest waiting row in each further schema that has an outbox, on PostgreSQL."""
+        if self.dialect != "postgresql" or self.table != TABLE:
+            return {}
+        query = (
+            "SELECT quote_ident(nspname) FROM pg_class it JOIN pg_namespace ON pg_namespace.oid = relnamespace "
+            "WHERE relname = %s AND NOT pg_table_is_visible(it.oid) AND nspname !~ '[%%:]' "
+            "AND has_schema_privilege(relnamespace, 'USAGE') AND has_table_privilege(it.oid, 'SELECT') LIMIT %s"
+        )
+        oldest = "SELECT created_at FROM {}.{} WHERE error = '' ORDER BY seq LIMIT 1"
+        schemas = [it for (it,) in self.execute(query, (TABLE, _SCHEMAS_MAX))]
+        return {it: at for it in schemas for (at,) in self.execute(oldest.format(it, TABLE), ())}
 
     def oldest(self, name: str, limit: int) -> list[OutboxRow]:
         """Return the first waiting rows of a name, as far as they fit one request."""
-        query = f"SELECT token, LENGTH(task) FROM {TABLE} WHERE name = %s AND error = '' ORDER BY seq LIMIT %s"
-        heads = self.execute(query, (name, limit))
+        named = f"name = %s AND {self._exact('name')} = {self._exact('%s')}"
+        query = f"SELECT token, LENGTH(task) FROM {self.table} WHERE {named} AND error = '' ORDER BY seq LIMIT %s"
+        heads = self.execute(query, (name, name, limit))
         sizes = itertools.accumulate(size for _, size in heads)
         count = max(1, sum(size <= _BATCH_BYTES_MAX for size in sizes))
         tokens = [token for token, _ in heads[:count]]
-        rows = self._for_tokens(f"SELECT token, task FROM {TABLE}", tokens, "ORDER BY seq")
+        rows = self._for_tokens(f"SELECT token, task FROM {self.table}", tokens, "ORDER BY seq")
         return [OutboxRow(token, bytes(task)) for token, task in rows]
 
     def delete(self, tokens: Sequence[str]) -> None:
-        """Delete the rows whose tasks the cluster has stored."""
-        self._for_tokens(f"DELETE FROM {TABLE}", tokens)
+        """Delete the rows whose tasks the cluster has stored, and check that they are gone.
+
+        Raises:
+            Error: A row is still there.
+        """
+        # For a list of tokens, MySQL scans the table, and waits for each row that is not committed.
+        for some in [[it] for it in tokens] if self.dialect in _MYSQL else [tokens]:
+            self._for_tokens(f"DELETE FROM {self.table}", some)
+        if left := self._for_tokens(f"SELECT token FROM {self.table}", tokens):
+            raise Error(f"DELETE has left {len(left)} of {len(tokens)} rows; check triggers, rules and permissions")
 
     def refuse(self, token: str, error: str) -> None:
         """Set a row aside, until an operator empties its `error` or deletes it."""
         text = error.replace("\0", " ")[:_ERROR_CHARACTERS_MAX]
-        self.execute(f"UPDATE {TABLE} SET error = %s WHERE token = %s", (text, token))
+        self.execute(f"UPDATE {self.table} SET error = %s WHERE token = %s", (text, token))
+
+    def _exact(self, text: str) -> str:
+        """Return an expression that compares exactly. MySQL's default collation ignores case and accents."""
+        return f"CAST(CONVERT({text} USING utf8mb4) AS BINARY)" if self.dialect in _MYSQL else text
 
     def _for_tokens(self, statement: str, tokens: Sequence[str], end: str = "") -> Sequence[Sequence[Any]]:
         marks = ", ".join(["%s"] * len(tokens))

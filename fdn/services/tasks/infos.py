@@ -208,6 +208,7 @@ class TaskCounts(msgspec.Struct, frozen=True, kw_only=True):
         options: The further declared options, such as `ordered` and `key_rate=5/s`.
         texts: The position of each parameter that takes only text, by name; -1 for a keyword-only parameter.
         takes: The function's parameters, such as `user`, `*args`, or `size=` with a default; None if they are unknown.
+        queue_of: For a queue of a task of Django, the name whose orders reach all its queues; otherwise empty.
     """
 
     name: str
@@ -232,5 +233,6 @@ class TaskCounts(msgspec.Struct, frozen=True, kw_only=True):
     options: list[str] = []
     texts: dict[str, int] = {}
     takes: list[str] | None = None
+    queue_of: str = ""
 
     _columns = ("name", *STATES, "nodes")

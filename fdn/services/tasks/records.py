@@ -83,6 +83,7 @@ class QueuePolicy(msgspec.Struct, frozen=True, omit_defaults=True):
         takes: The function's parameters, as in `TaskCounts`.
         unique_headers: The headers whose values belong to the unique key.
         shape: The MessagePack of the parameters' `ValueShape`.
+        queue_of: The name whose orders also reach this name, which is one of its queues; or empty.
     """
 
     parameters: tuple[str, ...] = ()
@@ -110,6 +111,7 @@ class QueuePolicy(msgspec.Struct, frozen=True, omit_defaults=True):
     takes: tuple[str, ...] | None = None
     unique_headers: tuple[str, ...] = ()
     shape: bytes = b"\x80"
+    queue_of: str = ""
 
     @property
     def key_limits(self) -> tuple[object, ...]:

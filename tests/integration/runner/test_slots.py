@@ -1,6 +1,7 @@
 """The slots of `tasks.concurrency`, with real threads and worker processes."""
 
 import asyncio
+import threading
 from typing import Any
 
 import pytest
@@ -61,3 +62,21 @@ async def test_the_timeout_of_a_plain_def_pauses_while_it_waits_for_its_lent_slo
 
     async with Cluster(1, app=app, parts={"tasks": {"concurrency": 1}}) as cluster:
         assert await (await cluster[0].submit(parent)).result(timeout=30) == "done"
+
+
+@pytest.mark.parametrize("face", ["node", "client"])
+def test_a_plain_def_that_waits_for_a_task_ends_at_its_timeout(face: str):
+    app, has_ended = fdn.App(), threading.Event()
+
+    @app.task(timeout="100ms")
+    def parent(node: fdn.sync.Node) -> None:
+        try:
+            (node if face == "node" else client).tasks.run("unserved", "child").result()
+        finally:
+            has_ended.set()
+
+    with fdn.sync.Node(app, bind="tcp://127.0.0.1:0") as own, fdn.sync.Client(own.endpoint) as client:
+        client.submit("unserved", id="child")
+        with pytest.raises(fdn.DeadlineExceeded):
+            own.submit(parent).result()
+        assert has_ended.wait(10)  # one poll for the child's end lasts 20 s

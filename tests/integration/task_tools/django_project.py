@@ -186,6 +186,16 @@ def check_keys_and_times():
         tasks.resume(merging.module_path)
         assert (second.id, finished(first).return_value) == (first.id, version)
 
+    tasks.pause(alone.module_path)
+    held = [alone.using(queue_name=it).enqueue() for it in ("default", "slow")]
+    assert (
+        tasks.cancel_all(alone.module_path, state="waiting")
+        == tasks.retry_all(alone.module_path, state="cancelled")
+        == 2
+    )
+    tasks.resume(alone.module_path)
+    assert [finished(it).status for it in held] == ["SUCCESSFUL"] * 2
+
     tasks.pause(stale.module_path)
     assert finished(stale.enqueue()).errors[0].exception_class is fdn.Cancelled
 

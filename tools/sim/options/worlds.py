@@ -113,7 +113,8 @@ class _DirectWorld(Port):
 
     async def start_worker(self, app: fdn.App) -> None:
         self._generation += 1
-        host = RunnerHost("w", "worker", self._generation, self.wall(), TaskSettings(), self.ask_leader, _NoJitter())
+        boot = self._generation
+        host = RunnerHost("w", "worker", lambda: boot, self.wall(), TaskSettings(), self.ask_leader, _NoJitter())
         self._runners = [TaskRunner(it, host) for it in app.tasks.values()]
         for runner in self._runners:
             runner.start()

@@ -175,7 +175,9 @@ def check_name(client: "Client", name: str) -> None:
     if name and not _is_known(client, name):
         names = []
         with contextlib.suppress(Denied):
-            names = [row.name for row in client.tasks.counts()]
+            names = [it for row in client.tasks.counts() for it in (row.name, row.queue_of)]
+        if name in names:
+            return
         near = difflib.get_close_matches(name, names, n=1)
         hint = f'did you mean "{near[0]}"?' if near else "`fdn task stats` lists the names"
         raise NotFound(f'no task is named "{name}"', hint=hint)
@@ -516,7 +518,10 @@ def _change(
             count = len(runs) - len(kept)
         else:
             filters, kept = {"state": usual} | _filters(client, options), []
-            sample = client.tasks.list(limit=_SAMPLE_MAX + 1, **filters)
+            queues = client.tasks._queues(options["name"]) if options["name"] else [""]
+            sample = [
+                it for each in queues for it in client.tasks.list(limit=_SAMPLE_MAX + 1, **filters | {"name": each})
+            ]
             if dry_run:
                 if len(sample) > _SAMPLE_MAX:
                     note(f"note: the newest {_SAMPLE_MAX} of the selected tasks are shown")

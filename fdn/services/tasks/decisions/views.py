@@ -176,6 +176,7 @@ def counts_of(queue: TaskQueue, now: float) -> TaskCounts:
         options=options_of(policy),
         texts={it: policy.parameters.index(it) if it in policy.parameters else -1 for it in policy.texts},
         takes=None if policy.takes is None else list(policy.takes),
+        queue_of=policy.queue_of,
         **by_state,
     )
 

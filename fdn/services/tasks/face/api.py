@@ -332,18 +332,16 @@ class Tasks(NameControls):
 
     async def cancel_all(self, name: Callable[..., Any] | str = "", **filters: Unpack[_TaskFilters]) -> int:
         """Cancel the unfinished tasks that the filters of `list` select, and return their number."""
-        count = 0
         # A task moves through the states in this order, so none escapes between two pages.
-        for state in _states_of(filters.get("state") or ("scheduled", "waiting", "running")):
-            count += await self._steer_all(CancelTasks, name, filters | {"state": state})
-        return count
+        states = _states_of(filters.get("state") or ("scheduled", "waiting", "running"))
+        return await self._steer_all(CancelTasks, name, [filters | {"state": it} for it in states])
 
     async def retry_all(self, name: Callable[..., Any] | str = "", **filters: Unpack[_TaskFilters]) -> int:
         """Retry the tasks that the filters of `list` select, by default the failed ones, and return their number.
 
         The tasks become ready in the order of their submission.
         """
-        return await self._steer_all(RetryTasks, name, filters)
+        return await self._steer_all(RetryTasks, name, [filters])
 
     async def forget(self, name: Callable[..., Any] | str) -> None:
         """Delete the schedule, the counters and the finished tasks of a name that no app declares any more.
@@ -351,12 +349,15 @@ class Tasks(NameControls):
         Raises:
             Conflict: A node runs the task, or a task is unfinished.
         """
-        await self._sender.ask(ForgetTaskName(definition_of(name)[0]))
+        for each in await self._queues(name):
+            await self._sender.ask(ForgetTaskName(each))
 
     async def _steer_all(
-        self, kind: type[CancelTasks | RetryTasks], name: Callable[..., Any] | str, filters: _TaskFilters
+        self, kind: type[CancelTasks | RetryTasks], name: Callable[..., Any] | str, filters: Sequence[_TaskFilters]
     ) -> int:
-        count = await steer_all(self._sender.ask, kind, self._query(name, filters, ("failed",), PAGE_MAX))
+        count = 0
+        for each, selection in itertools.product(await self._queues(name) if name else [""], filters):
+            count += await steer_all(self._sender.ask, kind, self._query(each, selection, ("failed",), PAGE_MAX))
         if not count:
             await self._warn_if_unknown(name)
         return count

@@ -8,7 +8,7 @@ import uuid
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from fdn.errors import BadRequest, ConfigError, Denied, Error
+from fdn.errors import BadRequest, ConfigError, DeadlineExceeded, Denied, Error, NoQuorum, Unreachable
 from fdn.handle import Handle
 from fdn.port import Port
 from fdn.services.tasks.face.definition import definition_of, read_timing
@@ -23,6 +23,7 @@ from fdn.services.tasks.requests import (
     NewSchedule,
     PauseTasks,
     PutSchedule,
+    TaskCounts,
     TaskSchedule,
 )
 from fdn.values.durations import Duration
@@ -43,17 +44,19 @@ class NameControls(Handle):
     async def pause(self, name: Callable[..., Any] | str) -> bool:
         """Start no task of a name until `resume`. Running tasks finish, and submissions are stored.
 
+        For a task of Django, this order and `resume`, `cancel_all`, `retry_all` and `forget` reach all its queues.
+
         Returns:
             False if the name was paused already.
 
         Raises:
             NotFound: The cluster does not know the name.
         """
-        return await self._sender.ask(PauseTasks(definition_of(name)[0], True))
+        return any([await self._sender.ask(PauseTasks(it, True)) for it in await self._queues(name)])
 
     async def resume(self, name: Callable[..., Any] | str) -> bool:
         """Let the tasks of a paused name start again. Return False if the name was not paused."""
-        return await self._sender.ask(PauseTasks(definition_of(name)[0], False))
+        return any([await self._sender.ask(PauseTasks(it, False)) for it in await self._queues(name)])
 
     async def schedule(
         self,
@@ -119,6 +122,21 @@ class NameControls(Handle):
             found += page
             request.after = page[-1].id
         return found
+
+    async def _queues(self, task: Callable[..., Any] | str) -> builtins.list[str]:
+        """Return the names that an order for a task must reach: its own, or those of its queues."""
+        name, definition = definition_of(task)
+        own: builtins.list[TaskCounts] = []
+        try:
+            if definition is None:
+                own = await self._sender.ask(CountTasks(name))
+                if not any(it.takes is not None and it.queue_of != name for it in own):
+                    known = await self._sender.ask(CountTasks())
+                    return [it.name for it in known if name in (it.name, it.queue_of)] or [name]
+        except (Denied, Unreachable, DeadlineExceeded, NoQuorum) as error:  # the name's own partition may still answer
+            if any(it.queue_of for it in own):
+                _log.warning("the order for %s misses its other queues, which cannot be listed: %s", name, error)
+        return [name]
 
     async def _warn_if_unfit(self, name: str, positional: int, keywords: builtins.list[str]) -> None:
         """Log what a schedule's first run would show much later. It is no error, because a fitting node may follow."""

@@ -155,7 +155,7 @@ def _complete(task: NewTask, definition: TaskDefinition) -> None:
     """Apply the function's options, because no node may have declared the name yet. A stub knows no declared key."""
     policy = definition.policy()
     complete_times(task, policy)
-    is_keyed = policy.unique is not None or (task.debounce_s is not None and bool(definition.app))
+    is_keyed = policy.unique is not None or (task.debounce_s is not None and bool(definition.app or policy.queue_of))
     if task.unique is True:
         task.unique = unique_key(task, task.packed, policy, ())
     elif not task.unique and is_keyed:

@@ -96,6 +96,18 @@ async def test_a_row_that_outlives_the_record_of_its_task_is_not_stored_again(sh
 
 
 @virtual
+async def test_a_deletion_without_effect_repeats_no_row_and_is_a_problem(shop):
+    shop.execute("CREATE TRIGGER stays BEFORE DELETE ON fdn_outbox BEGIN SELECT RAISE(IGNORE); END")
+    shop.commit("first")
+    async with Cluster(1, app=[shop.worker, shop.relay]) as cluster:
+        await asyncio.sleep(10)
+        assert "DELETE has left 1 of 1 rows" in (await problems_of(cluster[0]))["outbox_backlog:shop/mail"].reason
+        shop.commit("second")
+        shop.execute("DROP TRIGGER stays")
+        assert (await problems_of(cluster[0]), shop.runs, shop.left()) == ({}, ["first", "second"], 0)
+
+
+@virtual
 async def test_a_relay_that_froze_with_rows_in_hand_stores_none_of_them(shop, monkeypatch):
     thawed, frozen, add_once = asyncio.Event(), [], TasksPart.add_once
 
