@@ -496,6 +496,9 @@ class _Waiting:
         self.cancels = 0
         self.expired = False
 
+    def __lt__(self, other: "_Waiting") -> bool:
+        return hash(self._task) < hash(other._task)  # in virtual time, the order in which the tasks began
+
     def cancel(self) -> bool:
         self.cancels += 1
         return self._task.cancel()

@@ -13,11 +13,14 @@ import asyncio
 import heapq
 import math
 from collections.abc import Callable
-from typing import Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
+
+if TYPE_CHECKING:
+    from _typeshed import SupportsRichComparison
 
 __all__ = ("TICKS_PER_S", "TICK_S", "Deadlines")
 
-T = TypeVar("T")
+T = TypeVar("T", bound="SupportsRichComparison")
 TICKS_PER_S: Final = 256.0  # a power of two: multiplying by it is exact
 TICK_S: Final = 1 / TICKS_PER_S
 _SWEEP_AT: Final = 1024  # buckets; fewer are not worth a look
@@ -100,8 +103,10 @@ class Deadlines(Generic[T]):
         order = self._order
         while order and order[0] < now:
             due = self.by_tick.pop(heapq.heappop(order))
-            while due:  # one by one: to expire one may forget another
-                self._expire(due.pop())
+            for thing in sorted(due):  # in an order that no address decides
+                if thing in due:  # to expire one may forget another
+                    due.remove(thing)
+                    self._expire(thing)
         while order and not self.by_tick[order[0]]:
             del self.by_tick[heapq.heappop(order)]
         if order and (self._timer is None or order[0] < self._wakes_at):

@@ -39,8 +39,8 @@ USUAL_KINDS: Final = (
 )
 KINDS: Final = (*USUAL_KINDS, "pause", "wrong_clock", "slow_disk")
 
-_DURATIONS_S: Final = (0.05, 0.5, 2.0, 6.0, 15.0)  # around the timeouts of elections, heartbeats and leases
-_GAPS_S: Final = (1.5, 3.0, 6.0)  # the mean time between two faults
+_DURATIONS_S: Final = (0.05, 0.5, 1.0, 2.0, 6.0, 15.0)  # around the timeouts of elections, heartbeats and leases
+_GAPS_S: Final = (0.7, 1.5, 3.0)  # the mean time between two faults
 _CLOCK_ERRORS_S: Final = (5.0, 90.0, 86_400.0, 365 * 86_400.0)
 _RESTART_S: Final = 1.0
 _AIM_S: Final = 1.0

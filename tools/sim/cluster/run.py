@@ -29,7 +29,8 @@ from tools.sim.cluster.world import PASSING, Process, Workload, World
 
 __all__ = ("RARE", "WORKLOADS", "Played", "Recipe", "play")
 
-_FAULTS_S: Final = (10.0, 20.0, 20.0, 40.0)
+_FAULTS_S: Final = (6.0, 12.0, 12.0, 20.0, 35.0)
+_POLL_S: Final = 0.5
 _FINISH_S: Final = 180.0  # for the work that is left after the healing
 _JUDGE_S: Final = 600.0
 _PROBLEMS_S: Final = 150.0  # for the repair of copies, and for the problems that tell of the last minute
@@ -85,7 +86,7 @@ class Recipe:
 
     def workloads(self) -> list[str]:
         rng = random.Random(f"{self.seed} features")
-        return sorted(rng.sample(self.features, min(len(self.features), rng.randint(2, 4))))
+        return sorted(rng.sample(self.features, min(len(self.features), rng.choice((2, 2, 3, 3, 4)))))
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -183,6 +184,7 @@ class _Run:
         await asyncio.gather(*starts)
         world.is_busy = False
         world.note("all faults have ended")
+        await asyncio.sleep(_POLL_S)  # a process that has just started makes its first requests
         await self._judge(nemesis)
         await cluster.close()
 
@@ -198,7 +200,7 @@ class _Run:
         for workload in cluster.workloads:
             while (left := await workload.unfinished(judge)) and world.now < ends_at:
                 await nemesis.replace_damaged()
-                await asyncio.sleep(1.0)
+                await asyncio.sleep(_POLL_S)
             world.require(not left, f"liveness: {workload.NAME} has work that does not end", left)
         for workload in cluster.workloads:
             try:

@@ -18,7 +18,8 @@ __all__ = ("SHAPE_KINDS", "Shape", "ShapeNemesis", "SimCluster", "draw_shape")
 SHAPE_KINDS: Final = ("grow", "retire", "client_crash")
 _log = logging.getLogger("fdn.sim")
 _NODES_MAX: Final = 7
-_STATE_NODES: Final = {1: 2, 2: 1, 3: 12, 4: 2, 5: 2, 6: 0.3, 7: 0.7}  # with the weight of each
+_GROWTH_MAX: Final = 2
+_STATE_NODES: Final = {1: 2, 2: 1.5, 3: 13, 4: 1.5, 5: 1.5, 6: 0.2, 7: 0.3}  # with the weight of each
 _RETIRE_S: Final = 30.0
 
 
@@ -186,7 +187,7 @@ class ShapeNemesis(Nemesis):
 
     async def grow(self, blow: Blow) -> None:
         """Add a state node."""
-        if len(self._stores()) >= _NODES_MAX:
+        if len(self._stores()) >= min(_NODES_MAX, self.cluster.shape.state_nodes + _GROWTH_MAX):
             raise Skipped
         self._added += 1
         name = f"n{self._added}"

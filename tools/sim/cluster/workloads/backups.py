@@ -4,6 +4,7 @@
 """
 
 import asyncio
+import contextlib
 import dataclasses
 import math
 from collections.abc import Awaitable
@@ -144,8 +145,9 @@ class Backups(Workload):
                 tokens += [event.payload async for event in node.replay(f"{_NAME}.>")]
             if any(it.name == _NAME for it in await node.tasks.counts()):
                 tokens += [it.id for it in await node.tasks.list(_NAME, limit=None)]
-            for actor in await node.actors.ls(_NAME):
-                tokens += (await node.actors.show(_NAME, actor.key)).state or []
+            with contextlib.suppress(fdn.NotFound):  # the backup holds no actor, and this node lacks the class
+                for actor in await node.actors.ls(_NAME):
+                    tokens += (await node.actors.show(_NAME, actor.key)).state or []
         return tokens
 
     def _judge_cut(self, backup: Answer[list[bytes]], tokens: list[str]) -> None:
