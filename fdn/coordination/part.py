@@ -28,7 +28,9 @@ class ConsensusPart(Part):
     def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
         super().__init__(kernel, declared)
         rng = random.Random(kernel.rng.getrandbits(64))
-        self._member = ConsensusMember(kernel.consensus, kernel.host.loop, rng, kernel.boottime, kernel.wall)
+        self._member = ConsensusMember(
+            kernel.consensus, kernel.host.loop, rng, kernel.boottime, kernel.wall, lambda: kernel.clock.is_confirmed
+        )
         self._claims: ClaimWatch | None = None
 
     async def start(self) -> None:

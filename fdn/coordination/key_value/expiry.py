@@ -67,7 +67,7 @@ class Sweeper:
     """Deletes expired keys. Every holder of the log runs one, on the control plane's loop.
 
     A holder counts the `ttl` on its own clock from the moment that it applies the write. Only for rows that it finds
-    after a restart or in a snapshot does it trust the writer's wall clock.
+    after a restart or in a snapshot does it go by the writer's time, once its own time is confirmed.
     """
 
     def __init__(
@@ -77,12 +77,15 @@ class Sweeper:
         loop: asyncio.AbstractEventLoop,
         wall: Callable[[], float],
         leads: Callable[[], bool],
+        is_time_confirmed: Callable[[], bool] = lambda: True,
     ) -> None:
         self._machine = group.machine
         self._requester = requester
         self._loop = loop
         self._wall = wall
         self._leads = leads
+        self._is_time_confirmed = is_time_confirmed
+        self._has_guessed = False  # whether a row has got its whole `ttl` for want of a confirmed time
         self._replayed = group.last_entry[1]  # the log up to here was written before this start
         self._seen = 0  # a revision
         self._due: dict[str, float] = {}  # by expiry row
@@ -120,8 +123,11 @@ class Sweeper:
         return min(self._due.values(), default=math.inf) - self._loop.time()
 
     def skip(self, seconds: float) -> None:
-        """Let `seconds` of each key's lifetime pass at once, in a test."""
+        """Let `seconds` of each key's lifetime pass at once, in a test. Use the time if it is confirmed by now."""
         self._due = {key: at - seconds for key, at in self._due.items()}
+        if self._has_guessed and self._is_time_confirmed():
+            self._has_guessed = False
+            self._scan()
         self._heap = sorted((at, key) for key, at in self._due.items())
         self._arm()
 
@@ -138,7 +144,9 @@ class Sweeper:
             expiry = _decode(row.value)
         except ValueError:
             return  # a user's own row
-        left_s = expiry.ttl_s if is_fresh else min(expiry.ttl_s, expiry.at - self._wall())
+        is_guess = not is_fresh and not self._is_time_confirmed()
+        self._has_guessed |= is_guess
+        left_s = expiry.ttl_s if is_fresh or is_guess else min(expiry.ttl_s, expiry.at - self._wall())
         self._plan(row.key, self._loop.time() + left_s)
 
     def _plan(self, key: str, at: float) -> None:

@@ -88,6 +88,7 @@ class ConsensusMember:
         consensus: Knows the members, the settings and the data directory.
         boottime: See `Group`.
         wall: Seconds since 1970.
+        is_time_confirmed: Returns whether `wall` rests on more than this machine's clock.
 
     Attributes:
         requester: For what this node itself asks.
@@ -104,6 +105,7 @@ class ConsensusMember:
         rng: random.Random,
         boottime: Callable[[], float],
         wall: Callable[[], float] = time.time,
+        is_time_confirmed: Callable[[], bool] = lambda: True,
     ) -> None:
         self._consensus = consensus
         self._control = consensus.control
@@ -114,6 +116,7 @@ class ConsensusMember:
         self._rng = rng
         self._boottime = boottime
         self._wall = wall
+        self._is_time_confirmed = is_time_confirmed
         self.sweeper: Sweeper | None = None
         self._me = NodeId(consensus.identity.node)
         self._leader = ""  # as others say
@@ -510,7 +513,14 @@ class ConsensusMember:
             self._consensus, group, self._loop, self._detours.send, self._is_witness, self._stand_soon
         )
         self._rollback.start(is_new=opened.is_new)
-        self.sweeper = Sweeper(group, self.requester, self._loop, self._wall, lambda: group.known_leader == self._me)
+        self.sweeper = Sweeper(
+            group,
+            self.requester,
+            self._loop,
+            self._wall,
+            lambda: group.known_leader == self._me,
+            self._is_time_confirmed,
+        )
         group.start(state, is_founder=is_founder)
         self._stand()
 

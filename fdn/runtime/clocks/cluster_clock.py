@@ -37,7 +37,7 @@ class ClusterClock:
     Attributes:
         machine: Returns this machine's seconds since 1970.
         is_confirmed: Whether the time rests on more than one clock, or on the clock of the only voter.
-        on_jump: Called on the control plane's loop after the cluster's time has jumped.
+        on_jump: Called on the control plane's loop after the cluster's time has jumped, or was first confirmed.
     """
 
     _control: "ControlPlane"
@@ -129,7 +129,7 @@ class ClusterClock:
         is_only_voter = me is not None and me.role in VOTING and len(me.voters) == 1
         is_first = all(it.me or it.status == "left" or it.is_stateless for it in view.members.values())
         self._is_alone = not others and (is_only_voter or is_first or not self.is_confirmed)
-        self.is_confirmed |= is_only_voter
+        self._confirm(is_only_voter)
         if (seen, self._is_alone) != self._seen:
             self._seen = seen, self._is_alone
             self._compare_soon()
@@ -140,6 +140,11 @@ class ClusterClock:
 
     def on_lost(self, node: str, detail: str) -> None:
         """Wait for the next view."""
+
+    def _confirm(self, is_confirmed: bool) -> None:
+        if is_confirmed and not self.is_confirmed:
+            self.is_confirmed = True
+            self.on_jump()
 
     def _look_for_step(self) -> None:
         if self._monotonic is not None and abs(self.machine() - self._monotonic() - self._offsets[0]) > TOLERANCE_S:
@@ -183,7 +188,7 @@ class ClusterClock:
         if readings:
             offset_s, is_confirmed = agreed_offset(readings, known_s if self.is_confirmed else None)
             self._follow(offset_s, monotonic)
-            self.is_confirmed |= is_confirmed
+            self._confirm(is_confirmed)
         return len(readings) == len(references) or _is_decided(readings, len(references))
 
     async def _read(self, node: str, known_s: float, monotonic: Callable[[], float]) -> ClockReading | None:

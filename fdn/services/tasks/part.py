@@ -165,6 +165,8 @@ class TasksPart(Part):
     # -- the node's life
 
     def on_ready(self) -> None:
+        if abs((now := self.kernel.wall()) - self.kernel.clock.machine()) > 1:  # the node has joined meanwhile
+            self._host.started_at = now
         self._is_ready = True
         for runner in self._runners.values():
             runner.start()

@@ -33,7 +33,7 @@ def _loop_time() -> float:
     return asyncio.get_running_loop().time()
 
 
-@dataclasses.dataclass(frozen=True)
+@dataclasses.dataclass(eq=False)
 class RunnerHost:
     """The shared state of one node's runners.
 

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 import fdn
+from fdn.settings import ConsensusSettings
 from fdn.testing import Cluster, until, virtual
 
 YEAR_S = 365 * 86400.0
@@ -96,8 +97,11 @@ async def test_one_wrong_clock_of_three_changes_nothing_and_is_a_problem(wrong, 
 
 @virtual
 async def test_a_copy_that_starts_alone_deletes_nothing_by_its_own_clock():
-    async with Cluster(3, app=shop([])) as cluster:
+    async with Cluster(3, app=shop([]), consensus=ConsensusSettings(log_entries=100)) as cluster:
         await cluster[0].publish("orders.new", 0, durable=True)
+        await cluster[0].kv.put("offer", "tea", ttl=60)
+        for number in range(220):  # so that the key is in a snapshot
+            await cluster[0].kv.put("other", str(number))
         await asyncio.sleep(3)
         skew(cluster, "n3", YEAR_S)
         for node in cluster.nodes:
@@ -106,6 +110,12 @@ async def test_a_copy_that_starts_alone_deletes_nothing_by_its_own_clock():
         await asyncio.sleep(10)
         holder = cluster["n3"]._parts.get("streaming")._holder
         assert holder.disk.store.base_index(holder.copies["orders"].row.uid) == 0
+        for name in ("n1", "n2"):
+            await cluster.start(name, join=(cluster["n3"].endpoint,))
+        await asyncio.sleep(15)
+        assert await cluster[0].kv.get("offer") is not None
+        await asyncio.sleep(38)
+        assert await cluster[0].kv.get("offer") is None
 
 
 @pytest.mark.parametrize("restarts", [False, True])
