@@ -19,6 +19,7 @@ from tools.sim.options.worlds import direct_world, node_world
 __all__ = ("Played", "play", "play_seed")
 
 _NODES_EVERY: Final = 16  # each of these seeds runs on real nodes
+_PROGRESS_EVERY: Final = 250
 _ALL_PAIRS_FROM: Final = 1000  # seeds, from which every pair must occur
 
 
@@ -69,6 +70,8 @@ def play(arguments: Sequence[str]) -> int:
         difference, story = play_seed(seed)
         seeds.append(seed)
         starts += story.starts
+        if len(seeds) % _PROGRESS_EVERY == 0:
+            print(f"options: {len(seeds)} of {count}, {len(unreached)} pairs unreached", file=sys.stderr, flush=True)
         for features in story.reached.values():
             unreached.difference_update(itertools.combinations(sorted(features), 2))
         if difference:

@@ -9,7 +9,7 @@ from tools.sim.options.model import Declared
 
 __all__ = ("BODY", "FEATURES", "KINDS", "TICK_S", "Account", "Kind", "draw_options", "features_of", "keywords_of")
 
-TICK_S: Final = 2.0  # every duration is a multiple, so that only timers of one order can fall due together
+TICK_S: Final = 1.0  # every duration is a multiple, so that only timers of one order can fall due together
 BODY: Final = "b" * 20_000  # the arguments become a file, of which the leader has an outline
 _DECLARED: Final = (
     "slots priority retries keep concurrency rate shared per_concurrency key_rate ordered fair unique debounce expires "
@@ -83,7 +83,7 @@ def draw_options(rng: random.Random, features: Collection[str]) -> Declared:
         ordered=ordered,
         fair=fair,
         unique=(*unique, "tenant") if unique is not None and has_header else unique,
-        debounce=some("debounce", 0.0, TICK_S / 4, TICK_S, otherwise=None),
+        debounce=some("debounce", 0.0, 0.4 * TICK_S, TICK_S, otherwise=None),
         expires=some("expires", TICK_S + 0.25, 5 * TICK_S + 0.25, otherwise=None),
         every=some("every", 2 * TICK_S, 5 * TICK_S),
     )

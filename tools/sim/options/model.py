@@ -29,7 +29,7 @@ class Declared:
     slots: int = 100
     priority: int = 0
     retries: int = 0
-    backoff: float = 2.0
+    backoff: float = 1.0
     keep: float = 86_400.0
     concurrency: int = 0
     rate: float = 0.0
@@ -252,8 +252,8 @@ class Model:
         self._delay(task, self.now)
         return True
 
-    def cancel_all(self, name: str) -> int:
-        return sum(self.cancel(name, it.id) for it in list(self.names[name].unfinished))
+    def cancel_all(self, name: str, state: str) -> int:
+        return sum(self.cancel(name, it.id) for it in self.names[name].having(state))
 
     def retry_all(self, name: str, state: str, group: str = "") -> int:
         chosen = [it for it in self.names[name].tasks.values() if it.state == state and it.id.startswith(group)]

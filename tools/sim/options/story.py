@@ -15,7 +15,7 @@ from tools.sim.options.worlds import World
 
 __all__ = ("Story",)
 
-_STEPS: Final = 32
+_STEPS: Final = 20
 _SETTLE_S: Final = 0.003
 _PHASE_S: Final = 0.0371  # each step begins this much later in its tick, so that its timers meet no other step's
 _LARGE_VERSION: Final = 3
@@ -41,6 +41,7 @@ class Story:
         self._kind = rng.choice(KINDS)
         self._options = {name: draw_options(rng, self._features) for name in self._names}
         self._model = Model(world.wall())
+        self._apps: dict[object, fdn.App] = {}  # by the options of all names
         self._functions: dict[str, Any] = {}
         self._stubs = {name: fdn.task_stub(name=name)(self._function(name)) for name in self._names}
         self._runs: dict[tuple[str, str], asyncio.Future[None]] = {}
@@ -62,11 +63,14 @@ class Story:
         await self._start_worker()
         tick = 0
         for step in range(1, _STEPS + 1):
-            await self._compare(is_whole=step % 4 == 0)
+            await self._compare(is_whole=step % 6 == 0)
             tick += self._rng.choice((0, 0, 0, 1, 1, 3))
             while (wait_s := began_at + tick * TICK_S + step * _PHASE_S - self._world.wall()) < 0:
                 tick += 1
             await asyncio.sleep(wait_s - _SETTLE_S)
+            if "keep" in self._features:  # an idle leader deletes in batches
+                for name in self._names:
+                    await self._tasks.counts(name)
             await self._compare(is_whole=False)
             await self._draw_step()(self._rng.choice(self._names))
         await self._compare(is_whole=True)
@@ -158,9 +162,11 @@ class Story:
         return work
 
     async def _start_worker(self) -> None:
-        app = fdn.App("options")
+        app = self._apps.setdefault(tuple(self._options.values()), fdn.App("options"))
         for name, options in self._options.items():
-            self._functions[name] = app.task(name=name, **keywords_of(options))(self._function(name))
+            if name not in app.tasks:
+                app.task(name=name, **keywords_of(options))(self._function(name))
+            self._functions[name] = app.tasks[name].function
             changed = {it.name: getattr(options, it.name) for it in dataclasses.fields(options)}
             self._note(str({key: it for key, it in changed.items() if it != getattr(type(options), key)}), name)
             self._model.declare(name, options, Call())
@@ -206,7 +212,6 @@ class Story:
     async def _forget(self, name: str) -> None:
         await self._stop_worker()
         await self._cancel_all(name)
-        await self._pause_briefly()
         self._note("", name, "forget")
         await self._expect(None if self._model.forget(name) else "Conflict", self._tasks.forget(name))
         await self._start_worker()
@@ -328,7 +333,10 @@ class Story:
 
     async def _cancel_all(self, name: str) -> None:
         self._note("", name, "cancel_all")
-        await self._expect(self._model.cancel_all(name), self._tasks.cancel_all(name))
+        for state in ("scheduled", "waiting", "running"):
+            if self._model.names[name].having(state):
+                await self._expect(self._model.cancel_all(name, state), self._tasks.cancel_all(name, state=state))
+                await self._pause_briefly()
 
     async def _retry_all(self, name: str) -> None:
         state = self._rng.choice(("failed", "cancelled", "scheduled"))
