@@ -91,7 +91,7 @@ class PartOf(NamedTuple):
         record_bytes_max: Bytes reserved for the part in the node's gossiped record.
         drains_before: The kernel's drain stage that waits for this part. Empty means that the part does not drain.
         owns: Packages and modules of the part. Empty means the package of `module`.
-        exports: Modules of the part that other parts may import.
+        exports: The part's port: the modules, and the single names in modules, that other parts may import.
         audited: Untyped requests that are written to the audit log also when they are allowed.
         follows_members: Whether the part starts as soon as a member gossips a record of it.
         rows: NAME, if the part stores keys under `fdn.NAME/`. A request that changes them needs `admin rows.NAME`.
@@ -162,6 +162,21 @@ TASK_PREFIX: Final = "fdn.task."
 DURABLE_PREFIX: Final = "fdn.durable."
 DATA_REQUESTS: Final = frozenset(("fdn.task.submit", "fdn.task.get"))
 TASK_WORKER: Final = "fdn.services.client_workers.python_worker:TaskWorker"  # for `Client.work`
+# What other parts may use of tasks: the shared values, single names of the face, and the runner that they extend.
+_TASKS_PORT: Final = tuple(
+    f"fdn.services.tasks.{inner}{it}"
+    for inner, names in {
+        "": "commands context messages outbox records requests settings values whole",
+        "arguments.": "split_arguments",
+        "part.": "TasksPart",
+        "decisions.misfits.": "parking",
+        "face.": "call_types decorator.declare_with decorator.options_of signature.TaskSignature",
+        "face.definition.": "TaskDefinition define_task definition_of valid_task_name",
+        "face.submission.": "new_task new_task_id read_call valid_task_id",
+        "worker.": "execution held_runs runner running",
+    }.items()
+    for it in names.split()
+)
 
 # Parts close in reverse order. List a part after the parts that it uses.
 PARTS: Final = [
@@ -327,7 +342,7 @@ PARTS: Final = [
         handle={"submit": "fdn.services.tasks.face.api:submit", "tasks": "fdn.services.tasks.face.api:Tasks"},
         readings="fdn.services.tasks.readings:task_readings",
         drains_before="calls",
-        exports=("fdn.services.tasks",),  # workflows extend every step of a task's life
+        exports=_TASKS_PORT,
     ),
     PartOf(
         "workflows",

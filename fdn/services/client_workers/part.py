@@ -62,7 +62,7 @@ class ClientWorkersPart(Part):
         tasks = await kernel.load(TasksPart)
         if name not in self._runners:
             self._make_room(tasks)
-            self._runners[name] = tasks._runners[name] = ClientTaskRunner(offer, self._pulls, tasks._host)
+            self._runners[name] = tasks.attach(name, functools.partial(ClientTaskRunner, offer, self._pulls))
         runner = self._runners[name]
         runner.offers[worker] = offer
         worker.on_change = functools.partial(self._follow, runner)
@@ -134,7 +134,7 @@ class ClientWorkersPart(Part):
         if len(self._runners) >= limit:
             for name in [name for name, it in self._runners.items() if not it.offers and not it.held]:
                 self._pulls = max(self._pulls, self._runners.pop(name).pulls + 1)
-                del tasks._runners[name]
+                tasks.detach(name)
         if len(self._runners) >= limit:
             message = f"the workers of this node run {limit} task names (calls.client_services_max)"
             raise Overloaded(message, hint="connect to another node")

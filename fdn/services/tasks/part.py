@@ -5,7 +5,7 @@ import dataclasses
 import logging
 import math
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
@@ -42,6 +42,7 @@ __all__ = ("TasksPart", "TasksStats")
 
 _log = logging.getLogger(__name__)
 _T = TypeVar("_T")
+_Runner = TypeVar("_Runner", bound=TaskRunner)
 _LEAVE_S: Final = 2.0
 _SCHEDULE_ID_MAX: Final = 220  # characters; the id of a run adds its time
 _CATCH_UP_S: Final = 1.0  # for which a query waits for a workflow to read its signals
@@ -112,6 +113,15 @@ class TasksPart(Part):
             if self._is_ready:
                 self._runners[definition.name].start()
         self.kernel.node._serve_map()
+
+    def attach(self, name: str, make: Callable[[RunnerHost], _Runner]) -> _Runner:
+        """Count the runs of another part's runner as this node's, and drain them. That part starts the runner."""
+        self._runners[name] = runner = make(self._host)
+        return runner
+
+    def detach(self, name: str) -> None:
+        """Forget a runner that `attach` has made."""
+        del self._runners[name]
 
     def declares(self, name: str) -> bool:
         """Return whether this node has a task with this name."""
