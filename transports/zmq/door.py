@@ -72,7 +72,7 @@ class Door:
     def on_event(self, event: int, descriptor: int) -> None:
         """Take in what the listener's monitor tells."""
         if event == zmq.EVENT_ACCEPTED:
-            if self._is_full() or 0 < resource.getrlimit(resource.RLIMIT_NOFILE)[0] <= descriptor + _SPARE_DESCRIPTORS:
+            if self._is_full() or 0 < resource.getrlimit(resource.RLIMIT_NOFILE)[0] - descriptor <= _SPARE_DESCRIPTORS:
                 self._shut(descriptor)
                 return
             if len(self._strangers) >= self._strangers_max:
