@@ -3,12 +3,15 @@
 import asyncio
 import collections
 import dataclasses
-from collections.abc import Callable, Iterator
+import random
+import re
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, Final
 
 import fdn
+from tools.sim.replay_programs import COMPLETE, Interpreter, Tree, generate
 
-__all__ = ("BOOKS", "Book", "part")  # generated code uses every name
+__all__ = ("BOOKS", "Book", "part", "pay")  # generated code uses every name
 
 
 @dataclasses.dataclass
@@ -25,21 +28,23 @@ class Book:
     """What an outside provider knows of one workflow.
 
     Attributes:
-        can_store: Whether a result that a step returns now is sure to reach the history.
         dead: The names of the killed nodes. They have no effects.
         round: The number of retries.
         done: The last key of each effect, by label.
+        tickets: The ticket that the code has received at each place, by label and round.
+        is_edited: Whether code with an added ticket has run. Later tickets say nothing, since a roll-back removes it.
         findings: Each begins with its kind.
     """
 
     note: Callable[..., None]
-    can_store: Callable[[], bool]
     dead: set[str]
     round: int = 0
     findings: list[str] = dataclasses.field(default_factory=list)
+    tickets: dict[tuple[str, int], str] = dataclasses.field(default_factory=dict)
+    is_edited: bool = False
     done: dict[str, str] = dataclasses.field(default_factory=dict)
     live: dict[str, _Effect] = dataclasses.field(default_factory=dict)
-    undone: dict[str, bool] = dataclasses.field(default_factory=dict)  # by key: whether the undo was stored
+    undone: set[str] = dataclasses.field(default_factory=set)  # keys
     signals: dict[str, set[int]] = dataclasses.field(default_factory=lambda: collections.defaultdict(set))
 
     def do(self, what: str, key: str, detail: Any = 0, *, has_undo: bool = False, has_ended: bool = True) -> None:
@@ -55,18 +60,21 @@ class Book:
                     self.findings.append(f"repeated: {what} has a second key")
             elif former.is_stored and not is_retried:
                 self.findings.append(f"repeated: {what} had finished")
-        self.live[what] = _Effect(key, detail, has_undo, self.round, has_ended and self.can_store())
+        self.live[what] = _Effect(key, detail, has_undo, self.round, has_ended)
 
     def undo(self, key: str) -> None:
         """Note the undo of the effect with a key."""
         self.note("undo", key[:6])
-        if self.undone.get(key):
+        if key in self.undone:
             self.findings.append(f"repeated: the undo of {key[:6]} had finished")
-        self.undone[key] = self.can_store()
+        self.undone.add(key)
         self.live = {what: it for what, it in self.live.items() if it.key != key}
 
-    def judge(self, state: str) -> Iterator[str]:
-        """Yield what is wrong with the effects of a workflow that has reached a state."""
+    def judge(self, state: str, guard: int | None) -> Iterator[str]:
+        """Yield what is wrong with the effects of an ended workflow. `guard` is the number of its early `return`."""
+        for what, effect in self.live.items() if guard is not None else ():
+            if effect.has_undo and (label := re.match(r"s(\d+)", what)) and int(label[1]) > (guard or 0):
+                yield f"skipped_undos: {what} is stranded behind an early return"
         if state in ("failed", "cancelled"):
             yield from (f"skipped_undos: {what} stands" for what, it in self.live.items() if it.has_undo)
         for name, seen in self.signals.items() if state == "succeeded" else ():
@@ -87,7 +95,7 @@ async def _book(run: str, node: fdn.Context, seconds: float = 0) -> Book:
 async def charge(run: str, what: str, detail: Any, has_undo: bool, node: fdn.Context, task: fdn.TaskContext) -> str:
     """Have an effect at the end of the step, which takes up to a second."""
     book = await _book(run, node, sum(what.encode()) % 3 / 2)
-    book.do(what, task.id, getattr(detail, "count", detail), has_undo=has_undo and book.can_store())
+    book.do(what, task.id, getattr(detail, "count", detail), has_undo=has_undo)
     return task.id
 
 
@@ -121,6 +129,40 @@ async def tally(run: str, count: int) -> None:
 async def mark(box: list[int]) -> None:
     """Change the argument."""
     box.append(1)
+
+
+async def pay(run: str, what: str, node: fdn.Context, task: fdn.TaskContext) -> None:
+    """Have an effect, as a step or as a child."""
+    (await _book(run, node)).do(what, task.id)
+
+
+async def ticket(group: int, task: fdn.TaskContext) -> str:
+    """Return another value for each of several equal calls."""
+    return task.id
+
+
+def note_ticket(run: str, what: str, value: str, flow: fdn.Flow) -> None:
+    """Check that one place in the code receives the same ticket in each pass."""
+    book = BOOKS[run]
+    if not book.is_edited:
+        book.tickets.setdefault((what, book.round), value)
+    if not flow.is_rehearsal and book.tickets.get((what, book.round), value) != value:
+        book.findings.append(f"repeated: {what} has got a second ticket")
+
+
+class Composed(Interpreter):
+    """Runs blocks of a program as the leaves of a tree of `sim replay`."""
+
+    def __init__(self, flow: fdn.Flow, seed: int, *blocks: Callable[[], Awaitable[None]]) -> None:
+        super().__init__(flow, mark)
+        self.tree = generate(random.Random(seed), len(blocks), COMPLETE)
+        self._blocks = dict(zip((id(it) for it in self.tree.nodes() if not it.parts), blocks, strict=True))
+
+    async def _run(self, tree: Tree) -> None:
+        if tree.parts:
+            await super()._run(tree)
+        elif id(tree) in self._blocks:
+            await self._blocks[id(tree)]()
 
 
 async def refund(key: str, node: fdn.Context) -> None:

@@ -1,13 +1,13 @@
-"""`sim programs`: generated workflows in virtual time, through a rollout and perhaps its roll-back.
+"""`sim programs`: generated workflows on real nodes in virtual time, through a rollout and perhaps its roll-back.
 
-One node stores the tasks, and the others run the workflows. Both builds have this version of fdn. In a quarter of the
+One node stores the tasks, and the others run the workflows. The network has no delay, so a kill does not fall between
+a step's end and its commit. The oracle relies on that. Both builds have this version of fdn. In a quarter of the
 seeds, all workers get the new build at once. The check of `fdn code breaks` must then foretell which workflows park.
 """
 
 import asyncio
 import contextlib
 import functools
-import itertools
 import logging
 import math
 import re
@@ -17,15 +17,11 @@ from typing import Any, Final
 import msgspec
 
 import fdn
-from fdn.services.tasks import messages
 from fdn.services.tasks.records import FlowExport
-from fdn.services.tasks.requests import NewTask, TaskInfo
-from fdn.services.tasks.values import pack_arguments
-from fdn.services.workflows.checking import HistoryVerdict, check_history
-from fdn.testing import virtual
+from fdn.services.workflows.checking import HistoryVerdict, check_history, read_export
+from fdn.testing import Cluster, virtual
 from tools.sim import program_effects
 from tools.sim.faults import Crash, Fault
-from tools.sim.program_cluster import ProgramCluster
 from tools.sim.program_effects import BOOKS, Book
 from tools.sim.program_source import SAFE_EDITS, SIGNALS, Program, generate, has_call
 from tools.sim.report import Figures, Scenario, Violation
@@ -55,14 +51,20 @@ _KINDS: Final = (
 
 def _plan(simulation: Simulation, nodes: int) -> tuple[Fault, ...]:
     rng = simulation.world.rng("faults")
-    names = ["store", *[f"worker{it}" for it in range(1, nodes)] * 3]
+    names = [f"worker{it}" for it in range(1, nodes)]
     times = sorted(rng.uniform(1, _STORY_S) for _ in range(rng.randint(0, 2)))
     return tuple(Crash(at_s, 1.0, rng.choice(names)) for at_s in times)
+
+
+async def _bill(run: str, what: str, node: fdn.Context, task: fdn.TaskContext) -> None:
+    await program_effects.pay(run, what, node, task)
 
 
 def _app(sources: dict[str, str]) -> fdn.App:
     app = fdn.App("programs")
     app.workflow(program_effects.part)
+    app.task(program_effects.pay)
+    app.task(_bill, name="bill")
     for name, source in sources.items():
         names: dict[str, Any] = {**vars(program_effects), "msgspec": msgspec, "__name__": "generated"}
         exec(source, names)  # noqa: S102
@@ -81,8 +83,7 @@ class _Story:
         self._is_checked = world.rng("check").random() < 0.25
         self._verdicts: dict[str, HistoryVerdict] = {}  # of the workflows that were unfinished at the check
         self._exports: dict[str, FlowExport] = {}
-        self._signal_ids = map(str, itertools.count())
-        self._is_stored = True
+        self._down: set[str] = set()
         self._calm_from = math.inf
         self._is_rolled_out = False
         self.figures = dict.fromkeys((*_SUMMED, "cancelled", "retried"), 0)
@@ -90,13 +91,12 @@ class _Story:
 
     async def play(self, faults: Sequence[Fault]) -> None:
         self._now = asyncio.get_running_loop().time
-        self._cluster = ProgramCluster(self._world.rng("commits"))
-        for name in self._builds:
-            self._cluster.start(name, self._apps["old"])
-        try:
+        seed = self._world.rng("cluster").randrange(2**32)
+        async with Cluster(1, seed=seed) as self._cluster:
+            self._tasks = self._cluster[0].tasks
+            for name in self._builds:
+                await self._cluster.start(name, self._apps["old"], stateless=True)
             await asyncio.gather(self._operate(faults), *(self._use(*it) for it in self._programs.items()))
-        finally:
-            await self._cluster.close()
 
     def _note(self, what: str, *facts: Any) -> None:
         self._world.now = self._now()
@@ -113,57 +113,48 @@ class _Story:
         for at_s, names, build in sorted(events):
             await asyncio.sleep(max(rng.uniform(0.01, 0.1), began + at_s - self._now()))
             self._note(*names, f"gets {build}" if build else "is killed")
-            if names == ["store"]:
-                self._is_stored = False
-                cluster.depose()
-                await asyncio.sleep(rng.uniform(0.5, 1.5))
-                cluster.elect()
-                self._is_stored = True
-                continue
-            await asyncio.gather(*map(cluster.stop if build else cluster.kill, names))
+            if build:
+                await asyncio.gather(*(cluster[it].stop() for it in names))
+            else:
+                self._down.update(names)
+                cluster.kill(names[0])
             await asyncio.sleep(rng.uniform(0.01, 0.1 if build else 1.5))
             if build and self._is_checked:
                 await self._check()
             for name in names:
                 self._builds[name] = build or self._builds[name]
-                cluster.start(name, self._apps[self._builds[name]])
+                await cluster.start(name, self._apps[self._builds[name]])
+                self._down.discard(name)
             self._is_rolled_out |= build == "new"
         self._calm_from = self._now()
 
     async def _check(self) -> None:
         for name in self._programs:
-            page = await self._cluster.ask(messages.LoadSteps(name, name, has_arguments=True), messages.StepPage)
-            if not (await self._info(name)).is_finished:
-                stored = self._exports[name] = FlowExport(name, name, page.packed, page.head, page.steps)
+            if not (await (run := self._tasks.run(name, name)).info()).is_finished:
+                stored = self._exports[name] = read_export(await run.export())
                 self._verdicts[name] = await check_history(self._apps["new"].tasks[name], stored)
                 self._note(name, self._verdicts[name])
 
-    async def _info(self, name: str) -> TaskInfo:
-        infos: list[TaskInfo] = await self._cluster.ask(messages.FindTask(name, name), list[TaskInfo])
-        return infos[0]
-
-    async def _signal(self, name: str, signal: str, value: int) -> None:
-        packed = msgspec.msgpack.encode(value)
-        await self._cluster.ask(messages.DeliverSignal(name, name, signal, next(self._signal_ids), packed))
-
     async def _use(self, name: str, program: Program) -> None:
         """Submit a workflow, signal it, perhaps cancel and retry it, and judge each of its ends."""
-        rng, note, ask = self._world.rng(f"user of {name}"), functools.partial(self._note, name), self._cluster.ask
-        book = BOOKS[name] = Book(note, lambda: self._is_stored, self._cluster.down)
-        await ask(messages.AddTasks(name, [NewTask(name, packed=pack_arguments(name, (name, 0), {}))]))
+        rng, note = self._world.rng(f"user of {name}"), functools.partial(self._note, name)
+        book = BOOKS[name] = Book(note, self._down)
+        run = await self._cluster[0].submit(name, name, 0, id=name)
         cancels_at = self._now() + rng.uniform(2, _STORY_S) if rng.random() < 0.35 else math.inf
         sent, is_edited, parked_s = dict.fromkeys(SIGNALS, 0), False, 0.0
         for _ in range(_BACKLOG if "flow.restart" in program.old else 0):
             sent["a"] += 1
-            await self._signal(name, "a", sent["a"])
+            await run.signal("a", sent["a"])
         while True:
             await asyncio.sleep(pause_s := rng.uniform(0.3, 2))
-            info = await self._info(name)
+            info = await run.info()
             is_parked = info.state == "scheduled" and info.error.startswith("Error: parked")
             parked_s = parked_s + pause_s if is_parked and self._now() > self._calm_from else 0
             if info.state in _ENDED:
                 note(info.state, info.error)
-                book.findings += book.judge(info.state)
+                if info.result is not None:  # the end has cancelled the children, which undo their own steps
+                    await asyncio.sleep(_PARKED_S)
+                book.findings += book.judge(info.state, info.result)
                 is_planned = program.edit == "parameter" or any(it in info.error for it in _FAILURES)
                 if info.state == "failed" and not is_planned:
                     book.findings.append(f"stuck: it has failed with {info.error}")
@@ -172,7 +163,7 @@ class _Story:
                 if info.state == "succeeded" or book.round or not goes_on:
                     break
                 book.round += 1
-                await ask(messages.SteerTasks(name, "retry", [name]))
+                await run.retry()
                 continue
             is_edited |= self._is_rolled_out and program.edit != "none"
             if parked_s > _PARKED_S or self._now() > self._calm_from + _CALM_S:
@@ -181,11 +172,11 @@ class _Story:
             if self._now() > cancels_at and not is_parked and name not in self._verdicts:
                 note("cancel")
                 cancels_at = math.inf
-                self.figures["cancelled"] += len(await ask(messages.SteerTasks(name, "cancel", [name])))
+                self.figures["cancelled"] += await run.cancel()
             elif not is_parked:
                 signal = rng.choice(SIGNALS)
                 with contextlib.suppress(fdn.Conflict):
-                    await self._signal(name, signal, sent[signal] + 1)
+                    await run.signal(signal, sent[signal] + 1)
                     sent[signal] += 1
         book.findings += await self._judge(name, program, info, is_parked=is_parked)
         if name in self._verdicts:
@@ -195,7 +186,7 @@ class _Story:
             self.figures[key] += count
         self.findings += [f"{it} ({name}, edit: {program.edit})" for it in book.findings]
 
-    async def _judge(self, name: str, program: Program, info: TaskInfo, *, is_parked: bool) -> list[str]:
+    async def _judge(self, name: str, program: Program, info: fdn.TaskInfo, *, is_parked: bool) -> list[str]:
         if not is_parked:
             return [] if info.state in _ENDED else [f"stuck: it is {info.state}"]
         if program.edit not in (*SAFE_EDITS, "none"):
@@ -211,7 +202,7 @@ class _Story:
         Changed arguments look exactly like that, and the manual of every version says that they park.
         """
         doubted = re.search(r"calls the step (\w+) with .* than its history has", error)
-        page = await self._cluster.ask(messages.LoadSteps(name, name), messages.StepPage)
+        page = read_export(await self._tasks.run(name, name).export())
         steps = (it for it in page.steps if doubted and it.name == doubted[1] and it.arguments)
         return any(not has_call(source, it.function, msgspec.msgpack.decode(it.arguments).get("what")) for it in steps)
 

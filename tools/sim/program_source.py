@@ -10,7 +10,7 @@ __all__ = ("SAFE_EDITS", "SIGNALS", "Program", "generate", "has_call")
 
 SIGNALS: Final = ("a", "b")
 SAFE_EDITS: Final = ("add", "remove", "reorder", "field")
-_EDITS: Final = (*SAFE_EDITS, *SAFE_EDITS[:3], "add", "none", "argument", "parameter", "bug")
+_EDITS: Final = (*SAFE_EDITS, *SAFE_EDITS[:3], "add", "none", "argument", "parameter", "bug", "kind", "guard", "twin")
 _Lines = list[tuple[str, str]]  # each line follows its builds: "old", "new", or "" for both
 
 
@@ -33,14 +33,20 @@ def generate(rng: random.Random) -> Program:
     """Return a program with one kind of edit, in several places."""
     edit = rng.choice(_EDITS)
     writer = _Writer(rng, edit)
-    body = writer.restarting() if rng.random() < 0.15 else writer.block(2, "", 4, 7)
+    body = writer.restarting() if rng.random() < 0.15 else writer.body()
     lines = [
         ("", "class Order(msgspec.Struct):"),
         ("", "    count: int"),
         *[("new", "    note: str = ''")] * (edit == "field"),
         ("old", "async def main(run: str, done: int, flow: fdn.Flow):"),
         ("new", f"async def main(run: str, done: int, {'more: int, ' * (edit == 'parameter')}flow: fdn.Flow):"),
-        *_indented([*body, *[("new", "unknown")] * (edit == "bug")]),
+        *_indented(
+            [
+                *[("new", "BOOKS[run].is_edited = True")] * (edit == "twin"),
+                *body,
+                *[("new", "unknown")] * (edit == "bug"),
+            ]
+        ),
     ]
     old, new = ("\n".join(text for only, text in lines if only in ("", build)) for build in ("old", "new"))
     return Program(edit if old != new else "none", old, new)
@@ -74,6 +80,11 @@ class _Writer:
         head = f"while flow.steps < {self._rng.randint(12, 30)}:"
         return [("", head), *_indented(turn), ("", "await flow.restart(run, done)")]
 
+    def body(self) -> _Lines:
+        head, number = self.block(2, "", 1, 3), next(self._numbers)
+        guard = [("new", f"if run: return {number}")] * (self._edit == "guard")
+        return [*head, *guard, *self.block(2, "", 3, 4)]
+
     def block(self, depth: int, turn: str, least: int = 1, most: int = 2, *, may_lose: bool = False) -> _Lines:
         count = self._rng.randint(least, most)
         return [line for _ in range(count) for line in self._statement(depth, turn, may_lose)]
@@ -103,13 +114,23 @@ class _Writer:
                 return [("old", other), ("", step), ("new", other)]
             case "argument":
                 return [("old", step), ("new", step.replace("Order(1)", "Order(2)"))]
+            case "kind":
+                label = self._label(turn)
+                ways = self._rng.choice([("step(pay", "child(pay"), ("child('pay'", "child('bill'")])
+                old, new = (f"await flow.{it}, run, {label})" for it in self._rng.sample(ways, 2))
+                return [("old", old), ("new", new)]
+            case "twin":
+                label, group = self._label(turn), next(self._numbers)
+                draw = f"await flow.step(ticket, {group})"
+                held = [f"t{group} = {draw}", "await flow.sleep(1)", f"note_ticket(run, {label}, t{group}, flow)"]
+                return [("new", draw), *_both(step) * self._rng.randint(0, 1), *_both(*held, "await flow.sleep(2)")]
         return _both(step)
 
     def _statement(self, depth: int, turn: str, may_lose: bool) -> _Lines:
         """`may_lose` is set in a race, whose loser may have taken a signal without passing it on."""
         rng, name = self._rng, f"x{next(self._numbers)}"
         kinds = ["steps"] * 4 + ["sleep", "child", "mark"] + ["signal", "signal", "timed"] * (not may_lose)
-        kinds += ["decline"] * (rng.random() < 0.4) + ["if", "loop", "gather", "race"] * bool(depth)
+        kinds += ["decline"] * (rng.random() < 0.4) + ["if", "loop", "gather", "race", "tree"] * bool(depth)
         signal = rng.choice(SIGNALS)
         match kind := rng.choice(kinds):
             case "steps":
@@ -130,12 +151,17 @@ class _Writer:
             case "loop":
                 body = self.block(depth - 1, f"{turn}-{{{name}}}", may_lose=may_lose)
                 return [("", f"for {name} in range(2):"), *_indented(body)]
-        one, two = (_indented(self.block(depth - 1, turn, may_lose=may_lose or kind == "race")) for _ in range(2))
+        one, two = (
+            _indented(self.block(depth - 1, turn, may_lose=may_lose or kind in ("race", "tree"))) for _ in range(2)
+        )
         if kind == "if":
             label = self._label(turn)
             test = f"if str(await flow.step(charge, run, {label}, 0, False, name='if-' + {label})) < '8':"
             return [("", test), *one, ("", "else:"), *two]
         branches = [("", f"async def {name}a():"), *one, ("", f"async def {name}b():"), *two]
+        if kind == "tree":
+            composed = f"({name} := Composed(flow, {rng.randrange(10**6)}, {name}a, {name}b))"
+            return [*branches, ("", f"await {composed}.main({name}.tree)")]
         if kind == "gather":
             return [*branches, ("", f"await asyncio.gather({name}a(), {name}b())")]
         return [*branches, *_both(f"{name} = await flow.race({name}a(), {name}b())", self._step(turn, f"{name}[0]"))]

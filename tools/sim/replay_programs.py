@@ -13,14 +13,16 @@ from typing import Any, Final
 
 import fdn
 
-__all__ = ("CONSTRUCTS", "Interpreter", "Tree", "generate")
+__all__ = ("COMPLETE", "CONSTRUCTS", "Interpreter", "Tree", "generate")
 
 _LEAVES: Final = ("equal", "equal", "step", "sleep", "signal", "update", "child", "yields")
-_NESTING: Final = (
-    "sequence gather group race background wait as_completed queue event lock semaphore condition generator recursion"
-    " branch catch"
+# These run each of their parts to its end, whichever outcome comes first.
+COMPLETE: Final = (
+    *("sequence", "gather", "group", "as_completed", "queue", "event"),
+    *("lock", "semaphore", "condition", "generator", "recursion", "catch"),
 )
-CONSTRUCTS: Final = (*dict.fromkeys(_LEAVES), *_NESTING.split())
+_NESTING: Final = (*COMPLETE, "race", "background", "wait", "branch")
+CONSTRUCTS: Final = (*dict.fromkeys(_LEAVES), *_NESTING)
 _ERRORS: Final = (fdn.Error, ExceptionGroup)
 
 
@@ -35,17 +37,17 @@ class Tree:
     def __str__(self) -> str:
         return f"{self.kind}{self.number}" + (f"({', '.join(map(str, self.parts))})" if self.parts else "")
 
-    def kinds(self) -> Iterator[str]:
-        """Yield the construct of each node."""
-        yield self.kind
+    def nodes(self) -> Iterator["Tree"]:
+        """Yield this construct, and all inside it."""
+        yield self
         for part in self.parts:
-            yield from part.kinds()
+            yield from part.nodes()
 
 
-def generate(rng: random.Random, size: int, leaves: tuple[str, ...] = _LEAVES) -> Tree:
+def generate(rng: random.Random, size: int, constructs: tuple[str, ...] = _NESTING) -> Tree:
     """Return a program with `size` leaves, from a random subset of the constructs."""
-    chosen = ["equal", *rng.sample(leaves, rng.randint(1, len(leaves)))]
-    nesting = ["sequence", "gather", *rng.sample(_NESTING.split(), rng.randint(1, 6))]
+    chosen = ["equal", *rng.sample(_LEAVES, rng.randint(1, len(_LEAVES)))]
+    nesting = ["sequence", "gather", *rng.sample(constructs, rng.randint(1, 6))]
 
     def tree(size: int) -> Tree:
         if size == 1 and rng.random() < 0.8:

@@ -243,7 +243,7 @@ def _play(simulation: Simulation, nodes: int, faults: Sequence[Fault]) -> Figure
         logging.disable(disabled)
     simulation.world.note("program", str(tree), figures)
     simulation.world.event_count += figures["outcomes"]
-    kinds = [*tree.kinds()]
+    kinds = [it.kind for it in tree.nodes()]
     return figures | {kind: kinds.count(kind) for kind in CONSTRUCTS}
 
 

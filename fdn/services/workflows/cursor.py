@@ -1,7 +1,8 @@
 """Matches the operations of one pass through a workflow's code with the entries of its history.
 
 An entry is *unmatched* until the code calls it. It is *ahead* while it is younger than every outcome that the code has
-received. Unchanged code has matched every entry by the time that it waits for something new.
+received. Unchanged code has matched every entry by the time that it waits for something new, unless a clock or a cache
+lets it pass over one.
 """
 
 import collections
@@ -9,6 +10,7 @@ import contextvars
 import itertools
 import math
 from collections.abc import Iterable
+from typing import Final
 
 from fdn.messages.payloads import PLAIN
 from fdn.services.tasks.records import BEFORE, FORMER, MARKER, FlowRow, StepRow
@@ -17,6 +19,8 @@ from fdn.services.workflows.calls import Call, former_digests, function_of, is_r
 
 __all__ = ("FlowCursor",)
 
+_EFFECTS: Final = ("step", "child")  # the kinds of entries that an edit may turn into each other
+_NIL: Final = b"\xc0"
 # An inserted entry is younger than the entries after it. So its branch lags behind the others, and counts for itself.
 _lagging: contextvars.ContextVar[int | None] = contextvars.ContextVar("fdn_flow_position", default=None)
 
@@ -29,10 +33,12 @@ class FlowCursor:
         unmatched: The entries that the code has not called, by key, the oldest first.
         calls: The call that has taken each key.
         counted: The number of calls, without those that changed code has inserted.
+        now: The leader's time when the entries were read, or 0.
     """
 
-    def __init__(self, head: FlowRow, steps: Iterable[StepRow], build: str) -> None:
+    def __init__(self, head: FlowRow, steps: Iterable[StepRow], build: str, now: float = 0.0) -> None:
         self.head = head
+        self.now = now
         self.steps = {it.key: it for it in sorted(steps, key=lambda it: it.sequence)}
         self.unmatched = {key: it for key, it in self.steps.items() if not key.startswith(("undo/", FORMER))}
         self.calls: dict[str, Call] = {}
@@ -109,8 +115,9 @@ class FlowCursor:
         return bool(self._unmatched_after(self._passed))
 
     def namesakes(self, call: Call) -> list[StepRow]:
-        """Return the unmatched entries with a call's kind and name."""
-        return [it for it in self.unmatched.values() if (it.kind, it.name) == (call.row.kind, call.row.name)]
+        """Return the unmatched entries with a call's name, and with its kind or one that it may have had."""
+        kinds = _EFFECTS if call.row.kind in _EFFECTS else (call.row.kind,)
+        return [it for it in self.unmatched.values() if it.name == call.row.name and it.kind in kinds]
 
     def predecessor(self, call: Call) -> StepRow | None:
         """Return an unmatched entry that is this call in another spelling, or whose result an operator has kept."""
@@ -123,7 +130,7 @@ class FlowCursor:
                 if is_equal and (_fits(it, call.row) or not is_replaced(it.function, call.function)):
                     return it
         kept = (it for it in (*namesakes, *self._renamed(call)) if call.position < it.sequence <= self.head.kept)
-        return next(kept, None)
+        return next((it for it in kept if it.kind == call.row.kind or not it.is_open), None)
 
     def misfit(self, call: Call, *, is_inserted: bool) -> str:
         """Return why a new call may repeat a stored one. Ask at the end of a rehearsal."""
@@ -134,14 +141,18 @@ class FlowCursor:
             if self._has_lost(it) and _digest_of(it) != call.digest:  # a loser stops at an added step
                 continue
             if it.sequence > accepted and (is_inserted or it.sequence > call.position):
+                if it.kind != call.row.kind:
+                    return f"the code calls {name} as a {call.row.kind}, and its history has a {it.kind}"
                 if not it.key.startswith(call.stem) and _digest_of(it) == call.digest:
                     return f"the code has moved the {it.kind} {name} into, out of or within a race"
                 what = "another function" if not _fits(it, call.row) else "other arguments"
                 return f"the code calls the step {name} with {what} than its history has"
         if renamed := next((it for it in self._renamed(call) if it.sequence > accepted), None):
-            return f"the code calls the step {name} in place of {renamed.name}, with the same arguments"
+            return f"the code calls the {call.row.kind} {name} in place of {renamed.name}, with the same arguments"
         if is_inserted and self._has_doubtful_twin(call):
             return f"the code calls two functions as the step {name}, and the history does not tell which one has run"
+        if is_inserted and self._may_own_result(call):
+            return f"the code has one more call of the {call.row.kind} {name}, and another may have taken its result"
         skipped = self._unmatched_after(call.position)
         marker = next((it for it in skipped if it.key.startswith(MARKER)), None)
         if marker is not None and any(it.kind != "signal" and not it.key.startswith(MARKER) for it in skipped):
@@ -149,19 +160,40 @@ class FlowCursor:
         return ""
 
     def cut_short(self, *, restarts: bool) -> str:
-        """Return why the code must not end here: it would drop a received signal, or repeat a step after a restart."""
+        """Return why the code must not end here: it would drop a signal, strand an effect, or repeat a step."""
         called = {(it.row.kind, it.row.name) for it in self.calls.values()}
-        for it in self._unmatched_after(self._passed):
+        skipped = self._unmatched_after(self._passed)
+        # Code that has only lost a step still reaches the wait after it, or goes on with new steps.
+        leaves_wait = any(it.is_open for it in skipped)
+        for it in skipped:
             is_looped = (it.kind, it.name) in called
             is_lost = (is_looped or restarts) if it.kind == "signal" else (is_looped and restarts)
-            if it.state == "succeeded" and is_lost:
+            is_done = it.state == "succeeded" or (it.is_owed_if_done and it.is_open)
+            is_effect = it.kind in _EFFECTS and not it.key.startswith(MARKER) and not self._has_lost(it)
+            is_stranded = is_effect and (leaves_wait or (it.has_undo and it.sequence > self._reached))
+            if is_done and (is_lost or is_stranded):
                 return f"the code {'restarts' if restarts else 'ends'} before the {it.kind} {it.name} of its history"
         return ""
 
-    def skipped_own(self) -> StepRow | None:
-        """Return an unmatched entry that this very build has stored. The code is then not deterministic."""
-        own = (it for it in self.unmatched.values() if it.sequence > self._own_from and it.is_read is not False)
-        return next(own, None)
+    def skipped_own(self, new: Iterable[Call] = ()) -> tuple[list[StepRow], list[StepRow]]:
+        """Return the unmatched entries that this very build has stored: the harmless ones, and the others.
+
+        A finished step is harmless if it has no undo, and if a later outcome precedes the code's new calls.
+        """
+        # A race and a marker replace no step, and a race begins before its branches' entries.
+        positions = (it.position for it in new if it.row.kind != "race" and it.stem != MARKER)
+        passed = min(positions, default=self._reached)
+        harmless, others = list[StepRow](), list[StepRow]()
+        for it in self.unmatched.values():
+            if it.sequence > self._own_from and it.is_read is not False:
+                is_passed = it.kind == "step" and not (it.is_open or it.has_undo) and it.sequence < passed
+                (harmless if is_passed or self._is_past_sleep(it) else others).append(it)
+        return harmless, others
+
+    def _is_past_sleep(self, step: StepRow) -> bool:
+        """Whether this very build has stored a sleep that is over, such as one until a time on the clock."""
+        is_over = not step.is_open or step.due_at <= self.now + 1e-6
+        return step.kind == "sleep" and is_over and step.sequence > self._own_from
 
     def _has_lost(self, step: StepRow) -> bool:
         """Whether an entry lies in a branch that has lost a race."""
@@ -180,21 +212,37 @@ class FlowCursor:
         return f"{usual}\n{call.row.function}" if is_taken else ""
 
     def _unmatched_after(self, sequence: int) -> list[StepRow]:
-        return [it for it in self.unmatched.values() if it.sequence > max(sequence, self._excused)]
+        after = max(sequence, self._excused)
+        return [it for it in self.unmatched.values() if it.sequence > after and not self._is_past_sleep(it)]
 
     def _renamed(self, call: Call) -> list[StepRow]:
-        """Return the unmatched steps with a call's arguments whose function exists no more."""
-        if not call.row.function:
+        """Return the unmatched steps and children with a call's arguments whose function exists no more."""
+        if not call.row.function and call.row.kind != "child":
             return []
-        module = call.row.function.partition(":")[0]
+        module = getattr(call.function, "__module__", "")
         return [
             it
             for it in self.unmatched.values()
-            if it.kind == "step" and it.sequence > call.position and it.key.startswith(_branch_of(call) + "step:")
+            if it.kind in _EFFECTS
+            and it.sequence > call.position
+            and it.key.startswith(f"{_branch_of(call)}{it.kind}:")
             if it.name != call.row.name and _digest_of(it) == call.digest and not it.is_named
             if function_of(it.function or f"{module}:{it.name}") in (None, call.function)
             if not is_replaced(it.function, call.function)
         ]
+
+    def _may_own_result(self, call: Call) -> bool:
+        """Whether an equal call has taken an entry that lies where this call is. Either call may be the new one."""
+        group = call.stem + call.digest
+        twins = [it for key, it in self.calls.items() if key.rpartition(":")[0] == group and it.row.key in self.steps]
+        if call.row.kind == "race" or all(it.site == call.site for it in twins):  # a loop has got more turns
+            return False
+        taken = (self.steps[it.row.key] for it in twins)
+        return any(
+            it.sequence >= max(call.position, self.head.accepted + 1) and it.place != "inserted"
+            for it in taken
+            if _fits(it, call.row) and it.state == "succeeded" and it.packed != _NIL
+        )
 
     def _has_doubtful_twin(self, call: Call) -> bool:
         """Whether another call with equal name and arguments has taken an entry that may belong to this call."""

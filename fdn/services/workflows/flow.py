@@ -23,6 +23,7 @@ from fdn.services.tasks.worker.running import mark_running
 from fdn.services.workflows.call_types import typed_as_child, typed_as_race, typed_as_step
 from fdn.services.workflows.calls import Call, digests_of, tag_of
 from fdn.services.workflows.playing import Pass, Undo, is_broken_code
+from fdn.services.workflows.rehearsal import Rehearsal
 from fdn.services.workflows.shown import shown_arguments
 from fdn.services.workflows.step_errors import ErrorClasses, pack_error, pop_classes, unpack_error
 from fdn.services.workflows.steps import StepWorkers, define_step, step_signature
@@ -84,6 +85,16 @@ class Flow:
         A step that changed code inserts into the stored part of the history does not count.
         """
         return self._history.counted
+
+    @property
+    def is_replaying(self) -> bool:
+        """Whether the code repeats what it has done before, or is rehearsed. Log only while it is false."""
+        return self.is_rehearsal or self._replay.is_replaying
+
+    @property
+    def is_rehearsal(self) -> bool:
+        """Whether the code is only checked against its history, with stand-ins for the results of new steps."""
+        return isinstance(self._replay, Rehearsal)
 
     @typed_as_step
     async def step(self, function: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
@@ -226,6 +237,7 @@ class Flow:
         name, definition = definition_of(task)
         undo = _pop_function(kwargs, "undo")
         call = self._next("child", name, definition.signature.bind(args, kwargs) if definition else (args, kwargs))
+        call.function = definition.function if definition else None
         child = new_task(name, definition, args, kwargs, time.time, id=self._stable_key(call.row))
         _check_size(f"the arguments of the child {name}", child.packed, STEP_BYTES_MAX)
         call.row.child_id = child.id

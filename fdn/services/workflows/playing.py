@@ -63,11 +63,19 @@ class Pass:
         self._stirred = asyncio.Event()
         self._rested = asyncio.Event()
         self._is_undoing = False
+        self._stored_until = 0  # the last sequence number of the history as it was loaded
+        self._last_turn = 0
         self._restart: bytes | None = None
         self._parking = ""
         self._hint = ""
         self._is_misfit = False
         self._is_unloaded = False
+
+    @property
+    def is_replaying(self) -> bool:
+        """Whether an earlier pass has run the code that runs now."""
+        is_stored = bool(self._stored_until) and self._last_turn <= self._stored_until
+        return self._is_unloaded or is_stored or bool(self.history.ahead())
 
     def check(self) -> None:
         """Note activity. Raise `CancelledError` after the unloading, so that a `finally` block has no effect."""
@@ -144,6 +152,7 @@ class Pass:
             self.history.begin()
             return await contained(body(self))
 
+        self._stored_until = max((it.sequence for it in self.history.steps.values()), default=0)
         self._scheduler = Scheduler(self.id, self._on_rest)
         self._body = self._scheduler.spawn(play())
         self._body.add_done_callback(self.stir)
@@ -188,7 +197,9 @@ class Pass:
         has_ended = self._restart is not None or self._body is None or self._body.done()
         # After the end, a step that still finishes must not change the result.
         while self._turns and (not has_ended or self._is_undoing or self.history.unmatched):
-            if not (turn := heapq.heappop(self._turns)[-1]).done():
+            _, sequence, _, turn = heapq.heappop(self._turns)
+            if not turn.done():
+                self._last_turn = sequence
                 turn.set_result(None)
                 return True
         self._rested.set()

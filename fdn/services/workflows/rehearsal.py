@@ -1,6 +1,8 @@
 """A pass through a workflow's code without effects. It shows what changed code would do with a history."""
 
+import asyncio
 import math
+import traceback
 import types
 from collections.abc import Mapping
 from typing import Final
@@ -33,7 +35,8 @@ class Rehearsal(Pass):
 
     def __init__(self, real: Pass, results: Mapping[str, bytes] = types.MappingProxyType({})) -> None:
         history = real.history
-        super().__init__(real.name, real.id, real.build, FlowCursor(history.head, history.steps.values(), real.build))
+        cursor = FlowCursor(history.head, history.steps.values(), real.build, history.now)
+        super().__init__(real.name, real.id, real.build, cursor)
         self.adopted: dict[str, str] = {}
         self.new: dict[str, Call] = {}
         self._results = {(it.kind, it.name): it.packed for it in history.steps.values() if it.state == "succeeded"}
@@ -97,6 +100,7 @@ class Rehearsal(Pass):
 
     def find(self, call: Call) -> StepRow | None:
         history, key = self.history, call.row.key
+        call.site = id(asyncio.current_task()), [(it.f_code, it.f_lasti) for it, _ in traceback.walk_stack(None)]
         if key in self._heirs:  # the entry's own call has come after all
             del self.adopted[former := self._heirs.pop(key)]
             self.new[former] = history.calls[former]

@@ -5,7 +5,7 @@ import contextlib
 import contextvars
 import functools
 import logging
-from collections.abc import Awaitable, Callable, Container
+from collections.abc import Awaitable, Callable, Container, Iterable
 from typing import Any, Final
 
 import msgspec
@@ -75,6 +75,7 @@ class Replay(Pass):
         self._cleared: dict[str, bool] = {}  # the new calls that a rehearsal has found harmless: whether inserted
         self.size = 0
         self.is_loaded = False
+        self._passed_over: set[str] = set()  # the entries that a warning has named
         self._polls = 0
         self._must_undo = False
         self._limit_s = limit_s
@@ -271,8 +272,16 @@ class Replay(Pass):
                 await self._record(returned=returned)
             raise RunInterrupted(RunReport(self._token, "restarted", self._restart or b""))
 
-    def _check_determinism(self, reason: str = "") -> None:
-        if (skipped := self.history.skipped_own()) is not None:
+    def _check_determinism(self, new: Iterable[Call] = (), reason: str = "") -> None:
+        harmless, others = self.history.skipped_own(new)
+        for passed in () if others else harmless:
+            if passed.key in self._passed_over:
+                continue
+            self._passed_over.add(passed.key)
+            text = "workflow %s %s passes over the %s %s of its history; %s"
+            hint = "read clocks and caches in steps, and wait for a time with flow.sleep_until"
+            _log.warning(text, self.name, self.id, passed.kind, passed.name, hint, extra={"task": self.name})
+        for skipped in others[:1]:
             reason = reason or f"the unchanged code does not reach the {skipped.kind} {skipped.name} of its history"
             hint = "move what differs between runs into a step, and resume; resume(force=True) goes on without it"
             # Other code could not tell this from a removed step, so the workflow does not go on by itself.
@@ -328,7 +337,7 @@ class Replay(Pass):
         steps = (page := await self._page("")).steps
         while not page.is_last:
             steps += (page := await self._page(steps[-1].key)).steps
-        self.history = FlowCursor(page.head, steps, self.build)
+        self.history = FlowCursor(page.head, steps, self.build, page.now)
         self.size = page.head.size
         self.shown.labels.update(page.head.labels)
         return page.now
@@ -403,12 +412,12 @@ class Replay(Pass):
             if reason := next(filter(None, misfits), "") or rehearsal.certain_misfit():
                 self._set_aside(reason, _OVERRIDE, is_misfit=True)
                 return
-            if rehearsal.history.skipped_own() is not None:
-                self._check_determinism(next(filter(None, map(rehearsal.misfit, rehearsal.new.values())), ""))
+            if rehearsal.history.skipped_own(new)[1]:
+                self._check_determinism(new, next(filter(None, map(rehearsal.misfit, rehearsal.new.values())), ""))
             harmless = (it for it in rehearsal.new.values() if not rehearsal.misfit(it))
             self._cleared |= {it.row.key: rehearsal.is_inserted(it) for it in harmless}
         elif not history.ahead():
-            self._check_determinism()
+            self._check_determinism(new)
         for call in new:
             is_inserted = self._cleared.get(call.row.key, False)
             history.place(call, "inserted" if is_inserted else "astray" if history.is_astray() else "")
