@@ -141,12 +141,15 @@ async def ticket(group: int, task: fdn.TaskContext) -> str:
     return task.id
 
 
-def note_ticket(run: str, what: str, value: str, flow: fdn.Flow) -> None:
-    """Check that one place in the code receives the same ticket in each pass."""
-    book = BOOKS[run]
-    if not book.is_edited:
+def note_ticket(run: str, what: str, value: str) -> None:
+    """Note the first ticket that one place in the old code receives."""
+    if not (book := BOOKS[run]).is_edited:
         book.tickets.setdefault((what, book.round), value)
-    if not flow.is_rehearsal and book.tickets.get((what, book.round), value) != value:
+
+
+async def confirm(run: str, what: str, value: str) -> None:
+    """Use a ticket."""
+    if (book := BOOKS[run]).tickets.get((what, book.round), value) != value:
         book.findings.append(f"repeated: {what} has got a second ticket")
 
 

@@ -122,8 +122,9 @@ class _Writer:
             case "twin":
                 label, group = self._label(turn), next(self._numbers)
                 draw = f"await flow.step(ticket, {group})"
-                held = [f"t{group} = {draw}", "await flow.sleep(1)", f"note_ticket(run, {label}, t{group}, flow)"]
-                return [("new", draw), *_both(step) * self._rng.randint(0, 1), *_both(*held, "await flow.sleep(2)")]
+                held = [f"t{group} = {draw}", "await flow.sleep(1)", f"note_ticket(run, {label}, t{group})"]
+                held += ["await flow.sleep(2)", f"await flow.step(confirm, run, {label}, t{group})"]
+                return [("new", draw), *_both(step) * self._rng.randint(0, 1), *_both(*held)]
         return _both(step)
 
     def _statement(self, depth: int, turn: str, may_lose: bool) -> _Lines:

@@ -15,7 +15,7 @@ import fdn
 
 __all__ = ("COMPLETE", "CONSTRUCTS", "Interpreter", "Tree", "generate")
 
-_LEAVES: Final = ("equal", "equal", "step", "sleep", "signal", "update", "child", "yields")
+_LEAVES: Final = ("equal", "equal", "step", "sleep", "signal", "update", "child", "now", "yields")
 # These run each of their parts to its end, whichever outcome comes first.
 COMPLETE: Final = (
     *("sequence", "gather", "group", "as_completed", "queue", "event"),

@@ -113,6 +113,8 @@ class TaskInfo(msgspec.Struct, frozen=True, kw_only=True):
         trace_id: The trace that the task's runs belong to, or empty.
         labels: The labels that a workflow has set with `flow.label`.
         waits_for: What a `scheduled` workflow waits for, such as `signal picked_up`; at most five entries.
+        unread: The number of stored messages that a workflow has not read, by words such as `signal picked_up`.
+            A list leaves it empty.
     """
 
     id: str
@@ -138,6 +140,7 @@ class TaskInfo(msgspec.Struct, frozen=True, kw_only=True):
     trace_id: str = ""
     labels: dict[str, str] = {}
     waits_for: list[str] = []
+    unread: dict[str, int] = {}
 
     _columns = ("id", "name", "state", "attempts", "node", "error")
 

@@ -13,6 +13,7 @@ import msgspec
 from fdn.errors import BadRequest, Conflict, Denied, Error, NotFound, NotLeader, Overloaded, Unreachable
 from fdn.services.partitions.tenant import OutboxEntry, partition_of
 from fdn.services.tasks import messages
+from fdn.services.tasks.decisions.child_ends import may_be_retried, release_child
 from fdn.services.tasks.decisions.ledger import SCHEDULE_TIMER
 from fdn.services.tasks.decisions.queue import TaskQueue
 from fdn.services.tasks.decisions.rows import PendingRows
@@ -256,6 +257,10 @@ class TaskLeader:
                 return self._apply_to_flow(sender, self._queue(name), message, now)
             case messages.AwaitAnswer():
                 return self._await_answer(queue, message, reply)
+            case messages.AskParent():
+                self._check(sender, "call", f"fdn.task.{name}")
+                if queue is None or not may_be_retried(queue.ledger, message.link):
+                    self._post([messages.ReleaseChild(message.child, message.child_id, message.link.sequence)])
             case _ if queue is not None:
                 return self._apply_to_flow(sender, queue, message, now)
             case messages.DeliverSignal() | messages.RewindFlow() | messages.LoadSteps():
@@ -331,7 +336,7 @@ class TaskLeader:
                 if (refusal := self._table.refusal) is not None:
                     raise refusal
                 queue.signal(message, now)
-                return flows.has_other_update(message) or None
+                return flows.inbox.has_other_update(message) or None
             case messages.RewindFlow():
                 self._check(sender, "write", f"fdn.task/{name}")
                 return queue.retry(message.id, now, message)
@@ -339,6 +344,9 @@ class TaskLeader:
                 self._check(sender, "call", f"fdn.task.{name}")
                 if (link := flows.head(message.id).parent) is not None and link.sequence == message.sequence:
                     queue.cancel(message.id, now, may_skip=False)
+            case messages.ReleaseChild():
+                self._check(sender, "call", f"fdn.task.{name}")
+                release_child(queue.ledger, message)
             case messages.EndChild():
                 self._check(sender, "call", f"fdn.task.{name}")
                 if flows.end_child(message, now):
@@ -510,6 +518,10 @@ class TaskLeader:
                 for reply in self._watchers.get((name, record.id), ()):
                     ends.setdefault(reply, []).append(end_of_task(record))
         queue.ended.clear()
+        while queue.ledger.flows.unheard:
+            task_id, unread = queue.ledger.flows.unheard.pop(0)
+            words = ", ".join(f"{it} ({count:,})" for it, count in unread.items())
+            _log.warning("workflow %s %s has ended without reading: %s", name, task_id, words, extra={"task": name})
         for reply, found in ends.items():
             self._end_wait(reply, _bounded(found))
         while queue.ledger.flows.changed:

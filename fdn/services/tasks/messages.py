@@ -18,6 +18,7 @@ __all__ = (
     "AddTasksOnce",
     "AdoptChild",
     "AskCredits",
+    "AskParent",
     "AwaitAnswer",
     "AwaitEnds",
     "CancelChild",
@@ -36,6 +37,7 @@ __all__ = (
     "PullAnswer",
     "PullTasks",
     "RecordSteps",
+    "ReleaseChild",
     "ReportRuns",
     "RewindFlow",
     "RunReport",
@@ -340,16 +342,21 @@ class RecordSteps(_Message, tag="record"):
     limit_s: float = 0.0  # the workflow's time limit
     labels: dict[str, str] | None = None  # None changes nothing
     exposed: dict[str, FlowAnswer] | None = None
+    answers: dict[str, FlowAnswer] = {}  # to the updates whose handlers were interrupted, by id
 
 
 class DeliverSignal(_Message, tag="signal"):
-    """Stores a signal, and wakes its workflow. Stores `start` first if no workflow has the id."""
+    """Stores a signal, and wakes its workflow. Stores `start` first if no workflow has the id.
+
+    With `reopens`, `start` also follows a run that has ended, or ends, without reading the signal.
+    """
 
     id: str
     signal: str
     signal_id: str
     packed: bytes
     start: NewTask | None = None
+    reopens: bool = False
 
 
 class AwaitAnswer(_Message, tag="answer"):
@@ -392,6 +399,22 @@ class EndChild(_Message, tag="child"):
     link: ParentLink
     state: Literal["succeeded", "failed"]
     packed: bytes
+    is_too_large: bool = False
+
+
+class AskParent(_Message, tag="parent"):
+    """Tells a workflow that its child has passed `keep`. `ReleaseChild` follows if no retry can need the child."""
+
+    link: ParentLink
+    child: str
+    child_id: str
+
+
+class ReleaseChild(_Message, tag="release"):
+    """Lets a child expire, if its link has this sequence number."""
+
+    id: str
+    sequence: int
 
 
 ToTaskLeader: TypeAlias = (
@@ -423,4 +446,6 @@ ToTaskLeader: TypeAlias = (
     | AdoptChild
     | CancelChild
     | EndChild
+    | AskParent
+    | ReleaseChild
 )

@@ -347,7 +347,8 @@ class TasksPart(Part):
     async def _signal(self, request: requests.SignalWorkflow) -> None:
         name, signal = valid_task_name(request.name), valid_task_name(request.signal)
         task_id, signal_id = valid_task_id(request.id), valid_task_id(request.signal_id)
-        await self._deliver(messages.DeliverSignal(name, task_id, signal, signal_id, request.packed), request.start)
+        message = messages.DeliverSignal(name, task_id, signal, signal_id, request.packed, reopens=request.reopen)
+        await self._deliver(message, request.start)
 
     @answers(requests.UpdateWorkflow)
     async def _update(self, request: requests.UpdateWorkflow) -> requests.FlowAnswer:

@@ -26,6 +26,7 @@ _EXPIRY_LEAD_MIN: Final = 10
 _COUNTED_MAX: Final = 1000
 _LATE_S_MIN: Final = 30.0
 _LATE_PERIODS: Final = 2
+_UNREAD_S: Final = 60.0
 _WAKING_S: Final = 2.0
 _LONG_S_MIN: Final = 60.0
 _LONG_FACTOR: Final = 10.0  # of the usual time of a run
@@ -88,6 +89,7 @@ def queue_problems(queue: TaskQueue, settings: TaskSettings, now: float, led_s: 
     yield from _disagreements(queue)
     yield from _flow_problems(queue, settings)
     yield from _retrying_steps(queue, now)
+    yield from _misspelt_signals(queue, now)
 
 
 def _removal(counts: TaskCounts) -> str:
@@ -243,6 +245,21 @@ def _flow_problems(queue: TaskQueue, settings: TaskSettings) -> Iterator[Problem
             reason=f"tasks.steps_max is {settings.steps_max:,}; flow.restart continues with an empty history",
             look=f"fdn task show {long[0]} --name {name}",
             numbers={"long_workflows": len(long)},
+        )
+
+
+def _misspelt_signals(queue: TaskQueue, now: float) -> Iterator[Problem]:
+    flows, name = queue.ledger.flows, queue.ledger.name
+    found = ((it, flows.inbox.lookalike(it, flows.head(it).awaited)) for it in flows.marked("m", _COUNTED_MAX))
+    if old := [(task_id, it) for task_id, it in found if it is not None and now - it.arrived_at >= _UNREAD_S]:
+        task_id, first = old[0]
+        yield Problem(
+            kind="workflow_signal",
+            subject=name,
+            sentence=f"a message seems to be misspelt for {counted(len(old), 'waiting workflow')} named {name}",
+            reason=f"{task_id} waits for the {first.awaited}, and has not read the {first.unread}",
+            look=f"fdn task show {task_id} --name {name}",
+            numbers={"workflows": len(old)},
         )
 
 

@@ -349,6 +349,9 @@ class FlowRow(msgspec.Struct, omit_defaults=True):
         awaited: What the workflow waited for when it last looked, in words.
         exposed: The answers to queries, by name.
         is_behind: Whether `exposed` may lack the effect of a signal or of the end of a wait.
+        restarted: The last sequence number before the history was emptied.
+        swept_at: When the old ids of signals were last deleted.
+        reopened: The number of the signals that have begun this run, and the last one's sequence number.
     """
 
     submitted_at: float = 0.0
@@ -381,6 +384,9 @@ class FlowRow(msgspec.Struct, omit_defaults=True):
     labels: dict[str, str] = {}
     exposed: dict[str, FlowAnswer] = {}
     is_behind: bool = False
+    restarted: int = 0
+    swept_at: float = 0.0
+    reopened: tuple[int, int] = (0, 0)
 
     @property
     def is_workflow(self) -> bool:
@@ -419,6 +425,8 @@ class StepRow(msgspec.Struct, array_like=True, gc=False):
         arguments: The MessagePack of the small arguments by parameter, for display.
         update_id: The update that this entry answers, or empty.
         races: The tags of the races around the entry, with a race's own tag last.
+        until: The end of a sleep as a time, which replaces the span that a run sends as `due_at`; or 0.
+        is_too_large: Whether a child has succeeded, and its entry has failed because the result does not fit it.
     """
 
     key: str
@@ -444,6 +452,8 @@ class StepRow(msgspec.Struct, array_like=True, gc=False):
     arguments: bytes = b""
     update_id: str = ""
     races: str = ""
+    until: float = 0.0
+    is_too_large: bool = False
 
     @property
     def title(self) -> tuple[str, str]:
@@ -460,6 +470,11 @@ class StepRow(msgspec.Struct, array_like=True, gc=False):
     def is_open(self) -> bool:
         """Whether a run must wait for the entry."""
         return self.state == "waiting" or self.is_read is False
+
+    @property
+    def has_effect(self) -> bool:
+        """Whether the entry's function has succeeded."""
+        return self.state == "succeeded" or self.is_too_large
 
     @property
     def is_owed_if_done(self) -> bool:
@@ -484,7 +499,7 @@ class FlowExport(msgspec.Struct):
 def owed_undos(steps: Collection[StepRow]) -> list[StepRow]:
     """Return the entries of a history whose compensation has not succeeded."""
     done = {it.key for it in steps if it.kind == "undo" and it.state == "succeeded"}
-    return [it for it in steps if it.has_undo and it.state == "succeeded" and f"undo/{it.key}" not in done]
+    return [it for it in steps if it.has_undo and it.has_effect and f"undo/{it.key}" not in done]
 
 
 def record_key(task_id: str, name: str) -> str:

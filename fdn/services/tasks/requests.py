@@ -363,7 +363,8 @@ class ListSteps(Request[list[StepInfo]]):
 class SignalWorkflow(Request[None]):
     """Stores a signal for an unfinished workflow. `packed` is MessagePack. A known `signal_id` changes nothing.
 
-    `start` is submitted in the same commit if no workflow has the id.
+    `start` is submitted in the same commit if no workflow has the id. With `reopen`, it also begins a new run of a
+    workflow that has ended, or ends, without reading the signal.
     """
 
     name: str
@@ -372,6 +373,7 @@ class SignalWorkflow(Request[None]):
     signal_id: str
     packed: Annotated[bytes, msgspec.Meta(max_length=STEP_BYTES_MAX)] = b"\xc0"
     start: NewTask | None = None
+    reopen: bool = False
 
 
 @request("fdn.task.update", _SUBMIT)

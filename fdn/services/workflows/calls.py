@@ -34,7 +34,7 @@ class Call:
         digest: The digest of `arguments` in the key.
         position: The sequence number of the last stored outcome that the code had received before the call.
         returns_nothing: Whether a rehearsal knows the outcome without running the operation.
-        site: In a rehearsal, the task and the place in each frame of the code that makes the call.
+        site: In a rehearsal, the task and the line in each frame of the code that makes the call.
     """
 
     row: StepRow

@@ -128,9 +128,10 @@ def _arguments(start: str | None, name: str) -> list[Any] | None:
 @click.argument("signal")
 @_message_options
 @click.option("--id", "signal_id", help="The signal's id. A repeated signal stores nothing new.")
+@click.option("--reopen", is_flag=True, help="With --start, begin a new run if the last one ends without the signal.")
 @click.pass_obj
 def send_signal(
-    invocation: Invocation, /, *, task_id: str, signal: str, words: Sequence[str], name: str, **options: str | None
+    invocation: Invocation, /, *, task_id: str, signal: str, words: Sequence[str], name: str, **options: Any
 ) -> None:
     """Store a signal for a workflow's flow.signal.
 
@@ -141,7 +142,7 @@ def send_signal(
         run = _run(client, task_id, name)
         with contextlib.suppress(Denied, NotFound):
             awaited = sorted({it.name for it in run.steps() if (it.kind, it.state) == ("signal", "waiting")})
-        run.signal(signal, value, id=options["signal_id"], start=start)
+        run.signal(signal, value, id=options["signal_id"], start=start, reopen=options["reopen"])
     if awaited and signal not in awaited:
         note(printable(f"note: the workflow waits for {', '.join(awaited)}; it keeps {signal} for later"))
     if invocation.is_json:

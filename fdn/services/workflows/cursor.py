@@ -168,7 +168,7 @@ class FlowCursor:
         for it in skipped:
             is_looped = (it.kind, it.name) in called
             is_lost = (is_looped or restarts) if it.kind == "signal" else (is_looped and restarts)
-            is_done = it.state == "succeeded" or (it.is_owed_if_done and it.is_open)
+            is_done = it.has_effect or (it.is_owed_if_done and it.is_open)
             is_effect = it.kind in _EFFECTS and not it.key.startswith(MARKER) and not self._has_lost(it)
             is_stranded = is_effect and (leaves_wait or (it.has_undo and it.sequence > self._reached))
             if is_done and (is_lost or is_stranded):

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextvars
+import datetime
 import functools
 import inspect
 import time
@@ -10,14 +11,14 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, NoReturn, Typ
 
 import msgspec
 
-from fdn.errors import BadRequest, from_wire
+from fdn.errors import BadRequest, Conflict, from_wire
 from fdn.messages.payloads import MISFITS, PLAIN, decoder_of
 from fdn.runner.values import own_copies
 from fdn.services.tasks.context import TaskContext
 from fdn.services.tasks.face.definition import TaskDefinition, definition_of, valid_task_name
 from fdn.services.tasks.face.submission import new_task
-from fdn.services.tasks.records import BEFORE, MARKER, UPDATE, StepRow
-from fdn.services.tasks.requests import INLINE_BYTES_MAX, STEP_BYTES_MAX, NewTask
+from fdn.services.tasks.records import BEFORE, MARKER, NEVER, UPDATE, StepRow
+from fdn.services.tasks.requests import STEP_BYTES_MAX, FlowAnswer, NewTask
 from fdn.services.tasks.values import pack_arguments, pack_value
 from fdn.services.tasks.worker.running import mark_running
 from fdn.services.workflows.call_types import typed_as_child, typed_as_race, typed_as_step
@@ -37,6 +38,8 @@ __all__ = ("Flow",)
 
 _R = TypeVar("_R")
 _WAIT_S_MAX: Final = 3e9
+_MOMENT_MIN: Final = 1e8  # a smaller number is a duration
+_INTERRUPTED_HINT: Final = "its finished steps have taken effect; to try again, send the update with a new id"
 _decode_update = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw]).decode
 
 
@@ -145,6 +148,24 @@ class Flow:
         call.returns_nothing = True
         self._history.deliver(call, await self._waited(call))
 
+    async def sleep_until(self, moment: datetime.datetime | float) -> None:
+        """Wait without a worker until a `datetime`, or seconds since 1970. A past time ends the wait at once."""
+        at = moment.timestamp() if isinstance(moment, datetime.datetime) else moment
+        if not isinstance(at, int | float) or not _MOMENT_MIN <= at < NEVER:
+            hint = "pass a datetime or seconds since 1970; flow.sleep takes a duration"
+            raise BadRequest(f"flow.sleep_until({moment!r:.80}) is not a point in time", hint=hint)
+        call = self._next("sleep", "sleep", ["until", float(at)])
+        call.row.until, call.row.due_at = at, max(at - time.time(), 1e-6)  # an older leader reads only the span
+        call.returns_nothing = True
+        self._history.deliver(call, await self._waited(call))
+
+    async def now(self) -> datetime.datetime:
+        """Return the cluster's time in UTC. The time is stored, so each replay gets the same one."""
+        call = self._next("step", "now", None, is_named=True)
+        call.row.state = "succeeded"
+        self._history.deliver(call, known := await self._noted(call, self._replay.find(call)))
+        return datetime.datetime.fromtimestamp(known.finished_at or self._history.now or time.time(), datetime.UTC)
+
     @overload
     async def signal(self, name: str, *, timeout: Duration | None = None, type: "TypeForm[_R]") -> _R: ...
     @overload
@@ -176,7 +197,8 @@ class Flow:
         """Wait for an update of this name that the handler accepts, and return the handler's result.
 
         `TaskRun.update` sends an update, and gets that result. An exception of the handler refuses the update: it goes
-        to the sender, and the wait goes on. So does a value that does not fit the handler's annotation.
+        to the sender, and the wait goes on. So does a value that does not fit the handler's annotation. If a race, a
+        cancellation or a restart interrupts the handler, the sender gets `fdn.Conflict`.
 
         Args:
             name: The update's name.
@@ -187,32 +209,22 @@ class Flow:
         Raises:
             DeadlineExceeded: No update has arrived within `timeout`.
         """
-        signature = step_signature(valid_task_name(name), handler, "update")
-        signature.bind([None], {})
+        step_signature(valid_task_name(name), handler, "update").bind([None], {})
         while True:
             if not (packed := (await self._received(UPDATE + name, timeout))[1]):  # a rehearsal lacks the value
                 await self._replay.stall()
             update_id, value = _decode_update(packed)
-            state: Literal["succeeded", "failed"] = "failed"
+            error = Conflict(f"the handler of the update {name} was interrupted", hint=_INTERRUPTED_HINT)
+            self._replay.handling[update_id] = FlowAnswer("failed", pack_error(error))
             try:
-                args, kwargs = signature.call_with(signature.read(msgspec.msgpack.encode(([value], {}))))
-                result = await made if inspect.isawaitable(made := handler(*args, **kwargs)) else made
-            except Exception as error:
-                if is_broken_code(error):
-                    raise
-                packed = pack_error(error)
-            else:
-                state, packed = "succeeded", pack_value(f"the answer to the update {name}", result)
-                _check_size(f"the answer to the update {name}", packed, STEP_BYTES_MAX)
-            call = self._next("step", f"answer-{name}", update_id, is_named=True)
-            call.row.state, call.row.packed, call.row.update_id = state, packed, update_id
-            call.returns_nothing = True
-            known = await self._noted(call, self._replay.find(call))
-            self._history.deliver(call, known)
-            if known.update_id == update_id and known.sequence and known.state != state:
-                reason = f"the code {'refuses' if state == 'failed' else 'accepts'} an update {name} unlike its history"
-                await self._replay.park(reason, "select the handler's rule with flow.patched", is_misfit=True)
-            if state == "succeeded":
+                is_accepted, result = await self._handle(name, handler, update_id, value)
+            except asyncio.CancelledError:
+                if update_id in self._replay.handling:
+                    self._replay.interrupted[update_id] = self._replay.handling[update_id]
+                raise
+            finally:
+                self._replay.handling.pop(update_id, None)
+            if is_accepted:
                 return result
 
     def expose(self, name: str, value: Any) -> None:
@@ -309,7 +321,7 @@ class Flow:
     async def restart(self, /, *args: Any, **kwargs: Any) -> NoReturn:
         """Continue afresh: run the workflow with new arguments and an empty history. The id and unread signals stay."""
         packed = pack_arguments(self.name, args, kwargs)
-        _check_size("the arguments of flow.restart", packed, INLINE_BYTES_MAX)
+        _check_size("the arguments of flow.restart", packed, STEP_BYTES_MAX)
         self._workflow.signature.read(packed)
         await self._replay.restart(packed)
 
@@ -371,6 +383,32 @@ class Flow:
             return known
         return await self._admit(call) or await self._replay.write(call.row) or call.row
 
+    async def _handle(self, name: str, handler: Callable[[Any], Any], update_id: str, value: Any) -> tuple[bool, Any]:
+        """Call an update's handler, and store its answer. Return whether it has accepted the update, and its result."""
+        signature, is_accepted, result = step_signature(name, handler, "update"), False, None
+        try:
+            args, kwargs = signature.call_with(signature.read(msgspec.msgpack.encode(([value], {}))))
+            result = await made if inspect.isawaitable(made := handler(*args, **kwargs)) else made
+            is_accepted = True
+            what = f"the update {name} has taken effect, but its answer"
+            _check_size(what, packed := pack_value(what, result), STEP_BYTES_MAX)
+            state: Literal["succeeded", "failed"] = "succeeded"
+        except Exception as error:
+            if is_broken_code(error):
+                raise
+            state, packed = "failed", pack_error(error)
+        if update_id in self._replay.handling:
+            self._replay.handling[update_id] = FlowAnswer(state, packed)
+        call = self._next("step", f"answer-{name}", update_id, is_named=True)
+        call.row.state, call.row.packed, call.row.update_id = state, packed, update_id
+        call.returns_nothing = True
+        known = await self._noted(call, self._replay.find(call))
+        self._history.deliver(call, known)
+        if known.update_id == update_id and known.sequence and known.state != state:
+            reason = f"the code {'refuses' if state == 'failed' else 'accepts'} an update {name} unlike its history"
+            await self._replay.park(reason, "select the handler's rule with flow.patched", is_misfit=True)
+        return is_accepted, result
+
     async def _received(self, name: str, timeout: Duration | None) -> tuple[Call, bytes]:
         call = self._next("signal", name, None)
         call.row.due_at = 0.0 if timeout is None else _wait_s("timeout", timeout)
@@ -421,7 +459,9 @@ class Flow:
         except Exception as error:
             row.state, row.packed = "failed", pack_error(error, raises)
             if step.pool.processes and isinstance(error, BadRequest) and error.facts.get("bad_result"):  # it has run
-                if undo is not None:
+                if row.kind == "undo":
+                    row.state, row.packed = "succeeded", b""
+                elif undo is not None:
                     trouble = f"the result of the step {row.name} cannot leave its worker, so its undo cannot run"
             elif row.attempts <= step.retries and not isinstance(error, step.no_retry):
                 row.state, row.due_at = "waiting", max(step.pause_s(row.attempts - 1), 1e-6)
@@ -477,6 +517,7 @@ class Flow:
         call = Call(StepRow(f"undo/{done.key}", "undo", step.name), "", "")
         known = self._history.steps.get(call.row.key)
         if known is None or known.state == "waiting":
+            done = msgspec.structs.replace(done, packed=await self._replay.result_of(done))
             known = await self._attempts(call, known, step, await self._result(done, read))
         if known.state == "failed":
             reason = f"the undo {step.name} has failed: {from_wire(PLAIN.decode(known.packed)).message}"
@@ -515,7 +556,8 @@ def _store(row: StepRow, step: TaskDefinition, result: Any) -> None:
         _check_size(what, row.packed, STEP_BYTES_MAX)
         step_signature(step.name, step.function).read_result(row.packed)
     except Exception as error:
-        row.state, row.packed = "failed", pack_error(error)
+        is_undo = row.kind == "undo"  # nothing reads its result
+        row.state, row.packed = ("succeeded", b"") if is_undo else ("failed", pack_error(error))
 
 
 def _wait_s(key: str, value: Duration) -> float:

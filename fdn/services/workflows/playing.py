@@ -11,7 +11,7 @@ from fdn.exits import contained
 from fdn.failures import message_of
 from fdn.services.tasks.face.definition import TaskDefinition
 from fdn.services.tasks.records import FORMER, StepRow
-from fdn.services.tasks.requests import NewTask
+from fdn.services.tasks.requests import FlowAnswer, NewTask
 from fdn.services.workflows.calls import Call
 from fdn.services.workflows.cursor import FlowCursor
 from fdn.services.workflows.scheduler import Scheduler
@@ -44,6 +44,8 @@ class Pass:
         flow: The object that the code uses, once the function has been called.
         undos: The calls that have a compensation.
         raised: The errors that stored outcomes have raised into the workflow, by key.
+        handling: For each update whose handler has begun, by id: its answer if the handler goes no further.
+        interrupted: Those of these answers that hold, until the leader has them.
     """
 
     def __init__(self, name: str, id: str, build: str, history: FlowCursor) -> None:
@@ -54,6 +56,8 @@ class Pass:
         self.flow: Flow | None = None
         self.undos: dict[Call, Undo] = {}
         self.raised: dict[str, BaseException] = {}
+        self.handling: dict[str, FlowAnswer] = {}
+        self.interrupted: dict[str, FlowAnswer] = {}
         self.shown = ShownState()
         self._turns: list[tuple[float, int, int, asyncio.Future[None]]] = []  # a heap
         self._turns_taken = 0
@@ -107,6 +111,10 @@ class Pass:
         """Run a step's function outside the scheduler, and then `write` the entry that it has filled."""
         raise NotImplementedError
 
+    async def result_of(self, step: StepRow) -> bytes:
+        """Return the result for an entry's undo, also that of a child which does not fit the entry."""
+        raise NotImplementedError
+
     async def turn(self, step: StepRow) -> None:
         """Return when a stored outcome is the earliest that a branch waits for.
 
@@ -126,7 +134,9 @@ class Pass:
 
     async def restart(self, packed: bytes) -> NoReturn:
         """End the pass as soon as the running steps are recorded, and begin anew with these arguments."""
-        self._restart = self._restart or packed
+        if self._restart is None:
+            self._restart = packed
+            self._interrupt_handlers()
         await self.stall()
 
     async def park(self, reason: str, hint: str, *, is_misfit: bool = False) -> NoReturn:
@@ -137,6 +147,10 @@ class Pass:
     def _set_aside(self, reason: str, hint: str, *, is_misfit: bool) -> None:
         if not self._parking:
             self._parking, self._hint, self._is_misfit = reason, hint, is_misfit
+
+    def _interrupt_handlers(self) -> None:
+        self.interrupted |= self.handling
+        self.handling.clear()
 
     def _bug(self, error: BaseException | None) -> str:
         """Return why an error of the code says nothing about this workflow's business, or an empty text."""
@@ -150,7 +164,9 @@ class Pass:
     def _begin(self, body: Body) -> "asyncio.Task[Any]":
         async def play() -> Any:
             self.history.begin()
-            return await contained(body(self))
+            result = await contained(body(self))
+            self._interrupt_handlers()
+            return result
 
         self._stored_until = max((it.sequence for it in self.history.steps.values()), default=0)
         self._scheduler = Scheduler(self.id, self._on_rest)

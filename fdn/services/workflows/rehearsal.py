@@ -1,6 +1,7 @@
 """A pass through a workflow's code without effects. It shows what changed code would do with a history."""
 
 import asyncio
+import inspect
 import math
 import traceback
 import types
@@ -100,7 +101,8 @@ class Rehearsal(Pass):
 
     def find(self, call: Call) -> StepRow | None:
         history, key = self.history, call.row.key
-        call.site = id(asyncio.current_task()), [(it.f_code, it.f_lasti) for it, _ in traceback.walk_stack(None)]
+        frames = traceback.walk_stack(inspect.currentframe())
+        call.site = id(asyncio.current_task()), [(it.f_code, line) for it, line in frames]
         if key in self._heirs:  # the entry's own call has come after all
             del self.adopted[former := self._heirs.pop(key)]
             self.new[former] = history.calls[former]

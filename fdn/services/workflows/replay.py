@@ -15,8 +15,9 @@ from fdn.services.tasks import messages
 from fdn.services.tasks.decisions.misfits import parking
 from fdn.services.tasks.messages import RunReport, StepPage, TaskGrant
 from fdn.services.tasks.records import BEFORE, FlowRow, StepRow, owed_undos
-from fdn.services.tasks.requests import STEP_BYTES_MAX, NewTask
+from fdn.services.tasks.requests import STEP_BYTES_MAX, NewTask, TaskEnd
 from fdn.services.tasks.settings import TaskSettings
+from fdn.services.tasks.values import joined
 from fdn.services.tasks.worker.runner import RunInterrupted
 from fdn.services.workflows.calls import Call, function_of
 from fdn.services.workflows.cursor import FlowCursor
@@ -265,6 +266,8 @@ class Replay(Pass):
         self._check_determinism()
         if self._parking:
             raise self._parked()
+        if error is not None:  # a retry lets the handlers go on
+            self.interrupted.clear()
         await self._show()
         if restarts:
             unread = (it for it in self.history.unmatched.values() if (it.kind, it.state) == ("signal", "succeeded"))
@@ -322,10 +325,18 @@ class Replay(Pass):
         if self.history.head.undoing_from:
             for child in [it for it in steps.values() if it.kind == "child" and it.is_open]:
                 await self.wait(Call(child, "", ""))
-        done = [steps[key] for key in undos if steps[key].state == "succeeded"]
+        done = [steps[key] for key in undos if steps[key].has_effect]
         for step in sorted(done, key=lambda it: (undos[it.key] is not _REPLACED, it.sequence), reverse=True):
             assert self.flow is not None
             await self.flow._undo(undos[step.key], step)
+
+    async def result_of(self, step: StepRow) -> bytes:
+        if not step.is_too_large:
+            return step.packed
+        ends = await self._ask(messages.AwaitEnds(step.name, [step.child_id], 0.0))
+        if (file := msgspec.convert(ends, list[TaskEnd])[0].file) is None:
+            await self.park(f"the result of the child {step.name} is gone", "cancel to skip the remaining undos")
+        return joined(file, [await self._ask(messages.LoadTaskChunk(step.name, file, it)) for it in range(file.chunks)])
 
     # -- driving
 
@@ -432,7 +443,9 @@ class Replay(Pass):
         stored = await self._record(steps=[it[0] for it in batch], children=children)
         steps = self.history.steps
         for (step, _, _), row in zip(batch, stored, strict=True):
-            steps[step.key] = msgspec.structs.replace(step, sequence=row.sequence, due_at=row.due_at)
+            steps[step.key] = msgspec.structs.replace(
+                step, sequence=row.sequence, due_at=row.due_at, finished_at=row.finished_at
+            )
             self.size += len(step.packed)
             self._unstored.pop(step.key, None)
             if step.kind == "race":
@@ -460,11 +473,14 @@ class Replay(Pass):
         return bool(stored)
 
     def _news(self) -> dict[str, Any]:
-        """Return the changes of the labels and exposed values. A replay that has not caught up has none."""
+        """Return the new labels, exposed values and answers. A replay that has not caught up has none."""
         head, shown = self.history.head, self.shown
-        if not (shown.exposed or shown.labels or head.labels) or self._is_undoing or self.history.ahead():
+        has_any = shown.exposed or shown.labels or head.labels or self.interrupted
+        if not has_any or self._is_undoing or self.history.ahead():
             return {}
         news: dict[str, Any] = {}
+        if self.interrupted:
+            news["answers"], self.interrupted = self.interrupted, {}
         if shown.labels != head.labels:
             news["labels"] = head.labels = dict(shown.labels)
         if (answers := shown.answers()) and (answers != head.exposed or head.is_behind):

@@ -304,6 +304,7 @@ def _facts(task: TaskInfo) -> dict[str, str]:
         "call": f"{task.name}({', '.join(arguments)})",
         "state": task.state,
         "waits for": ", ".join(task.waits_for),
+        "unread": ", ".join(f"{words} ({count:,})" for words, count in task.unread.items()),
         "labels": _pairs(task.labels),
         "priority": str(task.priority or ""),
         "attempts": str(task.attempts),

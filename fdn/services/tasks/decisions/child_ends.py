@@ -1,4 +1,4 @@
-"""How the end of a child reaches its workflow. Pure."""
+"""How the end of a child reaches its workflow, and how long the child stays for that workflow. Pure."""
 
 from typing import Final
 
@@ -6,11 +6,12 @@ import msgspec
 
 from fdn.errors import BadRequest, Cancelled, to_wire
 from fdn.services.tasks import messages
+from fdn.services.tasks.decisions.future_times import AHEAD_S
 from fdn.services.tasks.decisions.ledger import TaskLedger
-from fdn.services.tasks.records import FlowRow, TaskRecord
-from fdn.services.tasks.requests import STEP_BYTES_MAX
+from fdn.services.tasks.records import FlowRow, ParentLink, TaskRecord, stamp_of
+from fdn.services.tasks.requests import ENDED, STEP_BYTES_MAX
 
-__all__ = ("tell_parent",)
+__all__ = ("may_be_retried", "release_child", "stays_for_parent", "tell_parent")
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 
@@ -23,8 +24,45 @@ def tell_parent(ledger: TaskLedger, record: TaskRecord, head: FlowRow) -> None:
     end = messages.EndChild(head.parent.name, head.parent, "failed", record.error)
     if record.state == "cancelled":
         end.packed = _encode(to_wire(Cancelled(f"{what} was cancelled")))
-    elif file is not None and file.size > STEP_BYTES_MAX:
+    elif _is_too_large(record):
+        end.is_too_large = True
         end.packed = _encode(to_wire(BadRequest(f"the result of {what} exceeds {STEP_BYTES_MAX // 1024} KiB")))
     elif record.state == "succeeded":
         end.state, end.packed = "succeeded", record.result if file is None else ledger.files.read(file, 0)
     ledger.flows.outbox.append(end)
+
+
+def stays_for_parent(ledger: TaskLedger, record: TaskRecord, now: float) -> bool:
+    """Keep an expiring child for another period, and ask its parent. A retry of the parent needs its history."""
+    head = ledger.flows.find(record.id)
+    if head is None or head.parent is None or not (head.build or _is_too_large(record)):
+        return False
+    ledger.flows.outbox.append(messages.AskParent(head.parent.name, head.parent, ledger.name, record.id))
+    _restamp(ledger, record, now + max(0.0, AHEAD_S - ledger.row.policy.keep_s))
+    return True
+
+
+def may_be_retried(ledger: TaskLedger, link: ParentLink) -> bool:
+    """Return whether the run of a workflow that has submitted a child may still submit it again."""
+    record = ledger.get(link.id)
+    return record is not None and record.state != "succeeded" and ledger.flows.head(link.id).restarted < link.sequence
+
+
+def release_child(ledger: TaskLedger, message: messages.ReleaseChild) -> None:
+    """Let an ended child expire like any other task."""
+    record, head = ledger.get(message.id), ledger.flows.head(message.id)
+    is_linked = head.parent is not None and head.parent.sequence == message.sequence
+    if is_linked and record is not None and record.state in ENDED and not record.holder:
+        head.parent = None
+        ledger.flows.save(record.id, head)
+        _restamp(ledger, record, record.finished_at)
+
+
+def _is_too_large(record: TaskRecord) -> bool:
+    return record.result_file is not None and record.result_file.size > STEP_BYTES_MAX
+
+
+def _restamp(ledger: TaskLedger, record: TaskRecord, at: float) -> None:
+    ledger.take_out(record)
+    record.stamp = stamp_of(at)
+    ledger.put_in(record)

@@ -22,6 +22,7 @@ __all__ = ("STEP_MAX", "Granter", "Puller")
 
 STEP_MAX: Final = 256  # tasks that one step moves or grants, so that the loop stays responsive
 _GRANT_BYTES_MAX: Final = 1024 * 1024
+_LONG_HISTORY: Final = 50  # entries from which a replay costs more than an uneven load
 _GATHERING_S: Final = 5.0  # in which the pulls of all running nodes reach a new leader
 
 
@@ -212,7 +213,10 @@ class Granter:
                 record = ledger.get(task_id)
                 if record is None or record.is_blocked or (policy.per and self.keys.blocks(record)):
                     continue
-                node = heapq.heappop(loads)[-1]
+                if record.node and (node := self._last_node(record, free)):
+                    loads = sorted(it for it in loads if it[-1] != node)
+                else:
+                    node = heapq.heappop(loads)[-1]
                 self._give(record, node, now)
                 size += len(record.packed)
                 room -= 1
@@ -223,6 +227,13 @@ class Granter:
             if not ids or (len(ids) < limit and not policy.per):  # a key's next task may have joined the queue
                 break
         return looked >= STEP_MAX
+
+    def _last_node(self, record: TaskRecord, free: dict[str, int]) -> str:
+        """Return the free node that may still have a workflow with a long history loaded, or an empty text."""
+        head = self._ledger.flows.find(record.id)
+        if head is None or head.steps < _LONG_HISTORY:
+            return ""
+        return next((it for it, room in free.items() if room and self.pullers[it].pull.node_name == record.node), "")
 
     def _give(self, record: TaskRecord, node: str, now: float) -> None:
         ledger, row, puller = self._ledger, self._ledger.row, self.pullers[node]

@@ -163,12 +163,13 @@ class TaskLedger:
         self._open[record.id] = record
         self._rows.size += len(record.packed) + len(record.result) + len(record.error)
 
-    def delete(self, record: TaskRecord) -> None:
-        """Delete a task with its files."""
+    def delete(self, record: TaskRecord, *, keeps_flow: bool = False) -> None:
+        """Delete a task with its files, and with the rows of its workflow."""
         self.take_out(record)
         self._open.pop(record.id, None)
         self._rows.put(record_key(record.id, self.name), None)
-        self.flows.delete(record.id)
+        if not keeps_flow:
+            self.flows.delete(record.id)
         self.files.delete(record.file)
         self.files.delete(record.result_file)
 

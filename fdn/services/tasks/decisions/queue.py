@@ -12,7 +12,7 @@ import msgspec
 from fdn.errors import BadRequest, Cancelled, Conflict, Error, NotFound, Overloaded, from_wire, to_wire
 from fdn.services.tasks import messages
 from fdn.services.tasks.arguments import arguments_digest, conflicting_id, has_arguments
-from fdn.services.tasks.decisions.child_ends import tell_parent
+from fdn.services.tasks.decisions.child_ends import stays_for_parent, tell_parent
 from fdn.services.tasks.decisions.crashes import SUSPECT_FROM_STRIKES, acquit, count_death, grant_of
 from fdn.services.tasks.decisions.future_times import AHEAD_S, FutureTimes
 from fdn.services.tasks.decisions.granting import STEP_MAX, Granter, Puller
@@ -81,6 +81,7 @@ class TaskQueue:
         self._keys = self.granter.keys
         self._misfits = self.granter.misfits
         self._paused = PausedHolders(self.ledger)
+        self._reopening: dict[str, None] = {}  # the ids of the ended workflows with unread signals
 
     @property
     def policy(self) -> QueuePolicy:
@@ -272,14 +273,18 @@ class TaskQueue:
             msgspec.msgpack.decode(message.packed, type=msgspec.Raw)
         except (ValueError, RecursionError) as error:
             raise BadRequest(f"the value of the signal {message.signal} is not MessagePack: {error}") from None
+        if message.reopens and (message.start is None or message.start.file is not None):
+            raise BadRequest("reopen= needs start=, with arguments of up to 16 KiB", hint="such as start=()")
         if message.start is not None and self.ledger.get(message.id) is None:
             self.add([message.start], now, None)
         if (record := self.ledger.get(message.id)) is None:
             raise NotFound(f"no workflow {message.name} has the id {message.id!r}")
-        if self.ledger.flows.has_signal(message):
+        if self.ledger.flows.inbox.has_signal(message):
             return
         if record.state in ENDED:
-            raise Conflict(f"workflow {message.name} {message.id} takes no signal: its state is {record.state}")
+            if not message.reopens or self.ledger.flows.has_skipped_undos(record.id):
+                raise Conflict(f"workflow {message.name} {message.id} takes no signal: its state is {record.state}")
+            self._reopening[record.id] = None
         self.ledger.flows.signal(message, now)
         self.wake(message.id, now)
 
@@ -314,6 +319,8 @@ class TaskQueue:
         acquit(record)
         flows.own(record.id, head, record.key if self.policy.per else "")
         flows.mark("t", record.id, head.is_suspended and bool(report.packed))
+        lookalike = flows.inbox.lookalike(record.id, head.awaited) if head.is_suspended and head.unread else None
+        flows.mark("m", record.id, lookalike is not None)
         if report.outcome == "parked" and is_misfit(report.packed):
             self._note_misfit(record)
         else:
@@ -325,7 +332,7 @@ class TaskQueue:
             flows.mark("p", record.id, True)
         elif report.outcome == "restarted":
             self.ledger.files.delete(record.file)
-            record.packed, record.file = report.packed, None
+            self._put_arguments(record, report.packed, now)
             record.is_checked = True  # by the workflow's own function
             flows.restart(record.id, head, now)
             if self.policy.per and self._keys.key_of(record) != record.key:
@@ -404,6 +411,18 @@ class TaskQueue:
         flows.save(record.id, head)
         self._misfits.forget(record.id)
 
+    def _reopen(self, now: float) -> None:
+        """Replace the ended workflows whose unread signals ask for a new run, once their old runs have stopped."""
+        for task_id in [*self._reopening]:
+            record = self.ledger.get(task_id)
+            if record is not None and record.state in ENDED:
+                if record.holder:
+                    continue
+                if (start := self.ledger.flows.reopen(task_id, now)) is not None:
+                    self.ledger.delete(record, keeps_flow=True)
+                    self._store(start, now, is_promised=True)
+            del self._reopening[task_id]
+
     def _end_flow(self, record: TaskRecord, head: FlowRow) -> None:
         flows, key = self.ledger.flows, head.key
         if record.state == "cancelled" and (skipped := flows.owed(record.id)):
@@ -412,6 +431,8 @@ class TaskQueue:
             record.error = _encode(to_wire(Error(f"cancelled without the undos of {names}", hint=hint)))
             flows.mark("x", record.id, True)
         flows.end(record.id, head)
+        if head.unread:
+            self._reopening[record.id] = None
         flows.save(record.id, head)
         self._misfits.forget(record.id)
         if not record.holder:  # otherwise the parent learns of the end when the run has stopped
@@ -424,6 +445,8 @@ class TaskQueue:
         """Do a bounded share of what is due, and add grants to the open pulls."""
         ledger = self.ledger
         self._future.step(now)
+        if self._reopening:
+            self._reopen(now)
         for record in self._paused.overdue(now) if self._paused.step_at <= now else ():
             self._crash(record, now, f"node {record.node} died", may_return=True)
         if 0 < ledger.row.schedule_at <= now:
@@ -434,7 +457,7 @@ class TaskQueue:
             ledger.forget_ties(now, STEP_MAX)
         for state in ENDED:
             for record in ledger.due(state, now - self.policy.keep_s, STEP_MAX):
-                if not self._future.restores(record, now):
+                if not self._future.restores(record, now) and not stays_for_parent(ledger, record, now):
                     ledger.delete(record)
                 self._checkpoint()
         if ledger.files.sweep_at <= now:
@@ -545,9 +568,8 @@ class TaskQueue:
         record.is_checked = task.is_checked
         if task.file is not None:
             ledger.files.claim(task.file)
-        elif len(task.packed) > INLINE_BYTES_MAX:  # an outbox entry uploads no file
-            record.file = ledger.files.store(f"{ledger.next_stamp(now):016x}", task.packed)
-            record.packed = outline_of(task.packed)
+        else:  # an outbox entry uploads no file
+            self._put_arguments(record, task.packed, now)
         record.error = record.error if error is None else _encode(to_wire(error))
         self._enter(record, "waiting" if error is None else "failed", now, due_at)
         if twin is None:
@@ -555,6 +577,12 @@ class TaskQueue:
         if record.debounced_at:
             self._drop_stale_retry(record.unique, now)
         return record.id
+
+    def _put_arguments(self, record: TaskRecord, packed: bytes, now: float) -> None:
+        record.packed, record.file = packed, None
+        if len(packed) > INLINE_BYTES_MAX:
+            record.file = self.ledger.files.store(f"{self.ledger.next_stamp(now):016x}", packed)
+            record.packed = outline_of(packed)
 
     def _merge(self, task: NewTask, twin: TaskRecord, expires_at: float) -> None:
         """Let a task stand for a submission. Under `debounce`, leave it without its arguments, and in no index."""

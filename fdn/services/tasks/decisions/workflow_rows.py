@@ -4,20 +4,17 @@
 |---|---|
 | `w/NAME ID` | a `FlowRow` |
 | `s/NAME ID KEY` | a `StepRow` |
-| `g/NAME ID SIGNAL SEQUENCE` | the arrival time and the value of an unread signal |
-| `d/NAME ID SIGNAL_ID` | the arrival time of a signal, so that a repeated signal is dropped |
-| `d/NAME ID SIGNAL_ID CHECKSUM` | the same for an update, with the checksum of its name and value |
-| `a/NAME ID SIGNAL_ID` | the `FlowAnswer` to an update |
 | `k/NAME KEY ID` | none; a workflow that keeps its `per` key while it waits |
 | `p/NAME ID`, `l/NAME ID` | none; a parked workflow, and a workflow near the limit of its history |
 | `x/NAME ID`, `t/NAME ID` | none; a workflow that has skipped undos, and one that waits under a timer of `asyncio` |
+| `m/NAME ID` | none; a workflow that waits beside an unread message with a similar name |
 
-A space stands for `SEPARATOR`. A plain task has none of these rows, except the `w/` row of a child.
+A space stands for `SEPARATOR`. `inbox` has the rows of signals.
+A plain task has none of these rows, except the `w/` row of a child.
 The rows belong to the store of tasks, because every node may lead it, also a node that runs no workflow.
 """
 
 import math
-import zlib
 from collections.abc import Iterable
 from typing import Final
 
@@ -25,19 +22,19 @@ import msgspec
 
 from fdn.errors import Conflict, DeadlineExceeded, NotFound, Overloaded, to_wire
 from fdn.services.tasks import messages
+from fdn.services.tasks.decisions.inbox import FlowInbox, Unread
 from fdn.services.tasks.decisions.rows import PendingRows
 from fdn.services.tasks.records import (
     BEFORE,
     FORMER,
     SEPARATOR,
-    UPDATE,
     FlowRow,
     ParentLink,
     StepRow,
     end_of,
     owed_undos,
 )
-from fdn.services.tasks.requests import ENDED, FlowAnswer, TaskState
+from fdn.services.tasks.requests import ENDED, FlowAnswer, NewTask, TaskState
 from fdn.services.tasks.settings import TaskSettings
 
 __all__ = ("FlowHistories",)
@@ -50,18 +47,17 @@ _AWAITED_MAX: Final = 5
 _RETRYING_FROM_ATTEMPTS: Final = 5
 _RETRYING_MAX: Final = 1000
 _WARNING_SHARE: Final = 0.8
-_SIGNAL_IDS_KEEP_S: Final = 3600.0
 _encode = msgspec.msgpack.Encoder().encode
 _decode_head = msgspec.msgpack.Decoder(FlowRow).decode
 _decode_step = msgspec.msgpack.Decoder(StepRow).decode
-_decode_answer = msgspec.msgpack.Decoder(FlowAnswer).decode
-_decode_signal = msgspec.msgpack.Decoder(tuple[float, bytes]).decode
 
 
 class FlowHistories:
     """Reads and changes the rows beside the records of one name.
 
     Attributes:
+        inbox: The signals and updates.
+        unheard: The id and the unread messages of each workflow that has ended since the driver last emptied this list.
         outbox: The messages for other names. The driver commits them with the rows.
         changed: The workflows that have changed since the driver last emptied this set.
     """
@@ -69,7 +65,9 @@ class FlowHistories:
     def __init__(self, name: str, rows: PendingRows, settings: TaskSettings) -> None:
         self._name, self._rows, self._settings = name, rows, settings
         self._is_used = bool(self._under("w", limit=1))  # spares plain tasks every read
-        self._marks = {it for it in "plxt" if self.marked(it, 1)}  # those that any workflow may have
+        self._marks = {it for it in "plxtm" if self.marked(it, 1)}  # those that any workflow may have
+        self.inbox = FlowInbox(name, rows)
+        self.unheard: list[tuple[str, dict[str, int]]] = []
         self.outbox: list[messages.ToTaskLeader] = []
         self.changed: dict[str, None] = {}
         self._retrying: dict[tuple[str, str], None] = {}  # by id and key; the next failed attempt tells a new leader
@@ -105,15 +103,6 @@ class FlowHistories:
     def retrying(self) -> list[tuple[str, StepRow]]:
         """Return the steps and undos that have failed several times and wait for a retry, with their workflows' ids."""
         return [(task_id, step) for task_id, key in self._retrying if (step := self._step(task_id, key)) is not None]
-
-    def has_signal(self, message: messages.DeliverSignal) -> bool:
-        """Return whether a signal is a repetition."""
-        return self._rows.get(self._key("d", message.id, message.signal_id)) is not None
-
-    def has_other_update(self, message: messages.DeliverSignal) -> bool:
-        """Return whether an update with another name or value has the id of this one."""
-        known = self._under("d", message.id, message.signal_id, limit=1) if message.signal.startswith(UPDATE) else []
-        return bool(known) and known[0] != _checksum(message)
 
     def mark(self, mark: str, task_id: str, is_set: bool) -> None:
         """Set or clear a mark that `marked` reads."""
@@ -157,22 +146,24 @@ class FlowHistories:
             self.stop_children(task_id, head)
         for returned in filter(None, (self._step(task_id, key) for key in message.returned)):
             self._remove(task_id, head, returned)
-            self._post(task_id, head, returned.name, returned.attempts, now, returned.packed)
+            self.inbox.post(task_id, head, returned.name, Unread(returned.attempts, now, returned.packed))
         for step in message.steps:
             known = self._step(task_id, step.key) if head.steps else None
             if known is None or (known.state == "waiting" and step.attempts > known.attempts):
                 step.started_at = known.started_at if known else now - step.started_at
-                step.due_at = step.due_at and now + step.due_at
+                step.due_at = step.until or (step.due_at and now + step.due_at)
                 self._put(task_id, head, step, now, known)
                 if (child := message.children.get(step.key)) is not None:
                     link = ParentLink(self._name, task_id, step.key, step.sequence)
                     self.outbox.append(messages.AdoptChild(step.name, child, link))
                 if step.kind == "race":
                     self._drop_losers(task_id, head, step.key)
-                if step.update_id and self._rows.get(key := self._key("a", task_id, step.update_id)) is None:
-                    self._rows.put(key, _encode({"state": step.state, "packed": step.packed}))
+                if step.update_id and step.state != "waiting":
+                    self.inbox.put_answer(task_id, step.update_id, FlowAnswer(step.state, step.packed))
                 known = step
             stored.append(msgspec.structs.replace(known, packed=b""))
+        for update_id, answer in message.answers.items():
+            self.inbox.put_answer(task_id, update_id, answer)
         awaited = list(filter(None, (self._step(task_id, key) for key in message.awaited)))
         if message.poll and head.poll[0] == message.token and message.poll <= head.poll[1]:
             # A repeated request ends no wait, because the run may have gone on with the first answer.
@@ -209,12 +200,8 @@ class FlowHistories:
                 f"workflow {self._name} {task_id} has {head.unread:,} unread signals, which is tasks.steps_max",
                 hint=f"`fdn task show {task_id}` shows what the workflow waits for",
             )
-        self._rows.put(self._key("d", task_id, message.signal_id), _encode(now))
-        if message.signal.startswith(UPDATE):
-            self._rows.put(self._key("d", task_id, message.signal_id, _checksum(message)), _encode(now))
-        head.sequence += 1
+        self.inbox.add(message, head, now)
         head.is_behind = bool(head.exposed)
-        self._post(task_id, head, message.signal, head.sequence, now, message.packed)
         self.save(task_id, head)
 
     def answer(self, message: messages.AwaitAnswer, state: TaskState) -> FlowAnswer:
@@ -226,10 +213,9 @@ class FlowHistories:
         """
         what = f"workflow {self._name} {message.id}"
         if message.update_id:
-            data = self._rows.get(self._key("a", message.id, message.update_id))
-            if data is None and state in ENDED:
+            if (found := self.inbox.answer(message.id, message.update_id)) is None and state in ENDED:
                 raise Conflict(f"{what} has ended without an answer to the update: its state is {state}")
-            return FlowAnswer() if data is None else _decode_answer(data)
+            return found or FlowAnswer()
         head = self.head(message.id)
         is_busy = state in ("waiting", "running") or (state == "scheduled" and not head.sequence)
         if (found := head.exposed.get(message.query)) is None and not is_busy:
@@ -247,6 +233,7 @@ class FlowHistories:
             return False
         head = self.head(link.id)
         ended = msgspec.structs.replace(known, state=message.state, packed=message.packed, is_read=False)
+        ended.is_too_large = message.is_too_large
         self._put(link.id, head, ended, now, known)
         self.save(link.id, head)
         return True
@@ -261,16 +248,18 @@ class FlowHistories:
     def end(self, task_id: str, head: FlowRow) -> None:
         """Release what an ended or restarted workflow holds, and cancel its unfinished children."""
         for step in self._steps(task_id) if head.has_children else ():
-            is_stopped = step.state == "failed" and 0 < head.undoing_from < step.sequence
+            is_stopped = step.state == "failed" and not step.has_effect and 0 < head.undoing_from < step.sequence
             if step.kind == "child" and (step.state == "waiting" or is_stopped):
                 self._remove(task_id, head, step)
+        if head.unread and (unread := self.inbox.counts(task_id, self._reopening(task_id, head))):
+            self.unheard.append((task_id, unread))
         self.own(task_id, head, "")
         head.is_suspended = head.is_cancelling = False
         head.undoing_from = 0
         head.began_at = 0.0  # a retry gets the whole time limit
         if self._retrying:
             self._retrying = {it: None for it in self._retrying if it[0] != task_id}
-        for mark in "plt":
+        for mark in "pltm":
             self.mark(mark, task_id, False)
 
     def rewind(self, task_id: str, head: FlowRow, name: str, now: float, *, is_upgraded: bool) -> bool:
@@ -301,7 +290,7 @@ class FlowHistories:
         for step in removed:
             self._remove(task_id, head, step)
             if step.kind == "signal" and step.state == "succeeded" and step.key not in head.causes:
-                self._post(task_id, head, step.name, step.attempts, now, step.packed)
+                self.inbox.post(task_id, head, step.name, Unread(step.attempts, now, step.packed))
             elif step.key in owed:
                 former = msgspec.structs.replace(step, key=f"{FORMER}{step.sequence}/{step.key}")
                 former.origin = head.origin_of(step)
@@ -322,22 +311,32 @@ class FlowHistories:
         """Empty a history. Unread signals and the `per` key stay."""
         for step in self._steps(task_id):
             self._remove(task_id, head, step)
-        for signal_id in self._under("d", task_id):
-            key = self._key("d", task_id, signal_id)
-            if msgspec.msgpack.decode(self._rows.get(key) or b"") < now - _SIGNAL_IDS_KEEP_S:
-                self._rows.put(key, None)
-                if self._rows.get(key := self._key("a", task_id, signal_id)) is not None:
-                    self._rows.put(key, None)
+        self.inbox.sweep(task_id, head, now, self._settings.signal_ids_keep_s)
+        head.restarted = head.sequence
         head.round += 1
         head.rounds, head.origins = {}, {}
         self.mark("l", task_id, False)
 
+    def has_skipped_undos(self, task_id: str) -> bool:
+        """Return whether a workflow was cancelled without its undos."""
+        return self._rows.get(self._key("x", task_id)) is not None
+
+    def reopen(self, task_id: str, now: float) -> NewTask | None:
+        """If unread signals of an ended workflow ask for a new run, forget all but the signals, and return that run."""
+        if not (asking := self._reopening(task_id, head := self.head(task_id))):
+            return None
+        start = self.inbox.reopen(task_id, head, asking)
+        self.restart(task_id, head, now)
+        kept = ("round", "sequence", "unread", "restarted", "swept_at", "reopened")
+        self.save(task_id, FlowRow(**{name: getattr(head, name) for name in kept}))
+        return start
+
     def delete(self, task_id: str) -> None:
         """Delete all rows of an ended task."""
         if self.find(task_id) is not None:
-            for kind in "sgda":
-                for rest in self._under(kind, task_id):
-                    self._rows.put(self._key(kind, task_id, rest), None)
+            for key in self._under("s", task_id):
+                self._rows.put(self._key("s", task_id, key), None)
+            self.inbox.delete(task_id)
             self._rows.put(self._key("w", task_id), None)
             self.mark("x", task_id, False)
 
@@ -390,9 +389,8 @@ class FlowHistories:
             elif step.is_lost_with(race):
                 self._remove(task_id, head, step)
 
-    def _post(self, task_id: str, head: FlowRow, signal: str, number: int, now: float, packed: bytes) -> None:
-        head.unread += 1
-        self._rows.put(self._key("g", task_id, signal, f"{number:012x}"), _encode((now, packed)))
+    def _reopening(self, task_id: str, head: FlowRow) -> list[str]:
+        return [] if self.has_skipped_undos(task_id) else self.inbox.reopening(task_id, head)
 
     def _poll(self, task_id: str, head: FlowRow, steps: list[StepRow], now: float) -> list[StepRow]:
         """Return the awaited steps that have ended, or else end the one whose event came first."""
@@ -403,33 +401,26 @@ class FlowHistories:
                 child.is_read = True
                 self._put(task_id, head, child, child.finished_at, child)
             return ended
-        events = [(it.due_at, place, "") for place, it in enumerate(steps) if 0 < it.due_at <= now + 1e-6]
-        signals = ((place, it.name) for place, it in enumerate(steps) if it.kind == "signal")
-        unread = [(number, place) for place, name in signals for number in self._under("g", task_id, name, limit=1)]
-        if unread:  # the numbers tell the order, because a batch or a retry gives signals one time
-            number, place = min(unread)
-            key = self._key("g", task_id, steps[place].name, number)
-            events.append((_decode_signal(self._rows.get(key) or b"")[0], place, key))
-        if not events:
+        events = [(it.due_at, place) for place, it in enumerate(steps) if 0 < it.due_at <= now + 1e-6]
+        signals = ((self.inbox.first(task_id, it.name), place) for place, it in enumerate(steps) if it.kind == "signal")
+        # The numbers tell the order, because a batch or a retry gives signals one time.
+        signal, reader = min(((it, place) for it, place in signals if it), default=(None, 0))
+        if signal is not None and events and min(events) <= (signal.arrived_at, reader):
+            signal = None
+        if signal is None and not events:
             return []
-        _, place, key = min(events)
-        known = steps[place]
+        known = steps[min(events)[1] if signal is None else reader]
         if known.kind in ("step", "undo"):  # the pause before a retry is over
             return [known]
         step = msgspec.structs.replace(known, state="succeeded")
-        if key:
-            step.packed, step.attempts = _decode_signal(self._rows.get(key) or b"")[1], int(key[-12:], 16)
-            self._rows.put(key, None)
-            head.unread -= 1
+        if signal is not None:
+            step.packed, step.attempts = signal.packed, signal.number
+            self.inbox.take(task_id, head, step.name, signal.number)
         elif step.kind == "signal":
             late = DeadlineExceeded(f"the signal {step.name} has not arrived within its timeout")
             step.state, step.packed = "failed", _encode(to_wire(late))
         self._put(task_id, head, step, now, known)
         return [step]
-
-
-def _checksum(message: messages.DeliverSignal) -> str:
-    return f"{zlib.crc32(_encode((message.signal, message.packed))):08x}"
 
 
 def _in_words(step: StepRow) -> str:

@@ -151,17 +151,19 @@ class TaskRun(Handle, Generic[_R]):
         *,
         id: str | int | uuid.UUID | None = None,
         start: Sequence[Any] | None = None,
+        reopen: bool = False,
     ) -> None:
         """Store a signal for the workflow's `flow.signal`. A signal with a known `id` changes nothing.
 
         `start` holds the arguments with which the workflow is submitted, in the same commit, if it does not exist.
+        With `reopen`, these arguments also begin a new run if the last one has ended, or ends without the signal.
 
         Raises:
             Conflict: The workflow has ended.
             NotFound: No such workflow is stored.
         """
         signal_id, packed = new_task_id() if id is None else valid_task_id(id), pack_value(f"the signal {name}", value)
-        await self._sender.ask(SignalWorkflow(self.name, self.id, name, signal_id, packed, self._start(start)))
+        await self._sender.ask(SignalWorkflow(self.name, self.id, name, signal_id, packed, self._start(start), reopen))
 
     @overload
     async def update(

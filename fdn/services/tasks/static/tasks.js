@@ -280,6 +280,10 @@ export function taskPage({ name, id }) {
       ui.facts({
         State: stateOf(row),
         Progress: progressOf(row),
+        Unread:
+          Object.entries(row.unread ?? {})
+            .map(([words, count]) => `${words} (${number(count)})`)
+            .join(", ") || null,
         Labels: Object.keys(row.labels).length ? labelsOf(row) : null,
         Attempts: row.steps.length ? null : number(row.attempts),
         Crashes: row.crashes || null,

@@ -120,6 +120,7 @@ BRANCHES = (
     "async def b(): await flow.sleep(0.5);await flow.race(flow.step(do, 'b'), flow.sleep(9)); "
     "await asyncio.gather(a(), b())"
 )
+LOOP = "for _ in range({}): await flow.step(charge, 1)"
 SAFE = {
     "races in another order": (BRANCHES.format(""), BRANCHES.format("await flow.step(do, 'a');"), ["b", "a"]),
     "pydantic field": ("charge, Cart(items={*'abc'})", "charge, NotedCart(items={*'cba'})", ["charge"]),
@@ -141,6 +142,9 @@ SAFE = {
     "field taken back": ("charge, [TaggedLine('tea')]", "charge, [Line('tea')]", ["charge"]),
     "marker": ("charge, 1", MARKED, ["charge"]),
     "marker dropped": (MARKED, "charge, 2", ["charge"]),
+    "last wait removed": ("charge, 1, undo=refund", "charge, 1, undo=refund; pass # 'go'", ["charge"]),
+    "equal call added later": ("charge, 1; screen", "charge, 1; screen; charge, 1", ["charge", "screen", "charge"]),
+    "longer loop": (LOOP.format(1), LOOP.format(2), ["charge"] * 2),
     "call taken back": ("do, 'a'", "await flow.signal('go'); do, 'b'", ["a", "b"]),
 }
 
@@ -168,6 +172,9 @@ MISFITS = {
     "another function": ("Payments.create, 'a'", "Screenings.create, 'a'"),
     "early error": ("charge, 1, undo=refund", "charge, 1, undo=refund; raise ValueError"),
     "late NameError": ("charge, 1, undo=refund", "charge, 1, undo=refund; await flow.signal('go'); return unknown"),
+    "step becomes a child": ("charge, 1", "await flow.child('charge', 1)"),
+    "early return": ("charge, 1", "if effects: return; charge, 1"),
+    "equal call added before": ("charge, 1", "charge, 1; charge, 1"),
     "marker rolled back": (MARKED, "charge, 1"),
 }
 
@@ -273,15 +280,52 @@ async def test_skipped_undos_are_named_and_can_run_later():
         assert (effects, (await run.info()).error) == (["charge", "refund payment"], "")
 
 
+OTHER_BRANCH = "await (flow.step(do, 'card') if effects else flow.step(screen))"
+
+
+@pytest.mark.parametrize(
+    ("lines", "skipped"),
+    [
+        (OTHER_BRANCH, "screen"),
+        ("if not effects: await flow.step(charge, 1, undo=refund)", "charge"),
+        (f"async def a(): {OTHER_BRANCH}; await asyncio.gather(flow.sleep(0.1), a())", "screen"),
+    ],
+)
 @virtual
-async def test_unchanged_code_that_takes_another_branch_parks():
-    async with Cluster(1, app=app_of("await (flow.step(do, 'card') if effects else flow.step(screen))")) as cluster:
+async def test_unchanged_code_that_takes_another_branch_parks(lines, skipped):
+    async with Cluster(1, app=app_of(lines)) as cluster:
         run = await cluster[0].submit("order")
         await cluster.advance(2)
         await run.signal("go")
         await cluster.advance(1)
-        assert "unchanged code does not reach the step screen" in (await run.info()).error
-        assert effects == ["screen"]
+        assert f"unchanged code does not reach the step {skipped}" in (await run.info()).error
+        assert effects == [skipped]
+
+
+CLOCK = "asyncio.get_running_loop().time()"
+UNTIL = f"await flow.sleep(at - {CLOCK}) if at > {CLOCK} else 0"
+
+
+@pytest.mark.parametrize(
+    ("lines", "expected", "passed"),
+    [
+        (
+            "if not effects: await flow.step(screen); await flow.race(flow.sleep(3)); do, 1",
+            ["screen", 1],
+            "step screen",
+        ),
+        (f"for at in (1005, 1010): {UNTIL};await flow.step(do, at)", [1005, 1010], "sleep sleep"),
+    ],
+)
+@virtual
+async def test_unchanged_code_may_pass_over_a_cached_step_or_a_past_sleep(lines, expected, passed, caplog):
+    async with Cluster(1, app=app_of(lines)) as cluster:
+        run = await cluster[0].submit("order")
+        await cluster.advance(15)
+        await run.signal("go")
+        await run.result(10)
+    assert effects == expected
+    assert f"passes over the {passed}" in caplog.text
 
 
 @virtual
