@@ -40,7 +40,7 @@ _ISOLATED: Final = ("taskiq", "restate")  # each runs with its server in a netwo
 _PEERS: Final = (*_ISOLATED, "celery", "dbos")
 _SYSTEMS: Final = (*_COPIES, *_PEERS)
 # Each further name is a module `work_NAME` here, whose `measure(quick)` returns flat figures.
-_PARTS: Final = (*_SYSTEMS, "workers", "million", "actors", "sleepers")
+_PARTS: Final = (*_SYSTEMS, "workers", "million", "actors", "sleepers", "polls")
 # Each ratio divides a figure of fdn by the same figure of a peer.
 _RATIOS: Final = {
     "lone_task_1_to_taskiq": ("fdn_1", "taskiq", "lone", "p50_ms"),

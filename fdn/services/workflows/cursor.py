@@ -233,9 +233,9 @@ class FlowCursor:
 
     def _may_own_result(self, call: Call) -> bool:
         """Whether an equal call has taken an entry that lies where this call is. Either call may be the new one."""
-        group = call.stem + call.digest
+        group, site = call.stem + call.digest, self.calls.get(call.row.key, call).site
         twins = [it for key, it in self.calls.items() if key.rpartition(":")[0] == group and it.row.key in self.steps]
-        if call.row.kind == "race" or all(it.site == call.site for it in twins):  # a loop has got more turns
+        if call.row.kind == "race" or all(it.site == site for it in twins):  # a loop has got more turns
             return False
         taken = (self.steps[it.row.key] for it in twins)
         return any(
