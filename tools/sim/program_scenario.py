@@ -64,7 +64,7 @@ def _app(sources: dict[str, str]) -> fdn.App:
     app = fdn.App("programs")
     app.workflow(program_effects.part)
     app.task(program_effects.pay)
-    app.task(_bill, name="bill")
+    app.task(name="bill")(_bill)
     for name, source in sources.items():
         names: dict[str, Any] = {**vars(program_effects), "msgspec": msgspec, "__name__": "generated"}
         exec(source, names)  # noqa: S102

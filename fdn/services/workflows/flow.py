@@ -150,7 +150,7 @@ class Flow:
 
     async def sleep_until(self, moment: datetime.datetime | float) -> None:
         """Wait without a worker until a `datetime`, or seconds since 1970. A past time ends the wait at once."""
-        at = moment.timestamp() if isinstance(moment, datetime.datetime) else moment
+        at: Any = moment.timestamp() if isinstance(moment, datetime.datetime) else moment
         if not isinstance(at, int | float) or not _MOMENT_MIN <= at < NEVER:
             hint = "pass a datetime or seconds since 1970; flow.sleep takes a duration"
             raise BadRequest(f"flow.sleep_until({moment!r:.80}) is not a point in time", hint=hint)
