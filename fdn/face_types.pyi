@@ -1828,7 +1828,13 @@ class BlockingTaskRun(Generic[_R_]):
     def resume(self, *, force: bool = ..., keep: bool = ..., undo: bool = ...) -> bool:
         """Replay a parked workflow, as `retry` does."""
     def signal(
-        self, name: str, value: Any = ..., *, id: str | int | uuid.UUID | None = ..., start: Sequence[Any] | None = ...
+        self,
+        name: str,
+        value: Any = ...,
+        *,
+        id: str | int | uuid.UUID | None = ...,
+        start: Sequence[Any] | None = ...,
+        reopen: bool = ...,
     ) -> None:
         """Store a signal for the workflow's `flow.signal`. A signal with a known `id` changes nothing."""
     @overload
