@@ -13,7 +13,7 @@ import random
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
-from fdn.errors import BadRequest, Error
+from fdn.errors import BadRequest, ConfigError, Corrupt, Error
 from fdn.testing.clock import until
 
 if TYPE_CHECKING:
@@ -184,7 +184,7 @@ class Nemesis:
             try:
                 await self.cluster.start(name, **self.restart_settings(name) | settings)
             except Error as error:
-                if name == self._flipped and "damaged" in str(error):
+                if name == self._flipped and isinstance(error, ConfigError | Corrupt):
                     self._flipped = ""
                     await self.cluster.wipe(name)
                 elif self._has_ended and attempt > _REPAIR_S:

@@ -84,7 +84,8 @@ def _try(test: Callable[[], object], trial: Trial, *, may_shrink: bool) -> None:
             smallest = (attempt, other)
         return smallest[0] is attempt
 
-    shrink(trial.faults, fails, _SHRINK_RUNS_MAX if may_shrink else 0)
+    happened = {it.number for it in trial.nemesis.injected} if trial.nemesis else set()
+    shrink([it for it in trial.faults if it.number in happened], fails, _SHRINK_RUNS_MAX if may_shrink else 0)
     kept, error = smallest
     lines = [str(fault) for fault in (kept.nemesis.injected if kept.nemesis else ())] or ["  none"]
     replay = f"replay it with seed={trial.seed}, only={[it.number for it in kept.faults]} in @under_faults"

@@ -196,7 +196,9 @@ class ShapeNemesis(Nemesis):
 
     async def retire(self, blow: Blow) -> None:
         """Retire a state node, and discard its disk if that succeeds. Other faults go on meanwhile."""
-        if len(self._stores()) < 2 or self._flipped or not await self._has_consensus(self._nodes()[0]):
+        # A wiped node's copies are missing until a third node replaces them, and the list of problems rightly says so.
+        stores_min = 3 if self.cluster._wipes else 1
+        if len(self._stores()) <= stores_min or self._flipped or not await self._has_consensus(self._nodes()[0]):
             raise Skipped
         name = self._take(blow, self._stores())
         self._note(blow, name)

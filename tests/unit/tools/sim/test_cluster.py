@@ -1,0 +1,34 @@
+"""`sim cluster`: a few fixed seeds on real nodes. `tools sim mutants` shows that its oracles can fail."""
+
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tools.sim.cluster.run import WORKLOADS
+from tools.sim.mutants import ROOT
+
+pytestmark = pytest.mark.slow
+_PLAY = "import sys; from tools.sim.command import play; sys.exit(play(sys.argv[1:]))"
+
+
+def simulate(*arguments, hash_seed="0"):
+    command = [sys.executable, "-c", _PLAY, "cluster", "--json", "--jobs", "1", *arguments]
+    environment = os.environ | {"PYTHONHASHSEED": hash_seed}
+    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=220, check=False)
+    return json.loads(done.stdout or "null"), done.stderr
+
+
+@pytest.mark.parametrize("features", [[*WORKLOADS][at : at + 2] for at in range(0, len(WORKLOADS), 2)], ids="+".join)
+def test_each_workload_holds_under_faults(features):
+    summary, errors = simulate("--seed", "9", "--features", ",".join(features), "--no-shrink")
+    assert summary["failed"] == 0, errors
+    assert summary["acknowledged"] > 10
+    assert summary["faults"]
+
+
+def test_a_seed_replays_in_another_process_with_another_hash_seed():
+    first, second = (simulate("--seed", "9", hash_seed=hash_seed)[0] for hash_seed in "12")
+    assert first["digests"] == second["digests"]
