@@ -290,7 +290,7 @@ _MOUNTS: Final = _Mounts()
 
 def disk_of(executor: concurrent.futures.Executor, machine: "SimulatedMachine | None") -> SimulatedDisk | None:
     """Return the disk that runs an executor's next job, or None if a thread runs it."""
-    disk = _executors.get(executor) or (machine and machine.disk)
+    disk = _executors.get(executor) or (None if machine is None else machine.disk)
     if disk is None:
         return None
     if isinstance(executor, DiskExecutor):

@@ -8,6 +8,7 @@ import collections
 import contextlib
 import contextvars
 import dataclasses
+import functools
 import itertools
 import random
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
@@ -358,14 +359,14 @@ class Nemesis:
         """Lose packets on the links of one node or client."""
         share = blow.rng.choice((0.02, 0.1, 0.3))
         one = self._choose(blow, self._hosts())
-        await self._break_links(blow, lambda *link: self.cluster.lossy(*link, loss=share), [one], self._hosts())
+        await self._break_links(blow, functools.partial(self.cluster.lossy, loss=share), [one], self._hosts())
 
     async def slow_link(self, blow: Blow) -> None:
         """Slow some links of one node or client down."""
         delay_s = blow.rng.choice((0.05, 0.3, 1.0))
         others = blow.rng.sample(self._hosts(), blow.rng.randint(1, len(self._hosts())))
         one = self._choose(blow, self._hosts())
-        await self._break_links(blow, lambda *link: self.cluster.slow(*link, delay=delay_s), [one], others)
+        await self._break_links(blow, functools.partial(self.cluster.slow, delay=delay_s), [one], others)
 
     async def reset(self, blow: Blow) -> None:
         """Let requests pass and their answers wait, and then reset the connections. That loses the answers."""

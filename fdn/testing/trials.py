@@ -48,7 +48,7 @@ def under_faults(
     Raises:
         BadRequest: An argument is invalid, or the test enters no `Cluster`.
     """
-    if not isinstance(seeds, int) or seeds < 1:
+    if type(seeds) is not int or seeds < 1:
         raise BadRequest(f"seeds={seeds!r} is not a number of seeds", hint="write @under_faults(seeds=20)")
     kinds = [kinds] if isinstance(kinds, str) else kinds
     if unknown := [kind for kind in kinds if kind not in KINDS]:
