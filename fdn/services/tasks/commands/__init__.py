@@ -172,15 +172,21 @@ def _filters(client: "Client", options: dict[str, Any]) -> dict[str, Any]:
 
 def check_name(client: "Client", name: str) -> None:
     """Raise `NotFound` for a name that no node has declared and no task has, if the key may read that."""
-    if name and not _is_known(client, name):
+    if name and not _is_known(client, name) and not _other_queues(client, name):
         names = []
         with contextlib.suppress(Denied):
-            names = [it for row in client.tasks.counts() for it in (row.name, row.queue_of)]
-        if name in names:
-            return
+            names = [row.name for row in client.tasks.counts()]
         near = difflib.get_close_matches(name, names, n=1)
         hint = f'did you mean "{near[0]}"?' if near else "`fdn task stats` lists the names"
         raise NotFound(f'no task is named "{name}"', hint=hint)
+
+
+def _other_queues(client: "Client", name: str) -> list[str]:
+    """Return the further names that an order for a task of Django reaches."""
+    with contextlib.suppress(Denied):
+        if name and all(it.queue_of or it.takes is None for it in client.tasks.counts(name)):
+            return [it.name for it in client.tasks.counts() if it.queue_of == name != it.name]
+    return []
 
 
 def _is_known(client: "Client", name: str) -> bool:
@@ -519,7 +525,7 @@ def _change(
             count = len(runs) - len(kept)
         else:
             filters, kept = {"state": usual} | _filters(client, options), []
-            queues = client.tasks._queues(options["name"]) if options["name"] else [""]
+            queues = [options["name"], *_other_queues(client, options["name"])]
             sample = [
                 it for each in queues for it in client.tasks.list(limit=_SAMPLE_MAX + 1, **filters | {"name": each})
             ]
