@@ -14,7 +14,7 @@ from tools.runs import Targets, equal, exit_status
 from tools.sim.options.draws import FEATURES
 from tools.sim.options.model import Difference
 from tools.sim.options.story import Story
-from tools.sim.options.worlds import direct_world, node_world
+from tools.sim.options.worlds import direct_world, grant_numbers, node_world
 
 __all__ = ("Played", "play", "play_seed")
 
@@ -35,9 +35,9 @@ def play_seed(seed: int) -> Played:
     played = []
 
     @virtual
-    async def run() -> None:
+    async def run(grants: dict[tuple[str, str], int]) -> None:
         async with (direct_world if seed % _NODES_EVERY else node_world)(seed) as world:
-            story = Story(seed, world)
+            story = Story(seed, world, grants)
             try:
                 await story.play()
                 played.append(Played("", story))
@@ -46,7 +46,8 @@ def play_seed(seed: int) -> Played:
 
     logging.disable(logging.CRITICAL)
     try:
-        run()
+        with grant_numbers() as grants:
+            run(grants)
     finally:
         logging.disable(logging.NOTSET)
     return played[0]

@@ -5,7 +5,7 @@ import collections
 import dataclasses
 import datetime
 import random
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final
 
 import fdn
@@ -31,9 +31,10 @@ class Story:
         lines: What has happened, for the report of a difference.
     """
 
-    def __init__(self, seed: int, world: World) -> None:
+    def __init__(self, seed: int, world: World, grants: Mapping[tuple[str, str], int]) -> None:
         self._rng = rng = random.Random(seed)
         self._world = world
+        self._grants = grants
         self._tasks = world.tasks
         share = rng.choice((0.15, 0.3, 0.5))
         self._features = [it for it in FEATURES if rng.random() < share]
@@ -48,7 +49,7 @@ class Story:
         self._ids: dict[str, str] = {}  # the product's id of a schedule's task, by the model's id
         self._groups: list[tuple[str, str]] = []
         self._start_at = 0.0
-        self._starts: list[tuple[float, str, str, Call]] = []  # that the model has not seen yet
+        self._starts: dict[int, tuple[float, str, str, Call]] = {}  # that the model has not seen yet, by grant
         self.reached = collections.defaultdict[str, set[str]](set)
         self.lines = [f"key: {self._kind.annotation}"]
         self.starts = 0
@@ -89,22 +90,11 @@ class Story:
         self._catch_up()
 
     def _catch_up(self) -> None:
-        """Tell the model of the starts. A run that loads a large argument may begin after others of its instant."""
-        while self._starts:
-            at = self._starts[0][0]
+        """Tell the model of the starts, in the order of their grants."""
+        for number in sorted(self._starts):
+            at, name, id, call = self._starts.pop(number)
             self._model.advance(at)
-            together = [it for it in self._starts if it[0] < at + _SETTLE_S / 100]
-            differences = []
-            for start in [together[0], *(it for it in together[1:] if _is_large(it[3]))]:
-                try:
-                    self._model.start(*start[1:])
-                except Difference as difference:
-                    differences.append(difference)
-                else:
-                    self._starts.remove(start)
-                    break
-            else:
-                raise differences[0]
+            self._model.start(name, id, call)
         self._model.advance(self._world.wall())
 
     def _draw_step(self) -> _Step:
@@ -150,7 +140,8 @@ class Story:
             self._note(f"starts {name} {id}")
             self.starts += 1
             self.reached[name] |= features_of(self._options[name])
-            self._starts.append((self._world.wall(), name, id, Call(key, version, context.headers.get("tenant", ""))))
+            call = Call(key, version, context.headers.get("tenant", ""))
+            self._starts[self._grants[name, task.id]] = self._world.wall(), name, id, call
             end = self._runs[name, id] = asyncio.get_running_loop().create_future()
             try:
                 await end

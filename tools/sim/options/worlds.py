@@ -3,9 +3,10 @@
 import asyncio
 import bisect
 import contextlib
+import itertools
 import random
 import types
-from collections.abc import AsyncIterator, Iterable, Mapping
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
 from typing import Any, Final, Protocol
 from unittest import mock
 
@@ -26,7 +27,7 @@ from fdn.services.tasks.worker.held_runs import RunnerHost
 from fdn.services.tasks.worker.runner import TaskRunner
 from fdn.testing import Cluster
 
-__all__ = ("World", "direct_world", "node_world")
+__all__ = ("World", "direct_world", "grant_numbers", "node_world")
 
 _EPOCH_S: Final = 1_767_225_000.0
 _SMALL_PAGE: Final = 3
@@ -46,6 +47,20 @@ class World(Protocol):
 
     def fail_over(self) -> bool:
         """Replace the leader, and return whether this world can do that without a delay."""
+
+
+@contextlib.contextmanager
+def grant_numbers() -> Iterator[dict[tuple[str, str], int]]:
+    """Number the latest grant of each name and id. A run that loads large arguments calls its function later."""
+    numbers: dict[tuple[str, str], int] = {}
+    begin, counter = TaskRunner._begin, itertools.count()
+
+    def numbered(runner: TaskRunner, grant: messages.TaskGrant, valid_at: float) -> None:
+        numbers[runner._name, grant.id] = next(counter)
+        begin(runner, grant, valid_at)
+
+    with mock.patch.object(TaskRunner, "_begin", numbered):
+        yield numbers
 
 
 @contextlib.asynccontextmanager
