@@ -190,6 +190,8 @@ class Leases(Workload):
         return [it for it in self.granted if it.name == name and it.granted_at < moment and it.is_held]
 
     async def unfinished(self, process: Process) -> str:
+        if waiters := [it.id for it in self._waiting if it.process.is_alive]:
+            return f"{waiters} wait"
         for name in self.names:
             request = self.handle(self.new_tenure(process, name, 1)).look()
             answer = await self.world.ask(process, f"{self.NAME}.look {name}", request)

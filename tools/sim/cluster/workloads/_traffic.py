@@ -9,9 +9,9 @@ from tools.sim.cluster.world import Answer, Process, World
 from tools.sim.history import Outcome
 
 __all__ = (
+    "Bursts",
     "draw_timeout",
     "had_no_effect",
-    "in_bursts",
     "is_warned_in_time",
     "living",
     "living_nodes",
@@ -60,14 +60,32 @@ def is_warned_in_time(world: World, holder: Process) -> bool:
     return holder.is_alive and not was_hit(world, holder, ("pause",), world.now - _THAW_S)
 
 
-async def in_bursts(
-    world: World, process: Process, act: Callable[[Process], Coroutine[Any, Any, None]], per_s: float
-) -> None:
-    """Run `act` in concurrent bursts while the faults last. All processes together run it `per_s` times a second."""
-    burst_mean = sum(_BURST_SIZES) / len(_BURST_SIZES)
-    async with asyncio.TaskGroup() as acts:
-        while world.is_busy:
-            pause_s = burst_mean * len(living(world)) / per_s
-            for _ in range(process.rng.choice(_BURST_SIZES)):
-                acts.create_task(act(process))
-            await asyncio.sleep(process.rng.uniform(0, 2 * pause_s))
+class Bursts:
+    """Runs `act` in concurrent bursts while the faults last. All processes together run it `per_s` times a second."""
+
+    def __init__(self, world: World, act: Callable[[Process], Coroutine[Any, Any, None]], per_s: float) -> None:
+        self._world = world
+        self._act = act
+        self._per_s = per_s
+        self._open: list[Process] = []
+
+    @property
+    def unfinished(self) -> str:
+        """The processes whose requests have not ended. An oracle waits for them before it reads the final state."""
+        return ", ".join(f"a request of {process.id} is open" for process in self._open if process.is_alive)
+
+    async def drive(self, process: Process) -> None:
+        burst_mean = sum(_BURST_SIZES) / len(_BURST_SIZES)
+        async with asyncio.TaskGroup() as acts:
+            while self._world.is_busy:
+                for _ in range(process.rng.choice(_BURST_SIZES)):
+                    acts.create_task(self.act_once(process))
+                pause_s = burst_mean * len(living(self._world)) / self._per_s
+                await asyncio.sleep(process.rng.uniform(0, 2 * pause_s))
+
+    async def act_once(self, process: Process) -> None:
+        self._open.append(process)
+        try:
+            await self._act(process)
+        finally:
+            self._open.remove(process)

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import fdn
-from tools.sim.cluster.workloads._traffic import draw_timeout, in_bursts, living_nodes, was_hit
+from tools.sim.cluster.workloads._traffic import Bursts, draw_timeout, living_nodes, was_hit
 from tools.sim.cluster.world import Answer, Process, Workload, World
 from tools.sim.history import Outcome
 
@@ -50,6 +50,7 @@ class Calls(Workload):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
+        self._bursts = Bursts(world, self._act, per_s=1.5)
         self._slots = world.rng.choice((1, 64))
         self._policy = fdn.Policy(retries=2, try_timeout_s=world.rng.choice((0.0, 1.0)))
         self._requests: list[_Request] = []
@@ -104,7 +105,7 @@ class Calls(Workload):
             self._running.remove(process)
 
     async def drive(self, process: Process) -> None:
-        await in_bursts(self.world, process, self._act, per_s=1.5)
+        await self._bursts.drive(process)
 
     async def _act(self, process: Process) -> None:
         acts = (self._call, self._call, self._call, self._read_stream, self._send_stream, self._cast)
@@ -189,6 +190,8 @@ class Calls(Workload):
             request.answer = await self.world.ask(process, f"cast {number}", cast, _EXPECTED)
 
     async def unfinished(self, process: Process) -> str:
+        if self._bursts.unfinished:
+            return self._bursts.unfinished
         return ", ".join(f"a handler runs in {it.id}" for it in self._running if it.is_alive)
 
     async def judge(self, process: Process) -> None:

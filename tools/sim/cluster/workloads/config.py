@@ -3,11 +3,13 @@
 import asyncio
 import dataclasses
 import itertools
-from collections.abc import AsyncIterator, Callable
+import json
+from collections.abc import AsyncIterator, Callable, Mapping
+from pathlib import Path
 from typing import Annotated, Any
 
 import fdn
-from tools.sim.cluster.workloads._traffic import had_no_effect, in_bursts, living_nodes, was_hit
+from tools.sim.cluster.workloads._traffic import Bursts, had_no_effect, living_nodes, was_hit
 from tools.sim.cluster.world import Answer, Process, Workload, World
 
 __all__ = ("Config",)
@@ -16,9 +18,10 @@ __all__ = ("Config",)
 _PLAIN = ("left", "right", "x", "y")
 _EVENTUAL = ("banner", "notes")
 _DEFAULTS: dict[str, Any] = {**dict.fromkeys(_PLAIN, 0), "banner": 0, "notes": {}}
-_HISTORY_MAX = 200
+_HISTORY_MAX = 1000
 _OVERRIDE_S = 4.0
 _GRACE_S = 1.5
+_SPLITS = ("partition", "one_way_cut")
 # These faults may take from a node what it has confirmed.
 _DISK_FAULTS = ("wipe", "older_copy", "flipped_bits", "retire")
 
@@ -79,6 +82,8 @@ class Config(Workload):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
+        self._bursts = Bursts(world, self._act, per_s=1.0)
+        self._edits = Bursts(world, self._edit, per_s=0.0)
         self._section = _section(self._check_whole)
         self._numbers = itertools.count(1)
         self._acts = [self._set, self._set, self._edit, self._edit]
@@ -87,6 +92,9 @@ class Config(Workload):
         self._rollbacks: dict[str, Answer[Any] | None] = {}
         self._override_ends: dict[int, float] = {}
         self._snapshots: dict[Process, list[tuple[float, Any]]] = {}
+
+    def settings(self) -> Mapping[str, Any]:
+        return {"parts": {"config": {"releases_max": _HISTORY_MAX}}}
 
     def _config(self, process: Process) -> Any:
         return process.api.config(self._section)
@@ -102,10 +110,18 @@ class Config(Workload):
 
     async def drive(self, process: Process) -> None:
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(in_bursts(self.world, process, self._act, per_s=1.0))
+            tasks.create_task(self._bursts.drive(process))
             if process.kind != "client":
+                tasks.create_task(self._edit_while_split(process))
                 async for _ in self._config(process).watch():
                     self._sample(process)
+
+    async def _edit_while_split(self, process: Process) -> None:
+        """Merges need edits on both sides of a partition, which chance seldom gives."""
+        while self.world.is_busy:
+            if any(it.kind in _SPLITS and it.ended_at is None for it in self.world.faults):
+                await self._edits.act_once(process)
+            await asyncio.sleep(process.rng.uniform(0.5, 3.0))
 
     def _sample(self, process: Process) -> Any:
         """Record and return the snapshot that a node runs."""
@@ -117,7 +133,7 @@ class Config(Workload):
         return snapshot
 
     async def _act(self, process: Process) -> None:
-        await process.rng.choice(self._acts)(process, next(self._numbers))
+        await process.rng.choice(self._acts)(process)
 
     async def _change(
         self, process: Process, values: dict[str, Any], base: int | None = None, **trial: float
@@ -131,27 +147,42 @@ class Config(Workload):
         change.answer = await self.world.ask(process, f"config.set {why} {values} base {base}", request, expected)
         if change.release is not None:
             self.world.note(f"{why} is {change.release.state} {change.release.number} on {change.release.nodes}")
+            self._check_disks(change.release, change.answer.began_at)
         if process.kind != "client":
             self._sample(process)
             run = [snapshot for _, snapshot in self._snapshots[process]]
             change.known = frozenset(it for snapshot in run for it in (snapshot.banner, *snapshot.notes))
         return change
 
-    async def _set(self, process: Process, number: int) -> None:
+    def _check_disks(self, release: fdn.ConfigRelease, began_at: float) -> None:
+        """Require that each confirming node has the release in its file (docs/reference/config-requests.md)."""
+        if release.state != "stable" or release.notes:
+            return
+        for node in living_nodes(self.world):
+            if isinstance(node.api, fdn.Node) and node.name in release.nodes and self._kept_disk(node, began_at):
+                file = Path(node.api.settings.data_dir, "config.json")
+                stored = json.loads(file.read_bytes())["state"]["head"]["stable"]["number"] if file.exists() else 0
+                evidence = f"{node.id} has {stored}: {release}"
+                self.world.require(stored >= release.number, "config: a confirmed release is not on disk", evidence)
+
+    async def _set(self, process: Process) -> None:
+        number = next(self._numbers)
         paths = process.rng.choice((("left", "right"), ("x",), ("y",)))
         bases = [it.release.number for it in self._changes.values() if it.release and it.release.state == "stable"]
         base = process.rng.choice(bases[-4:]) if bases and process.rng.random() < 0.5 else None
         await self._change(process, dict.fromkeys(paths, number), base)
 
-    async def _edit(self, process: Process, number: int) -> None:
+    async def _edit(self, process: Process) -> None:
+        number = next(self._numbers)
         if process.kind == "client":
-            await self._set(process, number)
+            await self._set(process)
         elif process.rng.random() < 0.5:
             await self._change(process, {"banner": number})
         else:
             await self._change(process, {"notes": {**self._sample(process).notes, f"note-{number}": number}})
 
-    async def _stage(self, process: Process, number: int) -> None:
+    async def _stage(self, process: Process) -> None:
+        number = next(self._numbers)
         change = await self._change(process, {"staged": number}, first=0.5, watch=process.rng.choice((3.0, 8.0)))
         if change.release is not None and process.rng.random() < 0.3:
             await asyncio.sleep(2)
@@ -159,12 +190,14 @@ class Config(Workload):
                 process, "config.promote", self._config(process).promote(), (fdn.NotFound, fdn.Conflict)
             )
 
-    async def _override(self, process: Process, number: int) -> None:
+    async def _override(self, process: Process) -> None:
+        number = next(self._numbers)
         request = self._config(process).override(limit=number, ttl=_OVERRIDE_S)
         if (await self.world.ask(process, f"config.override {number}", request, _undeclared(process))).is_ok:
             self._override_ends[number] = self.world.now + _OVERRIDE_S + _GRACE_S
 
-    async def _roll_back(self, process: Process, number: int) -> None:
+    async def _roll_back(self, process: Process) -> None:
+        number = next(self._numbers)
         why = f"rollback {number}."
         self._rollbacks[why] = None
         request = self._config(process).rollback(why=why)
@@ -176,6 +209,8 @@ class Config(Workload):
         return (await self.world.ask(process, f"config.{verb}", request, (fdn.NotFound,))).value
 
     async def unfinished(self, process: Process) -> str:
+        if requests := self._bursts.unfinished or self._edits.unfinished:
+            return requests
         status = await self._request(process, "status", {})
         if status is None or status["trial"] or status["pending"]:
             return f"a trial or an edit is open: {status}"

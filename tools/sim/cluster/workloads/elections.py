@@ -6,7 +6,7 @@ from typing import Any
 
 import fdn
 from tools.sim.cluster.workloads._leases import Leases, Tenure
-from tools.sim.cluster.workloads._traffic import in_bursts
+from tools.sim.cluster.workloads._traffic import Bursts
 from tools.sim.cluster.world import Process, World
 
 __all__ = ("Elections",)
@@ -29,6 +29,7 @@ class Elections(Leases):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
+        self._bursts = Bursts(world, self._read_leader, per_s=0.5)
         self._candidates: dict[str, Tenure] = {}
         self._proclaimed_at: dict[Tenure, float] = {}
         self._observed: dict[Process, fdn.Leader | None] = {}
@@ -40,7 +41,7 @@ class Elections(Leases):
     async def drive(self, process: Process) -> None:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(super().drive(process))
-            tasks.create_task(in_bursts(self.world, process, self._read_leader, per_s=0.5))
+            tasks.create_task(self._bursts.drive(process))
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_CLIENT_OBSERVES_S if process.kind == "client" else None):
                     await self._observe(process, process.rng.choice(self.names))

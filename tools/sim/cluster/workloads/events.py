@@ -6,7 +6,7 @@ import itertools
 from typing import Any
 
 import fdn
-from tools.sim.cluster.workloads._traffic import in_bursts, living, living_nodes
+from tools.sim.cluster.workloads._traffic import Bursts, living, living_nodes
 from tools.sim.cluster.world import Process, Workload, World
 
 __all__ = ("Events",)
@@ -49,6 +49,7 @@ class Events(Workload):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
+        self._bursts = Bursts(world, self._publish_series, per_s=0.6)
         self._work_s = world.rng.choice((0.01, 0.3, 1.0))
         self._events: list[_Event] = []
         self._latest: dict[tuple[Process, int], int] = {}
@@ -95,7 +96,7 @@ class Events(Workload):
 
     async def drive(self, process: Process) -> None:
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(in_bursts(self.world, process, self._publish_series, per_s=0.6))
+            tasks.create_task(self._bursts.drive(process))
             if isinstance(process.api, fdn.Client):
                 await self._read_news(process, process.api)
 
@@ -130,6 +131,8 @@ class Events(Workload):
         event.is_published = answer.is_ok
 
     async def unfinished(self, process: Process) -> str:
+        if self._bursts.unfinished:
+            return self._bursts.unfinished
         for number, event in enumerate(self._events):
             # The guarantee lasts as long as the publishing node, which is itself a member of the group.
             is_kept = event.delivery != "at_most_once" and event.publisher.is_alive and event.publisher.kind != "client"

@@ -9,7 +9,7 @@ from typing import Any
 
 import fdn
 from tools.sim import linearizability
-from tools.sim.cluster.workloads._traffic import draw_timeout, had_no_effect, in_bursts
+from tools.sim.cluster.workloads._traffic import Bursts, draw_timeout, had_no_effect
 from tools.sim.cluster.world import Answer, Process, Workload, World
 from tools.sim.history import History, Operation
 
@@ -79,6 +79,7 @@ class Keys(Workload):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
+        self._bursts = Bursts(world, self._act, per_s=2.0)
         self._log_entries = world.rng.choice((100, 100_000))
         self._block = world.rng.choice((1, 3))
         self._history = History(world)
@@ -97,7 +98,7 @@ class Keys(Workload):
 
     async def drive(self, process: Process) -> None:
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(in_bursts(self.world, process, self._act, per_s=2.0))
+            tasks.create_task(self._bursts.drive(process))
             key, is_prefix = process.rng.choice(_WATCHED)
             if any(it.name == process.name and mirror.key != key for it, mirror in self._mirrors.items()):
                 self.world.reach("keys: a restarted process watched other keys")
@@ -256,6 +257,8 @@ class Keys(Workload):
                 self._record(change.key, change.revision, change.now.value)
 
     async def unfinished(self, process: Process) -> str:
+        if self._bursts.unfinished:
+            return self._bursts.unfinished
         answer: Answer[Any] = await self.world.ask(process, "kv.list keys/", process.api.kv.list("keys/"))
         if answer.value is None:
             return "the keys cannot be read"

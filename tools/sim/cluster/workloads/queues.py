@@ -6,9 +6,9 @@ import itertools
 
 import fdn
 from tools.sim.cluster.workloads._traffic import (
+    Bursts,
     draw_timeout,
     had_no_effect,
-    in_bursts,
     is_warned_in_time,
     living,
     wait_errors,
@@ -72,6 +72,7 @@ class Queues(Workload):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
+        self._bursts = Bursts(world, self._order, per_s=0.6)
         self._ttl_s = world.rng.choice((2.0, 5.0, 15.0))
         self._tries = world.rng.choice((None, 0, 1, 2))
         self._tries_max = _DEFAULT_TRIES if self._tries is None else self._tries
@@ -84,7 +85,7 @@ class Queues(Workload):
 
     async def drive(self, process: Process) -> None:
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(in_bursts(self.world, process, self._order, per_s=0.6))
+            tasks.create_task(self._bursts.drive(process))
             while self.world.is_busy:
                 await self._take(process, process.rng.choice(_NAMES), process.rng.choice((None, 2.0, 15.0, 15.0)))
                 await asyncio.sleep(process.rng.uniform(0, 0.5 * len(living(self.world))))
@@ -162,6 +163,8 @@ class Queues(Workload):
             item.finishes -= 1
 
     async def unfinished(self, process: Process) -> str:
+        if self._bursts.unfinished:
+            return self._bursts.unfinished
         for name in _NAMES:
             if not await self._retry_failed(process, name):
                 return f"the failed items of {name} cannot be retried"

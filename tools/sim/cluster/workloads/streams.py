@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 import fdn
-from tools.sim.cluster.workloads._traffic import had_no_effect, in_bursts
+from tools.sim.cluster.workloads._traffic import Bursts, had_no_effect
 from tools.sim.cluster.world import PASSING, Answer, Process, Workload, World
 
 __all__ = ("Streams",)
@@ -60,6 +60,7 @@ class Streams(Workload):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
+        self._bursts = Bursts(world, self._publish_series, per_s=1.0)
         rng = world.rng
         self._retention = rng.choice(_RETENTIONS)
         self._options = {"dedup_window": "1h", **self._retention}
@@ -95,7 +96,7 @@ class Streams(Workload):
             else:
                 await asyncio.sleep(1)
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(in_bursts(self.world, process, self._publish_series, per_s=1.0))
+            tasks.create_task(self._bursts.drive(process))
             if isinstance(process.api, fdn.Client):
                 tasks.create_task(self._consume(process, process.api))
             if process.rng.random() < 0.4:
@@ -239,6 +240,8 @@ class Streams(Workload):
         return (await self.world.ask(process, f"streams.{verb}", request, (fdn.NotFound,))).value
 
     async def unfinished(self, process: Process) -> str:
+        if self._bursts.unfinished:
+            return self._bursts.unfinished
         replay = await self._replay(process)
         dead = await self._ask_group(process, "dead.ls")
         if replay.value is None or dead is None:
