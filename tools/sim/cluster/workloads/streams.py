@@ -60,10 +60,10 @@ class Streams(Workload):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._bursts = Bursts(world, self._publish_series, per_s=1.0)
+        self._bursts = Bursts(world, self._publish_series, per_s=3.0)
         rng = world.rng
         self._retention = rng.choice(_RETENTIONS)
-        self._options = {"dedup_window": "1h", **self._retention}
+        self._options = {"dedup_window": "1h", "keep": "7d", **self._retention}
         self._is_declared = rng.random() < 0.5
         self._retries = rng.choice((0, 2))
         self._concurrency = rng.choice((1, 4))
@@ -109,7 +109,7 @@ class Streams(Workload):
         for _ in range(rng.randint(1, 3)):
             number = len(self._events)
             event = _Event(
-                id=rng.choice((None, f"id-{number}", f"id-{number}")),
+                id=rng.choice((None, f"id-{number}")),
                 key=rng.choice((None, "a", "b")),
                 failures=rng.choice((0,) * 8 + (1, self._retries + 1)),
                 began_ns=self.world.history.now_ns(),
