@@ -147,8 +147,8 @@ class Tasks(Workload):
                 jobs.append(job)
         if not jobs:
             return
-        await asyncio.sleep(rng.uniform(0, 1.5))
-        if rng.random() < 0.4:
+        await asyncio.sleep(rng.uniform(0, 1))
+        if rng.random() < 0.4 or not self.world.is_busy:
             running = [job for job in jobs if any(it.ended_at == math.inf for it in self._runs.by_id[job.id])]
             for job in running[:1]:
                 job.may_be_cancelled = True

@@ -25,7 +25,7 @@ _CHILD: Final = "workflows.child"
 _SLEEP_S: Final = 1.5
 _WITH_UNDO: Final = ("step", "flaky", "child")
 _REPEATABLE: Final = ("step", "step", "flaky", "sleep")  # the operations of a workflow that gets a retry
-_OPERATIONS: Final = (*_REPEATABLE, "child", "signal", "signal", "race", "gather")
+_OPERATIONS: Final = (*_REPEATABLE, "child", "signal", "signal", "race", "gather", "gather")
 
 
 @dataclasses.dataclass(eq=False, kw_only=True)
@@ -68,6 +68,7 @@ class Workflows(Workload):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
+        self._has_cache = world.rng.random() < 0.4
         self._stories: dict[str, _Story] = {}
         self._steps = Runs(world)  # by "WORKFLOW/POSITION"
         self._undos = Runs(world)  # by "undo NUMBER", with the number of the step's run
@@ -75,7 +76,8 @@ class Workflows(Workload):
         self._hosts: dict[str, Process] = {}
 
     def settings(self) -> Mapping[str, Any]:
-        return {"parts": {"tasks": {"crashes_max": 1000}}}  # no workflow here kills its node
+        cache = {} if self._has_cache else {"cache_bytes_max": 0}  # without a cache, each wait ends with a replay
+        return {"parts": {"tasks": {"crashes_max": 1000, **cache}}}  # no workflow here kills its node
 
     def declare(self, app: fdn.App, process: Process) -> None:
         async def act(place: str, work_s: float, is_flaky: bool, task: fdn.TaskContext) -> int:
