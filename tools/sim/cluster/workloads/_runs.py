@@ -30,9 +30,10 @@ __all__ = (
 
 _T = TypeVar("_T")
 SLACK_S: Final = 0.5  # for the messages and commits between a due time and its run
-_FAULTS_S: Final = 40.0  # the usual length of the faults
+_FAULTS_S: Final = 25.0  # the usual length of the faults
 _AFTERMATH_S: Final = 15.0  # for reconnections, suspicions and failovers after a fault's end
 _PATIENCE_S: Final = 60.0  # of a healed cluster
+_AIM_S: Final = 0.1
 _FOUNDING_S: Final = 5.0
 _SEVERING: Final = ("partition", "cut", "one_way_cut", "loss", "slow_link", "pause")
 _UNNOTICED_S: Final = 0.75  # no node is suspected for a shorter silence
@@ -106,18 +107,35 @@ class Runs:
 
 
 class Rounds:
-    """Starts about `count` rounds of requests in a run, spread over its processes."""
+    """Starts about `count` rounds of requests in a run, spread over its processes.
+
+    Half of them start right after a fault has begun, most often in a process that the fault has hit.
+    """
 
     def __init__(self, world: World, count: int, play: Callable[[Process], Awaitable[object]]) -> None:
         self._under_way = 0
         self._world = world
         self._count = count
+        self._aims_left = count
         self._play = play
 
     async def drive(self, process: Process) -> None:
         async with asyncio.TaskGroup() as group:
-            while await paced(self._world, process, self._count):
+            group.create_task(self._aim(process, group))
+            while await paced(self._world, process, self._count // 2):
                 group.create_task(self._counted(process))
+
+    async def _aim(self, process: Process, group: asyncio.TaskGroup) -> None:
+        world = self._world
+        known = len(world.faults)
+        while world.is_busy:
+            for fault in world.faults[known:]:
+                is_hit = process.name in fault.names or process.id in fault.names
+                if self._aims_left and process.rng.random() < (0.8 if is_hit else 0.15):
+                    self._aims_left -= 1
+                    group.create_task(self._counted(process))
+            known = len(world.faults)
+            await asyncio.sleep(_AIM_S)
 
     async def ended(self) -> None:
         """Wait for the rounds that began during the faults."""

@@ -55,7 +55,7 @@ class Actors(Workload):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._rounds = Rounds(world, 30, self._round)
+        self._rounds = Rounds(world, 24, self._round)
         self._keys = [f"k{number}" for number in range(world.rng.randint(2, 4))]
         self._idle_s = world.rng.choice([1, 5, 600])
         self._changes: dict[str, _Change] = {}

@@ -18,7 +18,7 @@ from tools.sim.history import Outcome
 __all__ = ("Alarms",)
 
 _CLOCK: Final = "clock"
-_KEYS: Final = ("a", "b", "c", "d")
+_KEYS: Final = tuple("abcdefgh")
 
 
 class _Face(msgspec.Struct):
@@ -54,7 +54,7 @@ class Alarms(Workload):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._rounds = Rounds(world, 40, self._round)
+        self._rounds = Rounds(world, 30, self._round)
         self._idle_s = world.rng.choice([1, 1, 600])
         self._alarms: dict[str, _Alarm] = {}
         self._setters: dict[str, Process] = {}
@@ -104,7 +104,7 @@ class Alarms(Workload):
         key = rng.choice(_KEYS)
         name = rng.choice("xyz")
         if rng.random() < 0.85:
-            await self._arm(process, key, name, rng.choice([0.1, 1, 3, 8, 15]))
+            await self._arm(process, key, name, rng.choice([0.1, 1, 3, 8, 12]))
         else:
             call = process.api.actor(_CLOCK, key, timeout=5).disarm(name)
             await self.world.ask(process, f"actor.disarm {key} {name}", call, self._refusals())
@@ -174,5 +174,5 @@ class Alarms(Workload):
             return
         late_s = first.began_at - alarm.set_at[0] - alarm.after_s
         world.require(late_s >= -0.002, "alarms: an alarm rang early", (alarm, first))
-        if is_calm(world, alarm.set_at[0], first.began_at):
+        if is_calm(world, first.began_at - 2 * SLACK_S, first.began_at):
             world.require(late_s <= SLACK_S, "alarms: an alarm rang late without a fault", (alarm, first))

@@ -31,7 +31,8 @@ from tools.sim.history import Outcome
 __all__ = ("Tasks",)
 
 _BACKOFF_S: Final = 0.5
-_RATE_GAP_S: Final = 0.5  # of the rate "2/s"
+_RATE: Final = "30/m"
+_RATE_GAP_S: Final = 2.0
 _FREE: Final = "tasks.free"  # has no limit
 _PARENT: Final = "tasks.parent"
 _KNOT: Final = "tasks.knot"
@@ -77,12 +78,12 @@ class Tasks(Workload):
             {"tasks.limited": {"concurrency": rng.randint(1, 2)}},
             {"tasks.keyed": {"per": "key", "concurrency": rng.randint(1, 2), "fair": rng.random() < 0.5}},
             {"tasks.ordered": {"per": "key", "ordered": True}},
-            {"tasks.rated": rng.choice([{"rate": "2/s"}, {"per": "key", "key_rate": "2/s"}])},
+            {"tasks.rated": rng.choice([{"rate": _RATE}, {"rate": _RATE}, {"per": "key", "key_rate": _RATE}])},
             {"tasks.left": shared, "tasks.right": shared},
             {_PARENT: {}},
         ]
         self._options: dict[str, dict[str, Any]] = {_FREE: {}}
-        for choice in rng.sample(choices, 3):
+        for choice in rng.sample(choices, 2):
             self._options |= choice
         self._retries = rng.randint(1, 2)
         self._has_knot = rng.random() < 0.3
@@ -134,12 +135,12 @@ class Tasks(Workload):
         rng = process.rng
         pool = [it for it, options in self._options.items() if options == self._options[name] and options] or [name]
         jobs = []
-        for _ in range(4):
+        for _ in range(3):
             job = self._add(
                 id=f"t{len(self._jobs)}",
                 name=rng.choice(pool),
                 key=rng.choice("aab"),
-                work_s=rng.choice([0.0, 0.2, 1.0, 2.5]),
+                work_s=rng.choice([0.0, 0.2, 1.0, 4.0] if self.world.is_busy else [1.0, 1.5]),
                 failures=rng.choice([0, 0, 0, 0, 1, 1, 3]),
                 after_s=rng.choice([0, 0, 0, 0, 2.0]),
             )
@@ -266,7 +267,8 @@ class Tasks(Workload):
         if not job.may_be_cancelled and not may_be_cut_off(world, job.asked_at, ended_at):
             ends = [it for it in world.processes if it.kind != "client" and job.asked_at - 15 <= (it.ended_at or -1e9)]
             deaths = sum((it.ended_at or 0) <= ended_at for it in ends)
-            world.require(info.crashes <= deaths, "tasks: more crashes than deaths", (job, info.crashes, runs))
+            is_true = sum(not run.end for run in runs) <= info.crashes <= deaths
+            world.require(is_true, "tasks: the count of crashes is untrue", (job, info.crashes, runs))
 
     def _was_ending(self, run: Run, at: float) -> bool:
         """Return whether the run's process had ended at that time, or was stopping."""

@@ -82,7 +82,7 @@ class Trees(Workload):
             await world.ask(process, f"spawn {_ONCE}", spawn, (fdn.NotFound,))
         async with asyncio.TaskGroup() as group:
             monitor = group.create_task(self._monitor(process)) if process.kind == "client" else None
-            while await paced(world, process, rounds=20):
+            while await paced(world, process, rounds=14):
                 choice = rng.random()
                 if choice < 0.5 and self._running():
                     self._doom[rng.choice(self._running())].set()

@@ -171,6 +171,7 @@ class Workflows(Workload):
     def _see(self, story: _Story, position: int, outcome: Any) -> None:
         world = self.world
         operation = story.plan[position]
+        world.note(f"{story.id} sees {outcome} at {position}")
         former = story.seen.setdefault(position, (outcome, world.now))[0]
         if former != outcome and story.retried_at <= world.now and self._is_undone(former):
             world.reach("workflows: a retry repeated an undone step")
@@ -193,7 +194,7 @@ class Workflows(Workload):
 
     async def drive(self, process: Process) -> None:
         async with asyncio.TaskGroup() as group:
-            while await paced(self.world, process, rounds=14):
+            while await paced(self.world, process, rounds=10):
                 for story in (self._draw(process), *self._orphans()):
                     story.operator = process
                     group.create_task(self._operate(process, story))
