@@ -20,7 +20,6 @@ __all__ = (
     "Runs",
     "crowd",
     "faults_in",
-    "has_true_clocks",
     "insist",
     "is_calm",
     "may_be_cut_off",
@@ -176,11 +175,6 @@ def may_be_cut_off(world: World, since: float, until: float) -> bool:
         it.kind in _SEVERING and (it.ended_at or math.inf) - it.began_at > _UNNOTICED_S
         for it in faults_in(world, since, until)
     )
-
-
-def has_true_clocks(world: World) -> bool:
-    """Return whether all wall clocks have been right so far."""
-    return not any(fault.kind == "wrong_clock" for fault in world.faults)
 
 
 async def paced(world: World, process: Process, rounds: int) -> bool:

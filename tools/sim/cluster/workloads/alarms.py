@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 import fdn
-from tools.sim.cluster.workloads._runs import SLACK_S, Planned, Rounds, Runs, has_true_clocks, insist, is_calm
+from tools.sim.cluster.workloads._runs import SLACK_S, Planned, Rounds, Runs, insist, is_calm
 from tools.sim.cluster.world import Process, Workload, World
 from tools.sim.history import Outcome
 
@@ -170,8 +170,6 @@ class Alarms(Workload):
             world.reach("alarms: a method ran again")
         if (self._setters[token].ended_at or first.began_at) < first.began_at:
             world.reach("alarms: rang after the end of the process that set it")
-        if not has_true_clocks(world):
-            return
         late_s = first.began_at - alarm.set_at[0] - alarm.after_s
         world.require(late_s >= -0.002, "alarms: an alarm rang early", (alarm, first))
         if is_calm(world, first.began_at - 2 * SLACK_S, first.began_at):

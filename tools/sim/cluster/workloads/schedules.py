@@ -19,7 +19,6 @@ from tools.sim.cluster.workloads._runs import (
     Runs,
     crowd,
     faults_in,
-    has_true_clocks,
     insist,
     is_calm,
     may_be_cut_off,
@@ -77,8 +76,7 @@ class Schedules(Workload):
         async def work(schedule: str, task: fdn.TaskContext) -> None:
             with self._runs.record(process, schedule) as run:
                 self._tasks[run] = task.id
-                if has_true_clocks(world):
-                    self._check_start(schedule, task)
+                self._check_start(schedule, task)
                 await asyncio.sleep(self._work_s)
 
         async def declared(task: fdn.TaskContext) -> None:
@@ -173,8 +171,6 @@ class Schedules(Workload):
             if self._tasks[run] not in repeated or not may_be_cut_off(world, run.began_at, run.ended_at)
         ]
         world.require(len(crowd(held)) <= 1, "schedules: runs of one schedule overlap", crowd(held))
-        if not has_true_clocks(world):
-            return
         self._judge_gaps(runs, "schedule")
         # A delayed task, the run that makes up for the delay, and the next due one may follow each other closely.
         for first, fourth in zip(last_runs, last_runs[3:], strict=False):
@@ -190,8 +186,7 @@ class Schedules(Workload):
         world.require(len(crowd(held)) <= 1, "schedules: a singleton timer ran twice at once", crowd(held))
         if len({run.process.name for run in runs}) > 1:
             world.reach("schedules: the singleton timer changed its node")
-        if has_true_clocks(world):
-            self._judge_gaps(runs, "singleton timer")
+        self._judge_gaps(runs, "singleton timer")
 
     def _judge_gaps(self, runs: list[Run], what: str) -> None:
         for former, run in itertools.pairwise(runs[1:]):  # the first run may wait for the cluster's founding

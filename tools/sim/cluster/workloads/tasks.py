@@ -20,7 +20,6 @@ from tools.sim.cluster.workloads._runs import (
     Run,
     Runs,
     crowd,
-    has_true_clocks,
     insist,
     is_calm,
     may_be_cut_off,
@@ -248,7 +247,7 @@ class Tasks(Workload):
     def _judge_runs(self, job: _Job, info: fdn.TaskInfo) -> None:
         world = self.world
         runs = self._runs.by_id[job.id]
-        if runs and has_true_clocks(world):
+        if runs:
             due_at = job.asked_at + job.after_s
             world.require(runs[0].began_at >= due_at - 0.001, "tasks: a delayed task began early", (job, runs))
             if job.name == _FREE and is_calm(world, job.asked_at, runs[0].began_at):
@@ -258,7 +257,7 @@ class Tasks(Workload):
             if may_be_cut_off(world, former.began_at, run.began_at):
                 continue  # background-tasks.md: the first run of a node that is cut off may go on
             if run.attempt > former.attempt:
-                has_paused = run.began_at >= former.ended_at + _BACKOFF_S / 2 or not has_true_clocks(world)
+                has_paused = run.began_at >= former.ended_at + _BACKOFF_S / 2
                 world.require(has_paused, "tasks: a retry began without its pause", runs)
             else:
                 world.reach("tasks: ran again after its process ended")
@@ -315,8 +314,6 @@ class Tasks(Workload):
                 self.world.require(has_ended, "tasks: a key's tasks ran out of order", (held[one], held[other]))
 
     def _judge_rate(self, runs: list[Run], infos: list[fdn.TaskInfo]) -> None:
-        if not has_true_clocks(self.world):
-            return
         gap_s = _RATE_GAP_S - 0.1  # reference/tasks.md: after an outage, a tenth of a second's share starts at once
         for former, run in itertools.pairwise(runs):
             if is_calm(self.world, former.began_at, run.began_at):  # a fault may delay a start that was granted

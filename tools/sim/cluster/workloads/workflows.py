@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Mapping
 from typing import Any, Final
 
 import fdn
-from tools.sim.cluster.workloads._runs import Planned, Run, Runs, has_true_clocks, insist, may_be_cut_off, paced
+from tools.sim.cluster.workloads._runs import Planned, Run, Runs, insist, may_be_cut_off, paced
 from tools.sim.cluster.world import Process, Workload, World
 from tools.sim.history import Outcome
 
@@ -188,7 +188,7 @@ class Workflows(Workload):
             world.require(
                 outcome == position, "workflows: signals came twice or out of order", (story, position, outcome)
             )
-        elif (operation == "sleep" or outcome == (1, None)) and has_true_clocks(world):
+        elif operation == "sleep" or outcome == (1, None):
             slept_s = world.now - story.reached_at[position]
             world.require(slept_s >= _SLEEP_S - 0.002, "workflows: a sleep ended early", (story, position, slept_s))
 
@@ -207,6 +207,10 @@ class Workflows(Workload):
         fate = rng.choice(["succeed", "succeed", "fail", "cancel", "cancel"])
         is_retried = fate != "succeed" and rng.random() < 0.3
         plan = ["step", *rng.choices(_REPEATABLE if is_retried else _OPERATIONS, k=rng.randint(2, 4))]
+        if not self.world.is_busy:
+            fate = "succeed"
+            is_retried = False
+            plan = ["step", "gather", "signal", "gather", "race"]
         signals = [
             f"{operation} {position}" for position, operation in enumerate(plan) if operation in ("signal", "race")
         ]
