@@ -71,8 +71,6 @@ class Schedules(Workload):
         return {"cron": f"*/{self._period_s} * * * * *"} if self._is_cron else {"every": self._period_s}
 
     def declare(self, app: fdn.App, process: Process) -> None:
-        world = self.world
-
         async def work(schedule: str, task: fdn.TaskContext) -> None:
             with self._runs.record(process, schedule) as run:
                 self._tasks[run] = task.id
