@@ -1,5 +1,7 @@
-"""`soak polyglot`: a Python workflow has two steps in TypeScript workers. Nodes and workers are killed and frozen.
+"""`soak polyglot`: a Python workflow has two steps in TypeScript workers, and one in Go workers behind the gateways.
 
+Nodes and workers are killed, frozen and stopped, and event loops are blocked.
+`failed_unbegun` counts the attempts that a step has used up although no handler began them.
 Each run of a step returns a token of its own. `lost` counts the steps of acknowledged workflows that did not end with
 the token of one of their runs. `two_results` counts the steps for which a replay saw another token than the result.
 `slots_used` is the most runs of one name in one worker at once. `concurrency_used` is the most runs of `charge` at
@@ -11,18 +13,21 @@ import contextlib
 import itertools
 import random
 import signal
+import socket
 import subprocess
 import threading
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
 from fdn.errors import Error
 from fdn.sync import Client
 from fdn.testing import ProcessCluster, eventually
+from tools.clients import go_build
 from tools.clients.typescript_build import build
 from tools.runs import NONE, SOME, RunParser, Targets, at_least, report, say
+from tools.soaks.polyglot_app import STEPS
 from tools.soaks.streams import lines_of
 from tools.soaks.tasks import tally
 
@@ -30,7 +35,7 @@ __all__ = ("run", "verdict")
 
 _SLOTS: Final = 2
 _CONCURRENCY: Final = 4
-_FAULTS: Final = tuple(itertools.product(("kill", "freeze", "stop"), ("worker", "node")))
+_FAULTS: Final = (("block", "worker"), *itertools.product(("kill", "freeze", "stop"), ("worker", "node", "go_worker")))
 _SUBMIT_PAUSE_S: Final = 0.15
 _FROZEN_S: Final = 9.0  # longer than the heartbeats' patience
 _RUNS_BETWEEN: Final = 30  # that must end between two faults
@@ -44,6 +49,7 @@ verdict: Final = Targets(
         "interrupted": SOME,
         "lost": NONE,
         "two_results": NONE,
+        "failed_unbegun": NONE,
         "limits_reached": at_least(2),
         "limits_exceeded": NONE,
     }
@@ -51,17 +57,25 @@ verdict: Final = Targets(
 
 
 class _Worker:
-    """A Node.js process with the methods of a `NodeProcess` that the faults need."""
+    """A process with the methods of a `NodeProcess` that the faults need. `first` numbers the node that it prefers."""
 
-    def __init__(self, program: Path, cluster: ProcessCluster, endpoints: Sequence[str]) -> None:
-        self._command = ["node", str(program), str(_SLOTS), str(_CONCURRENCY)]
-        self._folder = cluster.folder
-        self._environment = cluster.environment | {"FDN_CLUSTER": cluster.name, "FDN_JOIN": ",".join(endpoints)}
+    def __init__(self, command: Sequence[object], cluster: ProcessCluster, first: int) -> None:
+        self._command = [*map(str, command)]
+        self._cluster = cluster
+        self._first = first
         self.start()
 
     def start(self) -> None:
-        with (self._folder / "workers.log").open("ab") as log:
-            self._process = subprocess.Popen(self._command, cwd=self._folder, env=self._environment, stderr=log)
+        cluster = self._cluster
+        endpoints = _rotated([node.endpoint for node in cluster.nodes], self._first)  # a restart changes a port
+        environment = cluster.environment | {"FDN_CLUSTER": cluster.name, "FDN_JOIN": ",".join(endpoints)}
+        with (cluster.folder / "workers.log").open("ab") as log:
+            self._process = subprocess.Popen(self._command, cwd=cluster.folder, env=environment, stderr=log)
+
+    def block(self) -> None:
+        pid = str(self._process.pid)
+        eventually("the worker is ready", lambda: pid in lines_of(self._cluster, "ready"), _STALL_S)
+        self._process.send_signal(signal.SIGUSR2)
 
     def kill(self) -> None:
         self._process.kill()
@@ -85,14 +99,23 @@ def run(arguments: Sequence[str]) -> int:
     parser.add_argument("--seed", type=int, default=random.randrange(10**6), help="selects the victims")
     parser.new_folder()
     options = parser.parse_args(arguments)
-    with ProcessCluster(options.folder) as cluster, contextlib.ExitStack() as stack:
-        [program] = build(cluster.folder, Path(__file__).with_name("polyglot_worker.mjs"))
+    say(f"seed {options.seed}")
+    port = _free_ports(3)
+    gateways = [f"http://127.0.0.1:{port + it}" for it in range(3)]
+    environment = {"FDN_GATEWAY__LISTEN": f"127.0.0.1:{port}+"}  # each node takes the first free one
+    with ProcessCluster(options.folder, environment=environment) as cluster, contextlib.ExitStack() as stack:
+        [script] = build(cluster.folder, Path(__file__).with_name("polyglot_worker.mjs"))
+        binary = go_build.build(cluster.folder, Path(__file__).with_name("polyglot_main.go").read_text())
         nodes = cluster.start(3, "--expect", "3", app="tools.soaks.polyglot_app:app")
         endpoints = [node.endpoint for node in nodes]
-        workers = []
+        workers: dict[str, list[_Worker]] = {"worker": [], "go_worker": []}
         for first in range(3):
-            workers.append(_Worker(program, cluster, endpoints[first:] + endpoints[:first]))
-            stack.callback(workers[-1].kill)
+            for kind, command in (
+                ("worker", ["node", script, _SLOTS, _CONCURRENCY]),
+                ("go_worker", [binary, _SLOTS, *_rotated(gateways, first)]),
+            ):
+                workers[kind].append(_Worker(command, cluster, first))
+                stack.callback(workers[kind][-1].kill)
         client = stack.enter_context(Client(*endpoints, cluster=cluster.name))
         numbers: list[int] = []
         ended = threading.Event()
@@ -105,6 +128,28 @@ def run(arguments: Sequence[str]) -> int:
             submitter.join()
         result = _judge(cluster, numbers, _final_tokens(client, numbers)) | {"faults": faults, "seed": options.seed}
     return report(options.json, result, verdict(result))
+
+
+def _rotated(items: list[str], first: int) -> list[str]:
+    return items[first:] + items[:first]
+
+
+def _free_ports(count: int) -> int:
+    """Return the first of `count` free ports in a row, below those that the system hands out."""
+    while True:
+        first = random.randrange(15_000, 30_000)
+        with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+            for port in range(first, first + count):
+                stack.enter_context(socket.create_server(("127.0.0.1", port)))
+            return first
+
+
+def _failed_unbegun(attempts: Iterable[str]) -> int:
+    """Count the attempts that are missing below a step's highest one, in the lines `STEP ATTEMPT`."""
+    begun = collections.defaultdict[str, set[int]](set)
+    for step, attempt in map(str.split, attempts):
+        begun[step].add(int(attempt))
+    return sum(max(it) - len(it) for it in begun.values())
 
 
 def _most_at_once(spans: Iterable[tuple[float, float]]) -> int:
@@ -120,7 +165,9 @@ def _submit(client: Client, numbers: list[int], ended: threading.Event) -> None:
             numbers.append(len(numbers))
 
 
-def _cause(cluster: ProcessCluster, workers: Sequence[_Worker], rng: random.Random, seconds: float) -> dict[str, int]:
+def _cause(
+    cluster: ProcessCluster, workers: Mapping[str, Sequence[_Worker]], rng: random.Random, seconds: float
+) -> dict[str, int]:
     """Cause each fault in turn, with progress between them, and return their counts."""
     counts = collections.Counter[str]()
     ends_at = time.monotonic() + seconds
@@ -129,8 +176,11 @@ def _cause(cluster: ProcessCluster, workers: Sequence[_Worker], rng: random.Rand
         if len(counts) == len(_FAULTS) and time.monotonic() > ends_at:
             break
         say(f"{act} a {kind}")
-        victim = rng.choice(workers) if kind == "worker" else rng.choice(cluster.nodes)
-        if act == "freeze":
+        victim = rng.choice(cluster.nodes) if kind == "node" else rng.choice(workers[kind])
+        if act == "block" and isinstance(victim, _Worker):
+            victim.block()
+            time.sleep(_FROZEN_S)
+        elif act == "freeze":
             victim.pause()
             time.sleep(_FROZEN_S)
             victim.resume()
@@ -143,7 +193,11 @@ def _cause(cluster: ProcessCluster, workers: Sequence[_Worker], rng: random.Rand
 
 def _wait_for_runs(cluster: ProcessCluster) -> None:
     wanted = len(lines_of(cluster, "handled")) + _RUNS_BETWEEN
-    eventually("the workers finish further steps", lambda: len(lines_of(cluster, "handled")) >= wanted, _STALL_S)
+    eventually(
+        f"the workers finish further steps (see {cluster.folder}/workers.log)",
+        lambda: len(lines_of(cluster, "handled")) >= wanted,
+        _STALL_S,
+    )
 
 
 def _final_tokens(client: Client, numbers: Sequence[int]) -> dict[str, str]:
@@ -160,7 +214,7 @@ def _final_tokens(client: Client, numbers: Sequence[int]) -> dict[str, str]:
 
 
 def _judge(cluster: ProcessCluster, numbers: Sequence[int], final: dict[str, str]) -> dict[str, object]:
-    steps = [f"{step}/{number}" for number in numbers for step in ("price", "charge")]
+    steps = [f"{step}/{number}" for number in numbers for step in STEPS]
     begun = lines_of(cluster, "begun")
     handled = lines_of(cluster, "handled")
     slots_used = max(int(line.split()[2]) for line in begun)
@@ -171,6 +225,7 @@ def _judge(cluster: ProcessCluster, numbers: Sequence[int], final: dict[str, str
     )
     return {
         **tally(steps, handled, lines_of(cluster, "results"), final),
+        "failed_unbegun": _failed_unbegun(lines_of(cluster, "attempts")),
         "interrupted": len(begun) - len(handled),
         "slots_used": slots_used,
         "concurrency_used": concurrency_used,

@@ -6,6 +6,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { connect } from "fdn-client";
 
 const RUN_MS = 300; // long enough that a fault interrupts runs
+const BLOCKED_MS = 9000; // longer than the timeout
 const FAILS_EVERY = 20;
 const [slots, concurrency] = process.argv.slice(2).map(Number);
 const now = () => Number(process.hrtime.bigint()) / 1e9;
@@ -13,6 +14,7 @@ const now = () => Number(process.hrtime.bigint()) / 1e9;
 function step(name) {
   let running = 0;
   return async ({ number }, { attempt, signal }) => {
+    appendFileSync("attempts.txt", `${name}/${number} ${attempt}\n`);
     if (number % FAILS_EVERY === 0 && attempt === 1) throw new Error("a planted failure");
     const run = `${name}/${number} ${randomBytes(6).toString("hex")}`;
     const begunAt = now();
@@ -27,9 +29,11 @@ function step(name) {
   };
 }
 
+process.on("SIGUSR2", () => Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, BLOCKED_MS));
 let client;
-while (!client) client = await connect().catch(() => sleep(500));
+while (!client) client = await connect().catch((error) => sleep(500, console.error(error.message)));
 process.once("SIGTERM", () => client.close());
-const options = { slots, retries: 5, backoff: "50ms" };
+const options = { slots, retries: 5, backoff: "50ms", timeout: "6s" };
 await client.work("price", step("price"), options);
 await client.work("charge", step("charge"), { ...options, concurrency });
+appendFileSync("ready.txt", `${process.pid}\n`);

@@ -19,6 +19,7 @@ __all__ = (
     "NODE_FOLDER",
     "OPENAPI_CLIENT",
     "PROGRAMS",
+    "SCHEMATHESIS",
     "SCRIPTS",
     "TYPESCRIPT_FOLDER",
     "WAGTAIL",
@@ -45,9 +46,11 @@ _OWN: Final = Path(".venv", "components")  # what only tests use, and no package
 KMOCK: Final = _OWN / "kmock"  # not in .venv itself: it brings a pytest plugin that wants another one
 WAGTAIL: Final = _OWN / "wagtail"  # with a Django of its own; its long test installs it
 OPENAPI_CLIENT: Final = _OWN / "openapi_python_client"  # with a ruff of its own
+SCHEMATHESIS: Final = _OWN / "schemathesis"  # with a pytest plugin; its long test installs it
 _LIBRARIES: Final = {
     "openapi_python_client": "openapi-python-client==0.29.1",
     "kmock": "kmock==0.8",
+    "schemathesis": "schemathesis==4.32.5",
     "wagtail": "wagtail==8.1.1",
 }
 
@@ -79,6 +82,7 @@ PROGRAMS: Final = {
     "openssl": Program("Debian", "openssl"),
     "chromium-headless-shell": Program("Debian", "chromium-headless-shell"),
     "nginx": Program("Debian", "nginx", is_service=True),
+    "go": Program("conda-forge", "go-nocgo"),
     "consul": Program("conda-forge", "consul"),
     "kube-apiserver": Program("conda-forge", "kubernetes-server"),
     "postgres": Program("conda-forge", "postgresql"),
@@ -241,7 +245,7 @@ def _ensure_programs(root: Path, lacking: dict[str, Program]) -> dict[str, str]:
             make = ["micromamba", "create", "--yes", "--prefix", str(root / _OWN / name), "--channel", "conda-forge"]
             run_quietly(f"{package} of conda-forge", [*make, package], root)
     states = {name: _outcome(missing_program(name, root)) if name in lacking else "found" for name in PROGRAMS}
-    for name in (it for it in _LIBRARIES if it != WAGTAIL.name):
+    for name in (it for it in _LIBRARIES if it not in (WAGTAIL.name, SCHEMATHESIS.name)):
         states[name] = _outcome(ensure_library(name, root)) if missing_library(name, root) else "found"
     return states
 

@@ -7,7 +7,7 @@ from typing import Any, Final
 import msgspec
 
 import fdn
-from fdn.services.gateway.routes import ROUTES, GatewayRoute
+from fdn.services.gateway.routes import ROUTES, GatewayRoute, RunFailure
 from fdn.services.schema.document import SECTIONS, merge, published
 from fdn.services.schema.json_schema import Schema, TypeDescriber, renamed
 from fdn.services.tasks.requests import STATES
@@ -24,8 +24,10 @@ _ERRORS: Final = {
     "401": "The token is missing or unknown.",
     "403": "The token's key lacks a permission.",
     "404": "No such name or task exists.",
+    "408": "The body has not come in time.",
     "409": "The request contradicts the stored state.",
     "413": "The body is too large.",
+    "415": "The body is not plain JSON.",
     "429": "A limit is reached. Repeat the request later.",
     "500": "The handler has failed.",
     "503": "The cluster cannot answer now.",
@@ -41,7 +43,15 @@ def _own(name: str) -> Schema:
     return {"$ref": f"#/$defs/Fdn{name}"}
 
 
+_RUN: Final = {
+    "run": _TEXT,
+    "lease_s": _NUMBER,
+    "attempt": {"type": "integer"},
+    "headers": {"type": "object", "additionalProperties": _TEXT},
+}
 _OWN: Final = [
+    _object("FdnTaskRun", **_RUN, id=_TEXT, args={"type": "array", "items": {}}, kwargs={"type": "object"}),
+    _object("FdnEventRun", **_RUN, subject=_TEXT, payload={}, stream=_TEXT, sequence={"type": "integer"}, at=_NUMBER),
     _object("FdnError", code=_TEXT, message=_TEXT, hint=_TEXT, retryable=_FLAG),
     _object("FdnProgress", done=_NUMBER, total={"type": ["number", "null"]}, message=_TEXT),
     {"title": "FdnTaskState", "type": "string", "enum": list(STATES)},
@@ -50,7 +60,25 @@ _OWN: Final = [
     _object("FdnSignalled", id=_TEXT),
     _object("FdnPublished", duplicate=_FLAG),
 ]
-_ANSWERS: Final = {"submit": "Submitted", "cancel": "Cancelled", "signal": "Signalled", "publish": "Published"}
+_ANSWERS: Final = {
+    "submit": "Submitted",
+    "signal": "Signalled",
+    "publish": "Published",
+    "fetch_task": "TaskRun",
+    "fetch_event": "EventRun",
+    **dict.fromkeys(("cancel", "renew", "succeed", "fail"), "Cancelled"),
+}
+_OPTIONS: Final = {"type": "object", "description": "The worker's options, such as `retries`."}
+_INPUTS: Final[dict[str, Schema]] = {
+    "fetch_task": {"input": _OPTIONS, "is_optional": True},
+    "fetch_event": {"input": _OPTIONS | {"properties": {"pattern": _TEXT}, "required": ["pattern"]}},
+    "renew": {
+        "input": {"type": "object", "properties": {"done": _NUMBER, "total": _NUMBER, "message": _TEXT}},
+        "is_optional": True,
+    },
+    "succeed": {"input": {}, "is_optional": True},
+    "fail": {"input": _own("RunFailure")},
+}
 
 
 def openapi_of(document: Schema, cluster: str, may: Callable[[str, str], bool], *, has_tokens: bool) -> Schema:
@@ -68,7 +96,9 @@ def openapi_of(document: Schema, cluster: str, may: Callable[[str, str], bool], 
                 operation_id += "_again"
             taken.add(operation_id.lower())
             paths.setdefault(path, {})[route.method.lower()] = _operation(route, path, operation_id, signature)
-    schemas = document["$defs"] | {it["title"]: it for it in _OWN}
+    (describer := TypeDescriber()).describe(RunFailure)
+    failure = describer.definitions["RunFailure"] | {"title": "FdnRunFailure"}
+    schemas = document["$defs"] | {it["title"]: it for it in (*_OWN, failure)}
     found: Schema = {
         "openapi": "3.1.0",
         "info": {"title": cluster, "version": fdn.__version__},
@@ -81,7 +111,8 @@ def openapi_of(document: Schema, cluster: str, may: Callable[[str, str], bool], 
 
 def _variants(route: GatewayRoute, document: Schema) -> Iterator[tuple[str, str, Schema]]:
     """Yield the path, the name and the signature of each operation of a route."""
-    yield route.path, "", {"input": _ARGUMENTS if route.section in ("tasks", "actors") else {}, "result": {}}
+    general = {"input": _ARGUMENTS if route.section in ("tasks", "actors") else {}, "result": {}}
+    yield route.path, "", general | _INPUTS.get(route.name, {})
     for name, signature in document.get(route.section, {}).items():
         if route.section == "actors":
             actor, _, method = name.rpartition(".")
@@ -103,7 +134,9 @@ def _operation(route: GatewayRoute, path: str, operation_id: str, signature: Sch
     content = (
         {"text/event-stream": {"schema": _TEXT}} if route.streams else _json(_answer(route, operation_id, signature))
     )
-    responses = {str(route.status): {"description": "Success.", "content": content}}
+    responses: Schema = {str(route.status): {"description": "Success.", "content": content}}
+    if route.polls:
+        responses["204"] = {"description": "No run has come within `wait_s`."}
     responses |= {status: {"description": text, "content": _json(_own("Error"))} for status, text in _ERRORS.items()}
     operation: Schema = {
         "operationId": operation_id,

@@ -3,27 +3,39 @@
 import asyncio
 import dataclasses
 import logging
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
-from fdn.errors import BadRequest, Denied, Error
+from fdn.calls.client_workers import WorkerGone
+from fdn.errors import BadRequest, Denied, Error, from_wire
 from fdn.events.queue import Gap
 from fdn.handlers.services import valid_name
 from fdn.keys.acts import is_audited
 from fdn.messages.payloads import decode
 from fdn.messages.subjects import valid_pattern, valid_subject
+from fdn.parts import DURABLE_PREFIX, TASK_PREFIX
 from fdn.port import Request
 from fdn.scopes.context import current_scope
 from fdn.services.gateway.bodies import input_of, shown, typed, write_json
 from fdn.services.gateway.openapi import openapi_of
+from fdn.services.gateway.routes import RunFailure
+from fdn.services.gateway.workers import LeasedRun, PollingWorkers
 from fdn.services.schema.document import merge
 from fdn.services.schema.json_schema import Schema
 from fdn.services.schema.requests import DescribeCluster
 from fdn.services.tasks.face.definition import valid_task_name
 from fdn.services.tasks.face.submission import new_task_id, valid_task_id
-from fdn.services.tasks.requests import CancelTasks, GetTask, NewTask, SignalWorkflow, SubmitTasks, TaskInfo
+from fdn.services.tasks.requests import (
+    CancelTasks,
+    GetTask,
+    NewTask,
+    SignalWorkflow,
+    SubmitTasks,
+    TaskInfo,
+    TaskProgress,
+)
 from fdn.services.tasks.values import pack_arguments, pack_value
 from fdn.services.tasks.whole import whole_task
 from fdn.transports.wire.handshake import Role
@@ -36,6 +48,9 @@ __all__ = ("Events", "GatewayOperations", "GatewayRequest")
 Events = AsyncGenerator[tuple[str, Any], None]  # the type and the data of each server-sent event
 _log = logging.getLogger(__name__)
 _R = TypeVar("_R", bound=Request[Any])
+_B = TypeVar("_B")
+_SLOTS: Final = 1024  # of a worker that names none; its polls limit its runs
+_TEXT_MAX: Final = 8192  # characters of a reported error
 _PROGRESS_S: Final = 0.5
 _SCHEMA_RETRY_S: Final = 10.0
 
@@ -46,6 +61,7 @@ class GatewayRequest:
 
     Attributes:
         requester: The name of the token's key, or empty without tokens.
+        identify: Returns `requester` as the file of tokens has it now, or raises.
         rules: The acts and subjects that the request has needed. A stream ends when one is no longer allowed.
     """
 
@@ -54,6 +70,7 @@ class GatewayRequest:
     query: Any
     body: Any
     idempotency_key: str
+    identify: Callable[[], str]
     rules: list[tuple[str, str]] = dataclasses.field(default_factory=list)
 
     @property
@@ -69,6 +86,7 @@ class GatewayOperations:
         self._kernel = kernel
         self._node: Any = kernel.node  # a `Node`, which is a layer above
         self._has_tokens = has_tokens
+        self.workers = PollingWorkers(kernel)
         self._document = merge(())
         self._has_base64 = False  # whether a model writes base64 itself, so that results need a walk
         self._described: set[tuple[str, int]] = set()  # the members whose signatures were asked for
@@ -189,6 +207,61 @@ class GatewayOperations:
                 else:
                     yield "message", {"subject": event.subject, "payload": event.payload}
 
+    async def fetch_task(self, asked: GatewayRequest) -> dict[str, Any] | None:
+        name = TASK_PREFIX + valid_task_name(asked.path["name"])
+        self.check(asked, ("serve", name))
+        options = {"slots": _SLOTS, **_body_as(asked, dict[str, Any])}
+        if options.get("packed"):
+            raise BadRequest("an HTTP worker has no option 'packed'")
+        return await self._fetch(asked, name, options)
+
+    async def fetch_event(self, asked: GatewayRequest) -> dict[str, Any] | None:
+        options = _body_as(asked, dict[str, Any])
+        if not isinstance(pattern := options.get("pattern"), str):
+            raise BadRequest("the body has no pattern", hint='send one, such as {"pattern": "orders.>"}')
+        self.check(asked, ("subscribe", valid_pattern(pattern)))
+        return await self._fetch(asked, DURABLE_PREFIX + asked.path["group"], options)
+
+    async def _fetch(self, asked: GatewayRequest, name: str, options: dict[str, Any]) -> dict[str, Any] | None:
+        worker = self.workers.worker(name, asked.peer, options)
+        if (leased := await worker.poll(asked.query.wait_s, asked.query.lease_s)) is None:
+            return None
+        try:
+            asked.requester = asked.identify()
+            self.check(asked)  # the token or the rules may have changed during the wait
+        except Exception:
+            leased.end(WorkerGone(f"worker {asked.peer} is refused", is_crash=False, is_begun=False))
+            raise
+        return {"run": leased.id, "lease_s": leased.lease_s, **leased.shown}
+
+    async def renew(self, asked: GatewayRequest) -> dict[str, bool]:
+        leased = self._leased(asked)
+        if asked.body:
+            progress = msgspec.Raw(pack_value("the progress", _body_as(asked, TaskProgress)))
+            if leased.run.on_progress is not None and not leased.is_cancelled:
+                leased.run.on_progress(progress)
+        leased.renew()
+        return {"cancelled": leased.is_cancelled}
+
+    async def succeed(self, asked: GatewayRequest) -> dict[str, bool]:
+        document = await self._schema()
+        leased = self._leased(asked)
+        schema = document["tasks"].get(leased.worker.name.removeprefix(TASK_PREFIX), {}).get("result")
+        leased.end(pack_value("the result", typed(asked.body, schema, document["$defs"])))
+        return {"cancelled": leased.is_cancelled}
+
+    async def fail(self, asked: GatewayRequest) -> dict[str, bool]:
+        leased, failure = self._leased(asked), _body_as(asked, RunFailure)
+        details = {"type": "Error", "no_retry": failure.no_retry, "retry_after_s": failure.retry_after_s}
+        texts = {"message": failure.message[:_TEXT_MAX], "traceback": failure.traceback[-_TEXT_MAX:]}
+        leased.end(from_wire({"code": "remote", **texts, "details": details}))
+        return {"cancelled": leased.is_cancelled}
+
+    def _leased(self, asked: GatewayRequest) -> LeasedRun:
+        leased = self.workers.find(asked.path["run"], asked.peer)
+        self.check(asked, *filter(None, [leased.worker.rule]))
+        return leased
+
     def _target(self, asked: GatewayRequest) -> str:
         """Return the service that a path names. The system's own services would run with the node's permissions."""
         self.check(asked, ("call", valid_name(asked.path["name"].partition("@")[0])))
@@ -242,6 +315,13 @@ class GatewayOperations:
             _log.warning("the gateway lacks signatures, and passes their bytes and arrays on as JSON: %s", missing)
         self._described = members
         self._retry_at = self._kernel.loop.time() + _SCHEMA_RETRY_S if missing else None
+
+
+def _body_as(asked: GatewayRequest, kind: type[_B]) -> _B:
+    try:
+        return msgspec.msgpack.decode(pack_value("the body", {} if asked.body is None else asked.body), type=kind)
+    except ValueError as error:
+        raise BadRequest(f"the body does not fit: {error}") from None
 
 
 def _arguments(body: Any) -> tuple[list[Any], dict[str, Any]]:

@@ -68,7 +68,7 @@ class GatewayPart(Part):
 
     async def close(self) -> None:
         if self._server is not None:
-            await self._server.listener.close()
+            await self._server.close()
 
     def stats(self) -> GatewayStats:
         if self._server is None:

@@ -10,7 +10,7 @@ import msgspec
 
 from fdn.errors import BadRequest, NotFound
 
-__all__ = ("ROUTES", "GatewayRoute", "find_route", "read_query")
+__all__ = ("ROUTES", "GatewayRoute", "RunFailure", "find_route", "read_query")
 
 
 class _Nothing(msgspec.Struct):
@@ -23,6 +23,11 @@ class _Timed(msgspec.Struct):
 
 class _Waiting(msgspec.Struct):
     wait_s: Annotated[float, msgspec.Meta(ge=0, le=60)] = 0.0
+
+
+class _Polling(msgspec.Struct):
+    wait_s: Annotated[float, msgspec.Meta(ge=0.1, le=60)] = 30.0
+    lease_s: Annotated[float, msgspec.Meta(ge=0.1, le=3600)] = 30.0
 
 
 class _Publishing(msgspec.Struct):
@@ -49,6 +54,15 @@ class _Submitting(msgspec.Struct):
             raise ValueError(f"`at` is in the year {self.at.year}; send Unix seconds, or 2030-12-27T04:30:00Z")
 
 
+class RunFailure(msgspec.Struct, forbid_unknown_fields=True):
+    """Why a run has failed. `no_retry` fails a task at once, and `retry_after_s` sets the pause before its retry."""
+
+    message: str
+    traceback: str = ""
+    no_retry: bool = False
+    retry_after_s: _Seconds | None = None
+
+
 class GatewayRoute(NamedTuple):
     """One operation. `name` is also the name of the method of `Operations` that answers it.
 
@@ -57,6 +71,8 @@ class GatewayRoute(NamedTuple):
         query: The Struct whose fields are the query parameters.
         is_idempotent: Whether the route takes `Idempotency-Key`.
         streams: Whether the answer is a stream of server-sent events.
+        polls: Whether the request waits for a run, and gets the status 204 without one.
+        reports: Whether the request concerns a run under way, and so is taken while the node drains.
     """
 
     name: str
@@ -68,6 +84,8 @@ class GatewayRoute(NamedTuple):
     status: int = 200
     is_idempotent: bool = False
     streams: bool = False
+    polls: bool = False
+    reports: bool = False
 
 
 _TASK: Final = "/v1/tasks/{name}/{id}"
@@ -87,6 +105,11 @@ ROUTES: Final = (
         "publish", "POST", "/v1/events/{name}", "Publish an event.", "events", _Publishing, 202, is_idempotent=True
     ),
     GatewayRoute("subscribe", "GET", "/v1/events/{name}", "Read the events of a subject or pattern.", streams=True),
+    GatewayRoute("fetch_task", "POST", "/v1/workers/tasks/{name}", "Wait for a task.", query=_Polling, polls=True),
+    GatewayRoute("fetch_event", "POST", "/v1/workers/events/{group}", "Wait for an event.", query=_Polling, polls=True),
+    GatewayRoute("renew", "POST", "/v1/runs/{run}/lease", "Renew a run's lease, and report progress.", reports=True),
+    GatewayRoute("succeed", "POST", "/v1/runs/{run}/result", "End a run with its result.", reports=True),
+    GatewayRoute("fail", "POST", "/v1/runs/{run}/error", "End a run with an error.", reports=True),
 )
 _PATTERNS: Final = [(re.compile(re.sub(r"\\\{(\w+)\\\}", r"(?P<\1>[^/]+)", re.escape(it.path))), it) for it in ROUTES]
 

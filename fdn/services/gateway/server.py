@@ -1,9 +1,11 @@
 """The gateway's HTTP side: admission, limits, status codes and server-sent events."""
 
 import asyncio
+import collections
 import contextlib
 import functools
 import logging
+import math
 import urllib.parse
 from typing import TYPE_CHECKING, Any, Final
 
@@ -66,6 +68,7 @@ class GatewayServer:
             self._answer,
             "gateway.listen",
             connections_max=settings.connections_max,
+            evicts_idle=True,
             handler_cancellation=True,
             auto_decompress=False,
             keepalive_timeout=_KEEPALIVE_S,
@@ -77,15 +80,20 @@ class GatewayServer:
         self._settings = settings
         self._tokens = tokens
         self._operations = GatewayOperations(kernel, has_tokens=tokens is not None)
-        self._streams = 0
+        self._held: collections.Counter[tuple[bool, str]] = collections.Counter()  # by `is_long` and requester
 
     async def drain(self) -> None:
         """End the reads, which a client repeats elsewhere, and wait for the other requests."""
         for task, route in self.open.items():
-            if route.method == "GET":
+            if route.method == "GET" or route.polls:
                 task.cancel()
         if self.open:
             await asyncio.wait(self.open)
+
+    async def close(self) -> None:
+        """Close the connections, and take the workers' runs back."""
+        await self.listener.close()
+        await self._operations.workers.close()
 
     async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
         headers = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
@@ -153,13 +161,15 @@ class GatewayServer:
             raise _Refused(405, "bad_request", error.message, error.hint) from None
         query = read_query(route, request.query)
         key = _idempotency_key(request, route)
-        self._check_room(route)
+        is_long = route.streams or route.polls
+        self._check_room(route, is_long, requester)
         task = asyncio.current_task()
         assert task is not None
         self.open[task] = route
-        self._streams += route.streams
+        self._held[is_long, requester] += 1
         try:
-            asked = GatewayRequest(requester, path, query, await self._body(request), key)
+            identify = functools.partial(self._requester, request)
+            asked = GatewayRequest(requester, path, query, await self._body(request), key, identify)
             parent = request.headers.get("traceparent")
             with trace(parent, request.headers.get("tracestate")) if parent else contextlib.nullcontext():
                 work = getattr(self._operations, route.name)(asked)
@@ -168,19 +178,24 @@ class GatewayServer:
                 result = await work
             if route.name == "submit":
                 headers["Location"] = f"/v1/tasks/{result['name']}/{urllib.parse.quote(result['id'], '')}"
-            response = _json(route.status, result, headers)
+            is_empty = route.polls and result is None
+            response = web.Response(status=204, headers=headers) if is_empty else _json(route.status, result, headers)
             await self._send(request, response)  # a large answer counts as a request until it is sent
             return response
         finally:
             del self.open[task]
-            self._streams -= route.streams
+            self._held -= collections.Counter([(is_long, requester)])
 
-    def _check_room(self, route: GatewayRoute) -> None:
-        if not self._kernel.is_ready():
+    def _check_room(self, route: GatewayRoute, is_long: bool, requester: str) -> None:
+        """One token may fill the gateway. Each other token then still gets its share, beyond the limit."""
+        if not self._kernel.is_ready() and not route.reports:
             raise Unreachable("this node starts or drains", hint="ask another node")
-        if route.streams and self._streams >= self._settings.streams_max:
-            raise Overloaded(f"{self._streams} streams are open (gateway.streams_max)")
-        if not route.streams and (count := len(self.open) - self._streams) >= self._settings.requests_max:
+        limit = self._settings.streams_max if is_long else self._settings.requests_max
+        count = sum(held for (kind, _), held in self._held.items() if kind == is_long)
+        share = math.ceil(limit / (1 if self._tokens is None else self._tokens.name_count))
+        if count >= limit and self._held[is_long, requester] >= share:
+            if is_long:
+                raise Overloaded(f"{count} streams and polls are open (gateway.streams_max)")
             raise Overloaded(f"{count} requests are under way (gateway.requests_max)")
 
     async def _body(self, request: web.BaseRequest) -> Any:
@@ -219,7 +234,7 @@ class GatewayServer:
         try:
             while True:
                 await asyncio.wait([coming], timeout=_HEARTBEAT_S)
-                asked.requester = self._requester(request)
+                asked.requester = asked.identify()
                 self._operations.check(asked)
                 if not coming.done():
                     await write(b": alive\n\n")

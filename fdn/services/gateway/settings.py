@@ -28,11 +28,11 @@ class GatewaySettings:
     body_bytes_max: int = within(2**20, 1024, 2**28)
     # Number of nested arrays and objects in a request's body.
     nesting_max: int = within(32, 2, 128)
-    # Number of open connections above which a new one is closed.
+    # Number of open connections above which an idle one is closed, or else the new one.
     connections_max: int = within(512, 1, 100_000)
-    # Number of requests at once, beside the streams of server-sent events.
+    # Number of requests at once, beside streams and polls. A token below its equal share may exceed it.
     requests_max: int = within(256, 1, 100_000)
-    # Number of open streams of server-sent events.
+    # Number of open streams of server-sent events and workers' polls. A token below its equal share may exceed it.
     streams_max: int = within(128, 0, 100_000)
     # Time in which a client must send a body, and take an answer or a server-sent event.
     io_timeout_s: Seconds = duration(15.0, 0.01, 3600.0)

@@ -37,6 +37,7 @@ class GatewayTokens:
 
     Attributes:
         fault: Why the file cannot be read, or empty.
+        name_count: The number of different names, and at least 1.
 
     Raises:
         ConfigError: The file cannot be read at the start.
@@ -44,6 +45,7 @@ class GatewayTokens:
 
     def __init__(self, path: str) -> None:
         self.fault = ""
+        self.name_count = 1
         self._path = os.path.abspath(path)
         self._stamp: object = None
         self._names: dict[bytes, str] = {}
@@ -63,6 +65,7 @@ class GatewayTokens:
             stat = os.stat(self._path)
             if (stamp := (stat.st_ino, stat.st_ctime_ns, stat.st_size)) != self._stamp:
                 self._names = parse_tokens(read_text(self._path))
+                self.name_count = len({*self._names.values()}) or 1
                 self._stamp = stamp
                 self.fault = ""
         except (OSError, ValueError, ConfigError) as error:

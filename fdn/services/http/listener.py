@@ -26,6 +26,8 @@ _STATUS: Final = {"bad_request": 400, "denied": 403, "not_found": 404, "conflict
 class HttpListener:
     """Passes each request to `answer`. `setting` names the address in errors, and `options` go to `web.Server`.
 
+    With `evicts_idle`, `answer` sends each response itself, and a new connection above the limit replaces an idle one.
+
     Attributes:
         address: Where it listens, as http://HOST:PORT.
     """
@@ -35,11 +37,17 @@ class HttpListener:
         answer: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]],
         setting: str,
         connections_max: int | None = None,
+        *,
+        evicts_idle: bool = False,
         **options: Any,
     ) -> None:
         async def on_request(request: web.BaseRequest) -> web.StreamResponse:
             server.silent.discard(request.protocol)
-            return await answer(request)
+            server.idle.pop(request.protocol, None)
+            response = await answer(request)
+            if evicts_idle and request.transport is not None:
+                server.idle[request.protocol] = None
+            return response
 
         server: _Server = _Server(on_request, access_log=None, logger=_silence, **options)
         server.connections_max = connections_max or _CONNECTIONS_MAX
@@ -82,6 +90,7 @@ class _Server(web.Server):
 
     Attributes:
         silent: Connections over which no question has come yet.
+        idle: Connections between two requests, the oldest first.
     """
 
     connections_max: int
@@ -89,12 +98,22 @@ class _Server(web.Server):
     def __init__(self, answer: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]], **options: Any) -> None:
         super().__init__(answer, **options)
         self.silent: set[web.RequestHandler] = set()
+        self.idle: dict[web.RequestHandler, None] = {}
+
+    def connection_lost(self, handler: web.RequestHandler, exc: BaseException | None = None) -> None:
+        """See `web.Server`."""
+        super().connection_lost(handler, exc)
+        self.idle.pop(handler, None)
 
     def connection_made(self, handler: web.RequestHandler, transport: asyncio.Transport) -> None:
         """See `web.Server`."""
         super().connection_made(handler, transport)
         self.silent.add(handler)
         full = len(self.connections) > self.connections_max
+        if full and self.idle:
+            del self.idle[oldest := next(iter(self.idle))]
+            oldest.force_close()
+            full = False
         self._loop.call_later(0 if full else _SILENT_S, self._on_silence, handler)
 
     def _on_silence(self, handler: web.RequestHandler) -> None:

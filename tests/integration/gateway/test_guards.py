@@ -116,6 +116,7 @@ def test_a_request_needs_the_token_of_a_valid_key(guarded, headers, status):
         ("POST /v1/actors/cart/a/add", 403),
         ("POST /v1/events/news.eu.b", 403),
         ("GET /v1/events/news.%3E", 403),
+        ("POST /v1/workers/tasks/other", 403),
     ],
 )
 def test_a_token_has_the_permissions_of_its_key(guarded, line, status):
@@ -127,7 +128,7 @@ def test_the_description_shows_only_what_the_token_may_use(guarded):
     assert guarded.ask("GET /openapi.json")[0] == 401
     document = guarded.ask("GET /openapi.json", None, bearer("guest"))[1]
     named = {path.split("/")[3] for path in document["paths"] if path.startswith("/v1/")}
-    assert named == {"{name}", "math.add", "repeat"}
+    assert named == {"{name}", "{run}", "tasks", "events", "math.add", "repeat"}
     assert all(name.startswith("Fdn") for name in document["components"]["schemas"])
 
 

@@ -1,0 +1,268 @@
+"""Workers that fetch their runs by long polling, and keep each run by renewing its lease.
+
+All polls with one token, one name and equal options are one worker of the part `client_workers`. That part applies the
+limits, the retries and the cancellation, as it does for a connected client.
+"""
+
+import asyncio
+import contextvars
+import dataclasses
+import secrets
+from collections.abc import Coroutine
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from fdn.calls.client_workers import Worker, WorkerGone, WorkerRun
+from fdn.errors import BadRequest, Error, NotFound, Overloaded
+from fdn.messages.encoding import encode_inline
+from fdn.messages.payloads import PLAIN
+from fdn.scopes.context import current_scope
+from fdn.scopes.tracing import traceparent_of
+from fdn.services.gateway.bodies import write_json
+
+if TYPE_CHECKING:
+    from fdn.kernel import Kernel
+
+__all__ = ("LeasedRun", "PollingWorker", "PollingWorkers")
+
+_POLL_S: Final = 1.0  # that a run waits for a poll, before it goes back
+_IDLE_S: Final = 30.0  # without a poll or a run, after which a worker leaves
+
+
+@dataclasses.dataclass(eq=False)
+class LeasedRun:
+    """One run of a polling worker.
+
+    Attributes:
+        shown: The answer to the poll that takes the run.
+        outcome: The MessagePack of the result, or the error to raise.
+        lease_s: The time within which the worker must renew the lease.
+        is_cancelled: Whether the outcome no longer counts.
+    """
+
+    id: str
+    worker: "PollingWorker"
+    run: WorkerRun
+    shown: dict[str, Any]
+    outcome: "asyncio.Future[bytes | Exception]" = dataclasses.field(default_factory=asyncio.Future)
+    lease_s: float = 0.0
+    is_cancelled: bool = False
+    _timer: asyncio.TimerHandle | None = None
+
+    def renew(self) -> None:
+        """Begin the lease anew."""
+        expired = WorkerGone(f"worker {self.worker.peer} has not renewed its lease", is_crash=True)
+        self.end_in(self.lease_s, expired)
+
+    def end_in(self, seconds: float, outcome: Exception) -> None:
+        """End the run later, unless something else ends or renews it before."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = asyncio.get_running_loop().call_later(seconds, self.end, outcome)
+
+    def end(self, outcome: bytes | Exception) -> None:
+        """Give the run its outcome, unless it has one."""
+        if self._timer is not None:
+            self._timer.cancel()
+        if not self.outcome.done():
+            self.outcome.set_result(outcome)
+
+
+class PollingWorker(Worker):
+    """Has room for one run for each waiting poll. A run that no poll takes blocks it until the next poll."""
+
+    def __init__(self, workers: "PollingWorkers", name: str, peer: str, options: dict[str, Any]) -> None:
+        super().__init__(name, peer, workers.start)
+        self.refusal: BaseException | None = None
+        self._workers = workers
+        self._options = options
+        self._polls = 0
+        self._offered: list[LeasedRun] = []
+        self._changed = asyncio.Event()
+        self._leaving: asyncio.TimerHandle | None = None
+
+    def room(self, slots: int) -> int:
+        return min(slots, self.running + max(0, self._polls - len(self._offered)))
+
+    async def poll(self, wait_s: float, lease_s: float) -> LeasedRun | None:
+        """Return the next run, or None after `wait_s`.
+
+        Raises:
+            Error: The worker is refused.
+        """
+        self._polls += 1
+        self.is_blocked = False
+        self.on_change()
+        try:
+            async with asyncio.timeout(wait_s):
+                while not (waiting := [it for it in self._offered if not it.outcome.done()]):
+                    if self.refusal is not None:
+                        raise self.refusal
+                    self._changed.clear()
+                    await self._changed.wait()
+        except TimeoutError:
+            return None
+        else:
+            self._offered.remove(leased := waiting[0])
+            leased.lease_s = lease_s
+            leased.renew()
+            leased.run.settle(is_begun=True)
+            return leased
+        finally:
+            self._polls -= 1
+            self.on_change()
+            self._leave_when_idle()
+
+    async def run(self, run: WorkerRun) -> bytes:
+        try:
+            leased = LeasedRun(id=secrets.token_hex(16), worker=self, run=run, shown=self._shown(run))
+        except Error as error:
+            run.settle(is_begun=True)
+            raise BadRequest(f"an HTTP worker cannot get this run: {error.message}", no_retry=True) from None
+        self.running += 1
+        self._workers.leased[leased.id] = leased
+        self._offered.append(leased)
+        self._changed.set()
+        leased.end_in(_POLL_S, WorkerGone(f"worker {self.peer} does not poll", is_crash=False, is_begun=False))
+        try:
+            outcome = await asyncio.shield(leased.outcome)
+        except asyncio.CancelledError:
+            if run.begun.done() and not leased.outcome.done():
+                leased.is_cancelled = True
+                self.abandoned[leased] = asyncio.get_running_loop().time()
+                ended = self.start(self._outlast(leased))
+                if run.holding is not None:
+                    run.holding.blocked = ended
+            raise
+        finally:
+            if leased not in self.abandoned:
+                self._finish(leased)
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome
+
+    def refuse(self, error: BaseException) -> None:
+        self.refusal = error
+        self._changed.set()
+        self.leave()
+        for leased in [it for it in self._workers.leased.values() if it.worker is self]:
+            leased.end(WorkerGone(f"worker {self.peer} is refused", is_crash=False))
+
+    def leave(self) -> None:
+        """Take no further run."""
+        if self._leaving is not None:
+            self._leaving.cancel()
+        self.is_leaving = True
+        self._workers.forget(self)
+        self.on_change()
+
+    def _shown(self, run: WorkerRun) -> dict[str, Any]:
+        body: dict[str, Any] = PLAIN.decode(encode_inline(run.body))
+        names, args = self._options.get("parameters", ()), body.get("args", ())
+        if 0 < len(args) <= len(names) and not body["kwargs"].keys() & names[: len(args)]:
+            body |= {"args": [], "kwargs": dict(zip(names, args, strict=False)) | body["kwargs"]}
+        if (scope := current_scope()) is not None and scope.trace_id:
+            body["traceparent"] = traceparent_of(scope.trace_id.hex(), scope.span_id.hex(), scope.flags)
+        body["headers"] = dict(scope.headers or {}) if scope is not None else {}
+        return {key: msgspec.Raw(write_json(it)) for key, it in body.items()}
+
+    async def _outlast(self, leased: LeasedRun) -> None:
+        """Keep a cancelled run's slot until the worker reports, or its lease ends."""
+        try:
+            await asyncio.shield(leased.outcome)
+        finally:
+            del self.abandoned[leased]
+            self._finish(leased)
+
+    def _finish(self, leased: LeasedRun) -> None:
+        leased.end(b"")
+        leased.run.settle(is_begun=False)
+        del self._workers.leased[leased.id]
+        self.running -= 1
+        if leased in self._offered:
+            self._offered.remove(leased)
+            self.is_blocked = not self._polls
+        # After a result the pull stays as it is, so the next run is ready when the next poll comes.
+        if self.is_blocked or self.is_leaving or isinstance(leased.outcome.result(), WorkerGone):
+            self.on_change()
+        self._leave_when_idle()
+
+    def _leave_when_idle(self) -> None:
+        def leave() -> None:
+            if not self._polls and not self.running:
+                self.leave()
+
+        if self._leaving is not None:
+            self._leaving.cancel()
+        if not self.is_leaving:
+            self._leaving = asyncio.get_running_loop().call_later(_IDLE_S, leave)
+
+
+class PollingWorkers:
+    """The workers of one gateway.
+
+    Attributes:
+        leased: The runs under way, by their ids.
+    """
+
+    def __init__(self, kernel: "Kernel") -> None:
+        self.leased: dict[str, LeasedRun] = {}
+        self._kernel = kernel
+        self._workers: dict[tuple[str, str, bytes], PollingWorker] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def worker(self, name: str, peer: str, options: dict[str, Any]) -> PollingWorker:
+        """Return the worker that a poll belongs to. A refusal of a new worker reaches its polls.
+
+        Raises:
+            Overloaded: The gateway has too many workers.
+        """
+        key = name, peer, msgspec.json.encode(options, order="sorted")
+        if key not in self._workers:
+            limit = self._kernel.settings.calls.client_services_max
+            own = sum(it.peer == peer for it in self._workers.values())
+            if len(self._workers) >= limit or own >= max(1, limit // 2):
+                message = f"this gateway has {len(self._workers)} workers, {own} of this token"
+                raise Overloaded(f"{message} (calls.client_services_max)", hint="poll with the same options each time")
+            self._workers[key] = PollingWorker(self, name, peer, options)
+            self.start(self._admit(self._workers[key], options))
+        return self._workers[key]
+
+    def find(self, run_id: str, peer: str) -> LeasedRun:
+        """Return a run that this token has fetched.
+
+        Raises:
+            NotFound: The run has ended, or belongs to another gateway or token.
+        """
+        leased = self.leased.get(run_id)
+        if leased is None or leased.worker.peer != peer or leased.outcome.done():
+            hint = "stop its work; report to the gateway that gave the run, and renew the lease in time"
+            raise NotFound(f"this gateway has no run {run_id!r:.100}", hint=hint)
+        return leased
+
+    def forget(self, worker: PollingWorker) -> None:
+        """Drop a worker that leaves."""
+        self._workers = {key: it for key, it in self._workers.items() if it is not worker}
+
+    def start(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
+        """Run `work` until the gateway closes."""
+        task = asyncio.create_task(work, name="fdn-gateway-workers", context=contextvars.Context())
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def close(self) -> None:
+        """Take all runs back."""
+        for worker in list(self._workers.values()):
+            worker.refuse(Error("the gateway closes"))
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    async def _admit(self, worker: PollingWorker, options: dict[str, Any]) -> None:
+        try:
+            part: Any = await self._kernel.load("client_workers")
+            await part.admit(worker, options)
+        except Exception as error:
+            worker.refuse(error)
