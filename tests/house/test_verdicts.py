@@ -105,9 +105,9 @@ RUNS = {
     ),
     "soaks.polyglot": (
         ones("results_compared interrupted")
-        | zeros("lost two_results limits_exceeded")
+        | zeros("lost two_results failed_unbegun limits_exceeded")
         | {"acknowledged": 100, "faults": {"kill_worker": 1}, "limits_reached": 2},
-        {"faults": {}, "lost": 1, "two_results": 1, "limits_reached": 1, "limits_exceeded": 1},
+        {"faults": {}, "failed_unbegun": 1, "lost": 1, "two_results": 1, "limits_reached": 1, "limits_exceeded": 1},
     ),
     "soaks.power_cuts": (ones("rounds writes") | {"lost": 0}, {"rounds": 0, "writes": 0, "lost": 1}),
     "soaks.propagation": (

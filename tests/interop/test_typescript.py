@@ -115,7 +115,8 @@ def test_a_thawed_worker_begins_no_run_that_it_has_lost(project, node, program, 
             client.submit(name, text="before").result(PATIENCE_S)
             worker.send_signal(signal.SIGSTOP)
             stale = client.submit(name, text="stale")
-            eventually("the node gives the worker up", lambda: stale.info().crashes)
+            eventually("the node gives the worker up", lambda: not client.tasks.counts(name)[0].nodes)
+            assert stale.info().crashes == 0
             assert stale.cancel()
             worker.send_signal(signal.SIGCONT)
             client.submit(name, text="after").result(PATIENCE_S)

@@ -79,6 +79,9 @@ def play_seeds(seeds: range, *, uses_mypy: bool = True) -> dict[str, Any]:
                     reached.update(case.drawer.used if case in declared else ())
                     del sys.modules[f"values_{case.seed}"]
                 gc.collect()
+                if len(seeds) > _BATCH:
+                    failed = sorted({it.seed for it in faults})[-10:]
+                    print(f"values: {at + len(cases)} of {len(seeds)}, failed seeds {failed}", file=sys.stderr)
         faults += _check_stubs(folder, uses_mypy)
     counts = collections.Counter(it.kind for it in faults)
     expected = (*FEATURES, *_BORDERS) if len(seeds) >= _SEEDS_FOR_ALL else ()
