@@ -130,3 +130,17 @@ def test_the_compiler_finds_ten_misuses_of_a_python_app(project):
     program = shutil.copy(HERE / "typescript" / "misuses.ts", project)
     assert (project / "misuses.ts").read_text().count("@ts-expect-error") == 10
     run(TSC, *STRICT, "--noEmit", program, cwd=project)
+
+
+THREAD = """
+const { Worker, isMainThread } = require("node:worker_threads");
+if (isMainThread) new Worker(__filename).on("error", (error) => console.log(error.message));
+else require("fdn-client").connect({ timeout: "60s" }).then((client) => {
+  throw new Error(JSON.stringify({ cart: client.actor("cart", "ann") }));
+});
+"""
+
+
+def test_a_commonjs_thread_logs_an_actor_and_ends_without_its_process(project, node):
+    (project / "thread.cjs").write_text(THREAD)
+    assert run("node", "thread.cjs", cwd=project, env=environment(node)) == '{"cart":{}}\n'

@@ -1,21 +1,24 @@
 """`sim values`: sends values of generated types through a real gateway, a real Node.js process, and storage.
 
-The seeds of a batch share one node, which starts twice on one data directory. All batches share the Node.js process.
+The seeds of a batch share one node, which starts twice on one data directory. The batches of a job share its Node.js process.
 """
 
 import argparse
 import collections
 import contextlib
-import gc
+import functools
 import http.client
 import json
 import logging
+import math
+import os
 import re
 import subprocess
 import sys
 import tempfile
 import types
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from typing import Any, Final
 
@@ -41,6 +44,7 @@ def play(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="python3 -m tools sim values", description=__doc__)
     parser.add_argument("--seeds", type=int, default=None, metavar="N", help="how many seeds (50)")
     parser.add_argument("--seed", type=int, default=None, metavar="S", help="the first; alone: print its type too")
+    parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, metavar="N", help="how many processes")
     parser.add_argument("--no-mypy", action="store_true", help="do not check the Python stubs with mypy")
     parser.add_argument("--json", action="store_true", help="a summary for programs")
     options = parser.parse_args(arguments)
@@ -49,7 +53,7 @@ def play(arguments: Sequence[str]) -> int:
     logging.getLogger("fdn").setLevel(logging.ERROR)
     if count == 1:
         print(ValueCase(first).source, file=sys.stderr)
-    summary = play_seeds(range(first, first + count), uses_mypy=not options.no_mypy)
+    summary = play_seeds(range(first, first + count), uses_mypy=not options.no_mypy, jobs=options.jobs)
     if options.json:
         print(json.dumps(summary, indent=2))
     else:
@@ -59,41 +63,48 @@ def play(arguments: Sequence[str]) -> int:
     return 1 if summary["faults"] or summary["never_reached"] else 0
 
 
-def play_seeds(seeds: range, *, uses_mypy: bool = True) -> dict[str, Any]:
+def play_seeds(seeds: range, *, uses_mypy: bool = True, jobs: int = 1) -> dict[str, Any]:
     """Return the summary of these seeds. The fault of a whole batch has the batch's first seed."""
-    faults: list[ValueFault] = []
-    reached: collections.Counter[str] = collections.Counter()
+    size = _BATCH * math.ceil(len(seeds) / _BATCH / jobs)
+    shares = [seeds[at : at + size] for at in range(0, len(seeds), size)]
     with tempfile.TemporaryDirectory(prefix="fdn-values-") as name:
-        folder = Path(name)
-        [program] = build(folder, Path(__file__).with_name("values_relay.mjs"))
-        with subprocess.Popen(["node", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as relay:
-            for at in range(0, len(seeds), _BATCH):
-                cases = [ValueCase(seed) for seed in seeds[at : at + _BATCH]]
-                app = fdn.App("values")
-                declared = [it for it in cases if it.declare(app)]
-                reached["undeclarable"] += len(cases) - len(declared)
-                faults += _play_batch(app, declared, folder, relay) if declared else []
-                for case in cases:
-                    faults += case.faults
-                    reached.update(case.reached)
-                    reached.update(case.drawer.used if case in declared else ())
-                    del sys.modules[f"values_{case.seed}"]
-                gc.collect()
-                if len(seeds) > _BATCH:
-                    failed = sorted({it.seed for it in faults})[-10:]
-                    print(f"values: {at + len(cases)} of {len(seeds)}, failed seeds {failed}", file=sys.stderr)
-        faults += _check_stubs(folder, uses_mypy)
+        [program] = build(Path(name), Path(__file__).with_name("values_relay.mjs"))
+        with ProcessPoolExecutor(jobs) if len(shares) > 1 else contextlib.nullcontext() as pool:
+            played = [*(map if pool is None else pool.map)(functools.partial(_play_share, program), shares)]
+        faults = [*(it for found, _ in played for it in found), *_check_stubs(program.parent, uses_mypy)]
+    reached = sum((it for _, it in played), collections.Counter[str]())
     counts = collections.Counter(it.kind for it in faults)
     expected = (*FEATURES, *_BORDERS) if len(seeds) >= _SEEDS_FOR_ALL else ()
     first_faults = {(it.seed, it.kind): it for it in reversed(faults)}
     return {
         "seeds": len(seeds),
-        "undeclarable": reached.pop("undeclarable"),
+        "undeclarable": reached.pop("undeclarable", 0),
         **{kind: counts[kind] for kind in _KINDS},
         "reached": dict(sorted(reached.items())),
         "never_reached": [it for it in expected if not reached[it]],
         "faults": [it._asdict() for it in sorted(first_faults.values())[:_FAULTS_SHOWN]],
     }
+
+
+def _play_share(program: Path, seeds: range) -> tuple[list[ValueFault], collections.Counter[str]]:
+    faults: list[ValueFault] = []
+    reached: collections.Counter[str] = collections.Counter()
+    with subprocess.Popen(["node", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as relay:
+        for at in range(0, len(seeds), _BATCH):
+            cases = [ValueCase(seed) for seed in seeds[at : at + _BATCH]]
+            app = fdn.App("values")
+            declared = [it for it in cases if it.declare(app)]
+            reached["undeclarable"] += len(cases) - len(declared)
+            faults += _play_batch(app, declared, program.parent, relay) if declared else []
+            for case in cases:
+                faults += case.faults
+                reached.update(case.reached)
+                reached.update(case.drawer.used if case in declared else ())
+                del sys.modules[f"values_{case.seed}"]
+            if len(seeds) > _BATCH:
+                failed = sorted({it.seed for it in faults})[-10:]
+                print(f"values: seeds {seeds[0]} to {cases[-1].seed}, failed {failed}", file=sys.stderr)
+    return faults, reached
 
 
 def _play_batch(app: fdn.App, cases: list[ValueCase], folder: Path, relay: "subprocess.Popen[str]") -> list[ValueFault]:

@@ -1,5 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { runInNewContext } from "node:vm";
+import { FdnError, toWire } from "../src/errors.js";
 import { decode, encode, NdArray } from "../src/values.js";
 import { decodeBatch, encodeBatch, encodeEnvelope, Kind } from "../src/wire.js";
 
@@ -13,6 +15,14 @@ test("a value arrives as itself", () => {
     2n ** 64n - 1n,
     -(2n ** 63n),
     "Zoë 🙂",
+    `\ufeff${"a".repeat(300)}`,
+    JSON.parse('{"__proto__": {"a": 1}}'),
+    new Map<unknown, unknown>([
+      [null, 1],
+      [true, 2],
+      [Uint8Array.of(1), 3],
+      [[1, "a"], 4],
+    ]),
     new Date("1960-02-03T04:05:06.789Z"),
     Uint8Array.of(0, 255),
     Float32Array.of(0.5, 2, 3).subarray(1),
@@ -68,4 +78,26 @@ test("a damaged batch throws nothing but bad_request", () => {
       }
     }
   }
+});
+
+test("a value of another realm is sent", () => {
+  const source = "({ at: new Date(0), map: new Map([[1, Uint8Array.of(2)]]), numbers: Float32Array.of(1) })";
+  assert.equal(hex(runInNewContext(source)), hex(runInNewContext(source, { Date, Map, Uint8Array, Float32Array })));
+});
+
+test("whatever is thrown can be sent, with its reason", () => {
+  const circle = new Error("declined");
+  circle.cause = circle;
+  for (const thrown of [
+    circle,
+    new TypeError("fetch failed", { cause: new AggregateError([new Error("declined")]) }),
+    { code: 402, message: "declined" },
+    Object.assign(new Error("declined"), { stack: ["a frame"] }),
+    new FdnError("conflict", "declined", { details: { start: "🙂".slice(0, 1) } }),
+  ]) {
+    assert.match((decode(encode(toWire(thrown))) as { message: string }).message, /declined/);
+  }
+  const { proxy, revoke } = Proxy.revocable({}, {});
+  revoke();
+  assert.equal(toWire(proxy).code, "remote");
 });

@@ -280,3 +280,107 @@ async def test_every_request_drops_the_white_space_around_an_id():
 
         assert await ask("submit", tasks=[{"id": " a "}]) == await ask("cancel", ids=[" a "]) == ["a"]
         assert [(it["id"], it["state"]) for it in await ask("wait", ids=[" a "])] == [("a", "cancelled")]
+
+
+@contextlib.contextmanager
+def blocked(client):
+    """Keep a client from reading and writing, as a blocked event loop does. Its connections live."""
+    client._is_pumping = True
+    yield
+    client._is_pumping = False
+    client._pump_all()
+
+
+@pytest.mark.parametrize("timeout", [0.2, 60])
+@virtual
+async def test_runs_that_a_blocked_worker_has_not_begun_go_elsewhere_and_cost_no_attempt(timeout):
+    ran = []
+
+    def mail_by(who):
+        @task(name="mail", timeout=timeout)
+        async def mail(number: int, me: fdn.TaskContext) -> None:
+            ran.append((number, who, me.attempt))
+
+        return mail
+
+    async with Cluster(2) as cluster:
+        stuck = cluster.client(0)
+        await stuck.work(mail_by("stuck"))
+        await cluster.client(1).work(mail_by("free"))
+        await cluster.advance(1)
+        with blocked(stuck):
+            runs = [await cluster[0].submit("mail", it) for it in range(8)]
+            for run in runs:
+                await run.result(5)
+        await cluster.advance(5)
+        assert sorted(ran) == [(it, "free", 1) for it in range(8)]
+        assert [(await run.info()).crashes for run in runs] == [0] * 8
+        for run in [await cluster[0].submit("mail", it) for it in range(8)]:
+            await run.result(5)
+        assert "stuck" in {who for _, who, _ in ran}
+
+
+@virtual
+async def test_a_run_that_has_begun_stays_with_its_blocked_worker():
+    begun, go = [], asyncio.Event()
+
+    @task()
+    async def long() -> int:
+        begun.append(None)
+        await go.wait()
+        return len(begun)
+
+    async with Cluster(1) as cluster:
+        await (stuck := cluster.client()).work(long)
+        run = await cluster[0].submit(long)
+        await until(lambda: begun)
+        await cluster.client().work(long)
+        with blocked(stuck):
+            await cluster.advance(20)
+        go.set()
+        assert await run.result(5) == 1
+
+
+@pytest.mark.parametrize(("other_node", "pause_s"), [(0, 0.2), (1, 3)])
+@virtual
+async def test_calls_go_around_a_blocked_client_and_wait_if_all_are_blocked(other_node, pause_s):
+    async with Cluster(2) as cluster:
+        stuck, free = cluster.client(0), cluster.client(other_node)
+        await stuck.serve("who", lambda: "stuck")
+        await free.serve("who", lambda: "free")
+        with blocked(stuck):
+            await cluster.advance(pause_s)
+            assert [await cluster[it % 2].call("who") for it in range(6)] == ["free"] * 6
+            with blocked(free):
+                await cluster.advance(3)
+                waiting = asyncio.ensure_future(cluster[0].call("who", timeout=30))
+                await cluster.advance(3)
+        assert await waiting in ("stuck", "free")
+        await cluster.advance(3)
+        assert {await cluster[0].call("who") for _ in range(8)} == {"stuck", "free"}
+
+
+@virtual
+async def test_a_worker_that_one_node_refuses_returns_to_a_node_that_takes_it():
+    app = fdn.App("shop")
+
+    @app.task(name="resize", slots=1)
+    async def on_node() -> str:
+        await asyncio.sleep(1)
+        return "node"
+
+    @task()
+    async def resize() -> str:
+        return "client"
+
+    async with Cluster(1, app=app) as cluster:
+        await cluster.start("n2", fdn.App("empty"))
+        await cluster.settle()
+        await cluster.client(1).work(resize)
+        await cluster.advance(20)
+        await cluster.stop("n2")
+        await cluster.advance(5)
+        await cluster.start("n3", fdn.App("empty"))
+        await cluster.advance(90)
+        runs = [await cluster[0].submit("resize") for _ in range(4)]
+        assert "client" in [await run.result(30) for run in runs]
