@@ -1,6 +1,6 @@
 """`sim values`: sends values of generated types through a real gateway, a real Node.js process, and storage.
 
-The seeds of a batch share one node, which starts twice on one data directory. The batches of a job share its Node.js process.
+The seeds of a batch share one node, which starts twice on one data directory. A job has one Node.js process.
 """
 
 import argparse
@@ -25,6 +25,7 @@ from typing import Any, Final
 import fdn
 import fdn.sync
 from fdn.cli.root import run
+from fdn.testing import eventually
 from tools.clients.typescript_build import PACKAGE, TSC, build
 from tools.sim import values_oracle as oracle
 from tools.sim.values_case import Borders, ValueCase, ValueFault
@@ -125,7 +126,7 @@ def _play_batch(app: fdn.App, cases: list[ValueCase], folder: Path, relay: "subp
                 case.reload(borders)
             for form, suffix in (("typescript", "ts"), ("python", "py")):
                 path = folder / f"stubs_{first}.{suffix}"
-                run(["schema", "--join", borders.address, "--format", form, "--out", str(path)])
+                run(["schema", "--join", borders.address, "--timeout", "60s", "--format", form, "--out", str(path)])
             stubs = sys.modules[path.stem] = types.ModuleType(path.stem)
             try:
                 exec(path.read_text(encoding="utf-8"), vars(stubs))  # noqa: S102
@@ -146,7 +147,12 @@ def _node(app: fdn.App, data_dir: str) -> Iterator[Borders]:
             contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=60)) as gateway,
         ):
             borders = Borders(node.endpoint, client, gateway)
-            borders.openapi = borders.ask("GET", "/openapi.json")[1]
+
+            def is_described() -> bool:  # on a busy machine, the gateway's first request for signatures may time out
+                borders.openapi = borders.ask("GET", "/openapi.json")[1]
+                return any(it.startswith("/v1/calls/echo") for it in borders.openapi["paths"])
+
+            eventually("the gateway has the signatures", is_described, 300)
             yield borders
 
 

@@ -178,7 +178,16 @@ class ValueCase:
         """The command line knows no types, so it may refuse bytes and keys. A model takes text as bytes."""
         if self._has_models and "bytes" in self.source:
             return
-        words = ["request", "--join", borders.address, f"echo{self.seed}", "--", oracle.write(sent).decode()]
+        words = [
+            "request",
+            "--join",
+            borders.address,
+            "--timeout",
+            "60s",
+            f"echo{self.seed}",
+            "--",
+            oracle.write(sent).decode(),
+        ]
         output = io.TextIOWrapper(io.BytesIO())
         with self._at("command"), contextlib.redirect_stdout(output), contextlib.redirect_stderr(output):
             if run(words) == 0:
