@@ -39,6 +39,11 @@ def _object(title: str, **fields: Schema) -> Schema:
     return {"title": title, "type": "object", "properties": fields, "required": list(fields)}
 
 
+def _or_null(schema: Schema) -> Schema:
+    choices: list[Any] = [it for it in schema.get("anyOf", [schema]) if it != {"type": "null"}]
+    return {"anyOf": [*choices, {"type": "null"}]}
+
+
 def _own(name: str) -> Schema:
     return {"$ref": f"#/$defs/Fdn{name}"}
 
@@ -70,10 +75,10 @@ _ANSWERS: Final = {
 }
 _OPTIONS: Final = {"type": "object", "description": "The worker's options, such as `retries`."}
 _INPUTS: Final[dict[str, Schema]] = {
-    "fetch_task": {"input": _OPTIONS, "is_optional": True},
+    "fetch_task": {"input": _or_null(_OPTIONS), "is_optional": True},
     "fetch_event": {"input": _OPTIONS | {"properties": {"pattern": _TEXT}, "required": ["pattern"]}},
     "renew": {
-        "input": {"type": "object", "properties": {"done": _NUMBER, "total": _NUMBER, "message": _TEXT}},
+        "input": _or_null({"type": "object", "properties": {"done": _NUMBER, "total": _NUMBER, "message": _TEXT}}),
         "is_optional": True,
     },
     "succeed": {"input": {}, "is_optional": True},
@@ -167,11 +172,6 @@ def _answer(route: GatewayRoute, operation_id: str, signature: Schema) -> Schema
         error=_TEXT,
         result=result and _or_null(result),
     )
-
-
-def _or_null(schema: Schema) -> Schema:
-    choices: list[Any] = [it for it in schema.get("anyOf", [schema]) if it != {"type": "null"}]
-    return {"anyOf": [*choices, {"type": "null"}]}
 
 
 def _json(schema: Schema) -> Schema:

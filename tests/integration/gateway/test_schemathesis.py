@@ -19,9 +19,31 @@ from tools.testing import components
 
 ROOT = Path(__file__).parents[3]
 CONFIG = """
+# The document calls these text, and leaves their rules to the error messages. A tiny timeout rightly gives 504.
 [parameters]
-wait_s = 0.1
+"path.name" = "other"
+"path.id" = "first"
+"path.key" = "ann"
+"path.method" = "add"
+"path.signal" = "go"
+"path.group" = "mailers"
+"header.Idempotency-Key" = "first"
+"query.at" = "2030-01-31T12:00:00Z"
+"query.unique" = "false"
+"query.wait_s" = 0.1
+"query.timeout_s" = 60
+
+# A task's arguments and an event's payload are checked by their receivers, after the answer.
+[[operations]]
+include-path-regex = "^/v1/(tasks|events|actors/.name.)"
+checks.negative_data_rejection.enabled = false
+
+# A worker's options depend on each other, which the document does not describe.
+[[operations]]
+include-path-regex = "^/v1/workers/"
+checks.positive_data_acceptance.enabled = false
 """
+STREAMS = {"all": {"subjects": ["paid", "other"]}}
 app = fdn.App("drawn")
 
 
@@ -65,7 +87,9 @@ def test_every_operation_passes(tmp_path):
     (tmp_path / "schemathesis.toml").write_text(CONFIG)
     paths = os.pathsep.join(map(str, (ROOT / components.SCHEMATHESIS, Path(__file__).parent)))
     environment = os.environ | {"PYTHONPATH": paths, "SCHEMATHESIS_HOOKS": "schemathesis_hooks", "NO_PROXY": "*"}
-    with fdn.sync.Node(app, bind="tcp://127.0.0.1:0", parts={"gateway": {"listen": "127.0.0.1:0"}}) as node:
+    with fdn.sync.Node(
+        app, bind="tcp://127.0.0.1:0", parts={"gateway": {"listen": "127.0.0.1:0"}}, streams=STREAMS
+    ) as node:
         command = [sys.executable, "-c", "from schemathesis.cli import schemathesis; schemathesis()", "run"]
         options = ["--seed", "1", "--max-examples", "10", "--phases", "examples,coverage,fuzzing", "--no-shrink"]
         done = subprocess.run(
