@@ -39,7 +39,7 @@ def describe(annotation: Any) -> kinds.Type:
     """
     annotation = decodable(annotation)
     plain = kinds.type_info(annotation)
-    return _constrained(plain, annotation, {}, set()) if "pydantic" in sys.modules else plain
+    return _constrained(plain, annotation, {}, {}) if "pydantic" in sys.modules else plain
 
 
 def types_in(description: kinds.Type, *, only_required: bool = False) -> Iterator[kinds.Type]:
@@ -63,13 +63,16 @@ def pydantic_fields(kind: kinds.Type) -> Mapping[str, Any] | None:
     return own.get("__pydantic_fields__") if "__pydantic_validator__" in own else None
 
 
-def _constrained(kind: Any, annotation: Any, bound: Mapping[Any, Any], seen: set[int]) -> Any:
+def _constrained(kind: Any, annotation: Any, bound: Mapping[Any, Any], seen: dict[Any, RecordType]) -> Any:
     """Return `kind` with the constraints of its annotation. `bound` has the arguments of its generic class."""
     annotation, metadata = _unwrapped(annotations.resolved(annotation, bound))
     inner = kind.type if isinstance(kind, kinds.Metadata) else kind
     arguments = [it for it in typing.get_args(annotation) if it is not msgspec.UnsetType]
     if isinstance(inner, RecordType) and not _is_union(annotation):
-        _constrain_fields(inner, seen)
+        if inner.cls not in seen:
+            seen[inner.cls] = inner  # before its fields, which may refer to it
+            _constrain_fields(inner, seen)
+        inner = seen[inner.cls]
     elif _is_union(annotation):
         members = getattr(inner, "types", (inner,))
         if len(members) != len(arguments):  # msgspec has merged or flattened some
@@ -78,7 +81,7 @@ def _constrained(kind: Any, annotation: Any, bound: Mapping[Any, Any], seen: set
         inner = kinds.UnionType(tuple(members)) if len(members) > 1 else members[0]
     elif isinstance(inner, kinds.CollectionType) and arguments:
         inner.item_type = _constrained(inner.item_type, arguments[0], {}, seen)
-    elif isinstance(inner, kinds.TupleType):
+    elif isinstance(inner, kinds.TupleType) and len(arguments) == len(inner.item_types):
         inner.item_types = tuple(_constrained(it, arguments[at], {}, seen) for at, it in enumerate(inner.item_types))
     elif isinstance(inner, kinds.DictType) and len(arguments) == 2:
         inner.key_type = _constrained(inner.key_type, arguments[0], {}, seen)
@@ -87,10 +90,7 @@ def _constrained(kind: Any, annotation: Any, bound: Mapping[Any, Any], seen: set
     return Constrained(kind, annotation=annotation, metadata=metadata) if metadata else kind
 
 
-def _constrain_fields(record: RecordType, seen: set[int]) -> None:
-    if id(record) in seen:
-        return
-    seen.add(id(record))
+def _constrain_fields(record: RecordType, seen: dict[Any, RecordType]) -> None:
     cls = typing.get_origin(record.cls) or record.cls
     bound = dict(zip(getattr(cls, "__parameters__", ()), typing.get_args(record.cls), strict=False))
     try:

@@ -13,7 +13,7 @@ from typing import Annotated, Any, Final, NamedTuple
 import msgspec
 
 from fdn.calls.client_workers import Worker, WorkerGone, WorkerRun
-from fdn.errors import BadRequest, Error, WorkerTimeout
+from fdn.errors import BadRequest, DeadlineExceeded, Error
 from fdn.messages.interceptors import FunctionRun
 from fdn.messages.payloads import decode, decoder_for
 from fdn.scopes.context import Scope
@@ -144,7 +144,7 @@ class ClientTaskRunner(TaskRunner):
         sent: list[WorkerRun] = []
         try:
             return await self._place.run(about, self._send, (run, packed, sent), {}, limits)
-        except WorkerTimeout:
+        except DeadlineExceeded:
             if sent and not await asyncio.shield(sent[-1].begun):
                 raise RunInterrupted(RunReport(run.grant.token, "stopped")) from None
             raise

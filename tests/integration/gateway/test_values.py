@@ -59,7 +59,7 @@ async def test_constraints_hold_for_each_kind_of_handler_and_name_the_path():
 
     async with Cluster(1, app=app) as cluster:
         node, client = cluster[0], cluster.client()
-        await node.serve("on_node", place)
+        node.serve("on_node", place)
         await client.serve("on_client", place)
 
         async def task(order):

@@ -285,8 +285,13 @@ async def test_every_request_drops_the_white_space_around_an_id():
 @contextlib.contextmanager
 def blocked(client):
     """Keep a client from reading and writing, as a blocked event loop does. Its connections live."""
+    descriptors = [it for wire in client._wires._open.values() for it in wire.descriptors]
     client._is_pumping = True
+    for descriptor in descriptors:
+        client._unwatch(descriptor)
     yield
+    for descriptor in descriptors:
+        client._watch(descriptor)
     client._is_pumping = False
     client._pump_all()
 
