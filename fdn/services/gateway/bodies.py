@@ -179,6 +179,8 @@ class _Walk:
 
 class _Reader(_Walk):
     def _map(self, value: dict[Any, Any], schema: Schema, path: str) -> dict[Any, Any]:
+        if "properties" in schema and "additionalProperties" not in schema:  # the receiver ignores other fields
+            value = {name: it for name, it in value.items() if name in schema["properties"] or _is_sendable(it)}
         found = super()._map(value, schema, path)
         if (key := schema.get("x-key", "x-keys" in schema and {"type": "integer"})) is False:
             return found
@@ -212,7 +214,7 @@ class _Reader(_Walk):
         if schema.get("type") == "integer" and type(value) is not int and value.is_integer():
             exact = decimal.Decimal(str(value))
             value = int(exact) if exact == int(exact) else value
-        if type(value) is int and not -(2**63) <= value < 2**64:
+        if not _is_sendable(value):
             if schema.get("type") != "number":
                 raise ValueError("an integer has more than 64 bits")
             return float(value)
@@ -233,6 +235,12 @@ def _admits(schema: Schema, value: Any) -> bool:
     is_decimal = schema.get("format") == "decimal"  # for which an earlier release lists only text
     listed = ("string", "number") if is_decimal else schema.get("type")
     return listed is None or any(it in listed for it in _TYPE_NAMES.get(type(value), ("string",)))
+
+
+def _is_sendable(value: Any) -> bool:
+    if type(value) in (dict, list):
+        return all(map(_is_sendable, value.values() if type(value) is dict else value))
+    return type(value) is not int or -(2**63) <= value < 2**64
 
 
 def _is_decimal(schema: Schema) -> bool:

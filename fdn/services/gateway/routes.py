@@ -31,7 +31,7 @@ class _Polling(msgspec.Struct):
 
 
 class _Publishing(msgspec.Struct):
-    key: str | None = None
+    key: Annotated[str, msgspec.Meta(min_length=1, max_length=256)] | None = None
     durable: bool = False
 
 

@@ -29,6 +29,7 @@ CONFIG = """
 "path.group" = "mailers"
 "header.Idempotency-Key" = "first"
 "query.at" = "2030-01-31T12:00:00Z"
+"query.key" = "k"
 "query.unique" = "false"
 "query.wait_s" = 0.1
 "query.timeout_s" = 60
@@ -88,7 +89,11 @@ def test_every_operation_passes(tmp_path):
     paths = os.pathsep.join(map(str, (ROOT / components.SCHEMATHESIS, Path(__file__).parent)))
     environment = os.environ | {"PYTHONPATH": paths, "SCHEMATHESIS_HOOKS": "schemathesis_hooks", "NO_PROXY": "*"}
     with fdn.sync.Node(
-        app, bind="tcp://127.0.0.1:0", parts={"gateway": {"listen": "127.0.0.1:0"}}, streams=STREAMS
+        app,
+        bind="tcp://127.0.0.1:0",
+        parts={"gateway": {"listen": "127.0.0.1:0"}},
+        streams=STREAMS,
+        data_dir=str(tmp_path / "data"),
     ) as node:
         command = [sys.executable, "-c", "from schemathesis.cli import schemathesis; schemathesis()", "run"]
         options = ["--seed", "1", "--max-examples", "10", "--phases", "examples,coverage,fuzzing", "--no-shrink"]
