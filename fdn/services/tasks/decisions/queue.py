@@ -32,6 +32,7 @@ __all__ = ("TaskQueue",)
 
 _EXPIRY_BATCH_S: Final = 0.25
 _EXPIRY_LEAD_MAX: Final = 20
+_TIES_S: Final = 0.0005
 _USUAL_FADE: Final = 0.999
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -78,6 +79,7 @@ class TaskQueue:
         self.mixed_headers: list[str] = []
         self._settings, self._checkpoint = settings, checkpoint
         self._is_upgraded = is_upgraded
+        self._awaits_ties = False
         self._keys = self.granter.keys
         self._misfits = self.granter.misfits
         self._paused = PausedHolders(self.ledger)
@@ -453,6 +455,10 @@ class TaskQueue:
             self.timetable.run_declared(now)
         for record in (due := ledger.due("scheduled", now, STEP_MAX)):
             self._requeue(record, now)
+        # Equal starts lie microseconds apart. Wait once for the rest, so that priorities and turns count among all.
+        self._awaits_ties = bool(due) and not self._awaits_ties and now < ledger.earliest["scheduled"] < now + _TIES_S
+        if self._awaits_ties:
+            ledger.earliest["scheduled"] = now + _TIES_S
         if any(it.start_at for it in due):
             ledger.forget_ties(now, STEP_MAX)
         for state in ENDED:
@@ -464,7 +470,7 @@ class TaskQueue:
             ledger.files.sweep(now)
         if ledger.timers.earliest <= now:
             self._run_timers(now)
-        if ledger.timers.earliest > now:  # otherwise an expired task may still stand in the queue
+        if ledger.timers.earliest > now and not self._awaits_ties:  # an expired task may still stand in the queue
             self.granter.step(now)
 
     def next_step_at(self) -> float:

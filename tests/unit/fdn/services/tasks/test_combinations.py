@@ -159,6 +159,22 @@ def test_the_list_of_scheduled_tasks_recovers_from_an_older_leader():
 
 
 @virtual
+async def test_the_priority_counts_among_many_equal_starts():
+    app, runs = fdn.App(), []
+
+    @app.task(concurrency=1)
+    async def work(number: int) -> None:
+        runs.append(number)
+
+    async with Cluster(1, app=app) as cluster:
+        at = cluster.now + datetime.timedelta(seconds=20)
+        await cluster[0].tasks.submit_many(work, [(it,) for it in range(1, 40)], at=at)
+        await cluster[0].submit(work, 0, at=at, priority=1)
+        await asyncio.sleep(30)
+    assert runs == list(range(40))
+
+
+@virtual
 async def test_a_replaced_retry_has_the_newer_result_and_a_merge_across_tenants_warns_once(caplog):
     app, may_fail = fdn.App(), asyncio.Event()
 
