@@ -25,6 +25,7 @@ __all__ = (
     "WAGTAIL",
     "ensure",
     "ensure_library",
+    "ensure_program",
     "install_node",
     "missing_c",
     "missing_library",
@@ -47,6 +48,7 @@ KMOCK: Final = _OWN / "kmock"  # not in .venv itself: it brings a pytest plugin 
 WAGTAIL: Final = _OWN / "wagtail"  # with a Django of its own; its long test installs it
 OPENAPI_CLIENT: Final = _OWN / "openapi_python_client"  # with a ruff of its own
 SCHEMATHESIS: Final = _OWN / "schemathesis"  # with a pytest plugin; its long test installs it
+_LONG_ONLY: Final = "mysqld"  # its long test installs it
 _LIBRARIES: Final = {
     "openapi_python_client": "openapi-python-client==0.29.1",
     "kmock": "kmock==0.8",
@@ -85,6 +87,7 @@ PROGRAMS: Final = {
     "go": Program("conda-forge", "go-nocgo"),
     "consul": Program("conda-forge", "consul"),
     "kube-apiserver": Program("conda-forge", "kubernetes-server"),
+    "mysqld": Program("conda-forge", "mysql-server"),
     "postgres": Program("conda-forge", "postgresql"),
     "traefik": Program("conda-forge", "traefik"),
     "docker-compose": Program("conda-forge", "docker-compose"),
@@ -201,7 +204,7 @@ def ensure(root: Path, *, install_system: bool | None = None) -> str:
     """
     node = [place for place in (NODE_FOLDER, TYPESCRIPT_FOLDER) if missing_node(root, place)]
     c = _lacking_for_c(root)
-    programs = {name: PROGRAMS[name] for name in PROGRAMS if missing_program(name, root)}
+    programs = {name: PROGRAMS[name] for name in PROGRAMS if name != _LONG_ONLY and missing_program(name, root)}
     scripts = [name for name in SCRIPTS if missing_script(name, root)]
     packages = sorted(
         {
@@ -237,14 +240,24 @@ def _may_install(packages: list[str], allowed: bool | None) -> bool:
     return bool(allowed)
 
 
+def ensure_program(name: str, root: Path) -> str:
+    """Install one of `PROGRAMS` inside the checkout if it is missing. Return why it is still missing, or nothing."""
+    source, package, is_service = PROGRAMS[name]
+    if not missing_program(name, root):
+        return ""
+    if is_service:
+        _unpack_debian(root / _OWN / name, package)
+    elif source == "conda-forge" and shutil.which("micromamba") is not None:
+        make = ["micromamba", "create", "--yes", "--prefix", str(root / _OWN / name), "--channel", "conda-forge"]
+        run_quietly(f"{package} of conda-forge", [*make, package], root)
+    return missing_program(name, root)
+
+
 def _ensure_programs(root: Path, lacking: dict[str, Program]) -> dict[str, str]:
-    for name, (source, package, is_service) in lacking.items():
-        if is_service:
-            _unpack_debian(root / _OWN / name, package)
-        elif source == "conda-forge" and shutil.which("micromamba") is not None:
-            make = ["micromamba", "create", "--yes", "--prefix", str(root / _OWN / name), "--channel", "conda-forge"]
-            run_quietly(f"{package} of conda-forge", [*make, package], root)
-    states = {name: _outcome(missing_program(name, root)) if name in lacking else "found" for name in PROGRAMS}
+    for name in lacking:
+        ensure_program(name, root)
+    usual = [name for name in PROGRAMS if name != _LONG_ONLY or program(name, root)]
+    states = {name: _outcome(missing_program(name, root)) if name in lacking else "found" for name in usual}
     for name in (it for it in _LIBRARIES if it not in (WAGTAIL.name, SCHEMATHESIS.name)):
         states[name] = _outcome(ensure_library(name, root)) if missing_library(name, root) else "found"
     return states
