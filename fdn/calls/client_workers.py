@@ -31,7 +31,7 @@ from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 __all__ = (
     "ClientWorker",
     "ClientWorkers",
-    "Worker",
+    "RemoteWorker",
     "WorkerGone",
     "WorkerRun",
     "in_one_piece",
@@ -86,7 +86,7 @@ class WorkerRun:
             self.begun.set_result(is_begun)
 
 
-class Worker:
+class RemoteWorker:
     """A place outside the node in which the tasks of one name, or the events of one group, run.
 
     Attributes:
@@ -172,7 +172,7 @@ async def join_pieces(received: StreamReceiver, bytes_max: int) -> bytes:
     return bytes(decode(msgspec.Raw(joined), decoder_for(msgspec.Raw)))
 
 
-class ClientWorker(Worker):
+class ClientWorker(RemoteWorker):
     """One SUBSCRIBE of a worker. `name` is the `to` of that SUBSCRIBE and of its CALLs."""
 
     def __init__(

@@ -5,7 +5,7 @@ import inspect
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 
-from fdn.calls.client_workers import Worker, WorkerGone, WorkerRun
+from fdn.calls.client_workers import RemoteWorker, WorkerGone, WorkerRun
 from fdn.errors import BadRequest, Error
 from fdn.messages.subjects import valid_pattern
 from fdn.services.client_workers.task_runner import refuse_unknown
@@ -26,7 +26,7 @@ _RESULT_BYTES_MAX: Final = 1024  # of a streamed answer, which nobody reads
 _REJOIN_S: Final = 0.5
 
 
-async def consume(kernel: "Kernel", worker: Worker, group: str, options: Mapping[str, Any]) -> None:
+async def consume(kernel: "Kernel", worker: RemoteWorker, group: str, options: Mapping[str, Any]) -> None:
     """Join the group for a worker, and return when the group is stored. An outage only delays that.
 
     Raises:
@@ -73,7 +73,7 @@ async def consume(kernel: "Kernel", worker: Worker, group: str, options: Mapping
             return
 
 
-async def _follow(worker: Worker, subscription: DurableSubscription[Any]) -> None:
+async def _follow(worker: RemoteWorker, subscription: DurableSubscription[Any]) -> None:
     """Let the end of either side end the other, and fetch nothing for a blocked worker."""
 
     def on_change() -> None:

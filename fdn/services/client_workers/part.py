@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from fdn.calls.client_workers import Worker, in_one_piece, join_pieces, pieces_of
+from fdn.calls.client_workers import RemoteWorker, in_one_piece, join_pieces, pieces_of
 from fdn.errors import BadRequest, Conflict, Overloaded
 from fdn.handlers.jobs import STREAMED
 from fdn.handlers.stream_flow import StreamReceiver, StreamSender
@@ -42,7 +42,7 @@ class ClientWorkersPart(Part):
         self._joining = asyncio.Semaphore(_JOINING_MAX)
         self._pulls = 0  # of the runners that were dropped
 
-    async def admit(self, worker: Worker, options: dict[str, Any]) -> None:
+    async def admit(self, worker: RemoteWorker, options: dict[str, Any]) -> None:
         """Give work to a client from now on.
 
         Raises:

@@ -12,7 +12,7 @@ from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
 
-from fdn.calls.client_workers import Worker, WorkerGone, WorkerRun
+from fdn.calls.client_workers import RemoteWorker, WorkerGone, WorkerRun
 from fdn.errors import BadRequest, DeadlineExceeded, Error
 from fdn.messages.interceptors import FunctionRun
 from fdn.messages.payloads import decode, decoder_for
@@ -106,7 +106,7 @@ class ClientTaskRunner(TaskRunner):
 
     def __init__(self, offer: WorkerOffer, pulls: int, host: RunnerHost) -> None:
         super().__init__(offer.definition, host)
-        self.offers: dict[Worker, WorkerOffer] = {}
+        self.offers: dict[RemoteWorker, WorkerOffer] = {}
         self._number = max(self._number, pulls)
         self._build = self._origin = ""  # this node does not have the workers' functions
         self._node_slots = None  # `tasks.concurrency` protects the node's own processor

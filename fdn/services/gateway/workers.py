@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from fdn.calls.client_workers import Worker, WorkerGone, WorkerRun
+from fdn.calls.client_workers import RemoteWorker, WorkerGone, WorkerRun
 from fdn.errors import BadRequest, Error, NotFound, Overloaded
 from fdn.messages.encoding import encode_inline
 from fdn.messages.payloads import PLAIN
@@ -69,7 +69,7 @@ class LeasedRun:
             self.outcome.set_result(outcome)
 
 
-class PollingWorker(Worker):
+class PollingWorker(RemoteWorker):
     """Has room for one run for each waiting poll. A run that no poll takes blocks it until the next poll."""
 
     def __init__(self, workers: "PollingWorkers", name: str, peer: str, options: dict[str, Any]) -> None:
