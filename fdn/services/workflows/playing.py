@@ -208,11 +208,13 @@ class Pass:
         heapq.heappush(self._turns, (place, sequence, self._turns_taken, future))
         self._scheduler.wake()
 
+    def _has_ended(self) -> bool:
+        return self._restart is not None or self._body is None or self._body.done()
+
     def _on_rest(self) -> bool:
         """Hand the code its next outcome, and return whether there was one."""
-        has_ended = self._restart is not None or self._body is None or self._body.done()
         # After the end, a step that still finishes must not change the result.
-        while self._turns and (not has_ended or self._is_undoing or self.history.unmatched):
+        while self._turns and (not self._has_ended() or self._is_undoing or self.history.unmatched):
             _, sequence, _, turn = heapq.heappop(self._turns)
             if not turn.done():
                 self._last_turn = sequence

@@ -392,17 +392,40 @@ class Replay(Pass):
         _log.warning("workflow %s %s: %s; %s", self.name, self.id, text, hint, extra={"task": self.name})
         return msgspec.msgpack.encode(to_wire(Error(text, hint=hint)))
 
+    def _on_rest(self) -> bool:
+        """Also start the new calls that need no decision of the driver."""
+        if not self._starts or self._turns or not self._is_plain():
+            return super()._on_rest()
+        starts, self._starts = self._starts, []
+        for _, future in starts:
+            if not future.done():
+                future.set_result(None)
+        return True
+
+    def _is_plain(self) -> bool:
+        """Whether the code has followed its whole history, goes on, and has nothing to store before its new calls."""
+        goes_on = not (self._has_ended() or self._parking or self._must_undo or self._is_undoing or self._is_late)
+        is_due = self._writes or self._stopping or self._may_have_news()
+        return goes_on and not (is_due or self.history.unmatched or self._is_full(len(self._starts)))
+
+    def _is_full(self, added: int) -> bool:
+        limits = self._settings
+        return len(self.history.steps) + added > limits.steps_max or self.size > limits.history_bytes_max
+
+    def _may_have_news(self) -> bool:
+        return bool(self.shown.exposed or self.shown.labels or self.history.head.labels or self.interrupted)
+
     async def _start_all(self, body: Body) -> None:
         starts = [it for it in self._starts if not it[1].done() and (it[0].row.kind == "undo") == self._is_undoing]
         self._starts = []
-        steps, limits = self.history.steps, self._settings
+        steps = self.history.steps
         new = [call for call, _ in starts if call.row.key not in steps and call.row.kind != "undo"]
         if new and self.history.unmatched:
             await self._judge(new, body)
             if adopting := [it for it in starts if it[0].row.key in self._adopted]:  # catch up before any effect
                 self._starts += [it for it in starts if it not in adopting]
                 starts, new = adopting, []
-        if new and (len(steps) + len(new) > limits.steps_max or self.size > limits.history_bytes_max):
+        if new and self._is_full(len(new)):
             reason = f"the step {new[0].row.name} would exceed tasks.steps_max or tasks.history_bytes_max"
             hint = "raise the setting and resume; flow.restart continues with an empty history"
             self._set_aside(reason, hint, is_misfit=False)
@@ -475,8 +498,7 @@ class Replay(Pass):
     def _news(self) -> dict[str, Any]:
         """Return the new labels, exposed values and answers. A replay that has not caught up has none."""
         head, shown = self.history.head, self.shown
-        has_any = shown.exposed or shown.labels or head.labels or self.interrupted
-        if not has_any or self._is_undoing or self.history.ahead():
+        if not self._may_have_news() or self._is_undoing or self.history.ahead():
             return {}
         news: dict[str, Any] = {}
         if self.interrupted:
