@@ -34,7 +34,7 @@ __all__ = (
 )
 
 USUAL_KINDS: Final = (
-    *("crash", "crash_all", "crash_starting", "crash_stopping", "restart"),
+    *("crash", "crash_all", "crash_loop", "crash_starting", "crash_stopping", "restart"),
     *("wipe", "older_copy", "flipped_bits", "full_disk", "failing_disk"),
     *("partition", "cut", "one_way_cut", "client_cut", "loss", "slow_link", "reset"),
 )
@@ -49,6 +49,7 @@ _ASK_S: Final = 6.0
 _POLL_S: Final = 0.5
 _REPAIR_S: Final = 20.0
 _COPIES_MIN: Final = 3
+_LOOP_CRASHES: Final = 4
 _UNREPAIRED: Final = ("consensus", "store_", "stream_", "partition_", "node_gone")  # the starts of problems' kinds
 
 
@@ -217,6 +218,17 @@ class Nemesis:
         self._crash(blow, *names)
         await blow.wait(blow.plan.for_s / 3)
         await asyncio.gather(*map(self.revive, names))
+
+    async def crash_loop(self, blow: Blow) -> None:
+        """Crash one node several times. Each of its processes meets the open requests of the one before."""
+        name = self._take(blow, self._nodes())
+        self._note(blow, name)
+        for _ in range(_LOOP_CRASHES):
+            self.cluster.crash(name)
+            await self.revive(name)
+            await blow.wait(blow.rng.uniform(0.1, 1.5))
+            if blow.cut_short.is_set():
+                return
 
     async def crash_starting(self, blow: Blow) -> None:
         """Crash a node, and crash it again while it starts."""
