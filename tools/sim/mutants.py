@@ -16,7 +16,7 @@ import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from tools.runs import Targets, equal, exit_status
 
@@ -127,7 +127,7 @@ def hunt(names: Sequence[str] = (), seeds: int = _SEEDS, as_json: bool = False) 
                 }
             )
             if not as_json:
-                how = f"after {caught} seeds: {reason}" if caught is not None else f"SURVIVED {seeds} seeds"
+                how = f"after {caught} seeds: {reason}" if caught is not None else reason or f"SURVIVED {seeds} seeds"
                 print(f"{mutant.name:<32} {mutant.scenario:<16} {how}", flush=True)
     caught_count = sum(bool(row["caught"]) for row in rows)
     result = {"simulated": True, "mutants": len(rows), "caught": caught_count, "rows": rows}
@@ -139,19 +139,27 @@ def _hunt(mutant: Mutant, seeds: int) -> tuple[int | None, float, str]:
     """After how many seeds it was seen, or None; seconds; and what was seen."""
     begun = time.monotonic()
     with patched(mutant.path) as copy:
-        which = ("--seed", str(mutant.seed), "--seeds", str(seeds))
-        done = subprocess.run(
-            [sys.executable, "-c", _PLAY, *mutant.scenario.split(), *which, "--no-shrink", "--json"],
-            cwd=copy,
-            capture_output=True,
-            text=True,
-            check=False,
-        )
+        summary = _play(mutant, copy, mutant.seed, seeds)
     seconds = time.monotonic() - begun
-    try:
-        summary = json.loads(done.stdout)
-    except ValueError:  # it fell over, and not in the simulation
-        raise RuntimeError(f"{mutant.name} could not be played:\n{done.stderr[-2000:]}") from None
     if not summary["failures"]:
         return None, seconds, ""
-    return len(summary["seeds"]), seconds, summary["failures"][0]["reason"].splitlines()[0]
+    failure = summary["failures"][0]
+    reason = failure["reason"].splitlines()[0]
+    if _play(mutant, ROOT, failure["seed"], 1)["failures"]:
+        return None, seconds, f"seed {failure['seed']} fails without the patch too: {reason}"
+    return len(summary["seeds"]), seconds, reason
+
+
+def _play(mutant: Mutant, source: Path, seed: int, seeds: int) -> Any:
+    which = ("--seed", str(seed), "--seeds", str(seeds))
+    done = subprocess.run(
+        [sys.executable, "-c", _PLAY, *mutant.scenario.split(), *which, "--no-shrink", "--json"],
+        cwd=source,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    try:
+        return json.loads(done.stdout)
+    except ValueError:  # it fell over, and not in the simulation
+        raise RuntimeError(f"{mutant.name} could not be played:\n{done.stderr[-2000:]}") from None

@@ -265,6 +265,7 @@ class Actors(Handle):
 
         Raises:
             BadRequest: The node `to` cannot hold the actor.
+            NotFound: No other ready node has the actor's class.
         """
         return await self._port.ask(MoveActor(_name_of(kind), valid_key(key), to))
 

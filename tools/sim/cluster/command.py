@@ -200,7 +200,7 @@ def _show_progress(runs: Sequence[Played], total: int) -> None:
     text = f"cluster: {len(runs)} of {total} seeds, {sum(bool(it.violations) for it in runs)} failed"
     if sys.stderr.isatty():
         print(f"\r\x1b[K{text}", end="\r" if len(runs) < total else "\r\x1b[K", file=sys.stderr, flush=True)
-    elif len(runs) % 100 == 0:
+    elif len(runs) % 25 == 0:
         print(text, file=sys.stderr, flush=True)
 
 

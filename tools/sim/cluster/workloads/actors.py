@@ -153,7 +153,7 @@ class Actors(Workload):
         if process.rng.random() < 0.5:
             await self.world.ask(process, f"actors.stop {key}", actors.stop(_ACCOUNT, key))
             return
-        expected = (fdn.BadRequest,)  # no other node can hold the actor
+        expected = (fdn.BadRequest, fdn.NotFound)  # no other node can hold the actor
         if (await self.world.ask(process, f"actors.move {key}", actors.move(_ACCOUNT, key), expected)).is_ok:
             self.world.reach("actors: an operator moved an actor")
 

@@ -21,6 +21,7 @@ class _Event:
     Attributes:
         series: The number of the first event that the same task published, with the same subject and options.
         runs: The processes in which a handler began.
+        connections: The number of each client's connection on which the event came last.
     """
 
     publisher: Process
@@ -31,6 +32,7 @@ class _Event:
     is_published: bool = False
     is_handled: bool = False
     runs: list[Process] = dataclasses.field(default_factory=list)
+    connections: dict[Process, int] = dataclasses.field(default_factory=dict)
 
     @property
     def is_job(self) -> bool:
@@ -83,7 +85,11 @@ class Events(Workload):
             world.require(is_once, "events: an at-most-once event came twice", evidence)
         elif event.delivery == "effectively_once" and not event.is_job:
             # A job that a member returned unhandled is accepted again, so only the news are strict.
-            world.require(not is_repeat, "events: an effectively-once event came twice", evidence)
+            # The memory is each node's, so a client that has moved may get a copy (docs/explanation/delivery.md).
+            connections = process.api.connections if isinstance(process.api, fdn.Client) else 0
+            has_moved = event.connections.get(process, connections) != connections
+            event.connections[process] = connections
+            world.require(not is_repeat or has_moved, "events: an effectively-once event came twice", evidence)
         elif event.is_job and any(not it.is_alive for it in event.runs):
             world.reach("events: another member got a dead member's job")
         # A client that changes its node sends its later events by another way.

@@ -1,0 +1,69 @@
+"""Lookups of stored things: "none" is an answer only from a node that can know (docs/explanation/identity.md)."""
+
+import asyncio
+from collections.abc import Awaitable
+
+import fdn
+from tools.sim.cluster.world import Process, Workload, World
+
+__all__ = ("Lookups",)
+
+_NAME = "lookups"  # of the task, its id, the stream and the key
+_THINGS = ("task", "stream", "key")
+
+
+class Lookups(Workload):
+    """No app declares these things. So their stores may begin late, while some node hears nothing of them."""
+
+    NAME = "lookups"
+    RARE = ("lookups: a node said that it cannot know", "lookups: a thing was missing before its creation")
+    PROBLEMS = ("task_without_node",)
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self._creates_at = world.now + world.rng.choice((0.0, 1.0, 3.0))
+        self._stored: list[str] = []
+
+    async def drive(self, process: Process) -> None:
+        async with asyncio.TaskGroup() as requests:
+            while self.world.is_busy:
+                thing = process.rng.choice(_THINGS)
+                is_due = thing not in self._stored and self.world.now >= self._creates_at
+                requests.create_task(self._create(process, thing) if is_due else self._look(process, thing))
+                await asyncio.sleep(process.rng.uniform(0.2, 1.5))
+
+    async def judge(self, process: Process) -> None:
+        for thing in _THINGS:
+            await self._create(process, thing)
+            self.world.require(await self._look(process, thing), "lookups: the healed cluster lacks a thing", thing)
+
+    async def _create(self, process: Process, thing: str) -> None:
+        api = process.api
+        request: Awaitable[object]
+        if thing == "task":
+            request = api.tasks.submit(_NAME, id=_NAME, after="30d")
+        elif thing == "stream":
+            request = api.streams.create(_NAME, f"{_NAME}.>")
+        else:
+            request = api.kv.put(_NAME, "stored")
+        if (await self.world.ask(process, f"lookups.create {thing}", request)).is_ok:
+            self._stored.append(thing)
+
+    async def _look(self, process: Process, thing: str) -> bool:
+        was_stored = thing in self._stored
+        answer = await self.world.ask(process, f"lookups.find {thing}", _find(process, thing), (fdn.NotFound,))
+        if isinstance(answer.error, fdn.NotFound) or (answer.is_ok and not answer.value):
+            self.world.require(not was_stored, "lookups: a stored thing was denied", f"{process.id}, {thing}")
+            self.world.reach("lookups: a thing was missing before its creation")
+        elif isinstance(answer.error, fdn.Unreachable):
+            self.world.reach("lookups: a node said that it cannot know")
+        return bool(answer.value)
+
+
+async def _find(process: Process, thing: str) -> object:
+    api, by_name = process.api, process.rng.random() < 0.5
+    if thing == "task":
+        return await (api.tasks.get(_NAME, _NAME) if by_name else api.tasks.list(_NAME))
+    if thing == "stream":
+        return await api.streams.info(_NAME) if by_name else [it for it in await api.streams.list() if it.name == _NAME]
+    return await api.kv.get(_NAME)
