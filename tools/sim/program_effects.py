@@ -132,8 +132,8 @@ async def mark(box: list[int]) -> None:
 
 
 async def pay(run: str, what: str, node: fdn.Context, task: fdn.TaskContext) -> None:
-    """Have an effect, as a step or as a child."""
-    (await _book(run, node)).do(what, task.id)
+    """Have an effect, as a step or as a child. As with other arguments, a retry gives a changed call a new key."""
+    (await _book(run, node)).do(what, task.id, (task.name, "child" if task.submitted_at else "step"))
 
 
 async def ticket(group: int, task: fdn.TaskContext) -> str:
