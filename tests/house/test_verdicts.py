@@ -99,9 +99,9 @@ RUNS = {
         {"redelivered": 0, "queue_placed": 0, "lost": 1, "queue_lost": 1},
     ),
     "soaks.outbox": (
-        zeros("lost phantom doubled rows_left stored_beyond_committed")
+        zeros("lost phantom repeated rows_left stored_beyond_committed")
         | ones("committed_with_django committed_with_sqlalchemy rolled_back"),
-        {"lost": 1, "phantom": 1, "doubled": 1, "committed_with_django": 0, "rolled_back": 0},
+        {"lost": 1, "phantom": 1, "repeated": 1, "committed_with_django": 0, "rolled_back": 0},
     ),
     "soaks.polyglot": (
         ones("results_compared interrupted")

@@ -1,7 +1,8 @@
 """Orders with their tasks in PostgreSQL, while web processes, relays, nodes and the database are killed in turn.
 
 One web process and one relay use Django, and the others SQLAlchemy. Three further nodes run the tasks. `lost` counts
-the committed orders without a task, `doubled` those with two stored tasks, and `phantom` the tasks without an order.
+the committed orders without a task, `repeated` those with two stored tasks, and `phantom` the tasks without an order.
+SQLAlchemy's orders take a connection, a session, a tenant's schema or an asynchronous session.
 A relay is also frozen. Each outage lasts longer than a finished task's record is kept.
 """
 
@@ -32,6 +33,7 @@ _TABLES: Final = (
     "CREATE TABLE orders (id text PRIMARY KEY, framework text); CREATE TABLE rollbacks (id text); "
     "CREATE TABLE runs (id text, stored_at float8)"
 )
+_ROWS: Final = "(SELECT seq FROM fdn_outbox UNION ALL SELECT seq FROM acme.fdn_outbox) it"
 _COUNTED: Final = {
     "committed": "orders",
     **{f"committed_with_{it}": f"orders WHERE framework = '{it}'" for it in _FRAMEWORKS},
@@ -39,8 +41,8 @@ _COUNTED: Final = {
     "runs": "runs",
     "lost": "(SELECT id FROM orders EXCEPT SELECT id FROM runs) it",
     "phantom": "(SELECT id FROM runs EXCEPT SELECT id FROM orders) it",
-    "doubled": "(SELECT id FROM runs GROUP BY id HAVING COUNT(DISTINCT stored_at) > 1) it",
-    "rows_left": "fdn_outbox",
+    "repeated": "(SELECT id FROM runs GROUP BY id HAVING COUNT(DISTINCT stored_at) > 1) it",
+    "rows_left": _ROWS,
 }
 
 
@@ -52,6 +54,7 @@ class _OutboxSoak:
         self._webs: list[subprocess.Popen[bytes]] = []
         database.ask(_TABLES)
         subprocess.run([sys.executable, "-m", _APP, "migrate"], env=cluster.environment, check=True, timeout=120)
+        database.ask("CREATE SCHEMA acme; CREATE TABLE acme.fdn_outbox (LIKE fdn_outbox INCLUDING ALL)")
         self._workers = cluster.start(3, app=f"{_APP}:worker")
         self._relays = [cluster.start(1, app=f"{_APP}:{it}_relay")[0] for it in _FRAMEWORKS]
 
@@ -97,7 +100,7 @@ class _OutboxSoak:
         eventually("tasks run again", lambda: self._count("runs") > before + 20, _DRAIN_S)
 
     def _is_drained(self, client: "fdn.sync.Client") -> bool:
-        if self._count("fdn_outbox"):
+        if self._count(_ROWS):
             return False
         return not any(it.scheduled or it.waiting or it.running for it in client.tasks.counts())
 
@@ -116,7 +119,7 @@ class _OutboxSoak:
 
 verdict: Final = Targets(
     {
-        **dict.fromkeys(("lost", "phantom", "doubled", "rows_left", "stored_beyond_committed"), NONE),
+        **dict.fromkeys(("lost", "phantom", "repeated", "rows_left", "stored_beyond_committed"), NONE),
         **dict.fromkeys(("committed_with_django", "committed_with_sqlalchemy", "rolled_back"), SOME),
     }
 )

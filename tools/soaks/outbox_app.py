@@ -1,7 +1,9 @@
 """The programs of `soak outbox`: a worker, and a web process and a relay for each of Django and SQLAlchemy."""
 
+import asyncio
 import contextlib
 import dataclasses
+import functools
 import json
 import os
 import random
@@ -16,11 +18,14 @@ import sqlalchemy as sql
 from django.conf import settings
 from django.core.management import call_command
 from django.db import connection, transaction
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import Session
 
 import fdn
 import fdn.django
 from fdn.django import outbox
 from fdn.django.results import tasks
+from fdn.services.outbox.table import OutboxTable
 from fdn.sqlalchemy import TaskOutbox
 
 __all__ = ("django_relay", "record", "sqlalchemy_relay", "worker")
@@ -39,6 +44,7 @@ settings.configure(
 )
 django.setup()
 _engine = sql.create_engine(os.environ["SOAK_DATABASE_URL"].replace("postgresql:", "postgresql+psycopg:"))
+_tenant = _engine.execution_options(schema_translate_map={None: "acme"})
 _outbox = TaskOutbox(sql.MetaData())
 
 
@@ -68,17 +74,16 @@ def django_relay() -> fdn.App:
 def sqlalchemy_relay() -> fdn.App:
     """Return an app that relays through SQLAlchemy's engine."""
     _outbox.relay(app := fdn.App("relay"), _engine)
+    _outbox.relay(app, _tenant)
     return _with_late_deletions(app)
 
 
 def _with_late_deletions(app: fdn.App) -> fdn.App:
-    table = app.outboxes.pop()
-
-    def execute(statement: str, values: Sequence[Any]) -> Any:
+    def execute(table: OutboxTable, statement: str, values: Sequence[Any]) -> Any:
         time.sleep(_DELETE_PAUSE_S * statement.startswith("DELETE"))
         return table.execute(statement, values)
 
-    app.outboxes.append(dataclasses.replace(table, execute=execute))
+    app.outboxes[:] = [dataclasses.replace(it, execute=functools.partial(execute, it)) for it in app.outboxes]
     return app
 
 
@@ -91,12 +96,23 @@ def _order_with_django(order: str, is_rolled_back: bool) -> None:
 
 
 def _order_with_sqlalchemy(order: str, is_rolled_back: bool) -> None:
-    with _engine.connect() as session:
+    def place(session: Session | sql.Connection) -> None:
         _outbox.submit(session, _NAME, order)
         time.sleep(_ORDER_PAUSE_S)
         session.execute(sql.text("INSERT INTO orders VALUES (:order, 'sqlalchemy')"), {"order": order})
         if not is_rolled_back:
             session.commit()
+
+    async def place_async() -> None:
+        async with AsyncSession(create_async_engine(_engine.url, poolclass=sql.NullPool)) as session:
+            await session.run_sync(place)
+
+    ways: list[Callable[[], Any] | None] = [_engine.connect, lambda: Session(_engine), lambda: Session(_tenant), None]
+    if (connect := random.choice(ways)) is None:
+        asyncio.run(place_async())
+    else:
+        with connect() as session:
+            place(session)
 
 
 def _serve(place_order: Callable[[str, bool], None]) -> None:

@@ -1,0 +1,67 @@
+"""The outbox under each way of making sessions and transactions, on each database."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+import sqlalchemy as sql
+
+import fdn.sync
+from fdn.services.outbox.settings import OutboxSettings
+from fdn.sqlalchemy import TaskOutbox
+from fdn.testing import eventually
+from tests.integration.task_tools import outbox_ways
+from tools.testing import components
+from tools.testing.mysql import mysql_server
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def sqlite_url(tmp_path):
+    return f"sqlite:///{tmp_path}/shop.db"
+
+
+@pytest.fixture
+def postgres_url(postgres, request):
+    name = request.node.originalname[:40]
+    postgres.ask(f"CREATE DATABASE {name}")
+    return f"postgresql+psycopg://test@127.0.0.1:{postgres.port}/{name}"
+
+
+@pytest.fixture
+def mysql_url(pytestconfig):
+    if reason := components.ensure_program("mysqld", pytestconfig.rootpath):
+        pytest.skip(reason)
+    with mysql_server(components.program("mysqld", pytestconfig.rootpath)) as port:
+        url = f"mysql+pymysql://root@127.0.0.1:{port}"
+        with sql.create_engine(url, poolclass=sql.NullPool).begin() as connection:
+            connection.exec_driver_sql("CREATE DATABASE shop")
+        yield f"{url}/shop"
+
+
+@pytest.mark.parametrize(
+    "database", ["sqlite", "postgres", pytest.param("mysql", marks=[pytest.mark.long, pytest.mark.timeout(900)])]
+)
+def test_each_committed_row_runs_once_and_no_other(request, database):
+    command = [sys.executable, "-m", outbox_ways.__name__, request.getfixturevalue(f"{database}_url")]
+    output = subprocess.run(
+        command, cwd=request.config.rootpath, stdout=subprocess.PIPE, timeout=200, check=True
+    ).stdout
+    expected = []
+    for relay in ("sqlalchemy", "django"):
+        expected += [f"Note: {relay}", *(f"note: {way} {relay} True" for way in outbox_ways.WAYS)]
+    assert sorted(json.loads(output)) == sorted(expected)
+
+
+def test_rows_in_a_schema_without_a_relay_are_a_problem(postgres_url):
+    app, outbox, engine = fdn.App(), TaskOutbox(sql.MetaData()), sql.create_engine(postgres_url, poolclass=sql.NullPool)
+    outbox.table.create(engine)
+    outbox.relay(app, engine, name="shop")
+    with engine.begin() as connection:
+        connection.exec_driver_sql('CREATE SCHEMA "Acme"; SET search_path TO "Acme"')
+        outbox.table.create(connection)
+        outbox.submit(connection, "mail")
+    with fdn.sync.Node(app, bind="tcp://127.0.0.1:0", parts={"outbox": OutboxSettings(backlog_s=1)}) as node:
+        eventually("a problem", lambda: 'outbox_backlog:shop."Acme"' in [it.id for it in node.problems.ls()], 60)
