@@ -41,6 +41,6 @@ def test_the_quick_tests_pass_with_the_lowest_versions():
         [sys.executable, "-c", "import cronsim; print(cronsim)"], env=environment, text=True
     )
     assert str(FOLDER) in probe
-    subprocess.run(
-        [sys.executable, "-m", "pytest", "-q", *quick_files(ROOT, ())], cwd=ROOT, env=environment, check=True
-    )
+    options = ["-q", "-p", "no:huggingface_hub"]  # only its newer version, which the folder hides, has that plugin
+    command = [sys.executable, "-m", "pytest", *options, *quick_files(ROOT, ())]
+    subprocess.run(command, cwd=ROOT, env=environment, check=True)
