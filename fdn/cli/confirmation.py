@@ -1,5 +1,6 @@
 """Asks for confirmation before an action that cannot be undone."""
 
+import contextlib
 import sys
 
 import click
@@ -18,4 +19,5 @@ def confirm(question: str, yes: bool) -> None:
         return
     if not sys.stdin.isatty():
         raise click.UsageError(f"{question} There is no terminal to ask on: pass --yes to confirm")
-    click.confirm(question, abort=True, err=True)
+    with contextlib.redirect_stdout(sys.stderr):  # older versions of click print a space there
+        click.confirm(question, abort=True, err=True)
