@@ -16,6 +16,7 @@ import re
 import subprocess
 import sys
 import tempfile
+import time
 import types
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
@@ -37,6 +38,7 @@ _BATCH: Final = 25
 _KINDS: Final = ("changed", "wrongly_refused", "wrongly_accepted", "schema_disagrees", "bad_stub")
 _BORDERS: Final = ("python", "http", "typescript", "command", "constraint", "mutation", "storage", "reload", "stub")
 _SEEDS_FOR_ALL: Final = 200  # from which each feature and each border must occur
+_DESCRIBE_S: Final = 10.0  # after which the gateway asks for signatures again
 _FAULTS_SHOWN: Final = 50
 
 
@@ -150,7 +152,9 @@ def _node(app: fdn.App, data_dir: str) -> Iterator[Borders]:
 
             def is_described() -> bool:  # on a busy machine, the gateway's first request for signatures may time out
                 borders.openapi = borders.ask("GET", "/openapi.json")[1]
-                return any(it.startswith("/v1/calls/echo") for it in borders.openapi["paths"])
+                if not (is_there := any(it.startswith("/v1/calls/echo") for it in borders.openapi["paths"])):
+                    time.sleep(_DESCRIBE_S)
+                return is_there
 
             eventually("the gateway has the signatures", is_described, 300)
             yield borders

@@ -1,5 +1,6 @@
 """Describes this node's apps, and merges the descriptions of all members."""
 
+import asyncio
 from typing import Any
 
 from fdn.runtime.control.responding import answers
@@ -14,14 +15,15 @@ __all__ = ("SchemaPart",)
 class SchemaPart(Part):
     """Loaded by the first request. A node's apps cannot change, so it describes them once."""
 
-    _own: dict[str, Any] | None = None
+    _own: "asyncio.Future[dict[str, Any]] | None" = None
 
     @answers(DescribeMember)
     async def _member(self, request: DescribeMember) -> tuple[float, dict[str, Any]]:
         kernel = self.kernel
         if self._own is None:
-            self._own = await offload(describe_apps, kernel.node._apps, kernel.injected)
-        return kernel.wall() - (kernel.loop.time() - kernel.started_at), self._own
+            self._own = asyncio.ensure_future(offload(describe_apps, kernel.node._apps, kernel.injected))
+        own = await asyncio.shield(self._own)  # a request that times out leaves the work to the next one
+        return kernel.wall() - (kernel.loop.time() - kernel.started_at), own
 
     @answers(DescribeCluster)
     async def _cluster(self, request: DescribeCluster) -> ClusterSchema:
