@@ -16,7 +16,7 @@ from tools import door
 SHELL = re.compile(
     r"source \.venv/bin/activate|kill -9 \d+|pip install /path/to/the/clone|dig @127\.0\.0\.1 -p \d+ .*"
     r"|export FDN_JOIN=\S+"  # run by tests/hosts
-    r"|curl -s .?127\.0\.0\.1:74\d\d/.*"  # run by test_snippets.py
+    r"|curl -s .?127\.0\.0\.1:74\d\d/.*|sh work\.sh"  # run by test_snippets.py
     r"|traefik (--(entrypoints|providers\.consulcatalog)\.[\w.]+=\S+ ?)+"  # run by tests/integration/services
 )
 IN_A_SHELL = re.compile(r"docs/(runbooks/|how-to/production)")  # test_runbooks.py types these pages into a shell

@@ -48,7 +48,7 @@ def _own(name: str) -> Schema:
     return {"$ref": f"#/$defs/Fdn{name}"}
 
 
-_RUN: Final = {
+_RUN: Final[dict[str, Schema]] = {
     "run": _TEXT,
     "lease_s": _NUMBER,
     "attempt": {"type": "integer"},

@@ -97,6 +97,7 @@ def test_every_operation_passes(tmp_path):
     ) as node:
         command = [sys.executable, "-c", "from schemathesis.cli import schemathesis; schemathesis()", "run"]
         options = ["--seed", "1", "--max-examples", "10", "--phases", "examples,coverage,fuzzing", "--no-shrink"]
+        options += ["--suppress-health-check", "too_slow"]  # a busy machine draws slowly
         done = subprocess.run(
             [*command, f"{Gateway(node).url}/openapi.json", *options],
             cwd=tmp_path,
