@@ -122,6 +122,7 @@ class Stage:
             "python": [sys.executable],
             "fdn": [sys.executable, "-m", "fdn.cli"],
             "curl": ["curl", "--noproxy", "*"],
+            "sh": ["sh"],
         }
         return known[program] + arguments
 
