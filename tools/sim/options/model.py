@@ -113,7 +113,8 @@ class _Name:
         return [it for it in self.unfinished if it.state == state]
 
     def key_of(self, task: Task) -> Any:
-        return getattr(task.call, self.options.per, None)
+        """An absent header is None, like the default of `key`."""
+        return task.call.key if self.options.per == "key" else task.call.tenant or None
 
 
 class Model:
