@@ -151,12 +151,14 @@ class Cluster(Hardware):
         """Return a client in the cluster's virtual time. The cluster closes it.
 
         Args:
-            *nodes: The client's seeds. The default is all running nodes.
+            *nodes: The client's seeds. The default is all running nodes, and all nodes under `under_faults`.
             name: The name of the client's machine, for faults. The default is the next of c1, c2 and so on.
             **options: The keyword arguments of `fdn.Client`.
         """
-        seeds = [*map(self._find, nodes)] or self._running()
+        seeds = [*map(self._find, nodes)] or (self._running() if self._trial is None else self.nodes)
         assert seeds, "no node runs"
+        if name in self._machines:
+            raise BadRequest(f"a node or client is named {name!r} already", hint="pass another name")
         defaults: dict[str, Any] = {"cluster": seeds[0].settings.cluster, "key_file": ""}
         client = Client(*map(self._address, seeds), **defaults | options)
         self._clients.append(client)
@@ -165,9 +167,18 @@ class Cluster(Hardware):
         return client
 
     async def recover(self) -> None:
-        """End the faults of `under_faults`, restart the nodes, and wait until they see each other."""
+        """End all faults, also those of `under_faults`. Start the nodes that are down, and wait until all have met."""
+        for machine in self._machines.values():
+            self.set_clock(machine.name)
+        for node in self.nodes:
+            self.resume(node)
+            if self._machine(node).disk is not None:
+                self.heal_disk(node)
+        self.heal()
         if self._nemesis is not None:
             await self._nemesis.end()
+        for node in [node for node in self.nodes if not self.is_up(node)]:
+            await self.start(node)
         await self.settle()
 
     # -- nodes
@@ -240,9 +251,11 @@ class Cluster(Hardware):
     def crash(self, which: Which) -> None:
         """Emulate a power cut: `kill` the node, lose its unsynced writes, and perhaps tear the write under way.
 
-        The node may be starting or stopping. A handler that sleeps never goes on.
+        The node may be starting or stopping. A handler that sleeps never goes on. A node that is down stays down.
         """
         machine = self._machine_in_virtual_time(which)
+        if not self.is_up(which):
+            return
         self.kill(which)
         machine.crashes += 1
         machine.is_down = True
@@ -273,6 +286,8 @@ class Cluster(Hardware):
 
         Messages and writes are then under way when a fault hits. `under_faults` makes this call.
         """
+        if self.nodes:
+            raise BadRequest("the cluster has nodes already", hint="call use_latencies() before `async with cluster`")
         self._usual_delay_s = self._rng.choice(_USUAL_DELAYS_S)
         self._usual_sync_s = self._rng.choice(_USUAL_SYNCS_S)
         self.network.latency_s = self._latency_s
@@ -396,6 +411,7 @@ class Cluster(Hardware):
         """Return the machine of a node's next process, with the files that the last one has left."""
         machine = self._machines.setdefault(name, SimulatedMachine(name))
         machine.is_down = False
+        self.resume(name)
         if data_dir and data_dir not in self._disks:
             rng = random.Random(f"{self._seed} disk of {name}")
             self._disks[data_dir] = SimulatedDisk(Path(data_dir), machine, rng)

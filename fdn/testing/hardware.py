@@ -43,12 +43,13 @@ class Hardware:
 
     # -- links
 
-    def partition(self, *groups: Iterable[Which | Client]) -> None:
+    def partition(self, *groups: Which | Client | Iterable[Which | Client]) -> None:
         """Cut all links between the groups silently. Messages are buffered until `heal`.
 
         Pass one group to isolate it from all other nodes.
         """
-        sides = [{self._machine(which).name for which in group} for group in groups]
+        lists = [[group] if isinstance(group, int | str | Node | Client) else group for group in groups]
+        sides = [{self._machine(which).name for which in group} for group in lists]
         if len(sides) == 1:
             sides.append({node.name for node in self.nodes} - sides[0])
         for number, side in enumerate(sides):
@@ -66,12 +67,12 @@ class Hardware:
 
     def slow(self, one: Which | Client, other: Which | Client, delay: Duration) -> None:
         """Delay each message on a link by 0.5 to 1.5 times `delay`. Each connection keeps its order."""
-        self._delays_s[self._link(one, other)] = to_seconds("delay", delay, required=True)
+        self._delays_s[self._link(one, other)] = _delay_s(delay)
         self.network.latency_s = self._latency_s
 
     def lossy(self, one: Which | Client, other: Which | Client, loss: float) -> None:
         """Lose a share of the packets on a link. As in TCP, a lost packet is sent again, and holds up later ones."""
-        if not 0 <= loss < 1:
+        if type(loss) not in (int, float) or not 0 <= loss < 1:
             raise BadRequest(f"loss={loss!r}", hint="pass a share from 0 to below 1, such as 0.05; or use cut")
         self._losses[self._link(one, other)] = loss
         self.network.latency_s = self._latency_s
@@ -115,7 +116,7 @@ class Hardware:
     def slow_disk(self, which: Which, delay: Duration) -> None:
         """Let each job of the node's disk take 0.5 to 1.5 times `delay`. A crash meanwhile loses or tears the write."""
         self._machine_in_virtual_time(which)
-        self._disk(which).latency_s = to_seconds("delay", delay, required=True)
+        self._disk(which).latency_s = _delay_s(delay)
 
     def fill_disk(self, which: Which) -> None:
         """Leave the node's disk without free space: every commit and sync fails with ENOSPC."""
@@ -166,7 +167,7 @@ class Hardware:
     def _machine_in_virtual_time(self, which: Which) -> SimulatedMachine:
         if not isinstance(asyncio.get_running_loop(), VirtualLoop):
             raise BadRequest("this fault needs virtual time", hint="decorate the test with @fdn.testing.virtual")
-        return self._machine(which)
+        return self._machine(self._find(which))
 
     def _disk(self, which: Which) -> SimulatedDisk:
         machine = self._machine(which)
@@ -184,3 +185,9 @@ class Hardware:
         if isinstance(which, int):
             return self.nodes[which]
         return next((node for node in self.nodes if which in (node, node.name)), None)
+
+
+def _delay_s(delay: Duration) -> float:
+    if (delay_s := to_seconds("delay", delay, required=True)) < 0:
+        raise BadRequest(f"delay={delay!r} is negative", hint='pass a duration such as "200ms"')
+    return delay_s

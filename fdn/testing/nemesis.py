@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
 from fdn.errors import BadRequest, ConfigError, Corrupt, Error
-from fdn.testing.clock import until
+from fdn.testing.clock import STARTS_AT, until
 
 if TYPE_CHECKING:
     from fdn.testing.cluster import Cluster
@@ -84,7 +84,7 @@ class Injected:
 
     def __str__(self) -> str:
         duration = "" if self.ended_at is None else f" for {self.ended_at - self.began_at:.2f} s"
-        return f"{self.number:3}  {self.began_at:8.3f}  {self.kind} of {', '.join(self.names)}{duration}"
+        return f"{self.number:3}: {self.kind} of {', '.join(self.names)} at {self.began_at - STARTS_AT:.3f} s{duration}"
 
 
 @dataclasses.dataclass(slots=True)
@@ -94,6 +94,10 @@ class Trial:
     seed: int
     faults: Sequence[PlannedFault]
     nemesis: "Nemesis | None" = None
+
+    @property
+    def injected(self) -> Sequence[Injected]:
+        return () if self.nemesis is None else self.nemesis.injected
 
 
 TRIAL: Final[contextvars.ContextVar[Trial | None]] = contextvars.ContextVar("fdn_trial", default=None)
@@ -183,6 +187,8 @@ class Nemesis:
     async def revive(self, name: str, **settings: object) -> None:
         """Start a node as a supervisor does: again and again, until it runs."""
         for attempt in itertools.count():
+            if name in self._nodes() and self.cluster.is_up(name):
+                return  # the test has started it
             try:
                 await self.cluster.start(name, **self.restart_settings(name) | settings)
             except Error as error:

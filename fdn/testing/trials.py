@@ -1,16 +1,20 @@
 """Runs a test under the faults of many seeds, and shrinks a failure to the few faults that it takes."""
 
+import asyncio
 import contextlib
 import functools
 import gc
 import inspect
 import random
+import time
+import traceback
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, Final, ParamSpec, TypeVar
 
+import fdn
 from fdn.errors import BadRequest
 from fdn.testing.clock import virtual
-from fdn.testing.nemesis import KINDS, TRIAL, USUAL_KINDS, Trial, draw_faults
+from fdn.testing.nemesis import KINDS, TRIAL, USUAL_KINDS, PlannedFault, Trial, draw_faults
 from fdn.values.durations import Duration, to_seconds
 
 __all__ = ("repeatable", "shrink", "under_faults")
@@ -18,6 +22,7 @@ __all__ = ("repeatable", "shrink", "under_faults")
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
 _SHRINK_RUNS_MAX: Final = 30
+_SHRINK_S_MAX: Final = 60.0  # of processor time
 
 
 def under_faults(
@@ -26,7 +31,7 @@ def under_faults(
     seed: int | None = None,
     kinds: Sequence[str] = USUAL_KINDS,
     duration: Duration = 30.0,
-    only: Collection[int] | None = None,
+    only: int | Collection[int] | None = None,
 ) -> Callable[[Callable[_P, Any]], Callable[_P, None]]:
     """Run a test on `Cluster` once for each seed, while nodes crash and links and disks fail.
 
@@ -46,23 +51,35 @@ def under_faults(
         only: The numbers of the seed's faults that happen. The default is all.
 
     Raises:
-        BadRequest: An argument is invalid, or the test enters no `Cluster`.
+        BadRequest: An argument is invalid, or the test enters no `Cluster`, or no seed meets a fault.
     """
     if type(seeds) is not int or seeds < 1:
         raise BadRequest(f"seeds={seeds!r} is not a number of seeds", hint="write @under_faults(seeds=20)")
+    if seed is not None and type(seed) is not int:
+        raise BadRequest(f"seed={seed!r} is not a seed", hint="pass the whole number that a failure has printed")
     kinds = [kinds] if isinstance(kinds, str) else kinds
     if unknown := [kind for kind in kinds if kind not in KINDS]:
         raise BadRequest(f"{unknown[0]!r} is not a kind of fault", hint=f"expected {', '.join(KINDS)}")
     duration_s = to_seconds("duration", duration, required=True)
+
+    only = [only] if isinstance(only, int) else only if only is None else [*only]
 
     def decorate(test: Callable[_P, Any]) -> Callable[_P, None]:
         play = virtual(test) if inspect.iscoroutinefunction(test) else test
 
         @functools.wraps(test)
         def run(*arguments: _P.args, **keywords: _P.kwargs) -> None:
+            if asyncio._get_running_loop() is not None:
+                raise BadRequest("an event loop runs already", hint="write @under_faults() above @virtual")
+            injected = 0
             for number in range(seeds) if seed is None else (seed,):
                 faults = [it for it in draw_faults(number, kinds, duration_s) if only is None or it.number in only]
-                _try(functools.partial(play, *arguments, **keywords), Trial(number, faults), may_shrink=only is None)
+                trial = Trial(number, faults)
+                _try(functools.partial(play, *arguments, **keywords), trial, may_shrink=only is None)
+                injected += len(trial.injected)
+            if not injected and only != []:
+                hint = "let the test work for some seconds before recover(), and check kinds=, duration= and only="
+                raise BadRequest("the test has met no fault", hint=hint)
 
         return run
 
@@ -76,21 +93,31 @@ def _try(test: Callable[[], object], trial: Trial, *, may_shrink: bool) -> None:
             raise BadRequest("the test has entered no cluster", hint="write `async with Cluster(3, app=app)`")
         return
     smallest = (trial, error)
+    ends_at = time.process_time() + _SHRINK_S_MAX
 
-    def fails(faults: Sequence[Any]) -> bool:
+    def fails(faults: Sequence[PlannedFault]) -> bool:
         nonlocal smallest
-        other = _play(test, attempt := Trial(trial.seed, faults))
-        if other is not None and type(other) is type(error):
+        attempt = Trial(trial.seed, faults)
+        other = _play(test, attempt) if time.process_time() < ends_at else None
+        if other is not None and _origin(other) == _origin(error):
             smallest = (attempt, other)
         return smallest[0] is attempt
 
-    happened = {it.number for it in trial.nemesis.injected} if trial.nemesis else set()
-    shrink([it for it in trial.faults if it.number in happened], fails, _SHRINK_RUNS_MAX if may_shrink else 0)
+    happened = {it.number for it in trial.injected}
+    if may_shrink and happened and fails(faults := [it for it in trial.faults if it.number in happened]):
+        shrink(faults, fails, _SHRINK_RUNS_MAX)
     kept, error = smallest
-    lines = [str(fault) for fault in (kept.nemesis.injected if kept.nemesis else ())] or ["  none"]
-    replay = f"replay it with seed={trial.seed}, only={[it.number for it in kept.faults]} in @under_faults"
-    error.add_note("\n".join([f"seed {trial.seed} fails with these faults:", *lines, replay]))
+    head = f"seed {trial.seed} fails {'with these faults:' if kept.injected else 'without any fault'}"
+    only = "" if kept is trial and may_shrink else f", only={[it.number for it in kept.faults]}"
+    replay = f"replay it with seed={trial.seed}{only} in @under_faults"
+    error.add_note("\n".join([head, *map(str, kept.injected), replay]))
     raise error
+
+
+def _origin(error: BaseException) -> object:
+    """Return what two failures share if they are the same: the class, and the lines outside fdn that they passed."""
+    frames = traceback.extract_tb(error.__traceback__)
+    return type(error), [(it.filename, it.lineno) for it in frames if not it.filename.startswith(fdn.__path__[0])]
 
 
 def _play(test: Callable[[], object], trial: Trial) -> BaseException | None:

@@ -192,16 +192,17 @@ async def test_links_of_nodes_and_clients_fail():
 def test_a_failing_seed_names_its_one_fault_and_replays():
     @virtual
     async def no_node_is_down():
-        async with Cluster(2) as cluster:
+        async with Cluster(1) as cluster:
+            cluster.client()
             for _ in range(50):
                 await asyncio.sleep(0.1)
                 assert cluster.is_up("n1"), cluster.now
 
-    kinds = ("crash", "cut")
+    kinds = ("crash", "client_cut")
     with pytest.raises(AssertionError) as first:
         under_faults(kinds=kinds, duration=5)(no_node_is_down)()
     head, fault, replay = first.value.__notes__[0].splitlines()
-    seed, number = int(head.split()[1]), int(fault.split()[0])
+    seed, number = int(head.split()[1]), int(fault.split(":")[0])
     assert "crash of n1" in fault
     assert replay == f"replay it with seed={seed}, only=[{number}] in @under_faults"
     with pytest.raises(AssertionError) as again:
@@ -214,6 +215,26 @@ def test_a_run_without_faults_does_not_pass_for_one_with_faults():
         under_faults(kinds=["crush"])
     with pytest.raises(fdn.BadRequest, match="entered no cluster"):
         under_faults()(virtual(lambda: asyncio.sleep(0)))()
+
+    async def too_short():
+        async with Cluster(1):
+            pass
+
+    with pytest.raises(fdn.BadRequest, match="met no fault"):
+        under_faults(seeds=2)(too_short)()
+
+
+@virtual
+async def test_recover_ends_the_tests_own_faults():
+    async with Cluster(3) as cluster:
+        cluster.partition("n1", "n2")
+        cluster.fill_disk("n2")
+        for _ in range(2):
+            cluster.crash("n3")
+            cluster.pause("n3")
+        await cluster.advance(20)
+        await cluster.recover()
+        await cluster[2].kv.put("key", "value")
 
 
 _PRINTS_IDS = """
