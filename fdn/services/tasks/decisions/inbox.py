@@ -24,7 +24,7 @@ from fdn.services.tasks.messages import DeliverSignal
 from fdn.services.tasks.records import SEPARATOR, UPDATE, FlowRow, end_of
 from fdn.services.tasks.requests import FlowAnswer, NewTask
 
-__all__ = ("FlowInbox", "Lookalike", "Unread")
+__all__ = ("FlowInbox", "Lookalike", "StoredSignal")
 
 _ALL: Final = 2**31
 _NAMES_MAX: Final = 20  # that are shown or compared
@@ -35,8 +35,8 @@ _decode_answer = msgspec.msgpack.Decoder(FlowAnswer).decode
 _decode_signal = msgspec.msgpack.Decoder(tuple[float, bytes]).decode
 
 
-class Unread(NamedTuple):
-    """A stored signal."""
+class StoredSignal(NamedTuple):
+    """An unread signal or update."""
 
     number: int
     arrived_at: float
@@ -73,19 +73,19 @@ class FlowInbox:
         if message.signal.startswith(UPDATE):
             self._rows.put(self._key("d", message.id, message.signal_id, _checksum(message)), _encode(now))
         head.sequence += 1
-        self.post(message.id, head, message.signal, Unread(head.sequence, now, message.packed))
+        self.post(message.id, head, message.signal, StoredSignal(head.sequence, now, message.packed))
         if message.reopens:
             self._rows.put(self._key("o", message.id, message.signal, f"{head.sequence:012x}"), _encode(message.start))
 
-    def post(self, task_id: str, head: FlowRow, name: str, signal: Unread) -> None:
+    def post(self, task_id: str, head: FlowRow, name: str, signal: StoredSignal) -> None:
         """Make a signal unread."""
         head.unread += 1
         self._rows.put(self._key("g", task_id, name, f"{signal.number:012x}"), _encode(signal[1:]))
 
-    def first(self, task_id: str, name: str) -> Unread | None:
+    def first(self, task_id: str, name: str) -> StoredSignal | None:
         """Return the oldest unread signal of a name."""
         for number in self._under("g", task_id, name, limit=1):
-            return Unread(
+            return StoredSignal(
                 int(number, 16), *_decode_signal(self._rows.get(self._key("g", task_id, name, number)) or b"")
             )
         return None

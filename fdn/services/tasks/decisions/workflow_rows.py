@@ -22,7 +22,7 @@ import msgspec
 
 from fdn.errors import Conflict, DeadlineExceeded, NotFound, Overloaded, to_wire
 from fdn.services.tasks import messages
-from fdn.services.tasks.decisions.inbox import FlowInbox, Unread
+from fdn.services.tasks.decisions.inbox import FlowInbox, StoredSignal
 from fdn.services.tasks.decisions.rows import PendingRows
 from fdn.services.tasks.records import (
     BEFORE,
@@ -146,7 +146,7 @@ class FlowHistories:
             self.stop_children(task_id, head)
         for returned in filter(None, (self._step(task_id, key) for key in message.returned)):
             self._remove(task_id, head, returned)
-            self.inbox.post(task_id, head, returned.name, Unread(returned.attempts, now, returned.packed))
+            self.inbox.post(task_id, head, returned.name, StoredSignal(returned.attempts, now, returned.packed))
         for step in message.steps:
             known = self._step(task_id, step.key) if head.steps else None
             if known is None or (known.state == "waiting" and step.attempts > known.attempts):
@@ -290,7 +290,7 @@ class FlowHistories:
         for step in removed:
             self._remove(task_id, head, step)
             if step.kind == "signal" and step.state == "succeeded" and step.key not in head.causes:
-                self.inbox.post(task_id, head, step.name, Unread(step.attempts, now, step.packed))
+                self.inbox.post(task_id, head, step.name, StoredSignal(step.attempts, now, step.packed))
             elif step.key in owed:
                 former = msgspec.structs.replace(step, key=f"{FORMER}{step.sequence}/{step.key}")
                 former.origin = head.origin_of(step)
