@@ -213,9 +213,10 @@ class ValueCase:
             with self._at("mutation"):
                 why = oracle.misfit(oracle.read(oracle.write(sent)), borders.schema(self.path, "input"))
                 status, answer = borders.ask("POST", self.path, sent)
-                # The manual states both: no message holds an integer beyond 64 bits, and a model converts more.
+                # The manual states each limit: integers beyond 64 bits, keys such as 1 and 01, and a lax model.
                 is_too_large = "any" in self.drawer.used and oracle.exceeds_64_bits(sent)
-                if status not in (200, 400) or (status == 400 and not why and not is_too_large):
+                has_twin_keys = status == 400 and "two keys have the same value" in answer["message"]
+                if status not in (200, 400) or (status == 400 and not (why or is_too_large or has_twin_keys)):
                     self._fault("schema_disagrees", "mutation", f"{status} {answer['message']} for {sent!r:.300}")
                 elif status == 200 and why and not self._has_models:
                     self._fault("schema_disagrees", "mutation", f"the gateway takes {sent!r:.300}, but {why}")

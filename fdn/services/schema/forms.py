@@ -62,7 +62,8 @@ def keys_of(key: Schema, resolve: Callable[[Schema], Schema]) -> Schema:
     if key in ({}, {"type": "string"}):
         return {}
     older = {"x-keys": "integer"} if key.get("type") == "integer" and "enum" not in key else {}
-    return {"propertyNames": _as_text(key, resolve), "x-key": key, **older}
+    names = {"pattern": "^-?[0-9]+$"} if older else _as_text(key, resolve)  # an integer may have leading zeros
+    return {"propertyNames": names, "x-key": key, **older}
 
 
 def _as_text(key: Schema, resolve: Callable[[Schema], Schema]) -> Schema:
