@@ -125,6 +125,8 @@ class Granter:
             elif row.next_start_at > now:
                 self.step_at = min(self.step_at, row.next_start_at)
         if row.policy.shared or row.share is not None:
+            if row.policy.per and not self._find_startable():
+                self.step_at = now
             settle_share(ledger, self._wanted(), now)
 
     def _review_options(self, now: float) -> None:
@@ -154,6 +156,14 @@ class Granter:
         if policy.shared:
             return min(room, row.share.credits if row.share and row.share.limit == policy.shared else 0)
         return min(room, policy.starts_due(row.next_start_at, now)) if policy.rate_starts else room
+
+    def _find_startable(self) -> bool:
+        """Block the first tasks whose keys must wait, so that they waste no start. Return whether that is done."""
+        for _ in range(STEP_MAX):
+            first = next(filter(None, map(self._ledger.get, self._ledger.ready_ids(1))), None)
+            if first is None or not self.keys.blocks(first):
+                return True
+        return False
 
     def _wanted(self) -> int:
         """Return the number of tasks that only a shared limit holds back."""
