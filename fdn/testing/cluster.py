@@ -7,6 +7,7 @@ from one seed, so that a failure can be replayed.
 import asyncio
 import collections
 import datetime
+import functools
 import json
 import logging
 import random
@@ -299,13 +300,15 @@ class Cluster(Hardware):
             AssertionError: The views did not converge within `timeout_s`.
         """
         running = self._running()
-        offered = {node.id: node.offers().get(node.id, ()) for node in running}
+
+        def sees_all(node: Node) -> bool:
+            if len(node.reachable()) != len(running):
+                return False
+            return node.offers() == {other.id: other.offers().get(other.id, ()) for other in running}
+
         for node in running:
-            await until(
-                lambda node=node: len(node.reachable()) == len(running) and node.offers() == offered,  # type: ignore[misc]
-                f"{node.name} sees {', '.join(other.name for other in running)}",
-                timeout_s,
-            )
+            what = f"{node.name} sees {', '.join(other.name for other in running)}"
+            await until(functools.partial(sees_all, node), what, timeout_s)
 
     @property
     def now(self) -> datetime.datetime:

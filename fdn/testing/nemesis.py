@@ -47,6 +47,7 @@ _RESTART_S: Final = 1.0
 _AIM_S: Final = 1.0
 _ASK_S: Final = 6.0
 _POLL_S: Final = 0.5
+_SETTLE_S: Final = 4.0
 _REPAIR_S: Final = 20.0
 _COPIES_MIN: Final = 3
 _LOOP_CRASHES: Final = 4
@@ -332,7 +333,7 @@ class Nemesis:
         self._crash(blow, name)
         await self.cluster.put_back(name, copy)
         await self.revive(name)
-        await self._until_repaired()
+        await self._until_repaired(_REPAIR_S)
 
     async def flipped_bits(self, blow: Blow) -> None:
         """Flip bits in a directory, while its node runs or is down."""
@@ -499,15 +500,15 @@ class Nemesis:
             raise Skipped
         self._damaging = blow
         await self._end_blows(spared=blow)
-        if len(self._stores()) < _COPIES_MIN or not await self._until_repaired():
+        if len(self._stores()) < _COPIES_MIN or not await self._until_repaired(_SETTLE_S):
             raise Skipped
         name = self._take(blow, [it for it in self._stores() if wanted in ("", it)])
         if await self.cluster[name]._parts.risks_of_stop():
             raise Skipped
         return name
 
-    async def _until_repaired(self) -> bool:
-        ends_at = self._loop.time() + _REPAIR_S
+    async def _until_repaired(self, timeout_s: float) -> bool:
+        ends_at = self._loop.time() + timeout_s
         while await self._problems() != []:
             if self._loop.time() > ends_at:
                 return False

@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final, Literal
 
 import fdn
+from fdn.settings import ConsensusSettings
 from fdn.testing.cluster import Cluster, Which
 from fdn.testing.nemesis import Blow, Nemesis, PlannedFault, Skipped
 from tools.sim.cluster.world import Process, Workload, World
@@ -20,7 +21,8 @@ _log = logging.getLogger("fdn.sim")
 _NODES_MAX: Final = 7
 _GROWTH_MAX: Final = 2
 _STATE_NODES: Final = {1: 2, 2: 1.5, 3: 13, 4: 1.5, 5: 1.5, 6: 0.2, 7: 0.3}  # with the weight of each
-_RETIRE_S: Final = 30.0
+_RETIRE_S: Final = 15.0
+_SLOW_TIMERS: Final[Mapping[str, Any]] = {"heartbeat_interval_s": 0.25, "election_timeout_s": 0.75}
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -30,6 +32,7 @@ class Shape:
     Attributes:
         has_expect: Whether the state nodes found the cluster together. Otherwise n1 founds it.
         workers_store: Whether the workers have a `data_dir`, and so keep their node id.
+        is_slow: Whether consensus has longer timers than by default.
     """
 
     state_nodes: int
@@ -37,6 +40,7 @@ class Shape:
     clients: int
     has_expect: bool
     workers_store: bool
+    is_slow: bool
 
 
 def draw_shape(seed: int, state_nodes: int | None) -> Shape:
@@ -50,6 +54,7 @@ def draw_shape(seed: int, state_nodes: int | None) -> Shape:
         clients=rng.choice((1, 1, 2)),
         has_expect=rng.random() < 0.7 and count > 1,
         workers_store=rng.random() < 0.5,
+        is_slow=rng.random() < 0.6,
     )
 
 
@@ -75,6 +80,8 @@ class SimCluster(Cluster):
     def settings_of(self, name: str) -> dict[str, Any]:
         """Return the settings of a node's first start."""
         shape, settings = self.shape, _merged([workload.settings() for workload in self.workloads])
+        if shape.is_slow:
+            settings["consensus"] = dataclasses.replace(settings.get("consensus", ConsensusSettings()), **_SLOW_TIMERS)
         founders = [f"n{number + 1}" for number in range(shape.state_nodes if shape.has_expect else 1)]
         settings["join"] = () if [name] == founders else tuple(f"memory://{it}" for it in founders)
         if name.startswith("w"):
