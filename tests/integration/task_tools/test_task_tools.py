@@ -18,7 +18,8 @@ pytestmark = pytest.mark.slow
 @pytest.fixture(scope="module")
 def cluster():
     with ProcessCluster() as running:
-        (running.folder / "fdn.toml").write_text('[dashboard]\nlisten = "127.0.0.1:0"\n')
+        # Without the cache, each wake of a workflow is a replay.
+        (running.folder / "fdn.toml").write_text('[dashboard]\nlisten = "127.0.0.1:0"\n[tasks]\ncache_bytes_max = 0\n')
         running.start(app="tests.integration.task_tools.app:app")
         yield running
 

@@ -44,6 +44,8 @@ __all__ = (
     "step_infos",
 )
 
+_TIES_S_MAX: Final = 1.0  # by which `TaskLedger.untied` moves half a million equal starts
+
 _DETAILS_BYTES_MAX: Final = 2 * 1024 * 1024  # of the arguments and results of one history
 
 
@@ -68,7 +70,7 @@ def info_of(ledger: TaskLedger, record: TaskRecord, *, is_full: bool) -> TaskInf
         node=record.node,
         submitted_at=record.submitted_at,
         start_at=record.start_at,
-        due_at=record.stamp / 1e6 if record.state == "scheduled" and record.stamp < stamp_of(NEVER) else 0.0,
+        due_at=_due_at(record),
         started_at=record.started_at,
         finished_at=record.finished_at,
         progress=record.progress,
@@ -228,3 +230,11 @@ def _plain(packed: bytes) -> Any:
 def _waits_since(record: TaskRecord, now: float) -> float:
     """Stamps never fall, so they stay in the future after a clock was ahead."""
     return record.stamp / 1e6 if record.stamp <= stamp_of(now + 1) else max(record.submitted_at, record.start_at)
+
+
+def _due_at(record: TaskRecord) -> float:
+    """Return when a scheduled task becomes ready, without the microseconds that keep equal starts in order."""
+    if record.state != "scheduled" or record.stamp >= stamp_of(NEVER):
+        return 0.0
+    due_at = record.stamp / 1e6
+    return record.start_at if not record.started_at and 0 < due_at - record.start_at < _TIES_S_MAX else due_at
