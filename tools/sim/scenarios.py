@@ -5,7 +5,6 @@ from typing import Final
 
 from tools.sim import eventual_scenarios, line_scenarios, raft_scenarios, register_scenarios, swim_scenarios
 from tools.sim.actor_scenario import ACTORS
-from tools.sim.config_scenario import CONFIG
 from tools.sim.crowd_study import CROWD
 from tools.sim.founding_scenario import FOUNDING
 from tools.sim.hyparview_study import HYPARVIEW
@@ -34,7 +33,6 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         *eventual_scenarios.SCENARIOS,
         FOUNDING,
         ACTORS,
-        CONFIG,
         STREAMS,
         TASKS,
         PROGRAMS,

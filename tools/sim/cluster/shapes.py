@@ -90,6 +90,8 @@ class SimCluster(Cluster):
 
     async def start(self, which: Which = "", *apps: fdn.App, **settings: Any) -> fdn.Node:
         name = str(which)
+        if (former := self._former(name)) in self._killed:
+            await asyncio.shield(self._killed[former])  # the new process exists only from then on
         process, app = self._new_process(name, "worker" if name.startswith("w") else "state"), fdn.App("sim")
         for workload in self.workloads:
             workload.declare(app, process)
