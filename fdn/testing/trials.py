@@ -93,13 +93,14 @@ def _try(test: Callable[[], object], trial: Trial, *, may_shrink: bool) -> None:
             raise BadRequest("the test has entered no cluster", hint="write `async with Cluster(3, app=app)`")
         return
     smallest = (trial, error)
+    origin = _origin(error)
     ends_at = time.process_time() + _SHRINK_S_MAX
 
     def fails(faults: Sequence[PlannedFault]) -> bool:
         nonlocal smallest
         attempt = Trial(trial.seed, faults)
         other = _play(test, attempt) if time.process_time() < ends_at else None
-        if other is not None and _origin(other) == _origin(error):
+        if other is not None and _origin(other) == origin:
             smallest = (attempt, other)
         return smallest[0] is attempt
 
