@@ -287,9 +287,12 @@ class MemoryConnection(Outbox):
 
     def _write(self, frame: bytes, attachments: Sequence[Buffer] = ()) -> bool:
         self._under_way += 1
-        if self._listener is not None:
-            self.cable.up.post(self._listener.on_frame, self._source, frame, _copied(attachments))
+        self._pass_on(frame, _copied(attachments))
         return self._under_way < self._hwm
+
+    def _pass_on(self, frame: bytes, attachments: Sequence[memoryview] = ()) -> None:
+        if self._listener is not None:
+            self.cable.up.post(self._listener.on_frame, self._source, frame, attachments)
 
     def _on_broken(self, why: str) -> None:
         self._finish(EventKind.CLOSED, why)

@@ -70,11 +70,11 @@ class CompletingDecoder:
 
 def completing(decoder: _D, *, checks: bool = False) -> _D:
     """Return a decoder that completes its values, or `decoder` itself if they need nothing."""
-    complete = _Compiler(checks).compile(describe(decoder.type), checks)
+    complete = _Builder(checks).build(describe(decoder.type), checks)
     return decoder if complete is None else typing.cast(_D, CompletingDecoder(decoder, complete))
 
 
-class _Compiler:
+class _Builder:
     """Makes the completion of a description.
 
     `checks` is off within a pydantic dataclass, which checks its own fields. It passes over each class within it.
@@ -84,25 +84,25 @@ class _Compiler:
         self._is_new = is_new
         self._records: dict[tuple[int, bool], _Completion] = {}
 
-    def compile(self, kind: Any, checks: bool) -> _Completion | None:
+    def build(self, kind: Any, checks: bool) -> _Completion | None:
         if not any(map(self._has_work, types_in(kind))):
             return None
         match kind:
             case Constrained() if checks:
-                return _in_turn(self.compile(kind.type, checks), _check_of(kind))
+                return _in_turn(self.build(kind.type, checks), _check_of(kind))
             case kinds.Metadata():
-                return self.compile(kind.type, checks)
+                return self.build(kind.type, checks)
             case kinds.UnionType():
-                members = {cls: self.compile(it, checks) for it in kind.types for cls in _classes_of(it)}
+                members = {cls: self.build(it, checks) for it in kind.types for cls in _classes_of(it)}
                 return lambda value: (members.get(type(value)) or _same)(value)
             case kinds.CollectionType():
-                item = self.compile(kind.item_type, checks) or _same
+                item = self.build(kind.item_type, checks) or _same
                 return lambda value: type(value)([_at(at, item, it) for at, it in enumerate(value)])
             case kinds.TupleType():
-                places = [self.compile(it, checks) or _same for it in kind.item_types]
+                places = [self.build(it, checks) or _same for it in kind.item_types]
                 return lambda value: tuple(_at(at, places[at], it) for at, it in enumerate(value))
             case kinds.DictType():
-                key, entry = (self.compile(it, checks) or _same for it in (kind.key_type, kind.value_type))
+                key, entry = (self.build(it, checks) or _same for it in (kind.key_type, kind.value_type))
                 return lambda value: {_at(name, key, name): _at(name, entry, it) for name, it in value.items()}
         return self._record(kind, checks)
 
@@ -143,7 +143,7 @@ class _Compiler:
         if is_class:
             complete = _in_turn(complete_object, _rebuilder_of(kind) if is_pydantic and self._is_new else None)
         self._records[id(kind), checks] = complete  # before the fields, which may refer to this record
-        fields += [(it.name, step) for it in kind.fields if (step := self.compile(it.type, checks))]
+        fields += [(it.name, step) for it in kind.fields if (step := self.build(it.type, checks))]
         return complete
 
 
