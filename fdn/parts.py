@@ -162,21 +162,6 @@ TASK_PREFIX: Final = "fdn.task."
 DURABLE_PREFIX: Final = "fdn.durable."
 DATA_REQUESTS: Final = frozenset(("fdn.task.submit", "fdn.task.get"))
 TASK_WORKER: Final = "fdn.services.client_workers.python_worker:TaskWorker"  # for `Client.work`
-# What other parts may use of tasks: the shared values, single names of the face, and the runner that they extend.
-_TASKS_PORT: Final = tuple(
-    f"fdn.services.tasks.{inner}{it}"
-    for inner, names in {
-        "": "commands context messages outbox records requests settings values whole",
-        "arguments.": "split_arguments",
-        "part.": "TasksPart",
-        "decisions.misfits.": "parking",
-        "face.": "call_types decorator.declare_with decorator.options_of signature.TaskSignature",
-        "face.definition.": "TaskDefinition define_task definition_of valid_task_name",
-        "face.submission.": "new_task new_task_id read_call valid_task_id",
-        "worker.": "execution held_runs runner running",
-    }.items()
-    for it in names.split()
-)
 
 # Parts close in reverse order. List a part after the parts that it uses.
 PARTS: Final = [
@@ -342,7 +327,21 @@ PARTS: Final = [
         handle={"submit": "fdn.services.tasks.face.api:submit", "tasks": "fdn.services.tasks.face.api:Tasks"},
         readings="fdn.services.tasks.readings:task_readings",
         drains_before="calls",
-        exports=_TASKS_PORT,
+        # The port: the shared values, single names of the face, and the runner that other parts extend.
+        exports=tuple(
+            f"fdn.services.tasks.{inner}{it}"
+            for inner, names in {
+                "": "commands context messages outbox records requests settings values whole",
+                "arguments.": "split_arguments",
+                "part.": "TasksPart",
+                "decisions.misfits.": "parking",
+                "face.": "call_types decorator.declare_with decorator.options_of signature.TaskSignature",
+                "face.definition.": "TaskDefinition define_task definition_of valid_task_name",
+                "face.submission.": "new_task new_task_id read_call valid_task_id",
+                "worker.": "execution held_runs runner running",
+            }.items()
+            for it in names.split()
+        ),
     ),
     PartOf(
         "workflows",

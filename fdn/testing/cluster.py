@@ -233,7 +233,10 @@ class Cluster(Hardware):
     async def stop(self, which: Which) -> None:
         """Emulate SIGTERM: the node drains and leaves. The call returns when the node has stopped or crashed."""
         node = self._find(which)
-        await asyncio.wait([self._machine(node).call(asyncio.create_task, node.stop())])
+        stopping = self._machine(node).call(asyncio.create_task, node.stop())
+        await asyncio.wait([stopping])
+        if not stopping.cancelled():
+            stopping.result()
 
     def kill(self, which: Which) -> None:
         """Emulate SIGKILL: remove the node from the network without notice.
@@ -257,6 +260,9 @@ class Cluster(Hardware):
         machine = self._machine_in_virtual_time(which)
         if not self.is_up(which):
             return
+        node = self._find(which)
+        if node._stopping is not None and node._state != "stopping":
+            node._stopping.cancel()  # the drain ends here, and the teardown follows
         self.kill(which)
         machine.crashes += 1
         machine.is_down = True
@@ -449,8 +455,6 @@ def _tear_down(node: Node) -> "asyncio.Task[None]":
         elif node._state == "stopping" and node._stopped is not None:
             await node._stopped.wait()
         elif node._state != "stopped":
-            if node._stopping is not None:
-                node._stopping.cancel()
             await node._tear_down()
 
     return asyncio.create_task(release(), name=f"kill {node.name}")
