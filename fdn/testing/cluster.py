@@ -382,7 +382,9 @@ class Cluster(Hardware):
             settings["join"] = tuple(node.endpoint for node in self._running())
         settings.setdefault("data_dir", self._identity(name))
         plugs: list[_Plug] = []
-        machine = self._boot(name, str(settings["data_dir"] or ""))
+        # A node at another address than its name's runs on another machine.
+        home = name if settings["bind"] == f"memory://{name}" else f"{name} at {settings['bind']}"
+        machine = self._boot(home, str(settings["data_dir"] or ""))
 
         def plug(loop: asyncio.AbstractEventLoop, limits: Limits, keys: Keys | None) -> MemoryTransport:
             plugs.append(_Plug(self.network, loop, limits, keys, machine))
@@ -409,6 +411,7 @@ class Cluster(Hardware):
             **settings,
         )
         self._plugs[node] = plugs
+        self._homes[node] = machine
         if place is None:
             self.nodes.append(node)
         else:
@@ -420,7 +423,9 @@ class Cluster(Hardware):
         """Return the machine of a node's next process, with the files that the last one has left."""
         machine = self._machines.setdefault(name, SimulatedMachine(name))
         machine.is_down = False
-        self.resume(name)
+        if machine.is_paused:
+            machine.resume()
+            self.network.check(name)
         if data_dir and data_dir not in self._disks:
             rng = random.Random(f"{self._seed} disk of {name}")
             self._disks[data_dir] = SimulatedDisk(Path(data_dir), machine, rng)

@@ -1,7 +1,9 @@
 """The machines, disks and links of a test cluster, and the methods of `Cluster` that make them fail."""
 
 import asyncio
+import itertools
 import random
+import weakref
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final
@@ -35,6 +37,7 @@ class Hardware:
         self.nodes: list[Node] = []
         self._seed = seed
         self._machines: dict[str, SimulatedMachine] = {}
+        self._homes: weakref.WeakKeyDictionary[Node, SimulatedMachine] = weakref.WeakKeyDictionary()
         self._rng = random.Random(f"{seed} links")
         self._delays_s: dict[frozenset[str], float] = {}
         self._losses: dict[frozenset[str], float] = {}
@@ -51,12 +54,12 @@ class Hardware:
         lists = [[group] if isinstance(group, int | str | Node | Client) else group for group in groups]
         sides = [{self._machine(which).name for which in group} for group in lists]
         if len(sides) == 1:
-            sides.append({node.name for node in self.nodes} - sides[0])
+            sides.append({self._machine(node).name for node in self.nodes} - sides[0])
         for number, side in enumerate(sides):
             for other in sides[number + 1 :]:
                 for one in sorted(side):
                     for two in sorted(other):
-                        self.cut(one, two)
+                        self.network.cut(one, two)
 
     def cut(self, one: Which | Client, other: Which | Client, *, one_way: bool = False) -> None:
         """Cut the link between two nodes, or between a node and a client of `client`, silently.
@@ -84,13 +87,14 @@ class Hardware:
     def heal(self, one: Which | Client | None = None, other: Which | Client | None = None) -> None:
         """Restore the link between two nodes, or all links. Buffered messages arrive late and in order."""
         if one is not None and other is not None:
-            pairs = [(self._machine(one).name, self._machine(other).name)]
+            pairs = [(self._machine(one), self._machine(other))]
         else:
-            pairs = [(first, second) for first in self._machines for second in self._machines if first < second]
-        for pair in pairs:
-            self._delays_s.pop(frozenset(pair), None)
-            self._losses.pop(frozenset(pair), None)
-            self.network.heal(*pair)
+            pairs = [*itertools.combinations(self._machines.values(), 2)]
+        for first, second in pairs:
+            self._delays_s.pop(frozenset((first.name, second.name)), None)
+            self._losses.pop(frozenset((first.name, second.name)), None)
+            for names in itertools.product(self._names(first), self._names(second)):
+                self.network.heal(*names)
 
     # -- processes and clocks
 
@@ -152,14 +156,19 @@ class Hardware:
                 timeout_s *= 2
         return latency_s
 
+    def _names(self, machine: SimulatedMachine) -> list[str]:
+        """Return the names by which `network.cut` may know a machine: its own, and its node's endpoints."""
+        nodes = [node for node in self.nodes if self._homes[node] is machine]
+        return [machine.name, *(endpoint for node in nodes for endpoint in node.endpoints.values())]
+
     def _link(self, one: Which | Client, other: Which | Client) -> frozenset[str]:
         return frozenset((self._machine(one).name, self._machine(other).name))
 
     def _machine(self, which: Which | Client) -> SimulatedMachine:
-        if isinstance(which, str) and which in self._machines:
+        if isinstance(which, str) and which in self._machines and self._former(which) is None:
             return self._machines[which]
         if not isinstance(which, Client):
-            return self._machines[self._find(which).name]
+            return self._homes[self._find(which)]
         if not isinstance(machine := self.network.clients.get(which.id), SimulatedMachine):
             raise BadRequest("this client is not one of the cluster's", hint="make it with cluster.client()")
         return machine

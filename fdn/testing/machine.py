@@ -62,7 +62,8 @@ class SimulatedMachine(NetworkHost):
     def resume(self) -> None:
         """End a pause. The callbacks that became due meanwhile run in their order."""
         self.is_paused = False
-        asyncio.get_running_loop()._ready.extend(self._held)  # type: ignore[attr-defined]
+        for handle in self._held:
+            handle._loop._ready.append(handle)  # type: ignore[attr-defined]
         self._held.clear()
 
     def run(self, handle: asyncio.Handle) -> None:

@@ -119,7 +119,7 @@ class Siege:
                 epoch = msgspec.msgpack.decode(batch.envelopes[0].body)["epoch"]
                 frames = self.inputs.answer(self._evil, epoch)
                 link = listener.links[batch.source]
-                link.post(link.on_frame, frames[0], [memoryview(each) for each in frames[1:]])
+                link.cable.down.post(link.on_frame, frames[0], [memoryview(each) for each in frames[1:]])
 
         listener = self._transport.listen(channel, endpoint, receive)
 

@@ -31,6 +31,7 @@ TABLE = {
     **dict.fromkeys(["LoadGroup", "LoadSteps", "AwaitAnswer", "NoteWaits", "TraceWaits"], READS),
     **dict.fromkeys(["AddTasksOnce", "StoreTaskChunk", "PullTasks", "ReportRuns", "AskCredits", "GiveCredits"], STATE),
     **dict.fromkeys(["RecordSteps", "DeliverSignal", "AdoptChild", "CancelChild", "EndChild"], STATE),
+    **dict.fromkeys(["AskParent", "ReleaseChild"], STATE),
     **dict.fromkeys(["AddTasks", "SteerTasks", "RewindFlow", "SetPause", "ChangeSchedule", "DropQueue"], ORDER),
     # actors
     **dict.fromkeys(["ScanActors", "ScanStates", "InspectActor"], READS),
@@ -90,6 +91,16 @@ async def fulfil(flow: fdn.Flow) -> None:
     await flow.child(ship)
 
 
+@app.workflow(keep=1)
+async def wrap(flow: fdn.Flow) -> None:
+    await flow.step(charge)
+
+
+@app.workflow
+async def pack(flow: fdn.Flow) -> None:
+    await flow.child(wrap)
+
+
 @app.actor("cart")
 class Cart:
     state: list[str]
@@ -128,6 +139,8 @@ def deliveries(monkeypatch):
         answer = await ask_tenant(part, partition, tenant, request, timeout_s)
         for each in request if isinstance(request, list) else [request]:
             message = msgspec.msgpack.decode(each, type=TYPES[tenant])
+            if isinstance(message, messages.AdoptChild) and message.name == "wrap":
+                continue  # its `keep` is over before the repetition, so its id is free again
             kind = trees._REQUESTS[message.name] if isinstance(message, TreeRequest) else type(message)
 
             def send(node, each=each):
@@ -172,6 +185,7 @@ async def first_orders(node):
     await node.tasks.schedule("gone", id="daily", every="1d")
     assert await node.tasks.unschedule("gone", "daily")
     await node.tasks.forget("gone")
+    await (await node.submit(pack)).result()
     run = await node.submit(fulfil, id="w")
     await run.signal("paid")
     await asyncio.sleep(1)

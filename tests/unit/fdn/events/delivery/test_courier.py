@@ -420,7 +420,7 @@ def test_whole_nodes_on_a_line_that_spoils_everything(seed: int, monkeypatch: py
             if rng.random() > 0.1:
                 pass_on(connection, frame, *attachments)
         if rng.random() < 0.05:
-            connection.post(connection._finish, EventKind.CLOSED, "by chance")
+            connection._loop.call_soon(connection._finish, EventKind.CLOSED, "by chance")
         return None
 
     monkeypatch.setattr(MemoryConnection, "_pass_on", spoil)
