@@ -141,6 +141,8 @@ class Queues(Workload):
         attempt = delivery.hold.attempt
         evidence = f"{delivery.hold.value!r} at {delivery.process.id} in attempt {attempt}"
         world.require(not self._tries_max or attempt <= self._tries_max, "queues: an item exceeded its tries", evidence)
+        if self._may_be_doubled(item):
+            return
         if item.finished_at is not None and (delivery.is_held or item.finished_at < delivery.asked_at):
             world.require(False, "queues: a finished item was delivered again", evidence)
         for earlier in item.deliveries:
@@ -151,12 +153,18 @@ class Queues(Workload):
             if not earlier.process.is_alive and not earlier.is_leaving:
                 world.reach("queues: a dead worker's item was delivered again")
 
+    def _may_be_doubled(self, item: _Item) -> bool:
+        """Return whether a fault may have hit the item's move to or from the failed items (how-to/queue-jobs.md)."""
+        spent = [it for it in item.deliveries if it.hold.attempt == self._tries_max]
+        return bool(spent) and any((it.ended_at or self.world.now) >= spent[0].granted_at for it in self.world.faults)
+
     async def _finish(self, item: _Item, delivery: _Delivery) -> None:
         item.finishes += 1
         what = f"queues.release {delivery.hold.value!r}"
         answer = await self.world.ask(delivery.process, what, delivery.hold.release(), (fdn.Conflict,))
         if answer.value:
-            self.world.require(item.finished_at is None, "queues: an item was finished twice", delivery.hold.value)
+            is_once = item.finished_at is None or self._may_be_doubled(item)
+            self.world.require(is_once, "queues: an item was finished twice", delivery.hold.value)
             item.finished_at = self.world.now
         elif answer.is_ok:
             self.world.reach("queues: a running worker lost its item")

@@ -27,7 +27,7 @@ class Trees(Workload):
     NAME = "trees"
     RARE = (
         "trees: a child was lost with its node",
-        "trees: two runs overlapped during a cut",
+        "trees: a child moved during a cut",
         "trees: a monitor went on after a number",
         "trees: the tree was scaled",
     )
@@ -183,8 +183,9 @@ class Trees(Workload):
             world.require(path.startswith(_TREE) or len(runs) <= 1, "trees: a temporary child was restarted", runs)
             for former, run in itertools.pairwise(runs):
                 is_in_turn = former.ended_at <= run.began_at and former.attempt < run.attempt
-                if not is_in_turn and may_be_cut_off(world, run.began_at, run.began_at):
-                    world.reach("trees: two runs overlapped during a cut")  # supervision.md, "Placement"
+                if may_be_cut_off(world, run.began_at, run.began_at):  # the runs may overlap: supervision.md
+                    if former.process is not run.process:
+                        world.reach("trees: a child moved during a cut")
                 else:
                     world.require(is_in_turn, "trees: two runs of a child overlap without a cut", (former, run))
 
