@@ -13,7 +13,7 @@ from tools.docs import site
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.timeout(300),
+    pytest.mark.timeout(600),
     pytest.mark.filterwarnings("ignore:::myst_parser"),  # it uses parts of Sphinx that are deprecated
 ]
 

@@ -2,6 +2,7 @@ import random
 
 import pytest
 
+from fdn.testing.trials import shrink
 from tools.sim import faults
 from tools.sim.disk import DiskConditions
 from tools.sim.faults import KINDS, BadDisk, BadPath, ClockFault, Crash, Cut, Fault, Pause
@@ -109,7 +110,7 @@ def test_shrinking_finds_what_it_takes(needed):
     def fails(some):
         return {schedule[place] for place in needed} <= set(some)
 
-    kept, runs = faults.shrink(schedule, fails)
+    kept, runs = shrink(schedule, fails)
     assert kept == needed
     assert runs < 200
 
@@ -121,6 +122,6 @@ def test_shrinking_ends_when_its_runs_are_used_up():
         asked.append(len(some))
         return len(some) >= 20
 
-    kept, runs = faults.shrink(schedule, fails, runs_max=5)
+    kept, runs = shrink(schedule, fails, runs_max=5)
     assert runs == len(asked) == 5
     assert 20 <= len(kept) <= 40

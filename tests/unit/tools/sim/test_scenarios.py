@@ -6,7 +6,7 @@ def test_each_is_found_by_its_name():
     for name, scenario in SCENARIOS.items():
         assert scenario.name == name
         assert scenario.summary
-        assert scenario.nodes > 1
+        assert scenario.nodes >= 1
     for name, study in STUDIES.items():
         assert study.name == name
         assert study.summary

@@ -17,6 +17,7 @@ __all__ = ("Calls",)
 _EXPECTED = (fdn.NotFound,)
 # A client waits this much longer than its timeout for the node's own error.
 _GRACE_S = 1.0
+_DIAL_S = 0.1  # a cast that took longer may have waited for a connection
 _ITEMS = 6
 
 
@@ -89,6 +90,9 @@ class Calls(Workload):
         async def note(first: int, number: int) -> None:
             self._begin(process, number)
             is_in_order = self._last_casts.get((process, first), -1) < number
+            # A cast whose instance is unreachable goes to another one, later (docs/explanation/delivery.md).
+            sent = self._requests[number].answer
+            is_in_order |= sent is not None and bool(self.world.faults) and self.world.now - sent.ended_at > _DIAL_S
             self.world.require(is_in_order, "calls: casts of one task overtook each other", f"{number} {process.id}")
             self._last_casts[process, first] = number
 

@@ -11,6 +11,7 @@ from tools.sim.cluster.world import Process, Workload, World
 
 __all__ = ("Events",)
 
+_REDIAL_S = 4.0  # twice `links.redial_max_s`
 _CLASSES = ("at_most_once", "at_least_once", "effectively_once")
 
 
@@ -150,6 +151,7 @@ class Events(Workload):
         world = self.world
         if any(it.is_job and it.is_published and it.delivery == "at_most_once" and not it.runs for it in self._events):
             world.reach("events: an at-most-once job was lost")
+        await asyncio.sleep(_REDIAL_S)  # an at-most-once event is lost while a link is down
         first = len(self._events)
         for publisher, delivery in zip(living(world), itertools.cycle(_CLASSES)):
             series = len(self._events)
