@@ -101,6 +101,10 @@ class ActorLedger:
         """Take the ids of the living nodes. The next claim frees an actor whose holder is not among them."""
         self._alive = alive
 
+    def holders(self) -> tuple[str, ...]:
+        """Return no node: a holder that is wrongly taken for dead has an old token, and commits nothing."""
+        return ()
+
     def close(self) -> None:
         """End the timers, because the leadership has ended."""
         self._is_closed = True

@@ -109,6 +109,7 @@ class TenantHost:
         self._early: list[dict[_AskId, TenantAsk]] = [{} for _ in range(PARTITIONS)]  # wait for a leadership or tenant
         self._others_lead = [0] * PARTITIONS  # the newest epoch that another node is known to lead
         self._generations: dict[str, int] = {}
+        self._heard_of: frozenset[str] | None = None
 
     def on_leading(self, led: LedPartition) -> None:
         """Open the tenants that have rows in a partition, and answer the requests that have waited."""
@@ -122,15 +123,26 @@ class TenantHost:
         self._others_lead[partition] = epoch
         self._release(partition)
 
-    def on_members(self, generations: dict[str, int]) -> None:
-        """Take the boot count of each member that is not dead."""
+    def on_members(self, generations: dict[str, int], heard_of: frozenset[str] | None = None) -> None:
+        """Take the boot count of each member that is not dead.
+
+        Args:
+            generations: The boot counts, by node id.
+            heard_of: All known members, while this node is so new that others may still be dialling it.
+        """
         former, self._generations = self._generations, generations
-        if former != generations:
+        former_heard_of, self._heard_of = self._heard_of, heard_of
+        if (former, former_heard_of) != (generations, heard_of):
             steady = frozenset(node for node, it in generations.items() if former.get(node, it) == it)
             for alive in dict.fromkeys((steady, frozenset(generations))):
                 for tenant in [it for hosted in self.hosted.values() for it in hosted.tenants.values()]:
                     with _logged("a tenant has failed at a change of the members"):
-                        tenant.on_members(alive)
+                        self._tell_members(tenant, alive)
+
+    def _tell_members(self, tenant: Tenant, alive: frozenset[str]) -> None:
+        """A new node cannot know that a holder of work is dead, if it has not heard of that holder yet."""
+        unheard = frozenset() if self._heard_of is None else frozenset(tenant.holders()) - self._heard_of
+        tenant.on_members(alive | unheard)
 
     def on_ask(self, sender: str, ask: TenantAsk) -> None:
         """Start a request, or keep it until this node can. The sender repeats a request that is dropped."""
@@ -231,7 +243,7 @@ class TenantHost:
         else:
             hosted.failures.pop(name, None)
             with _logged("a tenant has failed at its start"):
-                tenant.on_members(frozenset(self._generations))
+                self._tell_members(tenant, frozenset(self._generations))
             self._release(led.number)
         del hosted.opening[name]
 

@@ -102,6 +102,7 @@ class PartitionsPart(LogsPart[LedPartition]):
         self._asks = LeaderRequests(
             self._loop, kernel.rng, self.leader_of, self._send_ask, self.watch.doubt, late, _WINDOW_BYTES
         )
+        self._is_new = True
         self._host = TenantHost(
             self._loop, self._node, self.settings, self._tenant, self._pass, self._ask_tenant, self._spawn
         )
@@ -116,6 +117,7 @@ class PartitionsPart(LogsPart[LedPartition]):
         await self._begin(self._store if self._may_store(self._store.path) and not is_needless else None)
         self._gossip()
         self._spawn(self._steward.run())
+        self._spawn(self._await_members())
         if self._holder is not None:
             is_reading = self._store.reading.locked
             watch = ReadWatch(self._loop, self.settings.hang_after_s, is_reading, self._gossip_stuck, self._gossip)
@@ -316,8 +318,19 @@ class PartitionsPart(LogsPart[LedPartition]):
     def on_view(self, view: View) -> None:
         super().on_view(view)
         self._store.log_bytes = 0 if self._disk and self._disk.problem else self.own_settings.log_bytes
-        self._host.on_members({node: it.incarnation[0] for node, it in view.members.items() if it.status not in _GONE})
+        self._tell_members(view)
         self._steward.changed.set()
+
+    def _tell_members(self, view: View) -> None:
+        generations = {node: it.incarnation[0] for node, it in view.members.items() if it.status not in _GONE}
+        self._host.on_members(generations, frozenset(view.members) if self._is_new else None)
+
+    async def _await_members(self) -> None:
+        """Give the members that have outlived this node's former process the time to dial it again."""
+        kernel = self.kernel
+        await asyncio.sleep(kernel.started_at + 2 * kernel.settings.links.redial_max_s - self._loop.time())
+        self._is_new = False
+        self._tell_members(kernel.view())
 
     # -- messages
 

@@ -5,7 +5,7 @@ A tenant is a part with the method `lead(table) -> Tenant`. The leader of a part
 
 import asyncio
 import zlib
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from typing import Final, Protocol
 
 import msgspec
@@ -100,6 +100,9 @@ class Tenant(Protocol):
 
     def on_members(self, alive: frozenset[str]) -> None:
         """Take the ids of the members that are not dead. A restarted member is first missing, and then present."""
+
+    def holders(self) -> Collection[str]:
+        """Return the ids of the nodes whose work would run twice if they were wrongly taken for dead."""
 
     def close(self) -> None:
         """Stop all work, because the leadership has ended."""

@@ -121,6 +121,10 @@ class TreeLedger:
             self._tree_of(child).on_death(child, "lost", f"node {child.record.node_name} has gone", self._wall())
         self._settle(*map(_name_of, gone))
 
+    def holders(self) -> set[str]:
+        """Return the nodes that run children."""
+        return {*self._held}
+
     def close(self) -> None:
         """Cancel the timers."""
         self._greeting.cancel()

@@ -133,6 +133,10 @@ class TaskLeader:
             queue.on_members(self._is_alive, left.__contains__, self._wall())
         self._wake()
 
+    def holders(self) -> set[str]:
+        """Return the nodes that run tasks."""
+        return {it.holder for queue in self.queues.values() for it in queue.ledger.held.values()}
+
     def on_restarts(self) -> None:
         """Free the tasks of the members that have restarted without counting as dead."""
         holders = ((it.holder, it.generation) for queue in self.queues.values() for it in queue.ledger.held.values())

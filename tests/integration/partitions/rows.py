@@ -44,6 +44,9 @@ class RowsTenant:
             raise Denied("closed")
         self.append(item)
 
+    def holders(self):
+        return ()
+
     def on_members(self, alive):
         self.members.append(alive)
 

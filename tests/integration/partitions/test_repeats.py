@@ -350,3 +350,31 @@ def test_the_oldest_answers_are_forgotten_past_the_limit():
         rows = {key: value for key, value in (rows | answers.keep(str(number), b"x" * 52)).items() if value}
     assert len(rows) == 10
     assert [answers.find(it) for it in ("89", "90", "99")] == [None, b"x" * 52, b"x" * 52]
+
+
+@virtual
+async def test_a_restarted_state_node_leaves_work_with_a_worker_that_has_not_dialled_it_yet():
+    slow, runs = fdn.App(), collections.Counter()
+
+    @slow.task()
+    async def bake() -> None:
+        runs["task"] += 1
+        await asyncio.sleep(20)
+
+    @slow.child("oven")
+    async def oven() -> None:
+        runs["child"] += 1
+        await asyncio.Event().wait()
+
+    async with Cluster(1) as cluster:
+        worker = await cluster.start("w1", slow, stateless=True)
+        run = await worker.submit(bake)
+        await worker.spawn(fdn.Supervisor("bakery", fdn.Child(oven)))
+        await cluster.advance(5)
+        await cluster.stop("n1")
+        cluster.cut("n1", "w1")
+        await cluster.start("n1", slow, join=())
+        await cluster.advance(1)
+        cluster.heal()
+        await run.result(60)
+        assert runs == {"task": 1, "child": 1}
