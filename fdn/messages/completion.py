@@ -5,19 +5,17 @@ new input only, so that stored values keep loading. A type that needs neither st
 """
 
 import dataclasses
-import datetime
-import decimal
 import functools
 import logging
 import typing
-import uuid
 from collections.abc import Callable
-from typing import Annotated, Any, Final, TypeAlias
+from typing import Annotated, Any, TypeAlias
 
 import msgspec
 import msgspec.inspect as kinds
 
-from fdn.messages.descriptions import Constrained, RecordType, describe, pydantic_fields, types_in
+from fdn.messages.bounds import outline_of, violations
+from fdn.messages.descriptions import Constrained, RecordType, classes_of, describe, pydantic_fields, types_in
 from fdn.messages.models import validator_of
 
 __all__ = ("CompletingDecoder", "completing")
@@ -25,26 +23,6 @@ __all__ = ("CompletingDecoder", "completing")
 _Completion: TypeAlias = Callable[[Any], Any]
 _D = typing.TypeVar("_D", bound="msgspec.msgpack.Decoder[Any] | msgspec.json.Decoder[Any]")
 _log = logging.getLogger(__name__)
-_CLASSES: Final[dict[type, type]] = {
-    kinds.BoolType: bool,
-    kinds.IntType: int,
-    kinds.FloatType: float,
-    kinds.StrType: str,
-    kinds.BytesType: bytes,
-    kinds.DecimalType: decimal.Decimal,
-    kinds.UUIDType: uuid.UUID,
-    kinds.DateTimeType: datetime.datetime,
-    kinds.DateType: datetime.date,
-    kinds.TimeType: datetime.time,
-    kinds.TimeDeltaType: datetime.timedelta,
-    kinds.ListType: list,
-    kinds.SetType: set,
-    kinds.FrozenSetType: frozenset,
-    kinds.VarTupleType: tuple,
-    kinds.TupleType: tuple,
-    kinds.DictType: dict,
-    kinds.TypedDictType: dict,
-}
 
 
 class _Refusal(ValueError):
@@ -92,8 +70,10 @@ class _Builder:
                 return _in_turn(self.build(kind.type, checks), _check_of(kind))
             case kinds.Metadata():
                 return self.build(kind.type, checks)
+            case kinds.CustomType():
+                return functools.partial(_within_bounds, outline_of(kind))
             case kinds.UnionType():
-                members = {cls: self.build(it, checks) for it in kind.types for cls in _classes_of(it)}
+                members = {cls: self.build(it, checks) for it in kind.types for cls in classes_of(it)}
                 return lambda value: (members.get(type(value)) or _same)(value)
             case kinds.CollectionType():
                 item = self.build(kind.item_type, checks) or _same
@@ -108,7 +88,7 @@ class _Builder:
 
     def _has_work(self, kind: kinds.Type) -> bool:
         is_checked = isinstance(kind, Constrained) or pydantic_fields(kind) is not None
-        return (self._is_new and is_checked) or bool(_defaults_of(kind))
+        return (self._is_new and (is_checked or outline_of(kind) is not None)) or bool(_defaults_of(kind))
 
     def _record(self, kind: RecordType, checks: bool) -> _Completion:
         is_class = isinstance(kind, kinds.StructType | kinds.DataclassType)
@@ -131,13 +111,14 @@ class _Builder:
                     object.__setattr__(value, name, make())
             for name, step in fields:
                 held = getattr(value, name, None)
-                if type(held) in classes[name] and held is not declared.get(name):
+                if (type(held) in classes[name] or name in stand_ins) and held is not declared.get(name):
                     put(value, name, _at(name, step, held))
             return value
 
         # No check applies to the program's own values: a default, or another class from `__post_init__`.
         declared = {it.name: it.default for it in kind.fields}
-        classes = {it.name: _classes_of(it.type) for it in kind.fields}
+        classes = {it.name: classes_of(it.type) for it in kind.fields}
+        stand_ins = {it.name for it in kind.fields if isinstance(it.type, kinds.CustomType)}
         put = msgspec.structs.force_setattr if isinstance(kind, kinds.StructType) else object.__setattr__
         complete: _Completion = complete_map if isinstance(kind, kinds.TypedDictType) else complete_tuple
         if is_class:
@@ -163,23 +144,17 @@ def _at(place: Any, complete: _Completion, value: Any) -> Any:
         raise
 
 
-def _classes_of(kind: Any) -> list[Any]:
-    """Return the classes of a type's decoded values."""
-    if isinstance(kind, kinds.Metadata):
-        return _classes_of(kind.type)
-    if isinstance(kind, kinds.UnionType):
-        return [cls for it in kind.types for cls in _classes_of(it)]
-    if isinstance(kind, kinds.LiteralType):
-        return [*map(type, kind.values)]
-    if isinstance(kind, kinds.AnyType):
-        return [*_CLASSES.values()]
-    cls = _CLASSES.get(type(kind)) or getattr(kind, "cls", None)
-    return [typing.get_origin(cls) or cls]
+def _within_bounds(outline: kinds.Type | None, value: Any) -> Any:
+    for reason, path in violations(outline, value):
+        refusal = _Refusal(reason)
+        refusal.path = path
+        raise refusal
+    return value
 
 
 def _markers_of(kind: Any) -> dict[str, Any]:
     """Return the `FieldInfo` that msgspec takes for the default of a pydantic dataclass's field."""
-    fields = dataclasses.fields(*_classes_of(kind)) if pydantic_fields(kind) else ()
+    fields = dataclasses.fields(*classes_of(kind)) if pydantic_fields(kind) else ()
     return {it.name: it.default for it in fields if hasattr(it.default, "is_required")}
 
 
@@ -187,7 +162,7 @@ def _defaults_of(kind: Any) -> list[tuple[str, Any, Callable[[], Any]]]:
     """Return the name, the value that shows its absence, and the maker of each default that msgspec does not store."""
     if not isinstance(kind, kinds.DataclassType):
         return []
-    [cls], markers = _classes_of(kind), _markers_of(kind)
+    [cls], markers = classes_of(kind), _markers_of(kind)
     defaults: list[tuple[str, Any, Callable[[], Any]]] = []
     for field in dataclasses.fields(cls):
         if field.name in markers and not field.default.is_required():  # type: ignore[union-attr]
@@ -212,7 +187,7 @@ def _refusing(annotation: Any) -> _Completion:
 
 def _check_of(kind: Constrained) -> _Completion | None:
     """Let pydantic check the outermost level only, because it knows no Struct, and the inner levels are complete."""
-    classes = _classes_of(kind)
+    classes = classes_of(kind)
     is_scalar = not any(isinstance(it, RecordType | Constrained | kinds.CustomType) for it in types_in(kind.type))
     base = kind.annotation if is_scalar else classes[0] if classes in ([list], [set], [tuple], [dict]) else Any
     try:
@@ -224,7 +199,7 @@ def _check_of(kind: Constrained) -> _Completion | None:
 
 
 def _rebuilder_of(kind: Any) -> _Completion:
-    [cls], markers = _classes_of(kind), _markers_of(kind)
+    [cls], markers = classes_of(kind), _markers_of(kind)
     names = [it.name for it in dataclasses.fields(cls) if it.init]
     check = _refusing(kind.cls)
 

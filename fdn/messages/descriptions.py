@@ -4,10 +4,13 @@ A description is the tree of `msgspec.inspect`. That tree omits pydantic's const
 A pydantic model is a leaf, because pydantic validates and describes it.
 """
 
+import datetime
+import decimal
 import sys
 import types
 import typing
-from collections.abc import Iterator, Mapping
+import uuid
+from collections.abc import Callable, Iterator, Mapping
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -16,12 +19,41 @@ import msgspec.inspect as kinds
 from fdn.messages.models import decodable
 from fdn.values import annotations
 
-__all__ = ("Constrained", "RecordType", "describe", "pydantic_fields", "types_in")
+__all__ = (
+    "Constrained",
+    "RecordType",
+    "classes_of",
+    "describe",
+    "is_union",
+    "pydantic_fields",
+    "types_in",
+    "unwrapped",
+)
 
 RecordType: typing.TypeAlias = kinds.StructType | kinds.DataclassType | kinds.TypedDictType | kinds.NamedTupleType
 _WRAPPERS: Final = ("Required", "NotRequired", "ReadOnly", "Final")  # of `typing` and `typing_extensions`
 # These classes of pydantic change how a value is written. Outside a model, fdn writes the plain value.
 _ENCODINGS: Final = ("EncodedBytes", "EncodedStr", "Json")
+_CLASSES: Final[dict[type, type]] = {
+    kinds.BoolType: bool,
+    kinds.IntType: int,
+    kinds.FloatType: float,
+    kinds.StrType: str,
+    kinds.BytesType: bytes,
+    kinds.DecimalType: decimal.Decimal,
+    kinds.UUIDType: uuid.UUID,
+    kinds.DateTimeType: datetime.datetime,
+    kinds.DateType: datetime.date,
+    kinds.TimeType: datetime.time,
+    kinds.TimeDeltaType: datetime.timedelta,
+    kinds.ListType: list,
+    kinds.SetType: set,
+    kinds.FrozenSetType: frozenset,
+    kinds.VarTupleType: tuple,
+    kinds.TupleType: tuple,
+    kinds.DictType: dict,
+    kinds.TypedDictType: dict,
+}
 
 
 class Constrained(kinds.Metadata, kw_only=True):
@@ -55,6 +87,20 @@ def types_in(description: kinds.Type, *, only_required: bool = False) -> Iterato
             waiting += (it.type for it in getattr(kind, "fields", ()) if it.required or not only_required)
 
 
+def classes_of(kind: Any) -> list[Any]:
+    """Return the classes of a type's decoded values."""
+    if isinstance(kind, kinds.Metadata):
+        return classes_of(kind.type)
+    if isinstance(kind, kinds.UnionType):
+        return [cls for it in kind.types for cls in classes_of(it)]
+    if isinstance(kind, kinds.LiteralType):
+        return [*map(type, kind.values)]
+    if isinstance(kind, kinds.AnyType):
+        return [*_CLASSES.values()]
+    cls = _CLASSES.get(type(kind)) or getattr(kind, "cls", None)
+    return [typing.get_origin(cls) or cls]
+
+
 def pydantic_fields(kind: kinds.Type) -> Mapping[str, Any] | None:
     """Return the `FieldInfo` of each field of a pydantic dataclass, or None for any other type."""
     if not isinstance(kind, kinds.DataclassType):
@@ -65,15 +111,15 @@ def pydantic_fields(kind: kinds.Type) -> Mapping[str, Any] | None:
 
 def _constrained(kind: Any, annotation: Any, bound: Mapping[Any, Any], seen: dict[Any, RecordType]) -> Any:
     """Return `kind` with the constraints of its annotation. `bound` has the arguments of its generic class."""
-    annotation, metadata = _unwrapped(annotations.resolved(annotation, bound))
+    annotation, metadata = unwrapped(annotations.resolved(annotation, bound))
     inner = kind.type if isinstance(kind, kinds.Metadata) else kind
     arguments = [it for it in typing.get_args(annotation) if it is not msgspec.UnsetType]
-    if isinstance(inner, RecordType) and not _is_union(annotation):
+    if isinstance(inner, RecordType) and not is_union(annotation):
         if inner.cls not in seen:
             seen[inner.cls] = inner  # before its fields, which may refer to it
             _constrain_fields(inner, seen)
         inner = seen[inner.cls]
-    elif _is_union(annotation):
+    elif is_union(annotation):
         members = getattr(inner, "types", (inner,))
         if len(members) != len(arguments):  # msgspec has merged or flattened some
             members = [kinds.type_info(it) for it in arguments]
@@ -106,13 +152,19 @@ def _constrain_fields(record: RecordType, seen: dict[Any, RecordType]) -> None:
         field.type = _constrained(field.type, hint, bound, seen)
 
 
-def _unwrapped(annotation: Any) -> tuple[Any, tuple[Any, ...]]:
-    """Return an annotation without `Annotated`, `NewType` and the like, and its metadata for pydantic."""
+def _is_for_pydantic(metadata: Any) -> bool:
+    families = {it.__module__.partition(".")[0] for it in type(metadata).__mro__}
+    is_known = bool(families & {"pydantic", "annotated_types"}) or hasattr(metadata, "__get_pydantic_core_schema__")
+    return is_known and type(metadata).__name__ not in _ENCODINGS
+
+
+def unwrapped(annotation: Any, is_wanted: Callable[[Any], bool] = _is_for_pydantic) -> tuple[Any, tuple[Any, ...]]:
+    """Return an annotation without `Annotated`, `NewType` and the like, and the wanted part of its metadata."""
     metadata: tuple[Any, ...] = ()
     while True:
         origin = typing.get_origin(annotation)
         if origin is Annotated:
-            metadata = (*filter(_is_for_pydantic, annotation.__metadata__), *metadata)
+            metadata = (*filter(is_wanted, annotation.__metadata__), *metadata)
             annotation = annotation.__origin__
         elif getattr(origin, "_name", "") in _WRAPPERS:
             [annotation] = typing.get_args(annotation)
@@ -122,11 +174,6 @@ def _unwrapped(annotation: Any) -> tuple[Any, tuple[Any, ...]]:
             return annotation, metadata
 
 
-def _is_for_pydantic(metadata: Any) -> bool:
-    families = {it.__module__.partition(".")[0] for it in type(metadata).__mro__}
-    is_known = bool(families & {"pydantic", "annotated_types"}) or hasattr(metadata, "__get_pydantic_core_schema__")
-    return is_known and type(metadata).__name__ not in _ENCODINGS
-
-
-def _is_union(annotation: Any) -> bool:
+def is_union(annotation: Any) -> bool:
+    """Return whether an annotation is a union, in either spelling."""
     return typing.get_origin(annotation) in (typing.Union, types.UnionType)

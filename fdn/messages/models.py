@@ -14,7 +14,7 @@ from typing import Any, ClassVar, Final
 import msgspec
 import msgspec.inspect
 
-__all__ = ("decodable", "dump_model", "is_model", "load_model", "reads_own_aliases", "validator_of")
+__all__ = ("decodable", "dump_model", "is_model", "load_model", "reads_own_aliases", "stand_in_for", "validator_of")
 
 _ERRORS_SHOWN: Final = 3
 # A strict model raises these errors for the text or list that stands for a UUID, a date, an Enum or a set on the wire.
@@ -33,6 +33,7 @@ class _StandIn(metaclass=_AcceptsAll):
     """Stands in for a type that pydantic can decode and msgspec cannot, such as a union of models."""
 
     original: ClassVar[Any]
+    may_have_bounds: ClassVar[bool]  # false for a leaf of an outline
 
 
 def is_model(kind: object) -> bool:
@@ -48,10 +49,15 @@ def decodable(kind: Any) -> Any:
     try:
         msgspec.inspect.type_info(kind)
     except TypeError:
-        stand_in: Any = _AcceptsAll("model", (_StandIn,), {"original": kind})
+        stand_in = stand_in_for(kind)
         _model_validator(stand_in)  # raises if pydantic cannot decode it either
         return stand_in
     return kind
+
+
+def stand_in_for(kind: Any, *, may_have_bounds: bool = True) -> Any:
+    """Return a class that makes pydantic validate and describe the annotation `kind`."""
+    return _AcceptsAll("model", (_StandIn,), {"original": kind, "may_have_bounds": may_have_bounds})
 
 
 def dump_model(model: Any, *, for_json: bool = False) -> Any:

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import msgspec.inspect as kinds
 
+from fdn.messages.bounds import outline_of
 from fdn.messages.descriptions import Constrained, RecordType, describe
 from fdn.messages.models import is_model
 from fdn.services.schema import forms
@@ -163,6 +164,8 @@ class _SchemaWriter:
                 keys = forms.keys_of(self.schema(kind.key_type), lambda it: self.describer.definitions[_reference(it)])
                 values = self.schema(kind.value_type)
                 return {"type": "object", "additionalProperties": values, **keys, **_lengths(kind, "Properties")}
+            case kinds.CustomType() if outline := outline_of(kind):
+                return self.schema(outline)
             case kinds.CustomType() if is_model(kind.cls):
                 from fdn.services.schema.model_schemas import schema_of
 

@@ -2,13 +2,15 @@
 
 import dataclasses
 from pathlib import Path
-from typing import Annotated, Generic, TypeVar
+from typing import Annotated, Generic, Literal, TypeVar
 
 import msgspec
 import pydantic
 import pytest
 
 import fdn
+from fdn.messages.payloads import decode, decoder_of, encode, signature_of, wire
+from fdn.services.schema.json_schema import TypeDescriber
 from fdn.services.tasks.decisions import granting
 from fdn.testing import Cluster, virtual
 from tools.sim.values import play_seeds
@@ -32,6 +34,53 @@ class Order(msgspec.Struct):
     pages: dict[str, Page[pydantic.PositiveInt]] = {}
     refund: Refund | None = None
     code: Annotated[str, pydantic.AfterValidator(str.upper)] = ""
+
+
+class Cat(pydantic.BaseModel):
+    lives: int
+
+
+class Dog(pydantic.BaseModel):
+    tricks: int
+
+
+Count = Annotated[int, msgspec.Meta(gt=0)]
+Name = Annotated[str, msgspec.Meta(min_length=3)]
+CAT = {"lives": 9}
+
+
+@dataclasses.dataclass
+class Kennel:
+    pet: Cat | Dog
+    tags: Annotated[list[str], msgspec.Meta(min_length=1)] = dataclasses.field(default_factory=list)
+    size: Count = 0
+    parent: "Kennel | None" = None
+
+
+@pytest.mark.parametrize(
+    ("kind", "right", "wrong", "reason", "keyword"),
+    [
+        (tuple[Count, Cat | Dog], ["1", CAT], [0, CAT], r">= 1 - at `\$\[0\]`", "exclusiveMinimum"),
+        (Annotated[list[Cat | Dog], msgspec.Meta(max_length=1)], [CAT], [CAT, CAT], "length <= 1", "maxItems"),
+        (dict[Name, Cat | Dog], {"tom": CAT}, {"t": CAT}, "length >= 3", "additionalProperties"),
+        (Name | Literal["x"] | Cat | Dog, "x", "y", "length >= 3", "minLength"),
+        (Page[Count] | Cat, {"items": [1]}, {"items": [1, 0]}, r"\$.items\[1\]", "exclusiveMinimum"),
+        (Kennel | Cat, {"pet": CAT}, {"pet": CAT, "parent": {"pet": CAT, "size": -1}}, "parent.size", "minItems"),
+    ],
+)
+def test_a_bound_beside_a_union_of_models_holds_for_new_input_only(kind, right, wrong, reason, keyword):
+    def handler(value: kind, other: int = 0): ...
+
+    adapter, describer = pydantic.TypeAdapter(kind), TypeDescriber()
+    assert decode(wire(encode(right)), decoder_of(kind, checks=True)) == adapter.validate_python(right)
+    assert decode(wire(encode(wrong)), decoder_of(kind)) == adapter.validate_python(wrong)
+    with pytest.raises(fdn.BadRequest, match=reason):
+        decode(wire(encode(wrong)), decoder_of(kind, checks=True))
+    with pytest.raises(fdn.BadRequest, match="Expected"):
+        signature_of("handler", handler).arguments(wire(encode({"value": wrong})))
+    schema = repr([describer.describe(kind), describer.definitions])
+    assert keyword in schema
+    assert "lives" in schema
 
 
 @pytest.mark.slow
