@@ -64,7 +64,7 @@ def canonical(value: Any, shape: ValueShape | None, *, keeps_types: bool) -> Any
     """Return the one spelling of a plain value. Equal values then have an equal `repr`.
 
     Args:
-        keeps_types: Whether 1 and 1.0 differ, if the function gets them as they are.
+        keeps_types: Whether 1 and 1.0 differ, if the function gets them as they are, or as a `Decimal`.
     """
     shape = shape or _ANY
 
@@ -79,17 +79,18 @@ def canonical(value: Any, shape: ValueShape | None, *, keeps_types: bool) -> Any
         return sorted({repr(it): it for it in items}.values(), key=repr) if shape.is_set else items
     if shape.scalar:
         with contextlib.suppress(ValueError, ArithmeticError):  # the value belongs to another member of a union
-            value = _typed(value, shape.scalar)
+            value = _typed(value, shape.scalar, keeps_digits=keeps_types)
     if isinstance(value, float) and value.is_integer():
         return value + 0.0 if keeps_types else int(value)  # the sum has no negative zero
     return value
 
 
-def _typed(value: Any, scalar: str) -> Any:
+def _typed(value: Any, scalar: str, *, keeps_digits: bool) -> Any:
     if scalar == "float":
         return msgspec.convert(value, float)
     if scalar == "decimal":
-        return str(msgspec.convert(value, decimal.Decimal).normalize(_EXACT))
+        number = msgspec.convert(value, decimal.Decimal)
+        return str(number if keeps_digits else number.normalize(_EXACT))
     if scalar == "uuid":
         return str(msgspec.convert(value, uuid.UUID))
     moment = msgspec.convert(value, datetime.datetime)

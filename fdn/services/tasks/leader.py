@@ -97,7 +97,7 @@ class TaskLeader:
         self._timer_at = math.inf
         self._is_closed = False
         self._greeted_at = self._loop.time() + _GREETING_S * (table.epoch > 1)
-        self._warned: set[str] = set()
+        self._warned: set[tuple[str, str]] = set()  # a name, and the option that the warning was about
         self.began_at = self._turned_at = wall()
 
     def answer(self, sender: str, request: bytes) -> "asyncio.Future[bytes]":
@@ -487,8 +487,7 @@ class TaskLeader:
                 queue = self.queues[name]
                 queue.step(now)
                 self._answer_waits(name, queue)
-                if queue.mixed_headers and name not in self._warned:
-                    self._warn_of_merge(name, queue.mixed_headers)
+                self._warn_of_headers(name, queue)
                 self._step_at[name] = queue.next_step_at()
                 self._checkpoint()
             if self._limits.step_at <= now:
@@ -503,10 +502,19 @@ class TaskLeader:
             pause_s = 0.0 if at <= now else min(at - now + 1e-5, _RECHECK_S)
             self._timer, self._timer_at = self._loop.call_later(pause_s, self.on_clock, context=self._context), at
 
-    def _warn_of_merge(self, name: str, headers: list[str]) -> None:
-        self._warned.add(name)
-        text = 'task %s has merged submissions that differ in the header %s; to keep them apart, add "%s" to unique='
-        _log.warning(text, name, ", ".join(headers), HEADER + headers[0], extra={"task": name})
+    def _warn_of_headers(self, name: str, queue: TaskQueue) -> None:
+        if (headers := queue.mixed_headers) and (name, "unique") not in self._warned:
+            self._warned.add((name, "unique"))
+            text = (
+                "task %s has merged submissions that differ in the header %s; to keep them apart, "
+                'add "%s" to unique= of @app.task. A text in unique= of submit is a literal key: '
+                "put the header's value into it"
+            )
+            _log.warning(text, name, ", ".join(headers), HEADER + headers[0], extra={"task": name})
+        if (header := queue.granter.keys.missing_header) and (name, "per") not in self._warned:
+            self._warned.add((name, "per"))
+            text = 'task %s has per="%s", but a submission lacks that header; all such submissions share one key'
+            _log.warning(text, name, HEADER + header, extra={"task": name})
 
     def _next_step_at(self) -> float:
         return min(min(self._step_at.values(), default=math.inf), self._limits.step_at)

@@ -229,10 +229,11 @@ class Model:
         self._drop_stale_retry(task)
 
     def _drop_stale_retry(self, task: Task) -> None:
-        """A retry with older arguments does not hold a debounced submission up."""
+        """A retry with older arguments does not hold a debounced submission up. The later expiry holds."""
         first, *later = self._line(self.names[task.name], task.unique_key) or [task]
-        is_stale = any(it.debounced_as > max(first.number, first.debounced_as) for it in later)
-        if is_stale and first.errors and first.state != "running":
+        newer = [it for it in later if it.debounced_as > max(first.number, first.debounced_as)]
+        if newer and first.errors and first.state != "running":
+            newer[-1].expires_at = max(newer[-1].expires_at, first.expires_at)
             self._end(first, "cancelled")
 
     def cancel(self, name: str, id: str) -> bool:

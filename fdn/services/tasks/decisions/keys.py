@@ -13,7 +13,7 @@ import msgspec
 from fdn.services.tasks.arguments import key_digests
 from fdn.services.tasks.decisions.ledger import KEY_TIMER, TaskLedger
 from fdn.services.tasks.decisions.spellings import KeySpellings
-from fdn.services.tasks.records import TaskRecord
+from fdn.services.tasks.records import HEADER, TaskRecord
 
 __all__ = ("KeyLimits",)
 
@@ -21,9 +21,14 @@ _UNBLOCKED_MAX: Final = 256
 
 
 class KeyLimits:
-    """Decides which waiting tasks of one name stand in the queue."""
+    """Decides which waiting tasks of one name stand in the queue.
+
+    Attributes:
+        missing_header: The header that `per` names, once a task has lacked it.
+    """
 
     def __init__(self, ledger: TaskLedger) -> None:
+        self.missing_header = ""
         self._ledger = ledger
         self._running = collections.Counter(record.key for record in ledger.held.values())
         self._spellings = KeySpellings(ledger, "per", self._is_used)
@@ -33,6 +38,8 @@ class KeyLimits:
         policy = self._ledger.row.policy
         if not policy.per:
             return ""
+        if policy.per.startswith(HEADER) and (header := policy.per.removeprefix(HEADER)) not in (record.headers or {}):
+            self.missing_header = header
         return self._spellings.key_for(*key_digests(record, self._ledger.arguments(record, (policy.per,)), policy))
 
     def follow_options(self, record: TaskRecord) -> None:

@@ -610,9 +610,13 @@ class TaskQueue:
         self._keys.give_up(twin)
 
     def _drop_stale_retry(self, key: str, now: float) -> None:
-        """Cancel the task of a unique key whose retry would hold newer arguments up."""
+        """Cancel the task of a unique key whose retry would hold newer arguments up. The later expiry holds."""
         if key and (found := self.unique.stale_retry(key)) is not None:
             stale, newer = found
+            if newer.expires_at:
+                self.ledger.take_out(newer)
+                newer.expires_at = stale.expires_at and max(stale.expires_at, newer.expires_at)
+                self.ledger.put_in(newer)
             text = f"task {self.ledger.name} {stale.id} has failed, and the newer task {newer.id} replaces its retry"
             self.cancel(stale.id, now, error=Cancelled(text, hint="wait for the newer task", replaced_by=newer.id))
 

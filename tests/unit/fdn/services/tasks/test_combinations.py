@@ -91,7 +91,8 @@ class Model(pydantic.BaseModel):
         (float | None, 0.0, -0.0, None),
         (int | float, 1, 1, 1.0),
         (tuple[float, int], (1.0, 2), [1, 2], [1, 3]),
-        (decimal.Decimal, decimal.Decimal("1.50"), 1.5, "1.500000000000000000000000000000001"),
+        (decimal.Decimal, decimal.Decimal("1.5"), 1.5, "1.500000000000000000000000000000001"),
+        (decimal.Decimal, decimal.Decimal("1.0"), "10e-1", decimal.Decimal("1.000")),
         (uuid.UUID, ID, str(ID).upper(), uuid.UUID(int=1)),
         (datetime.datetime, NOON, "2030-01-31T13:00:00+01:00", "2030-01-31T12:00:00"),
         (list[Order], [Order({"a", "b"})], [{"tags": ["b", "a"]}], [{"tags": ["a", "b"], "notes": ["x"]}]),
@@ -120,6 +121,14 @@ def test_a_stored_key_is_the_digest_of_version_0_3_0(value, key, unique):
     record = leader.queue.ledger.get("a")
     own = new_task("work", leader.definition, (value, 1), {}, lambda: NOW)
     assert (record.key, record.unique, own.unique) == (key, unique, unique)
+
+
+def test_decimals_with_other_digits_share_a_limit():
+    leader = Leader(decimal.Decimal, per="key", concurrency=1)
+    leader.pull()
+    for id, key in (("a", "1.0"), ("b", "1.000"), ("c", "2")):
+        leader.submit(id, decimal.Decimal(key))
+    assert leader.pull() == ["a", "c"]
 
 
 def test_the_links_of_spellings_end_with_their_tasks():
@@ -192,4 +201,45 @@ async def test_a_replaced_retry_has_the_newer_result_and_a_merge_across_tenants_
         may_fail.set()
         assert (await first.result(timeout=10), await first.status()) == (2, "cancelled")
     (warning,) = (it.getMessage() for it in caplog.records if it.levelno == logging.WARNING and "merged" in it.msg)
-    assert 'add "header:tenant" to unique=' in warning
+    assert 'add "header:tenant" to unique= of @app.task' in warning
+    assert "unique= of submit is a literal key" in warning
+
+
+@pytest.mark.parametrize(
+    ("older", "newer", "state"),
+    [(None, 3, "succeeded"), (60, 3, "succeeded"), (3, 60, "succeeded"), (3, None, "succeeded"), (6, 3, "cancelled")],
+)
+@virtual
+async def test_a_task_that_replaces_a_retry_takes_the_later_expiry(older, newer, state):
+    app = fdn.App()
+
+    @app.task(unique="page", debounce=0, retries=3)
+    async def reindex(page: str, version: int) -> int:
+        await asyncio.sleep(1)
+        return 6 // version
+
+    async with Cluster(1, app=app) as cluster:
+        first = await cluster[0].submit(reindex, "home", 0, expires=older)
+        await asyncio.sleep(0.5)
+        await cluster[0].tasks.pause(reindex)
+        second = await cluster[0].submit(reindex, "home", 2, expires=newer)
+        await asyncio.sleep(10)
+        await cluster[0].tasks.resume(reindex)
+        await asyncio.sleep(10)
+        assert (await first.status(), await second.status()) == ("cancelled", state)
+
+
+@pytest.mark.parametrize(("per", "count"), [("header:tenant", 0), ("header:tennant", 1)])
+@virtual
+async def test_a_header_in_per_that_tasks_lack_warns_once(caplog, per, count):
+    app = fdn.App()
+
+    @app.task(per=per, concurrency=1, unique=["header:tenant"])
+    async def reindex(page: str) -> str:
+        return page
+
+    async with Cluster(1, app=app) as cluster:
+        with fdn.headers({"tenant": "acme"}):
+            runs = [await cluster[0].submit(reindex, page, after=1) for page in "ab"]
+        assert [await it.result(timeout=10) for it in runs] == ["a", "b"]
+    assert sum(f'per="{per}", but a submission lacks' in it for it in caplog.messages) == count
