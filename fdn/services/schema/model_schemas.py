@@ -1,6 +1,7 @@
 """Pydantic's own schemas, corrected to what fdn sends. Only a program with pydantic imports this module."""
 
 import enum
+import logging
 from typing import Annotated, Any, Literal
 
 import pydantic
@@ -13,6 +14,7 @@ from fdn.services.schema.forms import REF, Schema
 
 __all__ = ("constraints_of", "schema_of")
 
+_log = logging.getLogger(__name__)
 _CONSTRAINTS = (
     *("minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum", "multipleOf", "pattern", "description"),
     *("minLength", "maxLength", "minItems", "maxItems", "minProperties", "maxProperties"),
@@ -32,6 +34,9 @@ def schema_of(annotation: Any, *, is_result: bool) -> tuple[Schema, dict[str, Sc
             mode=mode,
         )
     except pydantic.PydanticUserError:
+        return {}, {}
+    except Exception as error:  # such as from a model's own hook; the node's other signatures must survive it
+        _log.warning("pydantic cannot describe %r, so its schema allows any value: %r", annotation, error)
         return {}, {}
     return holder["items"], holder.get("$defs", {})
 
@@ -62,6 +67,12 @@ class _Generator(GenerateJsonSchema):
         if "contentEncoding" in found and "format" in found:  # `Base64Bytes`: the model decodes the text itself
             kept = {key: it for key, it in found.items() if key not in ("contentEncoding", "pattern")}
             return kept | {"x-encoded": True}
+        return found
+
+    def default_schema(self, schema: Any) -> Schema:
+        found = super().default_schema(schema)
+        if "'$ref':" in repr(found.get("default")):  # pydantic would follow that key as a reference
+            del found["default"]
         return found
 
     def int_schema(self, schema: Any) -> Schema:

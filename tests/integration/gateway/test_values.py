@@ -83,6 +83,24 @@ def test_a_bound_beside_a_union_of_models_holds_for_new_input_only(kind, right, 
     assert "lives" in schema
 
 
+def test_a_default_with_the_key_ref_is_no_reference():
+    class Link(pydantic.BaseModel):
+        targets: list[dict[str, str]] = [{"$ref": "elsewhere"}]
+        weight: int = 1
+
+    (describer := TypeDescriber()).describe(Link)
+    fields = describer.definitions["Link"]["properties"]
+    assert (fields["targets"]["type"], fields["weight"]["default"]) == ("array", 1)
+
+
+def test_a_model_that_pydantic_cannot_describe_loses_only_its_own_schema(caplog):
+    class Odd(pydantic.BaseModel, json_schema_extra=lambda schema: schema["absent"]):
+        size: int
+
+    assert TypeDescriber().describe(tuple[Odd, str])["prefixItems"] == [{}, {"type": "string"}]
+    assert "pydantic cannot describe" in caplog.text
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_generated_values_cross_every_border_unchanged():
