@@ -52,7 +52,7 @@ class LeasedRun:
 
     def renew(self) -> None:
         """Begin the lease anew."""
-        expired = WorkerGone(f"worker {self.worker.peer} has not renewed its lease", is_crash=True)
+        expired = WorkerGone(f"{self.worker.title} has not renewed its lease", is_crash=True)
         self.end_in(self.lease_s, expired)
 
     def end_in(self, seconds: float, outcome: Exception) -> None:
@@ -74,6 +74,8 @@ class PollingWorker(RemoteWorker):
 
     def __init__(self, workers: "PollingWorkers", name: str, peer: str, options: dict[str, Any]) -> None:
         super().__init__(name, peer, workers.start)
+        key = peer.removesuffix("-http")  # empty without tokens
+        self.title = f"the HTTP worker of {name}" + (f" with the key {key}" if key else "")
         self.refusal: BaseException | None = None
         self._workers = workers
         self._options = options
@@ -124,7 +126,7 @@ class PollingWorker(RemoteWorker):
         self._workers.leased[leased.id] = leased
         self._offered.append(leased)
         self._changed.set()
-        leased.end_in(_POLL_S, WorkerGone(f"worker {self.peer} does not poll", is_crash=False, is_begun=False))
+        leased.end_in(_POLL_S, WorkerGone(f"{self.title} does not poll", is_crash=False, is_begun=False))
         try:
             outcome = await asyncio.shield(leased.outcome)
         except asyncio.CancelledError:
@@ -147,7 +149,7 @@ class PollingWorker(RemoteWorker):
         self._changed.set()
         self.leave()
         for leased in [it for it in self._workers.leased.values() if it.worker is self]:
-            leased.end(WorkerGone(f"worker {self.peer} is refused", is_crash=False))
+            leased.end(WorkerGone(f"{self.title} is refused", is_crash=False))
 
     def leave(self) -> None:
         """Take no further run."""
