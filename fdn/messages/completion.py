@@ -1,7 +1,8 @@
-"""Does to a decoded value what msgspec leaves undone: it stores dataclasses' defaults, and runs pydantic's checks.
+"""Does to a decoded value what msgspec leaves undone: it stores dataclasses' defaults, and checks constraints.
 
 msgspec leaves a default on the dataclass itself, and then encodes the instance without that field. The checks apply to
 new input only, so that stored values keep loading. A type that needs neither step has no completion, and costs nothing.
+No validator runs outside a model, because it could change a value that its sender has validated already.
 """
 
 import dataclasses
@@ -48,53 +49,48 @@ class CompletingDecoder:
 
 def completing(decoder: _D, *, checks: bool = False) -> _D:
     """Return a decoder that completes its values, or `decoder` itself if they need nothing."""
-    complete = _Builder(checks).build(describe(decoder.type), checks)
+    complete = _Builder(checks).build(describe(decoder.type))
     return decoder if complete is None else typing.cast(_D, CompletingDecoder(decoder, complete))
 
 
 class _Builder:
-    """Makes the completion of a description.
-
-    `checks` is off within a pydantic dataclass, which checks its own fields. It passes over each class within it.
-    """
+    """Makes the completion of a description."""
 
     def __init__(self, is_new: bool) -> None:
         self._is_new = is_new
-        self._records: dict[tuple[int, bool], _Completion] = {}
+        self._records: dict[int, _Completion] = {}
 
-    def build(self, kind: Any, checks: bool) -> _Completion | None:
+    def build(self, kind: Any) -> _Completion | None:
         if not any(map(self._has_work, types_in(kind))):
             return None
         match kind:
-            case Constrained() if checks:
-                return _in_turn(self.build(kind.type, checks), _check_of(kind))
+            case Constrained() if self._is_new:
+                return _in_turn(self.build(kind.type), _check_of(kind))
             case kinds.Metadata():
-                return self.build(kind.type, checks)
+                return self.build(kind.type)
             case kinds.CustomType():
                 return functools.partial(_within_bounds, outline_of(kind))
             case kinds.UnionType():
-                members = {cls: self.build(it, checks) for it in kind.types for cls in classes_of(it)}
+                members = {cls: self.build(it) for it in kind.types for cls in classes_of(it)}
                 return lambda value: (members.get(type(value)) or _same)(value)
             case kinds.CollectionType():
-                item = self.build(kind.item_type, checks) or _same
+                item = self.build(kind.item_type) or _same
                 return lambda value: type(value)([_at(at, item, it) for at, it in enumerate(value)])
             case kinds.TupleType():
-                places = [self.build(it, checks) or _same for it in kind.item_types]
+                places = [self.build(it) or _same for it in kind.item_types]
                 return lambda value: tuple(_at(at, places[at], it) for at, it in enumerate(value))
             case kinds.DictType():
-                key, entry = (self.build(it, checks) or _same for it in (kind.key_type, kind.value_type))
+                key, entry = (self.build(it) or _same for it in (kind.key_type, kind.value_type))
                 return lambda value: {_at(name, key, name): _at(name, entry, it) for name, it in value.items()}
-        return self._record(kind, checks)
+        return self._record(kind)
 
     def _has_work(self, kind: kinds.Type) -> bool:
         is_checked = isinstance(kind, Constrained) or pydantic_fields(kind) is not None
         return (self._is_new and (is_checked or outline_of(kind) is not None)) or bool(_defaults_of(kind))
 
-    def _record(self, kind: RecordType, checks: bool) -> _Completion:
+    def _record(self, kind: RecordType) -> _Completion:
         is_class = isinstance(kind, kinds.StructType | kinds.DataclassType)
-        is_pydantic = pydantic_fields(kind) is not None
-        checks = self._is_new and not is_pydantic if is_class else checks
-        if (known := self._records.get((id(kind), checks))) is not None:
+        if (known := self._records.get(id(kind))) is not None:
             return known
         fields: list[tuple[str, _Completion]] = []
         defaults = _defaults_of(kind)
@@ -122,9 +118,9 @@ class _Builder:
         put = msgspec.structs.force_setattr if isinstance(kind, kinds.StructType) else object.__setattr__
         complete: _Completion = complete_map if isinstance(kind, kinds.TypedDictType) else complete_tuple
         if is_class:
-            complete = _in_turn(complete_object, _rebuilder_of(kind) if is_pydantic and self._is_new else None)
-        self._records[id(kind), checks] = complete  # before the fields, which may refer to this record
-        fields += [(it.name, step) for it in kind.fields if (step := self.build(it.type, checks))]
+            complete = _in_turn(complete_object, _presence_check_of(kind) if self._is_new else None)
+        self._records[id(kind)] = complete  # before the fields, which may refer to this record
+        fields += [(it.name, step) for it in kind.fields if (step := self.build(it.type))]
         return complete
 
 
@@ -173,38 +169,38 @@ def _defaults_of(kind: Any) -> list[tuple[str, Any, Callable[[], Any]]]:
     return defaults
 
 
-def _refusing(annotation: Any) -> _Completion:
-    validate = validator_of(annotation)
-
-    def check(value: Any) -> Any:
-        try:
-            return validate(value)
-        except ValueError as error:
-            raise _Refusal(str(error)) from error
-
-    return check
-
-
 def _check_of(kind: Constrained) -> _Completion | None:
-    """Let pydantic check the outermost level only, because it knows no Struct, and the inner levels are complete."""
+    """Let pydantic check the outermost level only, because it knows no Struct. The value itself is handed on."""
+    if not kind.metadata:
+        return None
     classes = classes_of(kind)
     is_scalar = not any(isinstance(it, RecordType | Constrained | kinds.CustomType) for it in types_in(kind.type))
     base = kind.annotation if is_scalar else classes[0] if classes in ([list], [set], [tuple], [dict]) else Any
     try:
-        check = _refusing(Annotated[(base, *kind.metadata)])
+        validate = validator_of(Annotated[(base, *kind.metadata)])
     except (TypeError, RuntimeError) as error:
         _log.warning("pydantic cannot apply %r to %r, so fdn does not: %s", kind.metadata, kind.annotation, error)
         return None
-    return check if is_scalar else lambda value: None if value is None else check(value)
+
+    def check(value: Any) -> Any:
+        try:
+            if value is not None:
+                validate(value)
+        except ValueError as error:
+            raise _Refusal(str(error)) from error
+        return value
+
+    return check
 
 
-def _rebuilder_of(kind: Any) -> _Completion:
-    [cls], markers = classes_of(kind), _markers_of(kind)
-    names = [it.name for it in dataclasses.fields(cls) if it.init]
-    check = _refusing(kind.cls)
+def _presence_check_of(kind: Any) -> _Completion | None:
+    """Refuse an absent field of a pydantic dataclass whose `Field()` has no default. msgspec takes that for one."""
+    required = {name: it for name, it in _markers_of(kind).items() if it.is_required()}
 
-    def rebuild(value: Any) -> Any:
-        given = {name: getattr(value, name) for name in names}
-        return check({name: it for name, it in given.items() if it is not markers.get(name, check)})
+    def check(value: Any) -> Any:
+        for name, marker in required.items():
+            if getattr(value, name, None) is marker:
+                raise _Refusal(f"{type(value).__name__}.{name}: Field required")
+        return value
 
-    return rebuild
+    return check if required else None

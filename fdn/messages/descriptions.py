@@ -10,7 +10,7 @@ import sys
 import types
 import typing
 import uuid
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -32,8 +32,9 @@ __all__ = (
 
 RecordType: typing.TypeAlias = kinds.StructType | kinds.DataclassType | kinds.TypedDictType | kinds.NamedTupleType
 _WRAPPERS: Final = ("Required", "NotRequired", "ReadOnly", "Final")  # of `typing` and `typing_extensions`
-# These classes of pydantic change how a value is written. Outside a model, fdn writes the plain value.
-_ENCODINGS: Final = ("EncodedBytes", "EncodedStr", "Json")
+# Names of pydantic's classes. A constraint that follows a converter describes its result, and not the input.
+_CONSTRAINTS: Final = frozenset({"BaseMetadata", "UuidVersion"})
+_CONVERTERS: Final = frozenset({"AfterValidator", "PlainValidator", "WrapValidator"})
 _CLASSES: Final[dict[type, type]] = {
     kinds.BoolType: bool,
     kinds.IntType: int,
@@ -57,10 +58,13 @@ _CLASSES: Final[dict[type, type]] = {
 
 
 class Constrained(kinds.Metadata, kw_only=True):
-    """A type with constraints or validators for pydantic. `annotation` is the type without that `metadata`."""
+    """A type with metadata for pydantic. `annotation` is the bare type. `metadata` keeps only the constraints."""
 
     annotation: Any
     metadata: tuple[Any, ...]
+
+    def __post_init__(self) -> None:
+        self.metadata = tuple(_constraints_in(self.metadata))
 
 
 def describe(annotation: Any) -> kinds.Type:
@@ -154,8 +158,25 @@ def _constrain_fields(record: RecordType, seen: dict[Any, RecordType]) -> None:
 
 def _is_for_pydantic(metadata: Any) -> bool:
     families = {it.__module__.partition(".")[0] for it in type(metadata).__mro__}
-    is_known = bool(families & {"pydantic", "annotated_types"}) or hasattr(metadata, "__get_pydantic_core_schema__")
-    return is_known and type(metadata).__name__ not in _ENCODINGS
+    return bool(families & {"pydantic", "annotated_types"}) or hasattr(metadata, "__get_pydantic_core_schema__")
+
+
+def _constraints_in(metadata: Iterable[Any]) -> Iterator[Any]:
+    """Yield the constraints and descriptions. Omit validators and encodings, and `Strict`, which msgspec has met."""
+    waiting = [*metadata]
+    while waiting:
+        part = waiting.pop(0)
+        names = {it.__name__ for it in type(part).__mro__}
+        if names & _CONVERTERS:
+            return
+        if "FieldInfo" in names:
+            waiting[:0] = part.metadata
+            if part.description:
+                yield sys.modules["pydantic"].Field(description=part.description)
+        elif "GroupedMetadata" in names:
+            waiting[:0] = part
+        elif names & _CONSTRAINTS and "Strict" not in names:
+            yield part
 
 
 def unwrapped(annotation: Any, is_wanted: Callable[[Any], bool] = _is_for_pydantic) -> tuple[Any, tuple[Any, ...]]:

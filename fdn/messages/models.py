@@ -6,6 +6,7 @@ runs the model's validators.
 
 import collections
 import functools
+import importlib
 import sys
 import typing
 from collections.abc import Callable, Mapping
@@ -14,7 +15,16 @@ from typing import Any, ClassVar, Final
 import msgspec
 import msgspec.inspect
 
-__all__ = ("decodable", "dump_model", "is_model", "load_model", "reads_own_aliases", "stand_in_for", "validator_of")
+__all__ = (
+    "adapter_of",
+    "decodable",
+    "dump_model",
+    "is_model",
+    "load_model",
+    "reads_own_aliases",
+    "stand_in_for",
+    "validator_of",
+)
 
 _ERRORS_SHOWN: Final = 3
 # A strict model raises these errors for the text or list that stands for a UUID, a date, an Enum or a set on the wire.
@@ -79,6 +89,22 @@ def load_model(kind: Any, value: Any) -> Any:
     return _model_validator(kind)(value) if is_model(kind) else value
 
 
+def adapter_of(annotation: Any) -> Any:
+    """Return pydantic's `TypeAdapter`. Python's `re` takes the patterns that pydantic's own engine refuses.
+
+    Raises:
+        TypeError: pydantic refuses the annotation.
+    """
+    pydantic, unfit = sys.modules["pydantic"], importlib.import_module("pydantic_core").SchemaError
+    try:
+        try:
+            return pydantic.TypeAdapter(annotation)
+        except unfit:
+            return pydantic.TypeAdapter(annotation, config={"regex_engine": "python-re"})
+    except (pydantic.PydanticUserError, unfit) as error:
+        raise TypeError(str(error).partition("\n")[0]) from error
+
+
 def validator_of(annotation: Any) -> Callable[[Any], Any]:
     """Return the function by which pydantic validates a value. It raises `ValueError` with the place and the reason.
 
@@ -86,10 +112,7 @@ def validator_of(annotation: Any) -> Callable[[Any], Any]:
         TypeError: pydantic refuses the annotation.
     """
     pydantic = sys.modules["pydantic"]
-    try:
-        adapter = pydantic.TypeAdapter(annotation)
-    except pydantic.PydanticUserError as error:
-        raise TypeError(str(error).partition("\n")[0]) from error
+    adapter = adapter_of(annotation)
     knows_by_name = tuple(map(int, pydantic.VERSION.split(".")[:2])) >= (2, 11)
     run = functools.partial(adapter.validate_python, by_name=True) if knows_by_name else adapter.validate_python
     invalid = pydantic.ValidationError

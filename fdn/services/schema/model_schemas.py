@@ -8,7 +8,7 @@ import pydantic
 from pydantic.json_schema import GenerateJsonSchema
 
 from fdn.messages.descriptions import Constrained
-from fdn.messages.models import reads_own_aliases
+from fdn.messages.models import adapter_of, reads_own_aliases
 from fdn.services.schema import forms
 from fdn.services.schema.forms import REF, Schema
 
@@ -26,14 +26,14 @@ def schema_of(annotation: Any, *, is_result: bool) -> tuple[Schema, dict[str, Sc
     """Return the schema of a type that pydantic validates, and its definitions. Both are empty if pydantic has none."""
     mode: Literal["validation", "serialization"] = "serialization" if is_result else "validation"
     try:
-        adapter = pydantic.TypeAdapter(list[annotation])  # so that a model gets a definition
+        adapter = adapter_of(list[annotation])  # so that a model gets a definition
         holder = adapter.json_schema(
             by_alias=not is_result or reads_own_aliases(adapter.core_schema),
             ref_template=REF + "{model}",
             schema_generator=_Generator,
             mode=mode,
         )
-    except pydantic.PydanticUserError:
+    except (TypeError, pydantic.PydanticUserError):
         return {}, {}
     except Exception as error:  # such as from a model's own hook; the node's other signatures must survive it
         _log.warning("pydantic cannot describe %r, so its schema allows any value: %r", annotation, error)
@@ -49,9 +49,9 @@ def constraints_of(kind: Constrained, schema: Schema) -> Schema:
     stand_in = float if is_decimal else _STAND_INS.get(schema.get("type", ""))
     if stand_in is None or "contentEncoding" in schema or ("format" in schema and not is_decimal):
         return schema
-    annotation: Any = Annotated[(stand_in, *kind.metadata)]
+    annotation: Any = Annotated[(stand_in, *kind.metadata, None)]
     try:
-        own = pydantic.TypeAdapter(annotation).json_schema()
+        own = adapter_of(annotation).json_schema()
     except (TypeError, RuntimeError):
         return schema
     return schema | {key: own[key] for key in _CONSTRAINTS if key in own}

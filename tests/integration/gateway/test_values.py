@@ -101,6 +101,50 @@ def test_a_model_that_pydantic_cannot_describe_loses_only_its_own_schema(caplog)
     assert "pydantic cannot describe" in caplog.text
 
 
+@pydantic.dataclasses.dataclass
+class Pay:
+    cents: int = pydantic.Field(gt=0)
+    tags: list[str] = pydantic.Field(default_factory=list, max_length=2)
+
+    @pydantic.field_validator("cents")
+    @classmethod
+    def from_euros(cls, euros):
+        return euros * 100
+
+    @pydantic.field_validator("tags", mode="before")
+    @classmethod
+    def split(cls, text):
+        return text.split(",")
+
+
+Cents = Annotated[pydantic.PositiveInt, pydantic.AfterValidator(lambda it: it * 100), pydantic.Field(ge=100)]
+Words = Annotated[list[str], pydantic.BeforeValidator(lambda it: it.split()), pydantic.Field(max_length=2)]
+User = Annotated[str, pydantic.Field(pattern=r"^(?!admin).*")]
+
+
+@pytest.mark.parametrize(
+    ("kind", "right", "wrong", "keyword"),
+    [
+        (Pay, Pay(2, "a,b"), {"cents": -5}, "exclusiveMinimum"),
+        (list[Pay], [Pay(2)], [{"cents": 1, "tags": ["a", "b", "c"]}], "maxItems"),
+        (Cents, 2, 0, "exclusiveMinimum"),
+        (Words, ["a", "b"], ["a", "b", "c"], "maxItems"),
+        (Annotated[list[Words], pydantic.Field(min_length=1)], [["a"]], [], "minItems"),
+        (pydantic.constr(to_lower=True, strip_whitespace=True, min_length=1), " Ab ", "", "minLength"),
+        (Annotated[list[pydantic.Base64Str], pydantic.Field(min_length=1)], ["hello"], [], "minItems"),
+        (User, "ann", "admin", "(?!admin)"),
+        (dict[str, User | None], {"a": "ann", "b": None}, {"a": "admin"}, "(?!admin)"),
+        (tuple[User, Cat | Dog], ("ann", Cat(lives=9)), ["admin", CAT], "(?!admin)"),
+    ],
+)
+def test_constraints_hold_and_no_validator_outside_a_model_changes_a_value(kind, right, wrong, keyword):
+    decoder, describer = decoder_of(kind, checks=True), TypeDescriber()
+    assert decode(wire(encode(right)), decoder) == right
+    with pytest.raises(fdn.BadRequest):
+        decode(wire(encode(wrong)), decoder)
+    assert keyword in repr([describer.describe(kind), describer.definitions])
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_generated_values_cross_every_border_unchanged():
@@ -138,7 +182,7 @@ async def test_constraints_hold_for_each_kind_of_handler_and_name_the_path():
             client.actor("till", "a").place,
             task,
         ):
-            assert await ask({"code": "a", "refund": {"cents": 1}}) == "A Refund(cents=1, tags=[])"
+            assert await ask({"code": "a", "refund": {"cents": 1}}) == "a Refund(cents=1, tags=[])"
             for order, reason in (
                 ({"pages": {"a": {"items": [1, -5]}}}, r"greater than 0 - at `\$.pages.a.items\[1\]`"),
                 ({"refund": {}}, r"cents: Field required - at `\$.refund`"),
