@@ -2,11 +2,13 @@
 
 import contextlib
 import subprocess
+import types
 from pathlib import Path
 
 import pytest
 
 import fdn
+from fdn.services.gateway.workers import PollingWorker
 from fdn.testing import eventually
 from tests.integration.gateway.conftest import PATIENCE_S, gateway_of
 from tools.clients import go_build
@@ -117,3 +119,9 @@ def test_the_manuals_go_worker_runs_a_task_and_ends_at_sigterm(gateway, tmp_path
             assert worker.wait(PATIENCE_S) == 0
         finally:
             worker.kill()
+
+
+@pytest.mark.parametrize(("peer", "ending"), [("-http", "count"), ("shop-http", "count with the key shop")])
+def test_errors_name_a_worker_by_its_work_and_its_key(peer, ending):
+    worker = PollingWorker(types.SimpleNamespace(start=None), "fdn.task.count", peer, {})
+    assert worker.title == f"the HTTP worker of fdn.task.{ending}"
