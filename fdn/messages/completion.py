@@ -163,7 +163,8 @@ def _defaults_of(kind: Any) -> list[tuple[str, Any, Callable[[], Any]]]:
     for field in dataclasses.fields(cls):
         if field.name in markers and not field.default.is_required():  # type: ignore[union-attr]
             make = functools.partial(markers[field.name].get_default, call_default_factory=True, validated_data={})
-            defaults.append((field.name, field.default, make))
+            # Pydantic replaces the class's marker by a plain default.
+            defaults.append((field.name, getattr(cls, field.name, field.default), make))
         elif field.name not in markers and getattr(cls, field.name, dataclasses) is field.default:
             defaults.append((field.name, field.default, functools.partial(_same, field.default)))
     return defaults
