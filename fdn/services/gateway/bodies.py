@@ -134,7 +134,7 @@ class _Walk:
         if type(value) is dict:
             return self._map(value, chosen, path)
         if type(value) is list and "x-array" not in chosen:
-            return [self.convert(it, _item(chosen, at), f"{path}[{at}]") for at, it in enumerate(value)]
+            return self._list(value, chosen, path)
         try:
             return self._scalar(value, chosen)
         except (ValueError, ArithmeticError) as error:
@@ -142,6 +142,9 @@ class _Walk:
 
     def _map(self, value: dict[Any, Any], schema: Schema, path: str) -> dict[Any, Any]:
         return {key: self.convert(it, _field(schema, key), f"{path}.{key}") for key, it in value.items()}
+
+    def _list(self, value: list[Any], schema: Schema, path: str) -> list[Any]:
+        return [self.convert(it, _item(schema, at), f"{path}[{at}]") for at, it in enumerate(value)]
 
     def _scalar(self, value: Any, schema: Schema) -> Any:
         raise NotImplementedError
@@ -188,6 +191,11 @@ class _Reader(_Walk):
         if len(keyed) < len(found):
             raise BadRequest(f"the body does not fit: two keys have the same value - at `{path:.200}`")
         return keyed
+
+    def _list(self, value: list[Any], schema: Schema, path: str) -> list[Any]:
+        if "prefixItems" in schema and "items" not in schema:  # the receiver ignores further items
+            value = [it if at < len(schema["prefixItems"]) or _is_sendable(it) else None for at, it in enumerate(value)]
+        return super()._list(value, schema, path)
 
     def _key(self, text: str, schema: Schema, path: str) -> Any:
         key: Any = text

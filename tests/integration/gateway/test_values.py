@@ -83,6 +83,14 @@ def test_a_bound_beside_a_union_of_models_holds_for_new_input_only(kind, right, 
     assert "lives" in schema
 
 
+def test_a_plain_default_in_a_field_of_a_pydantic_dataclass_is_encoded_again():
+    @pydantic.dataclasses.dataclass
+    class Line:
+        count: int = pydantic.Field(default=1)
+
+    assert msgspec.to_builtins(decode(wire(encode({})), decoder_of(Line))) == {"count": 1}
+
+
 def test_a_default_with_the_key_ref_is_no_reference():
     class Link(pydantic.BaseModel):
         targets: list[dict[str, str]] = [{"$ref": "elsewhere"}]
