@@ -81,7 +81,7 @@ class _Table:
 
 @dataclasses.dataclass
 class _Trace:
-    """What one run has shown. `running` has the arguments of the unfinished steps, by key, after each action."""
+    """The observations of one run. `running` has the arguments of the unfinished steps, by key, after each action."""
 
     actions: list[_Action] = dataclasses.field(default_factory=list)
     running: list[dict[str, str]] = dataclasses.field(default_factory=list)

@@ -21,7 +21,7 @@ _EXACT: Final = decimal.Context(decimal.MAX_PREC, Emin=decimal.MIN_EMIN, Emax=de
 
 
 class ValueShape(msgspec.Struct, omit_defaults=True):
-    """What an annotation says about equality.
+    """The rules of equality that an annotation implies.
 
     Attributes:
         scalar: `float`, `decimal`, `uuid` or `datetime`, if the function gets that type for a number or a text.

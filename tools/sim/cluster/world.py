@@ -1,4 +1,4 @@
-"""What a workload sees of a run: its processes, its record of requests, and the base class `Workload`.
+"""A workload's view of a run: its processes, its record of requests, and the base class `Workload`.
 
 A run has three phases. While the faults last, `Workload.drive` runs in every process. Then all faults heal, and
 `Workload.unfinished` is polled until no work is left. At last, `Workload.judge` compares the cluster with the record.

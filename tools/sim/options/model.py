@@ -1,4 +1,4 @@
-"""What the manual says that task options mean together. The model imports nothing of the product.
+"""The manual's rules for task options in combination. The model imports nothing of the product.
 
 Where the manual leaves a choice, such as the turn among keys, the model follows the product: it is told of each start,
 and raises `Difference` if a rule forbids that start, or if a task that could start stays idle.
@@ -46,7 +46,7 @@ class Declared:
 
 @dataclasses.dataclass(frozen=True)
 class Call:
-    """What a function gets: two arguments, and one header."""
+    """A function's input: two arguments, and one header."""
 
     key: Any = None
     version: int = 0

@@ -1,4 +1,4 @@
-"""What the workloads of stored work share: a ledger of the runs of handlers, pacing, and questions about faults."""
+"""Shared code of the workloads of stored work: a ledger of the runs of handlers, pacing, and questions about faults."""
 
 import asyncio
 import collections

@@ -1,4 +1,4 @@
-"""What outlasts the end or the restart of a workflow's run: signals, updates, children and undos."""
+"""Signals, updates, children and undos outlast the end or the restart of a workflow's run."""
 
 import asyncio
 import datetime
