@@ -91,9 +91,9 @@ def test_what_killed_processes_leave_is_removed_at_the_next_start(cluster: Proce
     ask(two, "shared.pass_on", {"to": "n1", "count": 2 * MIB, "value": 7})
     left = set(files_of(one, two))
     assert len(left) >= 4  # two probes and two segments
+    assert there(left) == left  # not after the kill: a node of another test may start then, and remove them
     one.kill()
     two.kill()
-    assert there(left)
     cluster(1, names=["later"], join="")
     eventually("all are gone", lambda: not there(left))
 

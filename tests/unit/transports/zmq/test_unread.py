@@ -16,6 +16,7 @@ from fdn.transports.transport import EventKind, Listener
 from fdn.transports.wire.batch import encode_batch
 from fdn.transports.zmq import ZmqTransport
 from fdn.transports.zmq.unread import Tallies, Tally, Unread, brought, resident, shut, traffic
+from fdn.transports.zmq.watch import watch
 from tests.unit.transports.harness import Dialled, Inbox, Rig, cast, scenario
 
 KIB = 1024
@@ -26,7 +27,8 @@ READY = b"\x05READY\x0bSocket-Type\x00\x00\x00\x06DEALER"
 
 
 @pytest.fixture
-def rig() -> Rig:
+def rig(monkeypatch: pytest.MonkeyPatch) -> Rig:
+    monkeypatch.setattr(watch, "look", lambda: None)  # each test decides when connections are closed
     return Rig("zmq")
 
 
