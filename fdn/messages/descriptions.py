@@ -150,10 +150,19 @@ def _constrain_fields(record: RecordType, seen: dict[Any, RecordType]) -> None:
     for field in record.fields:
         hint = hints.get(field.name, Any)
         if (info := (pydantic_fields(record) or {}).get(field.name)) is not None:
-            hint = Annotated[(info.annotation, *info.metadata, None)]
+            metadata = () if _is_converted(cls, field.name, info.metadata) else info.metadata
+            hint = Annotated[(info.annotation, *metadata, None)]
             field.required = info.is_required()
             field.default = msgspec.NODEFAULT if field.required or info.default_factory else info.default
         field.type = _constrained(field.type, hint, bound, seen)
+
+
+def _is_converted(cls: Any, name: str, metadata: Iterable[Any]) -> bool:
+    """Return whether a pydantic dataclass changes a field after its constraints. A sender then sends the result."""
+    validators = (it.info for it in cls.__pydantic_decorators__.field_validators.values())
+    return any(it.mode != "before" and {name, "*"} & {*it.fields} for it in validators) or any(
+        type(it).__name__ in _CONVERTERS for it in metadata
+    )
 
 
 def _is_for_pydantic(metadata: Any) -> bool:

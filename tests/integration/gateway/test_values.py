@@ -111,8 +111,10 @@ def test_a_model_that_pydantic_cannot_describe_loses_only_its_own_schema(caplog)
 
 @pydantic.dataclasses.dataclass
 class Pay:
-    cents: int = pydantic.Field(gt=0)
+    cents: int = pydantic.Field(le=100)  # in euros, before the validator
     tags: list[str] = pydantic.Field(default_factory=list, max_length=2)
+    tip: Annotated[int, pydantic.Field(le=5), pydantic.AfterValidator(lambda it: it * 100)] = 0
+    parts: pydantic.PositiveInt = 1
 
     @pydantic.field_validator("cents")
     @classmethod
@@ -133,7 +135,7 @@ User = Annotated[str, pydantic.Field(pattern=r"^(?!admin).*")]
 @pytest.mark.parametrize(
     ("kind", "right", "wrong", "keyword"),
     [
-        (Pay, Pay(2, "a,b"), {"cents": -5}, "exclusiveMinimum"),
+        (Pay, Pay(2, "a,b", 3), {"cents": 1, "parts": -5}, "exclusiveMinimum"),
         (list[Pay], [Pay(2)], [{"cents": 1, "tags": ["a", "b", "c"]}], "maxItems"),
         (Cents, 2, 0, "exclusiveMinimum"),
         (Words, ["a", "b"], ["a", "b", "c"], "maxItems"),
