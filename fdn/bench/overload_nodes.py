@@ -3,7 +3,9 @@
 import asyncio
 import collections
 import functools
+import os
 import random
+import sys
 import time
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
@@ -33,6 +35,7 @@ def spin(seconds: float) -> None:
 
 def server(endpoint: str, work_s: float) -> None:
     """Serve at `endpoint` until there are no more orders."""
+    _keep_apart(is_server=True)
     app = App("bench")
     done: collections.Counter[str] = collections.Counter()
 
@@ -74,6 +77,7 @@ def server(endpoint: str, work_s: float) -> None:
 
 def client(endpoint: str, join: str, seed: int) -> None:
     """Join the server, and ask as ordered."""
+    _keep_apart(is_server=False)
 
     async def main() -> None:
         settings = Settings(name=f"client-{seed}", cluster=CLUSTER, bind=endpoint, join=(join,))
@@ -87,6 +91,13 @@ def client(endpoint: str, join: str, seed: int) -> None:
             await orders_on_loop({}, lambda order: work[order.pop("order")](node, **order))
 
     run_loop(main)
+
+
+def _keep_apart(*, is_server: bool) -> None:
+    """Give half of the cores to the server. Otherwise twice the load takes cores from it, and lowers its capacity."""
+    if sys.platform == "linux" and len(cores := sorted(os.sched_getaffinity(0))) > 1:
+        half = len(cores) // 2
+        os.sched_setaffinity(0, cores[:half] if is_server else cores[half:])
 
 
 def _caller(node: Node, handler: str, timeout_s: float | None) -> Callable[[int], Any]:

@@ -15,6 +15,7 @@ import msgspec
 
 from fdn._dataclass import dataclass
 from fdn.calls.attempts import OpenAttempts
+from fdn.calls.backlogs import Backlogs
 from fdn.calls.connector import Connector, LaneSender, Way
 from fdn.calls.loopback import DirectOutlet
 from fdn.calls.pending_calls import PendingCalls
@@ -79,6 +80,7 @@ class Caller(PendingCalls):
     """
 
     __slots__ = (
+        "_backlogs",
         "_call_meters",
         "_n_calls",
         "_now",
@@ -104,6 +106,7 @@ class Caller(PendingCalls):
         self._connector = Connector(node, links, loop, refuses=settings.data.when_full == "refuse")
         super().__init__(node, self._connector, dispatcher, settings, loop, rng)
         self._data_links = links
+        self._backlogs = Backlogs()
         self._directory = directory
         self._routes = directory.routes
         self.observer = dispatcher.observer
@@ -287,7 +290,10 @@ class Caller(PendingCalls):
                 if options is not None and options.key is not None and not tried:
                     node = route.of_key(options.key)
                 attempt = self.attempts.begin(node, target, options) if retry and len(tried) < retry.attempts else None
+                backlog = None
                 try:
+                    if self._backlogs:
+                        backlog = self._backlogs.enter(node, route.to, deadline_at - started, started)
                     link, pending = self._links.get(node), self._pending
                     connection = None if link is None else link.connection
                     if (
@@ -326,12 +332,15 @@ class Caller(PendingCalls):
                     except (asyncio.CancelledError, GeneratorExit):
                         self._on_left(call_id)
                         raise
+                    finally:
+                        del future  # its error's traceback holds this frame, and only a collection frees a cycle
                     try:
                         result = decoder.decode(answer) if type(answer) is not Parcel else open_parcel(answer, decoder)
                     except MISFITS as misfit:
                         raise does_not_fit(misfit) from misfit
                     break
                 except Error as error:
+                    self._backlogs.on_error(error, node, route.to, backlog, deadline_at - started, now())
                     tried = (*tried, node)
                     pause = self._pause_after(error, route, tried, retry, deadline_at)
                     if pause is None:
@@ -345,6 +354,8 @@ class Caller(PendingCalls):
                     tried = (*tried, node)
                     ran, pause = True, 0.0  # outside the retry budget: the abandoned attempt might have succeeded
                 finally:
+                    if backlog is not None:
+                        backlog.leave(now() - started)
                     if attempt is not None:
                         attempt.end()
                 if meters is not None:

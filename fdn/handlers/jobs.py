@@ -8,7 +8,6 @@ from fdn.handlers.services import Method
 from fdn.handlers.stream_flow import StreamReceiver, StreamSender
 from fdn.messages.observers import Activity, Observer, instant
 from fdn.messages.receipt import Receipt
-from fdn.runner.admission import refusal
 from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.scopes.context import Scope, new_span, new_trace, received_scope, scope_var
 from fdn.transports.wire.envelope import Envelope, Kind
@@ -62,22 +61,19 @@ class CallJob(Job, eq=False):
     admitted_at: float = 0.0
     is_passed_on: bool = False
 
-    def admit(self, now: float) -> None:
-        """Judge a call that is about to begin. A stream always begins.
-
-        Raises:
-            DeadlineExceeded: Calls queue, and this call cannot finish in time.
-        """
+    def admits(self, now: float) -> bool:
+        """Judge a call that is about to begin. Return False if calls queue, and it cannot finish in time."""
         method, left_s, budget_s = self.method, self.deadline_at - now, self.envelope.deadline_ms / 1000
         if not method.admission.judges(left_s, budget_s, now) or self.sender is not None or self.incoming is not None:
-            return
+            return True  # a stream always begins
         assert method.workers is not None
         has_queue = method.workers.queued or (method.place and method.place.slots and method.place.slots.waiting)
         if has_queue and method.admission.refuses(left_s, budget_s, now):
             self.admitted_at = 0.0
             method.counts.expired += 1
-            raise refusal(method.target, left_s)
+            return False
         self.admitted_at = now if method.service.learns_run_times else 0.0
+        return True
 
 
 def scope_of(envelope: Envelope, deadline_at: float) -> Scope:

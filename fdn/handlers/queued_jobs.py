@@ -28,7 +28,7 @@ from fdn.messages.meters import Recorder
 from fdn.messages.observers import Observer, observed_items
 from fdn.messages.payloads import MISFITS, does_not_fit
 from fdn.messages.receipt import Receipt
-from fdn.runner.admission import WAITED_SHARE
+from fdn.runner.admission import WAITED_SHARE, refusal
 from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.runtime.data.send_options import key_of, reply_ms_of
 from fdn.scopes.context import end_deadline, get_scope, set_scope
@@ -41,9 +41,11 @@ _PASSED_ON = "fdn.forwarded.call"  # the target under which the calls count that
 # Plain numbers: looking up an enum member costs as much as making an envelope.
 _CALL = int(Kind.CALL)
 _REPLY = int(Kind.REPLY)
+_ERROR = int(Kind.ERROR)
 _OPEN_ENDED_MS = 86_400_000  # a longer deadline marks the call of a stream
 _LONG = 32  # jobs that wait, past which one with less left than _BEGIN_S is not begun
 _BEGIN_S = 0.02
+_BURST_S = 0.05  # for which the refusals of one method share an error
 _UNWAITED_MS_PER_S = 1000 / (1 - WAITED_SHARE)
 
 
@@ -79,6 +81,8 @@ class QueuedJobs:
         self._calls: dict[tuple[str, int], CallJob] = {}  # (caller, id) of calls that are queued or running
         self._unfinished = 0  # jobs queued or running, and runs that have not been taken up
         self._quiet_waiters: list[asyncio.Future[None]] = []
+        self._refusals: dict[str, Any] = {}  # the encoded error of each target, during one burst
+        self._refusals_end_at = 0.0
         self._n_expired = self._n_cancelled = self._n_overloaded = 0
 
     def on_caller_gone(self, caller: str) -> None:
@@ -239,24 +243,34 @@ class QueuedJobs:
         method.workers.hurry(job.began)
         # The first job of a long queue is always nearly too late: what is begun must come in time.
         if left_s <= 0.0 or (left_s < _BEGIN_S and method.workers.queued > _LONG):
-            late = DeadlineExceeded(f"{envelope.to} expired in the mailbox")  # the caller has its own timer
             method.counts.expired += 1
             method.admission.on_missed(job.began)
+            if self._all_observers is not None:  # the caller has its own timer
+                job.report_unbegun(self._all_observers, DeadlineExceeded(f"{envelope.to} expired in the mailbox"))
+        elif type(job) is CallJob and method.service.sheds and not job.admits(job.began):
+            self._refuse_early(job)
         else:
-            try:
-                if type(job) is CallJob and method.service.sheds:
-                    job.admit(job.began)
-                return False
-            except DeadlineExceeded as refused:
-                late = refused
-                self._answer_error(job.origin, envelope.id, late)
+            return False
         self._n_expired += 1
         if job.receipt is not None:
             job.receipt.handled()
-        if self._all_observers is not None:
-            job.report_unbegun(self._all_observers, late)
         self._finish(job)
         return True
+
+    def _refuse_early(self, job: CallJob) -> None:
+        """Answer a call that cannot finish in time. A burst shares one error and one span, which saves the capacity."""
+        target = job.method.target
+        if target not in self._refusals or job.began > self._refusals_end_at or self.observer is not None:
+            if job.began > self._refusals_end_at:
+                self._refusals.clear()
+                self._refusals_end_at = job.began + _BURST_S
+            error = refusal(target)
+            self._refusals[target] = self.results.error_body(error)
+            if self._all_observers is not None:
+                job.report_unbegun(self._all_observers, error)
+        elif self._call_meters is not None:
+            self._call_meters[target].failed_again("DeadlineExceeded")
+        job.origin.answer(Envelope(_ERROR, "", job.envelope.id, 0, None, self._refusals[target]))
 
     def _end(self, job: Job, result: Any, error: BaseException | None, expired: bool) -> None:
         if job.receipt is not None:

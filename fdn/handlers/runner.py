@@ -18,6 +18,7 @@ from fdn.messages.interceptors import Dispatch, FunctionRun, Incoming, Intercept
 from fdn.messages.observers import Activity, Observer, end, report_fault
 from fdn.messages.payloads import MISFITS, decode, does_not_fit, encode
 from fdn.messages.receipt import attempt_of
+from fdn.runner.admission import refusal
 from fdn.runner.limits import RunLimits
 from fdn.runtime.data.send_options import key_of
 from fdn.scopes.context import Context, Scope, set_scope
@@ -150,8 +151,8 @@ class JobRunner:
         return await (_invoke if self._intercept is None else self._intercept)(incoming)
 
     def _on_thread_free(self, job: Job) -> None:
-        if type(job) is CallJob:
-            job.admit(self._loop.time())
+        if type(job) is CallJob and not job.admits(self._loop.time()):
+            raise refusal(job.method.target)
 
     def _run_relay(self, job: Job, relay: Relay, scope: Scope) -> Coroutine[Any, Any, Any]:
         if self._intercept is None:

@@ -13,7 +13,7 @@ from typing import Any, Final, TypeVar, cast, get_args
 
 from fdn.errors import Cancelled
 from fdn.messages.observers import Activity, Observer, combined
-from fdn.messages.spans import SpanRing
+from fdn.messages.spans import SpanRing, group_key
 from fdn.messages.subject_shapes import SubjectShapes, has_digit
 from fdn.metrics.histogram import HistogramMetric
 from fdn.scopes.context import Scope, scope_var
@@ -106,6 +106,13 @@ class Meter(HistogramMetric):
             self.count_error(type(error).__name__)
         elif scope is not None and 0 < scope.deadline_at <= now + _DEADLINE_SLACK_S:
             self.count_error("DeadlineExceeded")
+
+    def failed_again(self, kind: str) -> None:
+        """Count a message that fdn has refused like the last one, without a span of its own."""
+        self.observe(0.0)
+        self.count_error(kind)
+        if (group := self._spans.groups.get(group_key(kind, self.target))) is not None:
+            group.count += 1
 
     def count_error(self, kind: str, times: int = 1) -> None:
         """Record the failure of a message that is counted elsewhere."""

@@ -19,7 +19,7 @@ from fdn.failures import message_of
 from fdn.runtime.diagnostics.log_ring import clipped
 from fdn.scopes.context import Scope, new_span, new_trace, scope_var
 
-__all__ = ("ErrorGroup", "RingEntry", "SpanFailure", "SpanRing", "Symptom", "keep_trace", "trace_id_of")
+__all__ = ("ErrorGroup", "RingEntry", "SpanFailure", "SpanRing", "Symptom", "group_key", "keep_trace", "trace_id_of")
 
 _PACKAGE: Final = os.path.dirname(os.path.dirname(__file__)) + os.sep
 _STANDARD_LIBRARY: Final = os.path.dirname(os.__file__) + os.sep
@@ -63,6 +63,11 @@ class ErrorGroup(msgspec.Struct):
     last: float = 0.0
     count: int = 0
     trace_id: bytes = b""
+
+
+def group_key(error_type: str, place: str, line: int = 0) -> str:
+    """Return the key of an error group. `place` is a file of the user's code, or else the target."""
+    return f"{error_type} {place}:{line}"
 
 
 def keep_trace() -> str | None:
@@ -143,7 +148,7 @@ class SpanRing:
             if seconds > self.slow_min_s:
                 self.on_long(entry)
             return
-        kind = f"{failure.type} {failure.file or meter.target}:{failure.line}"
+        kind = group_key(failure.type, failure.file or meter.target, failure.line)
         self._offer("deadline" if failure.type == "DeadlineExceeded" else "error", kind, entry)
         if isinstance(error, Error) and not _counts_here(error, meter.activity, scope, began + seconds):
             return

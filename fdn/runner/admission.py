@@ -10,12 +10,13 @@ from typing import Final
 
 from fdn.errors import DeadlineExceeded
 
-__all__ = ("WAITED_SHARE", "CallAdmission", "refusal")
+__all__ = ("OVERLOAD_S", "WAITED_SHARE", "CallAdmission", "refusal")
 
 WAITED_SHARE: Final = 0.05  # of its time, which a call must have spent in the queue to be timed and judged
 _SAMPLES: Final = 32
+_ESTIMATE_EVERY: Final = 8  # runs; an estimate costs as much as a quick call
 _QUANTILE: Final = 0.95
-_OVERLOAD_S: Final = 10.0  # after the last miss
+OVERLOAD_S: Final = 10.0  # after the last miss
 _MISSED_SHARE: Final = 0.5  # of its time, which a refused call must have spent in the queue to count as a miss
 _REPLY_SHARE: Final = 0.1  # of a call's time, kept for the way of its reply
 _REPLY_S_MIN: Final = 0.02
@@ -30,10 +31,11 @@ class CallAdmission:
         overloaded_until: The loop time until which every call is judged, because a call has missed its deadline.
     """
 
-    __slots__ = ("_estimates", "_runs", "overloaded_until")
+    __slots__ = ("_ended", "_estimates", "_runs", "overloaded_until")
 
     def __init__(self) -> None:
         self._runs = collections.deque[tuple[float, bool]]((), _SAMPLES)  # seconds, and whether the deadline cut it
+        self._ended = 0
         self._estimates: tuple[float, float] | None = None
         self.overloaded_until = -math.inf
 
@@ -55,7 +57,7 @@ class CallAdmission:
 
     def on_missed(self, now: float) -> None:
         """Note that a call has missed its deadline in the queue."""
-        self.overloaded_until = now + _OVERLOAD_S
+        self.overloaded_until = now + OVERLOAD_S
 
     def on_ended(self, began: float, deadline_at: float, budget_s: float, now: float) -> None:
         """Note the end of a call that has waited. A call that ends with its time has missed its deadline."""
@@ -63,7 +65,9 @@ class CallAdmission:
         if is_late:
             self.on_missed(now)
         self._runs.append(((now - began) * (_CUT_FACTOR if is_late else 1.0), is_late))
-        self._estimates = None
+        self._ended += 1
+        if is_late or self._ended <= _SAMPLES or self._ended % _ESTIMATE_EVERY == 0:
+            self._estimates = None
 
     def _estimate(self) -> tuple[float, float]:
         """Return the seconds of the fastest and of a slow run. Runs that hang count only if most runs do."""
@@ -76,10 +80,11 @@ def _reply_s(budget_s: float) -> float:
     return min(max(_REPLY_SHARE * budget_s, _REPLY_S_MIN), _REPLY_S_MAX)
 
 
-def refusal(target: str, left_s: float) -> DeadlineExceeded:
-    """Return the error of a refused call: the class that it would have raised `left_s` later."""
+def refusal(target: str) -> DeadlineExceeded:
+    """Return the error of a refused call: the class that it would have raised at its deadline."""
     return DeadlineExceeded(
-        f"{target} was not begun: calls queue, and it cannot finish in the {left_s * 1000:.0f} ms that it has left",
+        f"{target} was not begun: calls queue, and it cannot finish in the time that it has left",
         hint="call less often, allow more time, or add capacity",
         refused_early=True,
+        refused=target,
     )

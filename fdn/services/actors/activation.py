@@ -339,7 +339,7 @@ class Activation:
         admission, now, deadline_at = self._admission(turn), self._loop.time(), turn.context.deadline_at
         may_refuse = not turn.is_alone and not self._replies.knows(turn.call)
         if may_refuse and admission.refuses(deadline_at - now, turn.budget_s, now):
-            _settle(turn, refusal(f"{self.actor}.{turn.method}", deadline_at - now))
+            _settle(turn, refusal(f"{self.actor}.{turn.method}"))
         else:
             await self._take(turn)
             admission.on_ended(now, deadline_at, turn.budget_s, self.used_at)

@@ -56,6 +56,21 @@ async def test_twice_the_capacity_keeps_the_goodput_and_every_cast(kind: str, sp
     assert done.count("cast") == (4 if kind == "service" else 0)
 
 
+@virtual
+async def test_a_caller_keeps_most_calls_that_would_be_refused_and_sends_a_patient_one():
+    async with Cluster(1, app=busy_app([])) as cluster:
+        caller, calls = await cluster.start("caller", fdn.App()), []
+        await cluster.settle()
+        for _ in range(400):
+            calls.append(call(caller, "service", 1.0))
+            await asyncio.sleep(WORK_S / 2)
+        assert await call(caller, "service", 5.0) is None
+        ends = await asyncio.gather(*calls, return_exceptions=True)
+    refusers = [it.node for it in ends[100:] if it is not None]
+    assert len(refusers) <= 300 - 0.9 * 150
+    assert refusers.count("") > 0.8 * len(refusers)
+
+
 @pytest.mark.parametrize("kind", ["service", "actor"])
 @virtual
 async def test_a_queue_that_misses_no_deadline_refuses_nothing(kind: str):
