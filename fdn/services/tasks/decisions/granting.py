@@ -23,6 +23,7 @@ __all__ = ("STEP_MAX", "Granter", "Puller")
 STEP_MAX: Final = 256  # tasks that one step moves or grants, so that the loop stays responsive
 _GRANT_BYTES_MAX: Final = 1024 * 1024
 _LONG_HISTORY: Final = 50  # entries from which a replay costs more than an uneven load
+_SORTING_S: Final = 0.25  # for which no task starts while the waiting tasks are sorted anew
 _GATHERING_S: Final = 5.0  # in which the pulls of all running nodes reach a new leader
 
 
@@ -62,6 +63,7 @@ class Granter:
         self._requeue = requeue
         self._by_holder = collections.Counter(record.holder for record in ledger.held.values())
         self._gathered_at = 0.0
+        self._sorted_at = 0.0
         self._review_at = math.inf
         parked = filter(None, map(ledger.get, ledger.flows.marked("p", 2**31)))
         self.misfits = Misfits(it.id for it in parked if is_misfit(it.error))
@@ -114,7 +116,7 @@ class Granter:
         self.step_at = self._review_at
         if self._reindexer.step(now):
             self.step_at = now
-            if row.policy.is_ordered:  # a key's first task may not have its place yet
+            if row.policy.is_ordered or now < self._sorted_at:  # an earlier task may not have its place yet
                 return
         if not row.paused_at and (ledger.count("waiting") or self.misfits):
             if row.next_start_at > now:
@@ -144,6 +146,7 @@ class Granter:
             row.next_start_at = 0.0
         if new.key_limits != old.key_limits:
             self._reindexer.restart()
+            self._sorted_at = now + _SORTING_S
         row.policy = new
         row.policy_at = pull.started_at
         self._ledger.is_changed = True
