@@ -73,7 +73,8 @@ class Kv(Handle):
     values. Every change has a revision, which increases across all keys.
 
     Methods raise `NoQuorum` without a reachable majority, and `DeadlineExceeded` after `timeout`. After a failed write,
-    `facts["maybe_carried_out"]` tells whether the write may still take effect.
+    `facts["maybe_carried_out"]` tells whether the write may still take effect. A write raises `Conflict` with that
+    fact if an outage has outlasted the node's session.
     """
 
     def __init__(self, bridge: Bridge, check: Callable[[], None], timeout_s: float) -> None:

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import fdn
-from fdn.testing.nemesis import KINDS, USUAL_KINDS, PlannedFault
+from fdn.testing.nemesis import KINDS, PlannedFault
 from fdn.testing.trials import shrink
 from tools.sim.cluster.run import RARE, WORKLOADS, Played, Recipe, play
 from tools.sim.cluster.shapes import SHAPE_KINDS
@@ -29,7 +29,6 @@ from tools.sim.cluster.shapes import SHAPE_KINDS
 __all__ = ("SUMMARY", "main", "summarize")
 
 SUMMARY: Final = "real nodes with drawn features, shapes and faults, judged by the manual"
-_DEFAULT_KINDS: Final = (*USUAL_KINDS, *SHAPE_KINDS)
 _ALL_KINDS: Final = (*KINDS, *SHAPE_KINDS)
 _SHRINK_RUNS_MAX: Final = 25
 _LINES_SHOWN: Final = 30
@@ -76,7 +75,7 @@ def summarize(runs: Sequence[Played]) -> dict[str, Any]:
     faults = sum((collections.Counter(it.fault_kinds) for it in runs), collections.Counter[str]())
     reached = sum((collections.Counter(it.reached) for it in runs), collections.Counter[str]())
     wanted = [state for name in recipe.features for state in WORKLOADS[name].RARE]
-    wanted += RARE if {*_DEFAULT_KINDS} <= {*recipe.kinds} else ()
+    wanted += RARE if {*_ALL_KINDS} <= {*recipe.kinds} else ()
     unreached = [it for it in wanted if not reached[it]] + [f"fault: {it}" for it in recipe.kinds if not faults[it]]
     virtual_s, processor_s = sum(it.virtual_s for it in runs), sum(it.processor_s for it in runs)
     return {
@@ -187,7 +186,7 @@ def _command(recipe: Recipe) -> str:
     words = [f"python3 -m tools sim cluster --seed {recipe.seed}"]
     if [*recipe.features] != [*WORKLOADS]:
         words.append(f"--features {','.join(recipe.features)}")
-    if tuple(recipe.kinds) != _DEFAULT_KINDS:
+    if tuple(recipe.kinds) != _ALL_KINDS:
         words.append(f"--kinds {'all' if tuple(recipe.kinds) == _ALL_KINDS else ','.join(recipe.kinds)}")
     if recipe.nodes is not None:
         words.append(f"--nodes {recipe.nodes}")
@@ -220,7 +219,7 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
     add("--seeds", type=_positive, metavar="N", help="the number of seeds (10, or 1 with --seed)")
     add("--seed", type=int, metavar="S", help="the first seed (0)")
     add("--features", type=_names(WORKLOADS), default=[*WORKLOADS], metavar="A,B", help=", ".join(WORKLOADS))
-    add("--kinds", type=_names(_ALL_KINDS), default=_DEFAULT_KINDS, metavar="A,B", help=f"all, {', '.join(_ALL_KINDS)}")
+    add("--kinds", type=_names(_ALL_KINDS), default=_ALL_KINDS, metavar="A,B", help=f"all, {', '.join(_ALL_KINDS)}")
     add("--nodes", type=_positive, metavar="N", help="the first number of state nodes (drawn from 1 to 7)")
     add("--faults", type=_numbers, metavar="I,J", help="only these faults of the seed's schedule, or `none`")
     add("--trace", type=Path, metavar="FILE", help="write the last seed's requests, faults and logs")

@@ -162,7 +162,8 @@ class _Run:
         self._shape = draw_shape(recipe.seed, recipe.nodes)
         self._cluster = cluster = SimCluster(recipe.seed, self._shape)
         self._messages: list[tuple[float, str, str]] = []
-        self.world = cluster.world = World(recipe.seed, folder, self._shape.state_nodes, loop, cluster._wall)
+        counts = self._shape.state_nodes, self._shape.workers
+        self.world = cluster.world = World(recipe.seed, folder, *counts, loop, cluster._wall)
         self._hygiene = _Hygiene(self.world, loop)
         self._logger = logging.getLogger("fdn")
         self._logged_as = self._logger.level, self._logger.propagate

@@ -78,6 +78,7 @@ class World:
         rng: The source of the workloads' shapes. Use `Process.rng` while the run lasts.
         folder: A directory that all processes share, and that no fault touches.
         state_nodes: The initial number of state nodes.
+        workers: The number of workers.
         processes: Every process so far.
         faults: Every fault so far. A graceful stop, a new node and a retirement are faults too. An oracle may excuse
             a result with a fault only where the manual states that limit.
@@ -91,12 +92,14 @@ class World:
         seed: int,
         folder: Path,
         state_nodes: int,
+        workers: int,
         loop: asyncio.AbstractEventLoop,
         wall: Callable[[asyncio.AbstractEventLoop], float],
     ) -> None:
         self.rng = random.Random(f"{seed} workloads")
         self.folder = folder
         self.state_nodes = state_nodes
+        self.workers = workers
         self.wall: Callable[[], float] = lambda: wall(loop)
         self.processes: list[Process] = []
         self.faults: list[Injected] = []
@@ -158,6 +161,10 @@ class World:
         except Exception as error:
             self._check_alive(process)
             self.note(f"{process.id} {what} raised {type(error).__name__}")
+            if isinstance(error, fdn.Conflict) and error.facts.get("maybe_carried_out") and self.faults:
+                # reference/api.md, `fdn.Kv`: an outage has outlasted the session. That refuses nothing.
+                unknown = fdn.Unreachable(error.message, maybe_carried_out=True)
+                return Answer(outcome=Outcome.UNKNOWN, error=unknown, began_at=began_at, ended_at=self.now)
             self.require(
                 isinstance(error, PASSING + expected),
                 f"hygiene: {what.split()[0]} raised an undocumented {type(error).__name__}",

@@ -10,7 +10,13 @@ import itertools
 from typing import Any
 
 import fdn
-from tools.sim.cluster.workloads._traffic import draw_timeout, is_warned_in_time, living, wait_errors
+from tools.sim.cluster.workloads._traffic import (
+    draw_timeout,
+    hold_through_fault,
+    is_warned_in_time,
+    living,
+    wait_errors,
+)
 from tools.sim.cluster.world import Process, Workload, World
 
 __all__ = ("Leases", "Tenure")
@@ -59,7 +65,7 @@ class Leases(Workload):
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self.names = (f"{self.NAME}-a", f"{self.NAME}-b")
-        self.ttl_s = world.rng.choice((2.0, 5.0, 15.0))
+        self.ttl_s = world.rng.choice((2.0, 2.0, 5.0, 15.0))
         self.size = 1
         self.granted: list[Tenure] = []
         self._numbers = itertools.count(1)
@@ -142,6 +148,7 @@ class Leases(Workload):
         rng = tenure.process.rng
         await asyncio.sleep(rng.choice((0.01, 0.5, 2.0, 5.0)))
         await self.use(tenure)
+        await hold_through_fault(self.world, tenure.process)
         if rng.random() < 0.5:
             await self._write(tenure)
         await self._release(tenure)

@@ -23,6 +23,7 @@ __all__ = (
     "insist",
     "is_calm",
     "may_be_cut_off",
+    "may_be_disowned",
     "paced",
     "wait_until",
 )
@@ -174,6 +175,14 @@ def may_be_cut_off(world: World, since: float, until: float) -> bool:
     return any(
         it.kind in _SEVERING and (it.ended_at or math.inf) - it.began_at > _UNNOTICED_S
         for it in faults_in(world, since, until)
+    )
+
+
+def may_be_disowned(world: World, run: Run) -> bool:
+    """Return whether a run's node may have seemed dead before the run's end."""
+    return any(
+        it.kind in _SEVERING and min(it.ended_at or math.inf, run.ended_at) - it.began_at > _UNNOTICED_S
+        for it in faults_in(world, run.began_at, run.ended_at)
     )
 
 

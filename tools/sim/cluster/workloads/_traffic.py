@@ -12,6 +12,7 @@ __all__ = (
     "Bursts",
     "draw_timeout",
     "had_no_effect",
+    "hold_through_fault",
     "is_warned_in_time",
     "living",
     "living_nodes",
@@ -53,6 +54,14 @@ def was_hit(world: World, process: Process, kinds: tuple[str, ...], since: float
     """Return whether a fault of these kinds has touched the process's node at any time from `since` on."""
     faults = [it for it in world.faults if it.kind in kinds and process.name in it.names]
     return any(it.ended_at is None or it.ended_at >= since for it in faults)
+
+
+async def hold_through_fault(world: World, process: Process) -> None:
+    """Sometimes wait for the end of the faults that hit a holder, so that its lease may expire."""
+    is_patient = process.rng.random() < 0.7
+    while is_patient and any(it.ended_at is None and {process.name, process.id} & {*it.names} for it in world.faults):
+        await asyncio.sleep(0.25)
+        is_patient = world.is_busy
 
 
 def is_warned_in_time(world: World, holder: Process) -> bool:

@@ -9,6 +9,7 @@ from tools.sim.cluster.workloads._traffic import (
     Bursts,
     draw_timeout,
     had_no_effect,
+    hold_through_fault,
     is_warned_in_time,
     living,
     wait_errors,
@@ -129,6 +130,7 @@ class Queues(Workload):
         item.deliveries.append(delivery)
         if self.world.is_busy:
             await asyncio.sleep(process.rng.choice((0.01, 0.5, 3.0)))
+            await hold_through_fault(self.world, process)
         delivery.is_leaving = True
         if self.world.is_busy and len(item.deliveries) <= item.failures:
             await self.world.ask(process, f"queues.end {hold.value!r}", queue.end(hold, _JobError()))

@@ -22,7 +22,7 @@ class Semaphores(Leases):
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self._declared = world.rng.choice((1, 2, 3))
-        self._resize_share = world.rng.choice((0.0, 0.0, 0.1))
+        self._resize_share = world.rng.choice((0.0, 0.0, 0.5))
         self.size = self._declared
 
     def draw_permits(self, process: Process) -> int:

@@ -63,7 +63,7 @@ class Streams(Workload):
         self._bursts = Bursts(world, self._publish_series, per_s=3.0)
         rng = world.rng
         self._retention = rng.choice(_RETENTIONS)
-        self._options = {"dedup_window": "1h", "keep": "7d", **self._retention}
+        self._options = {"dedup_window": "1h", "keep": rng.choice(("2h", "7d")), **self._retention}
         self._is_declared = rng.random() < 0.5
         self._retries = rng.choice((0, 2))
         self._concurrency = rng.choice((1, 4))

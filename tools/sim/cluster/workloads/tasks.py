@@ -23,6 +23,7 @@ from tools.sim.cluster.workloads._runs import (
     insist,
     is_calm,
     may_be_cut_off,
+    may_be_disowned,
 )
 from tools.sim.cluster.world import Process, Workload, World
 from tools.sim.history import Outcome
@@ -274,17 +275,9 @@ class Tasks(Workload):
         ended_at = run.process.ended_at or math.inf
         return ended_at <= at or (run.end == "interrupted" and ended_at <= at + 15)
 
-    def _held(self, job: _Job, info: fdn.TaskInfo) -> list[Run]:
+    def _held(self, job: _Job) -> list[Run]:
         """Return the runs that surely held their share of the limits: all but those that a cut may have disowned."""
-        runs = self._runs.by_id[job.id]
-        attempts = collections.Counter(run.attempt for run in runs)
-        return [
-            run
-            for run in runs
-            if not may_be_cut_off(self.world, run.began_at, run.ended_at)
-            or (info.state == "succeeded" and info.result == run.number)
-            or (info.state != "cancelled" and attempts[run.attempt] == 1)
-        ]
+        return [run for run in self._runs.by_id[job.id] if not may_be_disowned(self.world, run)]
 
     def _judge_limits(self, stored: Mapping[str, fdn.TaskInfo]) -> None:
         groups: dict[tuple[str, str], list[_Job]] = collections.defaultdict(list)
@@ -294,7 +287,7 @@ class Tasks(Workload):
             groups[options.get("shared", job.name), job.key if "per" in options else ""].append(job)
         for group, jobs in groups.items():
             options = self._options[jobs[0].name]
-            held = {job: self._held(job, stored[job.id]) for job in jobs}
+            held = {job: self._held(job) for job in jobs}
             runs = sorted(itertools.chain(*held.values()), key=lambda it: it.number)
             if "concurrency" in options:
                 together = crowd(runs)

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Mapping
 from typing import Any, Final
 
 import fdn
-from tools.sim.cluster.workloads._runs import Planned, Run, Runs, insist, may_be_cut_off, paced
+from tools.sim.cluster.workloads._runs import Planned, Run, Runs, faults_in, insist, may_be_cut_off, paced
 from tools.sim.cluster.world import Process, Workload, World
 from tools.sim.history import Outcome
 
@@ -22,6 +22,7 @@ __all__ = ("Workflows",)
 
 _FLOW: Final = "workflows.plan"
 _CHILD: Final = "workflows.child"
+_CANCEL_S: Final = 10.0  # for which fdn repeats a cancellation
 _SLEEP_S: Final = 1.5
 _WITH_UNDO: Final = ("step", "flaky", "child")
 _REPEATABLE: Final = ("step", "step", "flaky", "sleep")  # the operations of a workflow that gets a retry
@@ -36,6 +37,7 @@ class _Story:
         fate: `succeed`, `fail` or `cancel`.
         is_retried: Whether the operator retries the workflow after that end.
         chores: What the operator has still to do. Another process goes on when the `operator` has ended.
+        cancelled_at: The time of each `cancel`.
         ends: The states in which the workflow may end.
         seen: The outcome of each position of the plan, and when the code first saw it.
     """
@@ -48,6 +50,7 @@ class _Story:
     operator: Process | None = dataclasses.field(default=None, repr=False)
     ends: tuple[str, ...]
     has_doubt: bool = False
+    cancelled_at: list[float] = dataclasses.field(default_factory=list)
     retried_at: float = math.inf
     reached_at: dict[int, float] = dataclasses.field(default_factory=dict, repr=False)
     seen: dict[int, tuple[Any, float]] = dataclasses.field(default_factory=dict)
@@ -64,11 +67,13 @@ class Workflows(Workload):
         "workflows: a signal came after it had lost its race",
         "workflows: another process went on with a workflow",
     )
-    PROBLEMS = ("task_failures",)
+    PROBLEMS = ("task_failures", "workflow_undo_skipped")
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self._has_cache = world.rng.random() < 0.4
+        self._needs_workers = world.workers > 0 and world.rng.random() < 0.7  # no state node has the code
+        self._undo_s = world.rng.choice((0.3, 3.0))
         self._stories: dict[str, _Story] = {}
         self._steps = Runs(world)  # by "WORKFLOW/POSITION"
         self._undos = Runs(world)  # by "undo NUMBER", with the number of the step's run
@@ -91,7 +96,7 @@ class Workflows(Workload):
         async def undo(number: int) -> None:
             with self._undos.record(process, f"undo {number}") as run:
                 self._check_undo(run, self._steps.all[number])
-                await asyncio.sleep(0.3)
+                await asyncio.sleep(self._undo_s)
 
         async def verdict(id: str) -> None:
             if self._stories[id].retried_at == math.inf:
@@ -136,8 +141,9 @@ class Workflows(Workload):
                 await flow.step(verdict, story.id)
             return len(story.plan)
 
-        app.task(name=_CHILD)(act)
-        app.workflow(name=_FLOW)(interpret)
+        if process.kind == "worker" or not self._needs_workers:
+            app.task(name=_CHILD)(act)
+            app.workflow(name=_FLOW)(interpret)
 
     def _check_step(self, run: Run, key: str) -> None:
         world = self.world
@@ -261,6 +267,7 @@ class Workflows(Workload):
             had_doubt = story.has_doubt
             story.has_doubt = True
             story.ends = ("succeeded", "cancelled")
+            story.cancelled_at.append(self.world.now)
             answer = await self.world.ask(process, f"run.cancel {story.id}", process.api.tasks.cancel(story.id, _FLOW))
             story.has_doubt = had_doubt or answer.outcome is Outcome.UNKNOWN
             if answer.is_ok:
@@ -268,6 +275,17 @@ class Workflows(Workload):
             await asyncio.sleep(1)
         if answer.value or not had_doubt:
             story.ends = ("cancelled",) if answer.value else ("succeeded",)
+        if answer.value and not story.is_retried:
+            await self._cancel_again(process, story)
+
+    async def _cancel_again(self, process: Process, story: _Story) -> None:
+        """Repeat a cancellation at each fault during the undos."""
+        world, known = self.world, len(self.world.faults)
+        while world.is_busy and not all(map(self._is_undone, self._undoable(story))):
+            await asyncio.sleep(0.05)
+            if known < (known := len(world.faults)):
+                story.cancelled_at.append(world.now)
+                await world.ask(process, f"run.cancel {story.id}", process.api.tasks.cancel(story.id, _FLOW))
 
     async def _retry(self, process: Process, story: _Story) -> None:
         world = self.world
@@ -311,6 +329,14 @@ class Workflows(Workload):
         for story in self._stories.values():
             await self._judge_end(process, story)
 
+    def _may_skip_undos(self, story: _Story) -> bool:
+        """reference/workflows.md: a second cancellation skips the undos while no running node has the code."""
+        if len(story.cancelled_at) < 2 or not self._needs_workers:
+            return False
+        since, until = story.cancelled_at[0], story.cancelled_at[-1] + _CANCEL_S
+        hits = [name for fault in faults_in(self.world, since, until) for name in fault.names]
+        return any(name.startswith("w") for name in hits) or may_be_cut_off(self.world, since, until)
+
     async def _judge_end(self, process: Process, story: _Story) -> None:
         world = self.world
         info = (
@@ -326,6 +352,7 @@ class Workflows(Workload):
             world.require(len(story.seen) == len(story.plan), "workflows: succeeded before its plan's end", evidence)
             world.require(not undone, "workflows: a workflow succeeded with an undone step", (undone, evidence))
         else:
-            world.require(undone == results, "workflows: an undo was skipped", (undone, evidence))
+            is_whole = undone == results or self._may_skip_undos(story)
+            world.require(is_whole, "workflows: an undo was skipped", (undone, evidence))
             if undone and info.state == "cancelled":
                 world.reach("workflows: a cancellation ran undos")
