@@ -20,6 +20,7 @@ import fdn
 from fdn.services.tasks.records import FlowExport
 from fdn.services.workflows.checking import HistoryVerdict, check_history, read_export
 from fdn.testing import Cluster, virtual
+from fdn.testing.trials import repeatable
 from tools.sim import program_effects
 from tools.sim.faults import Crash, Fault
 from tools.sim.program_effects import BOOKS, Book
@@ -224,7 +225,8 @@ def _play(simulation: Simulation, nodes: int, faults: Sequence[Fault]) -> Figure
     story, disabled = _Story(simulation, nodes), logging.root.manager.disable
     logging.disable(logging.ERROR)  # failed steps and killed nodes are the story
     try:
-        virtual(story.play)(faults)
+        with repeatable(simulation.world.rng("random").randrange(2**32)):
+            virtual(story.play)(faults)
     finally:
         logging.disable(disabled)
         BOOKS.clear()

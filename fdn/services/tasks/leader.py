@@ -248,7 +248,7 @@ class TaskLeader:
                 return trace_waits(message, queue, self._limits)
             case messages.AskCredits():
                 self._check(sender, "call", f"fdn.task.{message.sharer}")
-                self._limits.ask(message)
+                self._limits.ask(message, now)
             case messages.GiveCredits():
                 self._check(sender, "call", f"fdn.task.{name}")
                 if queue is not None:

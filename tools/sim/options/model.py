@@ -332,13 +332,13 @@ class Model:
             self._shared_start_at = self.now
 
     def _take_turn(self, name: _Name, task: Task, others: list[Task]) -> None:
-        """A key has no second turn while another key could start all the time."""
-        key = name.key_of(task)
-        idle = [name.key_of(it) for it in others if name.key_of(it) != key and self._rank(it)[0] <= self._rank(task)[0]]
+        """A key has no second turn at one priority while another key could start all the time."""
+        key, level = name.key_of(task), self._rank(task)[0]
+        idle = [name.key_of(it) for it in others if name.key_of(it) != key and self._rank(it)[0] <= level]
         name.passed_over = [pair for pair in name.passed_over if pair[0] in idle]
-        if any(served == key for _, served in name.passed_over):
+        if any(served == (key, level) for _, served in name.passed_over):
             raise Difference(f"{task.name} {task.id} takes a second turn before another key's first")
-        name.passed_over += [(it, key) for it in idle]
+        name.passed_over += [(it, (key, level)) for it in idle]
 
     def finish(self, title: str, id: str, outcome: str, retry_after: float = 0.0) -> None:
         """End a run that `returns`, `raises`, raises a class in `no_retry`, or raises `RetryAfter`."""

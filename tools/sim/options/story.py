@@ -69,15 +69,14 @@ class Story:
             while (wait_s := began_at + tick * TICK_S + step * _PHASE_S - self._world.wall()) < 0:
                 tick += 1
             await asyncio.sleep(wait_s - _SETTLE_S)
-            if "keep" in self._features:  # an idle leader deletes in batches
-                for name in self._names:
-                    await self._tasks.counts(name)
             await self._compare(is_whole=False)
             await self._draw_step()(self._rng.choice(self._names))
         await self._compare(is_whole=True)
 
     async def _compare(self, *, is_whole: bool) -> None:
         await asyncio.sleep(_SETTLE_S)
+        for name in self._names if "keep" in self._features else ():
+            await self._tasks.counts(name)  # an idle leader deletes in batches
         self._catch_up()
         self._model.check_idle()
         for name in self._names if is_whole else ():

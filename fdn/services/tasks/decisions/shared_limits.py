@@ -18,6 +18,7 @@ __all__ = ("SharedLimits", "settle_share", "take_credits")
 
 _PREFIX: Final = "limit/"
 _CREDITS_MAX: Final = 256  # of one step
+_GATHERING_S: Final = 1.0  # in which all names of a new node pull
 _UNUSED_S: Final = 0.1  # of the rate that one name may hold as credits, which bounds a burst after an outage
 
 
@@ -35,11 +36,23 @@ class _LimitRow(msgspec.Struct):
     sharers: dict[str, _Sharer] = {}
     next_start_at: float = 0.0
     turn: int = 0
+    changed_at: float = 0.0  # when a name last came with a younger node's options
+
+    @property
+    def _asks(self) -> list[AskCredits]:
+        return [it.asked for it in self.sharers.values() if it.asked.policy.shared == it.asked.name]
+
+    @property
+    def is_mixed(self) -> bool:
+        """Whether the youngest node may still declare a name with other values."""
+        asks = self._asks
+        values = {(it.policy.rate, it.policy.concurrency) for it in asks}
+        return len(values) > 1 and len({it.policy_at for it in asks}) > 1
 
     @property
     def _policies(self) -> list[QueuePolicy]:
         """The options that the youngest node has declared for the names that still share the limit."""
-        asks = [it.asked for it in self.sharers.values() if it.asked.policy.shared == it.asked.name]
+        asks = self._asks
         youngest_at = max((it.policy_at for it in asks), default=0.0)
         return [it.policy for it in asks if it.policy_at == youngest_at]
 
@@ -111,7 +124,7 @@ class SharedLimits:
         self.outbox: list[ToTaskLeader] = []
         self.step_at = 0.0 if self._limits else math.inf
 
-    def ask(self, message: AskCredits) -> None:
+    def ask(self, message: AskCredits, now: float) -> None:
         """Take the present state of one name."""
         limit = self._limits.setdefault(message.name, _LimitRow())
         gap_s = limit.policy.gap_s
@@ -123,6 +136,7 @@ class SharedLimits:
         is_reset = has_left or share.epoch != former.share.epoch or share.granted < former.share.granted
         sharer.granted = share.granted if is_reset else max(sharer.granted, share.granted)
         sharer.asked = message
+        limit.changed_at = now if message.policy_at > former.policy_at else limit.changed_at
         limit.next_start_at += limit.policy.gap_s - gap_s  # a changed rate counts from the last start
         self._save(message.name)
         self._due_at[message.name] = self.step_at = 0.0
@@ -148,6 +162,8 @@ class SharedLimits:
     def _give(self, name: str, now: float) -> float:
         """Give credits to the names in turn, and return when to go on."""
         limit = self._limits[name]
+        if 0 <= now - limit.changed_at < _GATHERING_S and limit.is_mixed:
+            return limit.changed_at + _GATHERING_S
         policy, served = limit.policy, dict[str, _Sharer]()
         unused_max = max(1.0, _UNUSED_S * policy.rate_starts / policy.rate_period_s) if policy.rate else math.inf
         due_at = math.inf

@@ -37,6 +37,8 @@ class _Change:
     key: str
     target: str
     is_refused: bool
+    has_id: bool
+    work_s: float
     asked_at: float
     calls: int = 0
     answers: list[Answer[int]] = dataclasses.field(default_factory=list)
@@ -109,7 +111,7 @@ class Actors(Workload):
 
     async def _round(self, process: Process) -> None:
         rng = process.rng
-        actions = rng.choices([self._change, self._read, self._steer], [6, 2, 2], k=rng.randint(1, 4))
+        actions = rng.choices([self._change, self._read, self._steer, self._repeat], [6, 2, 2, 2], k=rng.randint(1, 4))
         await asyncio.gather(*(action(process, rng.choice(self._keys)) for action in actions))
 
     def _refusals(self) -> tuple[type[Exception], ...]:
@@ -123,24 +125,33 @@ class Actors(Workload):
             key=key,
             target=rng.choice(self._keys) if rng.random() < 0.3 else "",
             is_refused=self.world.is_busy and rng.random() < 0.15,
+            has_id=rng.random() < 0.5,
+            work_s=rng.choice([0.0, 0.0, 0.05, 0.5]),
             asked_at=self.world.now,
         )
         self._changes[change.token] = change
-        id = rng.choice(["", change.token])
-        work_s = rng.choice([0.0, 0.0, 0.05, 0.5])
-        expected: tuple[type[Exception], ...] = (fdn.Conflict,) if change.is_refused else ()
-        for _ in range(4 if id else 1):
-            change.calls += 1
-            call = process.api.actor(_ACCOUNT, key, id=id, timeout=rng.choice([2, 10])).change(change.token, work_s)
-            what = f"actor.change {key} {change.token}"
-            answer = await self.world.ask(process, what, call, expected + self._refusals())
-            change.answers.append(answer)
-            if answer.is_ok:
-                self._stored.add(key)
-                if rng.random() < 0.6:
-                    break
+        for _ in range(4 if change.has_id else 1):
+            if await self._call(process, change) and rng.random() < 0.6:
+                break
             await asyncio.sleep(rng.uniform(0, 4))
         return change
+
+    async def _call(self, process: Process, change: _Change) -> bool:
+        rng, key = process.rng, change.key
+        actor = process.api.actor(_ACCOUNT, key, id=change.token * change.has_id, timeout=rng.choice([2, 10]))
+        expected = self._refusals() + ((fdn.Conflict,) if change.is_refused else ())
+        change.calls += 1
+        call = actor.change(change.token, change.work_s)
+        answer = await self.world.ask(process, f"actor.change {key} {change.token}", call, expected)
+        change.answers.append(answer)
+        if answer.is_ok:
+            self._stored.add(key)
+        return answer.is_ok
+
+    async def _repeat(self, process: Process, key: str) -> None:
+        """Repeat the last calls with an id, which other processes may have made long ago."""
+        for change in [it for it in self._changes.values() if it.key == key and it.has_id][-2:]:
+            await self._call(process, change)
 
     async def _read(self, process: Process, key: str) -> None:
         call = process.api.actor(_ACCOUNT, key, timeout=5).read()
@@ -173,6 +184,7 @@ class Actors(Workload):
 
     async def judge(self, process: Process) -> None:
         world = self.world
+        await asyncio.gather(*(self._repeat(process, key) for key in self._keys))
         for change in await asyncio.gather(*(self._change(process, key) for key in self._keys)):
             world.require(change.answers[-1].is_ok, "actors: the healed cluster failed a call", change)
         for _ in range(30):

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Mapping
 from typing import Any, Final
 
 import fdn
-from tools.sim.cluster.workloads._runs import Planned, Run, Runs, faults_in, insist, may_be_cut_off, paced
+from tools.sim.cluster.workloads._runs import Planned, Run, Runs, insist, may_be_cut_off, paced
 from tools.sim.cluster.world import Process, Workload, World
 from tools.sim.history import Outcome
 
@@ -22,7 +22,7 @@ __all__ = ("Workflows",)
 
 _FLOW: Final = "workflows.plan"
 _CHILD: Final = "workflows.child"
-_CANCEL_S: Final = 10.0  # for which fdn repeats a cancellation
+_STOP_S: Final = 1.5  # from the beginning of a stop, in which a worker may still begin a step
 _SLEEP_S: Final = 1.5
 _WITH_UNDO: Final = ("step", "flaky", "child")
 _REPEATABLE: Final = ("step", "step", "flaky", "sleep")  # the operations of a workflow that gets a retry
@@ -37,7 +37,6 @@ class _Story:
         fate: `succeed`, `fail` or `cancel`.
         is_retried: Whether the operator retries the workflow after that end.
         chores: What the operator has still to do. Another process goes on when the `operator` has ended.
-        cancelled_at: The time of each `cancel`.
         ends: The states in which the workflow may end.
         seen: The outcome of each position of the plan, and when the code first saw it.
     """
@@ -50,7 +49,7 @@ class _Story:
     operator: Process | None = dataclasses.field(default=None, repr=False)
     ends: tuple[str, ...]
     has_doubt: bool = False
-    cancelled_at: list[float] = dataclasses.field(default_factory=list)
+    cancels: int = 0
     retried_at: float = math.inf
     reached_at: dict[int, float] = dataclasses.field(default_factory=dict, repr=False)
     seen: dict[int, tuple[Any, float]] = dataclasses.field(default_factory=dict)
@@ -200,10 +199,11 @@ class Workflows(Workload):
 
     async def drive(self, process: Process) -> None:
         async with asyncio.TaskGroup() as group:
-            while await paced(self.world, process, rounds=10):
+            while self.world.is_busy:
                 for story in (self._draw(process), *self._orphans()):
                     story.operator = process
                     group.create_task(self._operate(process, story))
+                await paced(self.world, process, rounds=8)
 
     def _orphans(self) -> list[_Story]:
         return [it for it in self._stories.values() if it.chores and it.operator and not it.operator.is_alive]
@@ -267,7 +267,7 @@ class Workflows(Workload):
             had_doubt = story.has_doubt
             story.has_doubt = True
             story.ends = ("succeeded", "cancelled")
-            story.cancelled_at.append(self.world.now)
+            story.cancels += 1
             answer = await self.world.ask(process, f"run.cancel {story.id}", process.api.tasks.cancel(story.id, _FLOW))
             story.has_doubt = had_doubt or answer.outcome is Outcome.UNKNOWN
             if answer.is_ok:
@@ -279,12 +279,12 @@ class Workflows(Workload):
             await self._cancel_again(process, story)
 
     async def _cancel_again(self, process: Process, story: _Story) -> None:
-        """Repeat a cancellation at each fault during the undos."""
-        world, known = self.world, len(self.world.faults)
+        """Repeat a cancellation while a fault has just begun, so that it meets a new leader."""
+        world = self.world
         while world.is_busy and not all(map(self._is_undone, self._undoable(story))):
-            await asyncio.sleep(0.05)
-            if known < (known := len(world.faults)):
-                story.cancelled_at.append(world.now)
+            await asyncio.sleep(0.1)
+            if world.faults and world.faults[-1].began_at > world.now - 0.5:
+                story.cancels += 1
                 await world.ask(process, f"run.cancel {story.id}", process.api.tasks.cancel(story.id, _FLOW))
 
     async def _retry(self, process: Process, story: _Story) -> None:
@@ -329,13 +329,20 @@ class Workflows(Workload):
         for story in self._stories.values():
             await self._judge_end(process, story)
 
-    def _may_skip_undos(self, story: _Story) -> bool:
-        """reference/workflows.md: a second cancellation skips the undos while no running node has the code."""
-        if len(story.cancelled_at) < 2 or not self._needs_workers:
+    def _may_skip_undos(self, story: _Story, info: fdn.TaskInfo) -> bool:
+        """reference/workflows.md: a second cancellation skips the undos while no node has the code."""
+        if story.cancels < 2 or not self._needs_workers:
             return False
-        since, until = story.cancelled_at[0], story.cancelled_at[-1] + _CANCEL_S
-        hits = [name for fault in faults_in(self.world, since, until) for name in fault.names]
-        return any(name.startswith("w") for name in hits) or may_be_cut_off(self.world, since, until)
+        world = self.world
+        at = world.now - (world.wall() - (info.finished_at or 0))
+        hits = [(it.began_at, name) for it in world.faults for name in it.names]
+        unharmed = (
+            run
+            for run in self._steps.all
+            if run.began_at < at <= (run.process.ended_at or math.inf)
+            and not any(run.process.name == name and run.began_at - _STOP_S < began_at <= at for began_at, name in hits)
+        )
+        return may_be_cut_off(world, at, at) or not any(unharmed)
 
     async def _judge_end(self, process: Process, story: _Story) -> None:
         world = self.world
@@ -352,7 +359,7 @@ class Workflows(Workload):
             world.require(len(story.seen) == len(story.plan), "workflows: succeeded before its plan's end", evidence)
             world.require(not undone, "workflows: a workflow succeeded with an undone step", (undone, evidence))
         else:
-            is_whole = undone == results or self._may_skip_undos(story)
+            is_whole = undone == results or self._may_skip_undos(story, info)
             world.require(is_whole, "workflows: an undo was skipped", (undone, evidence))
             if undone and info.state == "cancelled":
                 world.reach("workflows: a cancellation ran undos")
