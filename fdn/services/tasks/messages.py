@@ -343,6 +343,7 @@ class RecordSteps(_Message, tag="record"):
     labels: dict[str, str] | None = None  # None changes nothing
     exposed: dict[str, FlowAnswer] | None = None
     answers: dict[str, FlowAnswer] = {}  # to the updates whose handlers were interrupted, by id
+    timers: dict[str, tuple[int, float]] = {}  # adds to `FlowRow.timers`
 
 
 class DeliverSignal(_Message, tag="signal"):

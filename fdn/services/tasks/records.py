@@ -33,6 +33,7 @@ from fdn.services.tasks.requests import FlowAnswer, StoredFile, TaskProgress, Ta
 
 __all__ = (
     "BEFORE",
+    "FIRED_TIMERS_MAX",
     "FORMER",
     "HEADER",
     "MARKER",
@@ -63,6 +64,7 @@ HEADER: Final = "header:"  # begins the name of a header in `per` and `unique`
 _RATE_SLACK_S: Final = 0.02  # a late timer may catch up by this much
 # The prefixes of three kinds of keys in a history. Version 0.2.0 takes their entries for removed steps.
 BEFORE: Final = "before/"  # holds the undo that was registered before a step
+FIRED_TIMERS_MAX: Final = 200  # in one history's head, which each step writes anew
 FORMER: Final = "former/"  # a step that an operator has repeated, and whose undo is still owed
 MARKER: Final = "marker:"  # the answer of `flow.patched`
 UPDATE: Final = "update="  # begins the name and the id of a signal whose value is an update's id and value
@@ -352,6 +354,7 @@ class FlowRow(msgspec.Struct, omit_defaults=True):
         restarted: The last sequence number before the history was emptied.
         swept_at: When the old ids of signals were last deleted.
         reopened: The number of the signals that have begun this run, and the last one's sequence number.
+        timers: The last sequence number before the end of each fired timer of `asyncio`, and its delay, by key.
     """
 
     submitted_at: float = 0.0
@@ -387,6 +390,7 @@ class FlowRow(msgspec.Struct, omit_defaults=True):
     restarted: int = 0
     swept_at: float = 0.0
     reopened: tuple[int, int] = (0, 0)
+    timers: dict[str, tuple[int, float]] = {}
 
     @property
     def is_workflow(self) -> bool:
@@ -426,7 +430,7 @@ class StepRow(msgspec.Struct, array_like=True, gc=False):
         update_id: The update that this entry answers, or empty.
         races: The tags of the races around the entry, with a race's own tag last.
         until: The end of a sleep as a time, which replaces the span that a run sends as `due_at`; or 0.
-        is_too_large: Whether a child has succeeded, and its entry has failed because the result does not fit it.
+        is_too_large: Whether a child has returned, and its entry has failed because the result does not fit it.
     """
 
     key: str

@@ -40,9 +40,9 @@ class RaceOwners:
             is_operation = getattr(coroutine, "__qualname__", "").startswith("Flow.")
             self._owners[task] = _BODY if is_operation else _digest([coroutine])
 
-    def tasks(self) -> "Iterator[asyncio.Task[Any]]":
-        """Return the unfinished tasks that have called an operation."""
-        return (it for it in self._owners if it is not None and not it.done())
+    def tasks(self, *, even_ended: bool = False) -> "Iterator[asyncio.Task[Any]]":
+        """Return the tasks that have called an operation."""
+        return (it for it in self._owners if it is not None and (even_ended or not it.done()))
 
     def forget_tasks(self) -> None:
         """Release the tasks of a pass that has ended."""

@@ -16,7 +16,17 @@ from fdn.runtime.diagnostics.loaded_code import LOADED
 from fdn.services.tasks.records import StepRow
 from fdn.services.tasks.values import pack_value
 
-__all__ = ("Call", "build_of", "digests_of", "former_digests", "function_of", "is_replaced", "is_same", "tag_of")
+__all__ = (
+    "Call",
+    "are_related",
+    "build_of",
+    "digests_of",
+    "former_digests",
+    "function_of",
+    "is_replaced",
+    "is_same",
+    "tag_of",
+)
 
 _SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
 _FORMER_DIGESTS_MAX: Final = 256
@@ -87,6 +97,15 @@ def is_replaced(tag: str, function: Callable[..., Any] | None) -> bool:
     """Return whether a tag names a function that still exists beside `function`, which is then no moved copy."""
     found = _lookup(tag)[1]
     return found is not None and _body_of(found) != _body_of(function)
+
+
+def are_related(one: Any, other: Any) -> bool:
+    """Return whether two functions have equal bodies, or one of them names the other."""
+    one, other = inspect.unwrap(one), inspect.unwrap(other)
+    if not inspect.isfunction(one) or not inspect.isfunction(other):
+        return False
+    is_named = one.__name__ in other.__code__.co_names or other.__name__ in one.__code__.co_names
+    return is_named or _body_of(one) == _body_of(other)
 
 
 def is_same(one: Any, other: Any) -> bool:

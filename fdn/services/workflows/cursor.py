@@ -10,12 +10,12 @@ import contextvars
 import itertools
 import math
 from collections.abc import Iterable
-from typing import Final
+from typing import Any, Final
 
 from fdn.messages.payloads import PLAIN
 from fdn.services.tasks.records import BEFORE, FORMER, MARKER, FlowRow, StepRow
 from fdn.services.workflows.branches import RaceOwners
-from fdn.services.workflows.calls import Call, former_digests, function_of, is_replaced, is_same
+from fdn.services.workflows.calls import Call, are_related, former_digests, function_of, is_replaced, is_same
 
 __all__ = ("FlowCursor",)
 
@@ -33,6 +33,7 @@ class FlowCursor:
         unmatched: The entries that the code has not called, by key, the oldest first.
         calls: The call that has taken each key.
         counted: The number of calls, without those that changed code has inserted.
+        reached: The highest sequence number among the outcomes that the code has received.
         now: The leader's time when the entries were read, or 0.
     """
 
@@ -53,7 +54,7 @@ class FlowCursor:
         self._excused = max(head.accepted, head.rewound)
         self._own_from = max(self._excused, head.built_from) if head.build == build else math.inf
         self._passed = 0  # by outcomes that were stored while nothing was ahead
-        self._reached = 0  # also by outcomes of code that has left the history's path
+        self.reached = 0  # also by outcomes of code that has left the history's path
 
     def begin(self) -> None:
         """Prepare the present task for a pass."""
@@ -98,7 +99,7 @@ class FlowCursor:
         if call.row.place == "inserted":
             _lagging.set(call.position)
             return
-        self._reached = max(self._reached, outcome.sequence)
+        self.reached = max(self.reached, outcome.sequence)
         if not call.row.place:
             self._passed = max(self._passed, outcome.sequence)
             if own is not None:
@@ -108,7 +109,7 @@ class FlowCursor:
 
     def ahead(self) -> list[StepRow]:
         """Return the entries that the code must still reach to catch up."""
-        return self._unmatched_after(self._reached)
+        return self._unmatched_after(self.reached)
 
     def is_astray(self) -> bool:
         """Return whether the code goes on without the youngest entries of its history."""
@@ -170,7 +171,7 @@ class FlowCursor:
             is_lost = (is_looped or restarts) if it.kind == "signal" else (is_looped and restarts)
             is_done = it.has_effect or (it.is_owed_if_done and it.is_open)
             is_effect = it.kind in _EFFECTS and not it.key.startswith(MARKER) and not self._has_lost(it)
-            is_stranded = is_effect and (leaves_wait or (it.has_undo and it.sequence > self._reached))
+            is_stranded = is_effect and (leaves_wait or (it.has_undo and it.sequence > self.reached))
             if is_done and (is_lost or is_stranded):
                 return f"the code {'restarts' if restarts else 'ends'} before the {it.kind} {it.name} of its history"
         return ""
@@ -182,7 +183,7 @@ class FlowCursor:
         """
         # A race and a marker replace no step, and a race begins before its branches' entries.
         positions = (it.position for it in new if it.row.kind != "race" and it.stem != MARKER)
-        passed = min(positions, default=self._reached)
+        passed = min(positions, default=self.reached)
         harmless, others = list[StepRow](), list[StepRow]()
         for it in self.unmatched.values():
             if it.sequence > self._own_from and it.is_read is not False:
@@ -216,7 +217,7 @@ class FlowCursor:
         return [it for it in self.unmatched.values() if it.sequence > after and not self._is_past_sleep(it)]
 
     def _renamed(self, call: Call) -> list[StepRow]:
-        """Return the unmatched steps and children with a call's arguments whose function exists no more."""
+        """Return the unmatched steps and children with a call's arguments whose function the call replaces."""
         if not call.row.function and call.row.kind != "child":
             return []
         module = getattr(call.function, "__module__", "")
@@ -227,8 +228,7 @@ class FlowCursor:
             and it.sequence > call.position
             and it.key.startswith(f"{_branch_of(call)}{it.kind}:")
             if it.name != call.row.name and _digest_of(it) == call.digest and not it.is_named
-            if function_of(it.function or f"{module}:{it.name}") in (None, call.function)
-            if not is_replaced(it.function, call.function)
+            if _is_succeeded_by(it, call, function_of(it.function or f"{module}:{it.name}"))
         ]
 
     def _may_own_result(self, call: Call) -> bool:
@@ -260,6 +260,13 @@ class FlowCursor:
 def _fits(stored: StepRow, new: StepRow) -> bool:
     """Whether two entries may have the same function. Version 0.2.0 stores none, and `name=` replaces it."""
     return not stored.function or not new.function or stored.function == new.function
+
+
+def _is_succeeded_by(stored: StepRow, call: Call, former: Any) -> bool:
+    """Whether an entry's function `former` is gone, or a child is or was another way to run it."""
+    if former is not None and "child" in (stored.kind, call.row.kind) and are_related(former, call.function):
+        return True
+    return former in (None, call.function) and not is_replaced(stored.function, call.function)
 
 
 def _digest_of(step: StepRow) -> str:

@@ -4,6 +4,7 @@ import asyncio
 import dataclasses
 import heapq
 import math
+import sys
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -69,6 +70,7 @@ class Pass:
         self._is_undoing = False
         self._stored_until = 0  # the last sequence number of the history as it was loaded
         self._last_turn = 0
+        self._highest_turn = 0
         self._restart: bytes | None = None
         self._parking = ""
         self._hint = ""
@@ -169,7 +171,7 @@ class Pass:
             return result
 
         self._stored_until = max((it.sequence for it in self.history.steps.values()), default=0)
-        self._scheduler = Scheduler(self.id, self._on_rest)
+        self._scheduler = Scheduler(self.id, self.history, self._on_rest)
         self._body = self._scheduler.spawn(play())
         self._body.add_done_callback(self.stir)
         return self._body
@@ -178,8 +180,13 @@ class Pass:
         if not self._is_unloaded:
             self._is_unloaded = True
             self._scheduler.close()
-            for each in (*tasks, *self._futures):
+            for each in (*tasks, *self._futures, *self._branches()):
                 each.cancel()
+
+    def _branches(self) -> "list[asyncio.Task[Any]]":
+        """Return the tasks of each function that has called an operation. Any other task may be a library's."""
+        functions = {_code_of(it) for it in self.history.races.tasks(even_ended=True)} - {None}
+        return [it for it in self._scheduler.tasks if _code_of(it) in functions]
 
     async def _unload(self, *tasks: "asyncio.Task[Any]") -> None:
         self._cancel(*tasks)
@@ -213,15 +220,24 @@ class Pass:
 
     def _on_rest(self) -> bool:
         """Hand the code its next outcome, and return whether there was one."""
+        turns = self._turns
+        while turns and turns[0][-1].done():
+            heapq.heappop(turns)
         # After the end, a step that still finishes must not change the result.
-        while self._turns and (not self._has_ended() or self._is_undoing or self.history.unmatched):
-            _, sequence, _, turn = heapq.heappop(self._turns)
-            if not turn.done():
-                self._last_turn = sequence
-                turn.set_result(None)
-                return True
-        self._rested.set()
-        return False
+        has_turn = bool(turns and (not self._has_ended() or self._is_undoing or self.history.unmatched))
+        if self._fire_timer(min(turns[0][0], sys.maxsize) if has_turn else math.inf):
+            return True
+        if has_turn:
+            _, self._last_turn, _, turn = heapq.heappop(turns)
+            self._highest_turn = max(self._highest_turn, self._last_turn)
+            turn.set_result(None)
+        else:
+            self._rested.set()
+        return has_turn
+
+    def _fire_timer(self, upcoming: float = math.inf) -> bool:
+        timers = self._scheduler.timers
+        return timers.has_work and timers.fire_next(self._highest_turn, upcoming, is_stored=bool(self._futures))
 
     async def _settle(self) -> None:
         """Return when the code has received all outcomes, and is at rest."""
@@ -229,6 +245,10 @@ class Pass:
             self._rested.clear()
             await self._rested.wait()
         self._stirred.clear()
+
+
+def _code_of(task: "asyncio.Task[Any]") -> object:
+    return getattr(task.get_coro(), "cr_code", None)
 
 
 def undo_key(step: StepRow) -> str:

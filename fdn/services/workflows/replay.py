@@ -335,7 +335,7 @@ class Replay(Pass):
             return step.packed
         ends = await self._ask(messages.AwaitEnds(step.name, [step.child_id], 0.0))
         if (file := msgspec.convert(ends, list[TaskEnd])[0].file) is None:
-            await self.park(f"the result of the child {step.name} is gone", "cancel to skip the remaining undos")
+            await self.park(f"the result of the child {step.name} is not stored", "undo it by hand, and cancel")
         return joined(file, [await self._ask(messages.LoadTaskChunk(step.name, file, it)) for it in range(file.chunks)])
 
     # -- driving
@@ -396,6 +396,8 @@ class Replay(Pass):
         """Also start the new calls that need no decision of the driver."""
         if not self._starts or self._turns or not self._is_plain():
             return super()._on_rest()
+        if self._fire_timer():
+            return True
         starts, self._starts = self._starts, []
         for _, future in starts:
             if not future.done():
@@ -405,7 +407,7 @@ class Replay(Pass):
     def _is_plain(self) -> bool:
         """Whether the code has followed its whole history, goes on, and has nothing to store before its new calls."""
         goes_on = not (self._has_ended() or self._parking or self._must_undo or self._is_undoing or self._is_late)
-        is_due = self._writes or self._stopping or self._may_have_news()
+        is_due = self._writes or self._stopping or self._may_have_news() or self._scheduler.timers.unsent
         return goes_on and not (is_due or self.history.unmatched or self._is_full(len(self._starts)))
 
     def _is_full(self, added: int) -> bool:
@@ -431,6 +433,8 @@ class Replay(Pass):
             self._set_aside(reason, hint, is_misfit=False)
         if not self._parking and any(call.function for call, _ in starts):
             await self._show()
+        if self._scheduler.timers.unsent:
+            await self._record()
         for _, future in () if self._parking else starts:
             if not future.done():
                 future.set_result(None)
@@ -516,6 +520,8 @@ class Replay(Pass):
 
     async def _record(self, **fields: Any) -> list[StepRow]:
         fields["limit_s"] = 0.0 if self._is_undoing else self._limit_s
+        if self._body is not None:
+            fields["timers"], self._scheduler.timers.unsent = self._scheduler.timers.unsent, {}
         message = messages.RecordSteps(self.name, self._token, build=self.build, has_undo=bool(self.undos), **fields)
         if (answer := await self._ask(message)) is None:  # the grant is revoked
             raise RunInterrupted(RunReport(self._token, "stopped"))

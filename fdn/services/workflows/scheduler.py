@@ -7,13 +7,17 @@ lock. While a workflow is loaded, the loop's `call_soon` sorts callbacks by thei
 import asyncio
 import collections
 import contextvars
+import functools
 import itertools
 import operator
+import weakref
 import zlib
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, TypeVar
 
+from fdn.services.workflows.cursor import FlowCursor
 from fdn.services.workflows.start_order import rank_in_as_completed
+from fdn.services.workflows.timer_turns import TimerTurns
 
 __all__ = ("Scheduler", "owner_var")
 
@@ -22,6 +26,8 @@ _SLICE: Final = 200  # callbacks in one turn of the node's loop
 # Code that spins until a step ends never comes to rest. Past either count, it gets its outcomes while it spins.
 _YIELDS_MAX: Final = 100_000
 _CALLBACKS_MAX: Final = 2_000_000
+# The timers of `sleep`, `wait`, `wait_for`, `as_completed` and `timeout`. Any other timer may serve several callers.
+_TIMER_MODULES: Final = frozenset({"asyncio.futures", "asyncio.tasks", "asyncio.timeouts"})
 
 # The scheduler of the running code. A step's function has none.
 owner_var: "contextvars.ContextVar[Scheduler | None]" = contextvars.ContextVar("fdn_flow_owner", default=None)
@@ -47,10 +53,11 @@ class Scheduler:
 
     Attributes:
         is_busy: Whether the code has not come to rest since the last `wake`.
+        tasks: The tasks that the workflow's code has started.
         on_frozen: While it is set, it is called in place of any callback of the workflow.
     """
 
-    def __init__(self, workflow_id: str, on_rest: Callable[[], bool]) -> None:
+    def __init__(self, workflow_id: str, history: FlowCursor, on_rest: Callable[[], bool]) -> None:
         self._loop = asyncio.get_running_loop()
         self._on_rest = on_rest
         self._context = contextvars.copy_context()
@@ -62,6 +69,8 @@ class Scheduler:
         self._is_planned = False
         self._yields = 0
         self._callbacks = 0
+        self.timers = TimerTurns(history, self.wake)
+        self.tasks: weakref.WeakSet[asyncio.Task[Any]] = weakref.WeakSet()
         self.is_busy = False
         self.on_frozen: Callable[[], None] | None = None
         self.router: _Router | None = _Router.join(self._loop)
@@ -84,6 +93,7 @@ class Scheduler:
 
     def close(self) -> None:
         """Leave the remaining and all later callbacks to the node's loop."""
+        self.timers.close()
         if self.on_frozen is not None and self._ready:  # the cancellation must reach a woken task first
             held = [*self._ready]
             self._ready.clear()
@@ -117,6 +127,7 @@ class Scheduler:
     def create_task(self, coroutine: Coroutine[Any, Any, _T], options: dict[str, Any]) -> "asyncio.Task[_T]":
         """Return a new task of the workflow."""
         task = _NumberedTask(coroutine, next(self._numbers), loop=self._loop, **options)
+        self.tasks.add(task)
         if self._running is not None and (rank := rank_in_as_completed(coroutine)) is not None:
             self._unordered.append((rank, self._ready.pop()))
         return task
@@ -159,7 +170,7 @@ class Scheduler:
 
 
 class _Router:
-    """Stands in for three methods of one loop, as long as that loop has a loaded workflow."""
+    """Stands in for five methods of one loop, as long as that loop has a loaded workflow."""
 
     def __init__(self, loop: Any) -> None:
         self._loop = loop
@@ -171,6 +182,8 @@ class _Router:
             "call_soon": self._route_callback,
             "call_soon_threadsafe": self._route_threadsafe,
             "create_task": self._route_task,
+            "call_at": functools.partial(self._route_timer, loop.call_at, loop.time),
+            "call_later": functools.partial(self._route_timer, loop.call_later, float),
         }
         self._shadowed = {name: vars(loop)[name] for name in self._routes if name in vars(loop)}
         vars(loop).update(self._routes)
@@ -202,6 +215,15 @@ class _Router:
         if owner is None or owner.router is not self or asyncio._get_running_loop() is not self._loop:
             return self._call_soon_threadsafe(callback, *args, context=context)
         return self._route_callback(callback, *args, context=context)
+
+    def _route_timer(
+        self, set_timer: Any, zero: Callable[[], float], time: float, callback: Any, *args: Any, context: Any = None
+    ) -> Any:
+        owner = owner_var.get() if context is None else context.get(owner_var)
+        if owner is None or owner.router is not self or getattr(callback, "__module__", "") not in _TIMER_MODULES:
+            return set_timer(time, callback, *args, context=context)
+        context = contextvars.copy_context() if context is None else context
+        return owner.timers.arm(functools.partial(set_timer, time), time - zero(), callback, *args, context=context)
 
     def _route_task(self, coro: Any, **options: Any) -> Any:
         context = options.get("context")

@@ -4,7 +4,7 @@ from typing import Final
 
 import msgspec
 
-from fdn.errors import BadRequest, Cancelled, to_wire
+from fdn.errors import BadRequest, Cancelled, from_wire, to_wire
 from fdn.services.tasks import messages
 from fdn.services.tasks.decisions.future_times import AHEAD_S
 from fdn.services.tasks.decisions.ledger import TaskLedger
@@ -27,6 +27,9 @@ def tell_parent(ledger: TaskLedger, record: TaskRecord, head: FlowRow) -> None:
     elif _is_too_large(record):
         end.is_too_large = True
         end.packed = _encode(to_wire(BadRequest(f"the result of {what} exceeds {STEP_BYTES_MAX // 1024} KiB")))
+    elif record.state == "failed":  # a workflow has run its own undos
+        facts = from_wire(msgspec.msgpack.decode(record.error)).facts if record.error and not head.build else {}
+        end.is_too_large = facts.get("unstored_result_of") == record.id
     elif record.state == "succeeded":
         end.state, end.packed = "succeeded", record.result if file is None else ledger.files.read(file, 0)
     ledger.flows.outbox.append(end)

@@ -177,6 +177,7 @@ class FlowHistories:
                 head.wake_at = min(head.wake_at or math.inf, head.began_at + message.limit_s)
             stored += ready
         head.causes = message.causes or head.causes
+        head.timers |= message.timers
         self.save(task_id, head)
         return stored
 
@@ -278,6 +279,7 @@ class FlowHistories:
             undone = {it.key.removeprefix("undo/") for it in steps if it.kind == "undo" and it.state == "succeeded"}
             undone |= {it.key for it in steps if it.is_undone and it.key in head.causes}
             head.is_cancelling, head.undoing_from = False, 0
+            head.timers = {}
         start = min((it.sequence for it in steps if it in named or it.key in undone), default=math.inf)
         has_undos = any(it.kind == "undo" for it in steps)
         owed = {it.key for it in owed_undos(steps)}
@@ -314,7 +316,7 @@ class FlowHistories:
         self.inbox.sweep(task_id, head, now, self._settings.signal_ids_keep_s)
         head.restarted = head.sequence
         head.round += 1
-        head.rounds, head.origins = {}, {}
+        head.rounds, head.origins, head.timers = {}, {}, {}
         self.mark("l", task_id, False)
 
     def has_skipped_undos(self, task_id: str) -> bool:

@@ -430,7 +430,7 @@ class TaskRunner:
 
     async def _run(self, run: HeldRun) -> RunReport:
         grant, began = run.grant, self._loop.time()
-        is_called = is_misfit = False
+        is_called = is_misfit = has_returned = False
         scope = Scope(grant.trace[:16] or new_trace(), new_span(), headers=grant.headers, parent_id=grant.trace[16:])
         try:
             packed = grant.packed if grant.file is None else await self._download(grant.file)
@@ -445,7 +445,7 @@ class TaskRunner:
             holding_var.set(run.holding)
             is_called = True
             result = await self._invoke(run, scope, values, packed)
-            is_called = False
+            is_called, has_returned = False, True
             report = await self._stored(grant.token, pack_value(f"the result of task {self._name}", result))
         except RunInterrupted as end:
             return end.report
@@ -457,6 +457,8 @@ class TaskRunner:
             if is_misfit and isinstance(error, BadRequest):
                 return self._misfit(grant, error)
             self._meter.failed(began, scope, "", error)
+            if isinstance(error, BadRequest) and (has_returned or error.facts.get("bad_result")):
+                error.facts["unstored_result_of"] = grant.id
             return self._failure(grant, error, may_retry=is_called)
         finally:
             self.run_s += self._loop.time() - began

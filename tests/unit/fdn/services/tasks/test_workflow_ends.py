@@ -166,6 +166,29 @@ async def test_a_result_that_cannot_be_stored_skips_and_repeats_no_undo():
 
 
 @virtual
+async def test_a_childs_result_that_cannot_be_stored_parks_a_workflow_that_owes_its_undo():
+    app = fdn.App()
+
+    @app.task
+    async def charge() -> Any:
+        return object()
+
+    async def refund(receipt: Any) -> None:
+        raise AssertionError
+
+    @app.workflow
+    async def order(has_undo: bool, flow: fdn.Flow) -> None:
+        await (flow.child(charge, undo=refund) if has_undo else flow.child(charge))
+
+    async with Cluster(1, app=app) as cluster:
+        owing, free = [await cluster[0].submit(order, it) for it in (True, False)]
+        with pytest.raises(fdn.BadRequest, match="cannot be stored"):
+            await free.result(10)
+        await cluster.advance(1)
+        assert (await owing.info()).error.startswith("Error: parked: the result of the child charge")
+
+
+@virtual
 async def test_a_childs_history_lives_while_its_parent_can_be_retried():
     app, bugs = fdn.App(), ["bug"]
 

@@ -8,6 +8,7 @@ import pytest
 import fdn
 from fdn.services.tasks.decisions.workflow_rows import FlowHistories
 from fdn.services.workflows import scheduler
+from fdn.services.workflows.checking import HistoryVerdict, check_history, read_export
 from fdn.testing import Cluster, virtual
 
 
@@ -115,3 +116,79 @@ async def test_the_leader_reads_each_of_many_timers_a_few_times(monkeypatch):
     async with Cluster(1, app=app) as cluster:
         await (await cluster[0].submit(remind)).result(10)
     assert len(reads) < 400
+
+
+async def by_wait(step: Any) -> bool:
+    return bool((await asyncio.wait([asyncio.create_task(step)], timeout=1))[0])
+
+
+async def by_wait_for(step: Any) -> bool:
+    return await asyncio.wait_for(step, 1)
+
+
+async def by_shield(step: Any) -> bool:
+    return await asyncio.wait_for(asyncio.shield(step), 1)
+
+
+async def by_timeout(step: Any) -> bool:
+    async with asyncio.timeout(1):
+        return await step
+
+
+async def by_sleep(step: Any) -> bool:
+    tasks = [asyncio.create_task(step), asyncio.create_task(asyncio.sleep(1))]
+    return tasks[0] in (await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED))[0]
+
+
+async def by_as_completed(step: Any) -> bool:
+    return await next(asyncio.as_completed([step], timeout=1))
+
+
+@pytest.mark.parametrize("limited", [by_wait, by_wait_for, by_shield, by_timeout, by_sleep, by_as_completed])
+@virtual
+async def test_a_time_limit_around_a_step_ends_alike_in_each_replay(limited):
+    app, effects = fdn.App(), []
+
+    async def check(number: int, seconds: float) -> bool:
+        effects.append(number)
+        await asyncio.sleep(seconds)
+        return True
+
+    @app.workflow
+    async def order(flow: fdn.Flow) -> list[bool]:
+        in_time = []
+        for number, seconds in enumerate((0.5, 2, 0.5, 2)):
+            try:
+                in_time.append(await limited(flow.step(check, number, seconds)))
+            except TimeoutError:
+                in_time.append(False)
+            await flow.step(same, in_time)
+            await flow.sleep(3)
+        return in_time
+
+    async with Cluster(1, app=app, parts={"tasks": {"cache_bytes_max": 0}}) as cluster:
+        run = await cluster[0].submit(order)
+        assert (await run.result(60), effects) == ([True, False, True, False], [0, 1, 2, 3])
+        assert await check_history(app.tasks["order"], read_export(await run.export())) == HistoryVerdict()
+
+
+@virtual
+async def test_unloading_cancels_the_idle_workers_of_a_pool():
+    app, workers = fdn.App(), []
+
+    @app.workflow
+    async def pool(flow: fdn.Flow) -> None:
+        queue = asyncio.Queue[int]()
+
+        async def work() -> None:
+            while True:
+                await flow.sleep(await queue.get())
+
+        workers.extend(asyncio.create_task(work()) for _ in range(3))
+        queue.put_nowait(100)
+        await flow.signal("end")
+
+    async with Cluster(1, app=app) as cluster:
+        await cluster[0].submit(pool)
+        await cluster.advance(5)
+        assert [it.cancelled() for it in workers] == [True] * 3

@@ -1,0 +1,109 @@
+"""Makes the end of a timer of `asyncio` an outcome of its workflow, so that a time limit ends alike in each replay.
+
+A timer that ends beside an operation of the workflow is stored with its place among the other outcomes. A replay fires
+it at that place, without waiting. Every other timer waits its full time again.
+"""
+
+import asyncio
+import collections
+import contextvars
+import dataclasses
+import math
+from collections.abc import Callable
+from typing import Any, Final
+
+from fdn.services.tasks.records import FIRED_TIMERS_MAX
+from fdn.services.workflows.cursor import FlowCursor
+
+__all__ = ("TimerTurns",)
+
+_SLACK: Final = 0.1  # in seconds and as a share, by which the delay of one timer may differ between two passes
+
+
+@dataclasses.dataclass(eq=False, slots=True)
+class _Timer:
+    key: str
+    delay_s: float
+    fire: Callable[[], object]
+    handle: asyncio.TimerHandle = dataclasses.field(init=False)
+
+
+class TimerTurns:
+    """The timers of one pass. A timer's key is the last outcome before it, and its number since that outcome.
+
+    Args:
+        wake: Asks the scheduler for a turn.
+
+    Attributes:
+        unsent: The timers that the leader must store before the next effect. See `FlowRow.timers`.
+    """
+
+    def __init__(self, history: FlowCursor, wake: Callable[[], None]) -> None:
+        self._history = history
+        self._wake: Callable[[], None] | None = wake
+        self._stored = {key: (place, *it) for place, (key, it) in enumerate(history.head.timers.items())}
+        self._room = FIRED_TIMERS_MAX - len(self._stored)
+        self._counted = (0, 0)
+        self._replayed: dict[_Timer, tuple[int, int, float]] = {}
+        self._expired: collections.deque[_Timer] = collections.deque()
+        self.unsent: dict[str, tuple[int, float]] = {}
+
+    @property
+    def has_work(self) -> bool:
+        """Whether `fire_next` may find a timer."""
+        return bool(self._replayed or self._expired)
+
+    def arm(
+        self, set_timer: Callable[..., asyncio.TimerHandle], delay_s: float, *call: Any, context: contextvars.Context
+    ) -> asyncio.TimerHandle:
+        """Return the handle of a timer that makes a call in its turn. `set_timer` sets the loop's own timer."""
+        reached = self._history.reached
+        self._counted = reached, (self._counted[1] + 1 if self._counted[0] == reached else 1)
+        timer = _Timer("{}:{}".format(*self._counted), delay_s, lambda: context.copy().run(*call))
+        timer.handle = set_timer(self._on_expired, timer, context=context)
+        stored = self._stored.get(timer.key)
+        if stored is not None and math.isclose(stored[2], delay_s, rel_tol=_SLACK, abs_tol=_SLACK):
+            self._replayed[timer] = stored
+        return timer.handle
+
+    def fire_next(self, last: int, upcoming: float, *, is_stored: bool) -> bool:
+        """Fire one timer whose turn it is, and return whether there was one.
+
+        Args:
+            last: The highest sequence number that the code has received.
+            upcoming: The place of the next outcome that waits for its turn, or infinity.
+            is_stored: Whether an operation is under way, so that the place of a timer that ends now matters.
+        """
+        for timer, (_, after, _) in sorted(self._replayed.items(), key=lambda it: it[1]):
+            if timer.handle.cancelled():
+                del self._replayed[timer]
+            elif after <= last or (after < upcoming and all(after < it.sequence for it in self._history.ahead())):
+                del self._replayed[timer]
+                return _fire(timer)
+        while self._expired and upcoming == math.inf:
+            if not (timer := self._expired.popleft()).handle.cancelled():
+                if is_stored and self._room > 0:
+                    self._room -= 1
+                    self.unsent[timer.key] = last, timer.delay_s
+                return _fire(timer)
+        return False
+
+    def close(self) -> None:
+        """Let the timers fire without turns. A library's task may have set one, and outlive the workflow."""
+        self._wake = None
+        self._replayed.clear()
+        while self._expired:
+            self._on_expired(self._expired.popleft())
+
+    def _on_expired(self, timer: _Timer) -> None:
+        if self._wake is not None:
+            self._expired.append(timer)
+            self._wake()
+        elif not timer.handle.cancelled():
+            _fire(timer)
+
+
+def _fire(timer: _Timer) -> bool:
+    timer.handle.cancel()
+    timer.fire()
+    return True
