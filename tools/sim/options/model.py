@@ -273,7 +273,15 @@ class Model:
         schedules[id] = _Schedule(period, call, due_at, bool(known and known.is_held_up and known.period == period))
 
     def unschedule(self, name: str, id: str) -> bool:
-        return self.names[name].schedules.pop(id, None) is not None
+        was_stored = self.names[name].schedules.pop(id, None) is not None
+        self._forget_ended_runs(self.names[name])
+        return was_stored
+
+    def _forget_ended_runs(self, name: _Name) -> None:
+        """A deleted stored schedule is linked to its last task until that task ends."""
+        for id, task in [*name.last_runs.items()]:
+            if id not in name.schedules and id != task.name and task.state in ENDED:
+                del name.last_runs[id]
 
     def forget(self, name: str) -> bool:
         """Delete a name. Return False if that is a conflict."""
@@ -447,3 +455,4 @@ class Model:
         task.state = state
         task.entered_at = self.now
         task.holds_key = False
+        self._forget_ended_runs(self.names[task.name])

@@ -114,7 +114,7 @@ class Timetable:
         is_unchanged = former is not None and timing_of(former.given) == timing_of(given)
         due_at = former.due_at if former and is_unchanged else first_due(timing_of(given), now)
         self.remove(given.id)
-        last_id = (self._ledger.get_row(_LAST, given.id) or b"").decode()
+        last_id = former.last_id if former else (self._ledger.get_row(_LAST, given.id) or b"").decode()
         self._ledger.put_row(_LAST, given.id, None)
         self._index(StoredSchedule(given, due_at, last_id), True)
 
