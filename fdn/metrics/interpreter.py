@@ -83,8 +83,19 @@ class GilWatch:
     def __init__(self) -> None:
         self.holds: dict[str, HistogramMetric] = {}
         self.freezes = collections.deque[tuple[float, float, str]]((), _PLACES_MAX)
+        self._long_runs = collections.deque[tuple[float, float, str]]((), _PLACES_MAX)
         self._threads: dict[int, float] = {}
         self._threads_at = self._reported_at = 0.0  # both in processor time
+
+    def on_run(self, name: str, began: float) -> None:
+        """Note the end of a call on a thread. A holder may return before the watch gets the lock."""
+        if (now := time.monotonic()) - began >= _FREEZE_S:
+            self._long_runs.append((now, now - began, name))
+
+    def _returned(self, seconds: float) -> str:
+        """Name the call that has lasted through a hold, and has ended with it."""
+        now = time.monotonic()
+        return next((name for at, took_s, name in [*self._long_runs] if now - at < 0.5 and took_s > seconds - 1), "")
 
     def mark(self, process_s: float) -> None:
         """Keep a recent reading of each thread's processor time."""
@@ -114,7 +125,8 @@ class GilWatch:
         holder = max(places, key=suspicion, default=None)
         place = "?" if holder is None else places[holder]
         if holder is not None and seconds >= _FREEZE_S:
-            self.freezes.append((time.monotonic(), seconds, _handler(frames[holder]) or place))
+            function = self._returned(seconds) or _handler(frames[holder]) or place
+            self.freezes.append((time.monotonic(), seconds, function))
         key = place if place in self.holds or len(self.holds) < _PLACES_MAX else "(other)"
         self.holds.setdefault(key, HistogramMetric("fdn_gil_hold_seconds")).observe(seconds)
         level = logging.WARNING if seconds >= _WARN_S else logging.DEBUG

@@ -5,10 +5,12 @@ import contextlib
 import contextvars
 import sys
 import threading
+import time
 import traceback
 from collections.abc import Callable, Collection, Iterator
 from typing import Any, Final
 
+from fdn.metrics.interpreter import GIL
 from fdn.problems import Problem
 from fdn.values.units import format_duration
 
@@ -57,6 +59,7 @@ class ThreadRun:
         self._error: BaseException | None = None
 
     def __call__(self) -> None:
+        began = time.monotonic()
         try:
             try:
                 with self._lock:
@@ -71,6 +74,7 @@ class ThreadRun:
                         _absorb_interrupt()
         except BaseException as error:
             self._error = error
+        GIL.on_run(self.name, began)
 
     def announce(self) -> None:
         """Resolve `ended`, from the call's thread."""

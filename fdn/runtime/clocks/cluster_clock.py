@@ -37,6 +37,7 @@ class ClusterClock:
     Attributes:
         machine: Returns this machine's seconds since 1970.
         is_confirmed: Whether the time rests on more than one clock, or on the clock of the only voter.
+        former_at: The last time that the node has stored before its start, or 0.
         on_jump: Called on the control plane's loop after the cluster's time has jumped, or was first confirmed.
     """
 
@@ -46,6 +47,7 @@ class ClusterClock:
     def __init__(self, machine: Callable[[], float]) -> None:
         self.machine = machine
         self.is_confirmed = False
+        self.former_at = 0.0
         self.on_jump: Callable[[], object] = lambda: None
         self._monotonic: Callable[[], float] | None = None  # while the node runs
         self._offsets = (0.0, 0.0)  # of the machine's clock from the monotonic one, and of the cluster's time from that
@@ -78,7 +80,8 @@ class ClusterClock:
 
     def describe(self) -> dict[str, float]:
         """Return the times for `fdn.node.info`."""
-        return {"time": self.machine()} | ({"cluster_time": self.now()} if self.is_confirmed else {})
+        known = {"cluster_time": self.now()} if self.is_confirmed else {"former_time": self.former_at}
+        return {"time": self.machine()} | known
 
     def problems(self, node: str) -> "Iterator[Problem]":
         """Report this machine's clock if it differs from the cluster's time."""
@@ -176,7 +179,8 @@ class ClusterClock:
         self._follow(known_s, monotonic)  # from here on, a further step of the own clock is news
         links, references = self._control.links, self._references
         asked = [it.node for it in references if not it.me and links.is_open(it.node, Channel.COORDINATION)]
-        readings = [ClockReading(own_s)] * any(it.me for it in references)
+        former_s = self.former_at - monotonic() - self._skipped_s
+        readings = [ClockReading(own_s, former_s=former_s)] * any(it.me for it in references)
         waiting = {asyncio.ensure_future(self._read(node, known_s, monotonic)) for node in asked}
         try:
             while waiting and not (readings[1:] and _is_decided(readings, len(references))):
@@ -207,7 +211,7 @@ class ClusterClock:
 
         if not isinstance(info, dict) or (machine_s := offset_of(info.get("time"))) is None:
             return None
-        return ClockReading(machine_s, offset_of(info.get("cluster_time")))
+        return ClockReading(machine_s, offset_of(info.get("cluster_time")), offset_of(info.get("former_time")))
 
     def _follow(self, offset_s: float, monotonic: Callable[[], float]) -> None:
         own_s = self.machine() - monotonic()

@@ -24,10 +24,12 @@ class ClockReading(msgspec.Struct, frozen=True):
     Attributes:
         machine_s: The offset of the node's own clock.
         cluster_s: The offset of the cluster's time, if the node knows that time.
+        former_s: The offset of the last time that the node has stored before its start, if there is one.
     """
 
     machine_s: float
     cluster_s: float | None = None
+    former_s: float | None = None
 
 
 def references_of(view: View) -> list[Member]:
@@ -49,6 +51,7 @@ def agreed_offset(readings: Sequence[ClockReading], known_s: float | None) -> tu
 
     The median decides among three clocks. Of two clocks that disagree, the time that the cluster has kept so far
     decides. Without such a time the earlier clock wins, because it deletes nothing and starts nothing early.
+    It loses if it shows a time before the last one that either node has stored.
 
     Args:
         readings: At least one reading.
@@ -61,4 +64,7 @@ def agreed_offset(readings: Sequence[ClockReading], known_s: float | None) -> tu
     kept = [it for it in (known_s, *(it.cluster_s for it in readings)) if it is not None]
     if len(clocks) == 1:
         return (kept[-1], True) if kept else (low, False)
-    return (min(max(kept[0], low), high), True) if kept else (low, False)
+    if kept:
+        return min(max(kept[0], low), high), True
+    is_behind = all(it.former_s is not None and low + _AGREEMENT_S < it.former_s <= high for it in readings)
+    return high if is_behind else low, False

@@ -2,9 +2,13 @@
 
 import os
 import resource
-from typing import Final
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Final
 
-__all__ = ("shortage",)
+if TYPE_CHECKING:
+    from fdn.problems import Problem
+
+__all__ = ("problems_of_shortage", "shortage")
 
 _RESERVE_MIN: Final = 32
 _RESERVE_MAX: Final = 512
@@ -20,3 +24,12 @@ def shortage() -> str:
     if limit < 0 or used < limit - min(max(limit // 8, _RESERVE_MIN), _RESERVE_MAX):
         return ""
     return f"it uses {used} of its {limit} file descriptors; raise that limit with `ulimit -n` or LimitNOFILE"
+
+
+def problems_of_shortage(node: str) -> "Iterator[Problem]":
+    """Report that a node refuses clients."""
+    if why := shortage():
+        from fdn.problems import Problem
+
+        sentence = f"{node} refuses new clients"
+        yield Problem(kind="node_full", subject=node, sentence=sentence, reason=why, look=f"fdn logs {node}", node=node)

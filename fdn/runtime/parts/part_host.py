@@ -16,6 +16,7 @@ import msgspec
 from fdn.errors import Unreachable
 from fdn.parts import PartOf, Requests, resolve, typed_request
 from fdn.runtime.control.control_requests import Answer
+from fdn.runtime.links.descriptor_room import problems_of_shortage
 from fdn.runtime.loops.loop_call import run_there
 from fdn.runtime.membership.view import NodeState, View
 from fdn.runtime.parts.hand_over import PendingMove
@@ -120,6 +121,7 @@ class PartHost:
     async def _read_problems(self, plane: str) -> "list[Problem]":
         kernel = self._kernel
         found = list((kernel.runner if plane == "data" else kernel.clock).problems(kernel.identity.name))
+        found += problems_of_shortage(kernel.identity.name) if plane == "control" else ()
         for name, part in self._started.items():
             if part.declared.plane == plane and name not in self._closed:
                 try:

@@ -184,10 +184,21 @@ class ConfigReplica:
             if (ahead := self._ahead()) and not await self._copy(*self.port.rng.choice(ahead)):
                 await self.port.sleep(self.settings.check_timeout_s / 2)
 
+    def _drop_outlived(self, seen_at: Mapping[str, float]) -> None:
+        """Drop each override whose span has passed, although a clock that was ahead has put its end off."""
+        for key, it in self.state.overrides.items():
+            has_passed = self.port.now() - seen_at[key] >= it.ends_at - it.by.at
+            if has_passed and not it.dropped and it.by.at > self.port.wall():
+                dropped = {key: msgspec.structs.replace(it, dropped=True)}
+                self.run(msgspec.structs.replace(self.state, overrides=self.state.overrides | dropped))
+
     async def follow_clock(self) -> None:
         """End overrides and overdue trials, and date reads."""
         port, collected_at = self.port, self.port.now()
+        seen_at: dict[str, float] = {}
         while True:
+            seen_at = {key: seen_at.get(key, port.now()) for key in self.state.overrides}
+            self._drop_outlived(seen_at)
             overrides = self.state.overrides
             active = [it for it in overrides.values() if it.ends_at > port.wall() and not it.dropped]
             self.run(self.state.joined(self.state, port.wall() - self.settings.offer_s))

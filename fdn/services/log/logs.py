@@ -301,6 +301,8 @@ class LogsPart(Part, Generic[Led]):
         serial, rows = await disk.run(disk.store.open, new_id)
         shapes = await disk.run(disk.store.shapes)
         await disk.run(disk.measure)
+        if rows and not (clock := self.kernel.clock).is_confirmed:
+            clock.former_at = max(await disk.run(disk.store.last_time), clock.former_at)
         self.catalog.learn(rows, serial)
         effects = self._send, self.catalog.propose, self._spawn, self.name_of, self.ask_leader
         holder = self._holder = CopyHolder(disk, self.kernel.wall, self._lead, *effects)

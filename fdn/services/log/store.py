@@ -145,6 +145,14 @@ class StreamStore:
         """Return the index of each epoch's last batch and a committed index, for each log by uid."""
         return {uid: (self._ends(log), log.applied) for uid, log in self._logs.items()}
 
+    def last_time(self) -> float:
+        """Return the time of the newest batch that can be read, or 0."""
+        times = [0.0]
+        for uid in self._logs:
+            with contextlib.suppress(Corrupt):  # the log's own reader reports it
+                times.append(self._batches.header(*self._find(uid)).time)
+        return max(times)
+
     def base_index(self, uid: str) -> int:
         """Return the index up to which retention has removed a log's batches."""
         return self._find(uid)[0].base.index

@@ -293,7 +293,8 @@ class _Timer:
             if not self._schedule.by_wall_clock:
                 self._due -= seconds
                 self._begins_at -= seconds
-            self._wait()
+            if not self._follow_clock(was_waiting=True):
+                self._wait()
 
     def _on_wall(self, at: float) -> float:
         return at if self._schedule.by_wall_clock else at - self._clock() + self.wall()

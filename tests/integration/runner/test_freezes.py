@@ -3,19 +3,23 @@
 import ctypes
 import time
 
+import pytest
+
 import fdn
 import fdn.sync
 
 
-def test_the_problem_names_the_function_that_holds_the_gil():
+@pytest.mark.parametrize("rest_s", [0.2, 0])
+def test_the_problem_names_the_function_that_holds_the_gil(rest_s):
     app = fdn.App("reports")
 
     @app.service("render")
     def render() -> None:
         ctypes.PyDLL(None).sleep(4)
-        time.sleep(0.2)
+        if rest_s:
+            time.sleep(rest_s)
 
     with fdn.sync.Node(app, bind="tcp://127.0.0.1:0") as node:
         node.call("render", timeout=60)
         (problem,) = [it for it in node.problems.ls() if it.kind == "gil_held"]
-    assert ("render (test_freezes.py)" in problem.sentence, "processes=" in problem.reason) == (True, True)
+    assert ("render" in problem.sentence, "processes=" in problem.reason) == (True, True)

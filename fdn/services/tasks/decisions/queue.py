@@ -638,7 +638,8 @@ class TaskQueue:
             if state in ENDED and record.stamp > (now + AHEAD_S) * 1e6:  # the stamp decides the expiry
                 record.stamp = stamp_of(now)
         if state in ENDED and not record.finished_at:
-            record.finished_at, record.lapsed = now, ()
+            record.finished_at = now
+            record.lapsed = record.lapsed if state == "succeeded" else ()  # a retry takes no former run's result
             self.ledger.tally(state)
             self.ended.append(record)
             if (head := self.ledger.flows.find(record.id)) is not None:
@@ -697,9 +698,11 @@ class TaskQueue:
     def _report_late(self, node: str, report: RunReport, now: float) -> bool:
         """Take the end of a run whose node was taken for dead. Return whether its result counts."""
         ledger, record = self.ledger, self.ledger.get(report.id)
-        if record is None or record.state in ENDED or not refute(record, node, report.token, now):
+        if record is None or not refute(record, node, report.token, now):
             return False
         ledger.touch(record)
+        if record.state in ENDED:
+            return False
         is_final = report.outcome == "succeeded" or (report.outcome == "failed" and not report.is_misfit)
         is_workflow = (head := ledger.flows.find(record.id)) is not None and bool(head.build or head.steps)
         if not is_final or is_workflow or (report.file is not None and not ledger.files.is_complete(report.file)):

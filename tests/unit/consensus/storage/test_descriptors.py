@@ -38,3 +38,5 @@ def test_the_log_of_consensus_outlasts_a_shortage_at_each_open(tmp_path, monkeyp
     assert descriptor_room.shortage() == ""
     lacking[0] = True
     assert "ulimit -n" in descriptor_room.shortage()
+    lacking[0] = True
+    assert [it.id for it in descriptor_room.problems_of_shortage("n1")] == ["node_full:n1"]

@@ -152,3 +152,46 @@ async def test_a_lone_node_goes_on_after_its_clock_is_corrected(tmp_path, restar
         await asyncio.sleep(30)
         assert (await stored(cluster[0]), len(await cluster[0].tasks.list("later"))) == ([], 0)
         assert len(list((tmp_path / "backups").glob(f"*-{cluster.now:%Y%m%d}T*.fdn"))) >= 2
+
+
+@pytest.mark.parametrize("skew_s", [-YEAR_S, YEAR_S])
+@virtual
+async def test_two_of_three_nodes_find_the_wrong_clock_after_a_restart(skew_s):
+    runs = []
+    async with Cluster(3, app=shop(runs)) as cluster:
+        await cluster[0].actor("box", "a").arm(86_400)
+        await cluster.advance(3)
+        skew(cluster, "n1", skew_s)
+        for node in range(3):
+            cluster.kill(node)
+        await cluster.start("n1")
+        await cluster.start("n2")
+        await cluster.advance(6)
+        await cluster[0].submit("later", after="1d")
+        assert await wrong_clocks(cluster[1]) == ["n1"]
+        await cluster.start("n3")
+        await cluster.advance(6)
+    assert not {"later", "alarm"} & {what for what, _ in runs}
+
+
+@virtual
+async def test_a_cron_timer_and_an_override_follow_the_correction_of_a_lone_node():
+    app, runs = fdn.App(), []
+
+    class Shop(fdn.Config):
+        rebate: int = 0
+
+    @app.every(cron="*/5 * * * * *")
+    async def tick() -> None:
+        runs.append(None)
+
+    async with Cluster(1, app=app) as cluster:
+        config = cluster[0].config(Shop)
+        assert config.now.rebate == 0
+        skew(cluster, "n1", YEAR_S)
+        await cluster.advance(10)
+        await config.override(rebate=5, ttl=10)
+        skew(cluster, "n1", 0)
+        runs.clear()
+        await cluster.advance(80)
+        assert (config.now.rebate, len(runs) >= 14) == (0, True)

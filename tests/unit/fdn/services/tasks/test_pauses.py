@@ -66,7 +66,8 @@ async def test_a_task_that_pauses_each_node_succeeds_without_a_crash(after_s):
         result = await run.result(timeout=90)
         assert 1 < len(reports.runs) <= 4
         assert after_s or result == reports.runs[0]
-        assert not after_s or (await run.info()).crashes == 0
+        await reports.cluster.advance(0 if after_s else 15)  # until the other runs' nodes are back
+        assert (await run.info()).crashes == 0
 
 
 @virtual
