@@ -29,7 +29,7 @@ from tools.sim.cluster.world import PASSING, Process, Workload, World
 
 __all__ = ("RARE", "WORKLOADS", "Played", "Recipe", "play")
 
-_FAULTS_S: Final = (6.0, 12.0, 12.0, 20.0, 35.0)
+_FAULTS_S: Final = (6.0, 6.0, 12.0, 12.0, 12.0, 20.0, 35.0)
 _POLL_S: Final = 0.5
 _FINISH_S: Final = 180.0  # for the work that is left after the healing
 _JUDGE_S: Final = 600.0

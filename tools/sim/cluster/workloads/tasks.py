@@ -204,7 +204,8 @@ class Tasks(Workload):
         world = self.world
         before = len(self._jobs)
         await asyncio.gather(*(self._burst(process, name) for name in self._options))
-        refused = [job.id for job in list(self._jobs.values())[before:] if job.stored_at == math.inf]
+        own = [job for job in list(self._jobs.values())[before:] if not job.id.endswith(".child")]
+        refused = [job.id for job in own if job.stored_at == math.inf]
         world.require(not refused, "tasks: the healed cluster refused a task", refused)
         for _ in range(60):
             if not (left := await self.unfinished(process)):
