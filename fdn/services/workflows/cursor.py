@@ -115,6 +115,11 @@ class FlowCursor:
         """Return whether the code goes on without the youngest entries of its history."""
         return bool(self._unmatched_after(self._passed))
 
+    def is_doubtful(self, call: Call) -> bool:
+        """Return whether a new call needs a rehearsal. Other branches may have passed the entries that follow it."""
+        has_twin = not call.row.key.endswith(":1")
+        return bool(self._unmatched_after(call.position if has_twin else self.reached) or self.namesakes(call))
+
     def namesakes(self, call: Call) -> list[StepRow]:
         """Return the unmatched entries with a call's name, and with its kind or one that it may have had."""
         kinds = _EFFECTS if call.row.kind in _EFFECTS else (call.row.kind,)

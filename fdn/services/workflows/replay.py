@@ -442,7 +442,7 @@ class Replay(Pass):
     async def _judge(self, new: list[Call], body: Body) -> None:
         """Decide for each new call whether it is a stored call, an addition, or a reason to park."""
         history = self.history
-        doubted = [it for it in new if it.row.key not in self._cleared and (history.ahead() or history.namesakes(it))]
+        doubted = [it for it in new if it.row.key not in self._cleared and history.is_doubtful(it)]
         if doubted:
             await (rehearsal := Rehearsal(self)).run(body)
             self._adopted |= rehearsal.adopted
