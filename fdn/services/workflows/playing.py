@@ -185,6 +185,8 @@ class Pass:
 
     def _branches(self) -> "list[asyncio.Task[Any]]":
         """Return the tasks of each function that has called an operation. Any other task may be a library's."""
+        if not self._scheduler.tasks:
+            return []
         functions = {_code_of(it) for it in self.history.races.tasks(even_ended=True)} - {None}
         return [it for it in self._scheduler.tasks if _code_of(it) in functions]
 
@@ -241,6 +243,7 @@ class Pass:
 
     async def _settle(self) -> None:
         """Return when the code has received all outcomes, and is at rest."""
+        self._scheduler.run_now()
         while self._scheduler.is_busy:
             self._rested.clear()
             await self._rested.wait()

@@ -66,7 +66,7 @@ class Scheduler:
         self._ready: collections.deque[asyncio.Handle] = collections.deque()
         self._unordered: list[tuple[list[bytes], asyncio.Handle]] = []  # the first steps of `as_completed`
         self._running: contextvars.Context | None = None
-        self._is_planned = False
+        self._planned: asyncio.Handle | None = None
         self._yields = 0
         self._callbacks = 0
         self.timers = TimerTurns(history, self.wake)
@@ -90,6 +90,16 @@ class Scheduler:
         """Run the ready callbacks soon, and then call `on_rest`."""
         self.is_busy = True
         self._plan()
+
+    def run_now(self) -> None:
+        """Run the planned callbacks within the calling task, which saves two turns of the loop for each outcome."""
+        if self._planned is not None and (caller := asyncio.current_task()) is not None:
+            self._planned.cancel()
+            asyncio._leave_task(self._loop, caller)
+            try:
+                self._context.run(self._run_slice)
+            finally:
+                asyncio._enter_task(self._loop, caller)
 
     def close(self) -> None:
         """Leave the remaining and all later callbacks to the node's loop."""
@@ -127,15 +137,15 @@ class Scheduler:
     def create_task(self, coroutine: Coroutine[Any, Any, _T], options: dict[str, Any]) -> "asyncio.Task[_T]":
         """Return a new task of the workflow."""
         task = _NumberedTask(coroutine, next(self._numbers), loop=self._loop, **options)
-        self.tasks.add(task)
+        if self._running is not None:
+            self.tasks.add(task)
         if self._running is not None and (rank := rank_in_as_completed(coroutine)) is not None:
             self._unordered.append((rank, self._ready.pop()))
         return task
 
     def _plan(self) -> None:
-        if not self._is_planned and self.router is not None:
-            self._is_planned = True
-            self.router.call_soon(self._run_slice, context=self._context)
+        if self._planned is None and self.router is not None:
+            self._planned = self.router.call_soon(self._run_slice, context=self._context)
 
     def _run_slice(self) -> None:
         try:
@@ -144,7 +154,7 @@ class Scheduler:
             elif self.router is not None:
                 self._run_ready()
         finally:
-            self._is_planned, self._running = False, None
+            self._planned = self._running = None
             if (self._ready or self.is_busy) and self.on_frozen is None:
                 self._plan()
 
