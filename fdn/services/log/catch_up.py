@@ -64,7 +64,7 @@ class CatalogCatchUp:
         self._serials, self._digests = serials, digests
         self.wanted = max([self.wanted, *serials.values()])
         if not self.is_behind:
-            for digest in self._plans.keys() - set(digests.values()):
+            for digest in sorted(self._plans.keys() - set(digests.values())):
                 for name in self._plans.pop(digest):
                     self._on_planned(name)
 

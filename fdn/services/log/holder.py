@@ -112,7 +112,7 @@ class CopyHolder(Generic[Led]):
     def on_current_rows(self) -> None:
         """Note that the rows are no older than this process, so the copies have every promise that they made."""
         self.has_current_rows = True
-        for name in self._doubted:
+        for name in sorted(self._doubted):
             self.copies[name].has_current_row = True
             self.touch(self.copies[name])
         self._settle_trust()

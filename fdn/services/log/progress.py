@@ -96,7 +96,7 @@ class ProgressWatch:
             self._waited_s[node] = waited_s + _TICK_S
             self._send(node, _PING)
             if waited_s >= _TELL_AFTER_S:
-                for row in map(self._row_of, self._stalled.pop(node, ())):
+                for row in map(self._row_of, sorted(self._stalled.pop(node, ()))):
                     for other in sorted({node_of(copy) for copy in row.copies} - {node}):
                         self._send(other, LeaderRequest(row.name, 0, DOUBT, NIL))
             if waited_s >= self._silent_after_s:

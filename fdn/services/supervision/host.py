@@ -106,7 +106,7 @@ class ChildHost:
                 continue
             if wanted is not None:
                 failures, answered_at = 0, now()
-                for run in self._tasks.keys() - wanted.keys():
+                for run in sorted(self._tasks.keys() - wanted.keys()):
                     self._stop(run, RunEnd("stopped", "its supervisor has stopped it"))
                 for run in sorted(wanted.keys() - self._tasks.keys() - self._ended.keys()):
                     self._begin(run, wanted[run])
