@@ -81,16 +81,16 @@ class Events(Workload):
         )
         world.require(subject == event.subject, "events: an event has another subject", evidence)
         is_repeat = process in event.runs
+        # A client that has moved may get an event from both nodes (docs/explanation/delivery.md).
+        connections = process.api.connections if isinstance(process.api, fdn.Client) else 0
+        is_once = not is_repeat or event.connections[process] != connections
+        event.connections[process] = connections
         if event.delivery == "at_most_once":
-            is_once = not is_repeat and not (event.is_job and event.runs)
+            is_once &= not (event.is_job and event.runs)
             world.require(is_once, "events: an at-most-once event came twice", evidence)
         elif event.delivery == "effectively_once" and not event.is_job:
             # A job that a member returned unhandled is accepted again, so only the news are strict.
-            # The memory is each node's, so a client that has moved may get a copy (docs/explanation/delivery.md).
-            connections = process.api.connections if isinstance(process.api, fdn.Client) else 0
-            has_moved = event.connections.get(process, connections) != connections
-            event.connections[process] = connections
-            world.require(not is_repeat or has_moved, "events: an effectively-once event came twice", evidence)
+            world.require(is_once, "events: an effectively-once event came twice", evidence)
         elif event.is_job and any(not it.is_alive for it in event.runs):
             world.reach("events: another member got a dead member's job")
         # A client that changes its node sends its later events by another way.
