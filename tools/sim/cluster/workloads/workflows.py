@@ -243,12 +243,14 @@ class Workflows(Workload):
                 await insist(world, process, what, lambda: tasks.submit(_FLOW, id=story.id))
             elif chore == "cancel":
                 await self._cancel(process, story)
+            elif chore == "repeat":
+                await self._cancel_again(process, story)
             elif chore == "retry":
                 await self._retry(process, story)
             else:
                 await self._signal(process, story, chore, int(position))
             story.chores.pop(0)
-            await asyncio.sleep(process.rng.uniform(0, 4) if story.chores else 0)
+            await asyncio.sleep(process.rng.uniform(0, 4) if story.chores not in ([], ["repeat"]) else 0)
 
     async def _signal(self, process: Process, story: _Story, operation: str, position: int) -> None:
         run = process.api.tasks.run(_FLOW, story.id)
@@ -276,7 +278,7 @@ class Workflows(Workload):
         if answer.value or not had_doubt:
             story.ends = ("cancelled",) if answer.value else ("succeeded",)
         if answer.value and not story.is_retried:
-            await self._cancel_again(process, story)
+            story.chores.append("repeat")
 
     async def _cancel_again(self, process: Process, story: _Story) -> None:
         """Repeat a cancellation while a fault has just begun, so that it meets a new leader."""
