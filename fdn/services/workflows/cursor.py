@@ -117,8 +117,7 @@ class FlowCursor:
 
     def is_doubtful(self, call: Call) -> bool:
         """Return whether a new call needs a rehearsal. Other branches may have passed the entries that follow it."""
-        has_twin = not call.row.key.endswith(":1")
-        return bool(self._unmatched_after(call.position if has_twin else self.reached) or self.namesakes(call))
+        return bool(self._unmatched_after(call.position) or self.namesakes(call))
 
     def namesakes(self, call: Call) -> list[StepRow]:
         """Return the unmatched entries with a call's name, and with its kind or one that it may have had."""

@@ -454,7 +454,7 @@ class Replay(Pass):
                 self._check_determinism(new, next(filter(None, map(rehearsal.misfit, rehearsal.new.values())), ""))
             harmless = (it for it in rehearsal.new.values() if not rehearsal.misfit(it))
             self._cleared |= {it.row.key: rehearsal.is_inserted(it) for it in harmless}
-        elif not history.ahead():
+        if not history.ahead() and not any(map(history.namesakes, doubted)):
             self._check_determinism(new)
         for call in new:
             is_inserted = self._cleared.get(call.row.key, False)
