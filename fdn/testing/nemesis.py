@@ -532,7 +532,17 @@ class Nemesis:
             problems = await self.cluster[name].problems.ls()
         except Error:
             return None
-        return None if problems.missing else [it.id for it in problems if it.kind.startswith(_UNREPAIRED)]
+        if problems.missing or self._has_former_voter():
+            return None
+        return [it.id for it in problems if it.kind.startswith(_UNREPAIRED)]
+
+    def _has_former_voter(self) -> bool:
+        """Return whether a wiped node still votes, or still seems alive. No problem shows that at first."""
+        nodes = [node for node in self.cluster.nodes if self.cluster.is_up(node.name) and node._state == "running"]
+        members = [member for node in nodes for member in node.members()]
+        counted = {it.node for it in members if it.status in ("alive", "suspect")}
+        counted.update(voter for it in members if it.reachable and it.standing for voter in it.standing.voters)
+        return bool(counted - {node.id for node in nodes})
 
 
 def _links(side: Collection[str], others: Collection[str]) -> Iterator[tuple[str, str]]:
