@@ -71,10 +71,9 @@ class LogBackupServer:
                 return self._release(led, asked.cut)
             try:
                 return await self._answer(holder, led, asked)
-            except Error:
-                if led.ended:
+            finally:
+                if led.ended:  # the store may have dropped the log, which then reads as empty
                     raise NotLeader(f"this node has stopped leading {name}") from None
-                raise
         except (ValueError, RecursionError) as error:
             raise BadRequest(f"the request for {name} cannot be read: {error}") from None
 

@@ -153,6 +153,10 @@ class StreamStore:
                 times.append(self._batches.header(*self._find(uid)).time)
         return max(times)
 
+    def applied(self, uid: str) -> int:
+        """Return the index up to which a log's changes are folded into its state."""
+        return self._find(uid)[0].applied
+
     def base_index(self, uid: str) -> int:
         """Return the index up to which retention has removed a log's batches."""
         return self._find(uid)[0].base.index

@@ -71,10 +71,10 @@ class PartitionBackupServer(LogBackupServer):
         store, run, uid = cast("PartitionStore", holder.disk.store), holder.disk.run, asked.uid
         if asked.verb == "applied":
             await run(store.page, uid, _LAST_KEY)  # keeps the log
-            return (await run(store.shapes))[uid][1]
+            return await run(store.applied, uid)
         if asked.verb == "page":
             applied, start = _decode(asked.body, type=tuple[int, str])
-            if (await run(store.shapes))[uid][1] < applied:
+            if await run(store.applied, uid) < applied:
                 raise NotLeader("the table of this leader is older than that of the former leader")
             return [(key, value) for key, _, value in await run(store.page, uid, start)]
         if asked.verb == "changes":
