@@ -21,6 +21,7 @@ _log = logging.getLogger("fdn.sim")
 _NODES_MAX: Final = 7
 _GROWTH_MAX: Final = 2
 _STATE_NODES: Final = {1: 2, 2: 1.5, 3: 13, 4: 1.5, 5: 1.5, 6: 0.2, 7: 0.3}  # with the weight of each
+_PROMOTION_S: Final = 10.0  # after which a new node votes
 _RETIRE_S: Final = 15.0
 _SLOW_TIMERS: Final[Mapping[str, Any]] = {"heartbeat_interval_s": 0.25, "election_timeout_s": 0.75}
 
@@ -207,6 +208,8 @@ class ShapeNemesis(Nemesis):
         """Retire a state node, and discard its disk if that succeeds. Other faults go on meanwhile."""
         # A wiped node's copies are missing until a third node replaces them, and the list of problems rightly says so.
         stores_min = 3 if self.cluster._wipes else 1
+        if self._is_recent("wrong_clock", 0):
+            raise Skipped
         if len(self._stores()) <= stores_min or self._flipped or not await self._has_consensus(self._nodes()[0]):
             raise Skipped
         name = self._take(blow, self._stores())
@@ -222,6 +225,16 @@ class ShapeNemesis(Nemesis):
             self.cluster.nodes.remove(self.cluster[name])
         else:
             await self.revive(name)
+
+    async def wrong_clock(self, blow: Blow) -> None:
+        """Spare a changing shape. A retirement may leave one voter, whose clock is then the only one."""
+        if self._is_recent("retire", 0) or (self._is_recent("grow", _PROMOTION_S) and len(self._stores()) <= 3):
+            raise Skipped
+        await super().wrong_clock(blow)
+
+    def _is_recent(self, kind: str, seconds: float) -> bool:
+        since = self._loop.time() - seconds
+        return any(it.kind == kind and (it.ended_at is None or it.ended_at > since) for it in self.injected)
 
     async def client_crash(self, blow: Blow) -> None:
         """End a client abruptly, and start another."""

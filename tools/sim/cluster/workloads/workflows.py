@@ -22,7 +22,6 @@ __all__ = ("Workflows",)
 
 _FLOW: Final = "workflows.plan"
 _CHILD: Final = "workflows.child"
-_STOP_S: Final = 1.5  # from the beginning of a stop, in which a worker may still begin a step
 _SLEEP_S: Final = 1.5
 _WITH_UNDO: Final = ("step", "flaky", "child")
 _REPEATABLE: Final = ("step", "step", "flaky", "sleep")  # the operations of a workflow that gets a retry
@@ -337,12 +336,12 @@ class Workflows(Workload):
             return False
         world = self.world
         at = world.now - (world.wall() - (info.finished_at or 0))
-        hits = [(it.began_at, name) for it in world.faults for name in it.names]
+        hits = [(name, it.ended_at or math.inf) for it in world.faults if it.began_at <= at for name in it.names]
         unharmed = (
             run
             for run in self._steps.all
             if run.began_at < at <= (run.process.ended_at or math.inf)
-            and not any(run.process.name == name and run.began_at - _STOP_S < began_at <= at for began_at, name in hits)
+            and not any(run.process.name == name and run.began_at < ended_at for name, ended_at in hits)
         )
         return may_be_cut_off(world, at, at) or not any(unharmed)
 
