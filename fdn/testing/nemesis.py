@@ -532,17 +532,17 @@ class Nemesis:
             problems = await self.cluster[name].problems.ls()
         except Error:
             return None
-        if problems.missing or self._has_former_voter():
+        if problems.missing or not self._has_spare_voter():
             return None
         return [it.id for it in problems if it.kind.startswith(_UNREPAIRED)]
 
-    def _has_former_voter(self) -> bool:
-        """Return whether a wiped node still votes, or still seems alive. No problem shows that at first."""
+    def _has_spare_voter(self) -> bool:
+        """Return whether three running nodes vote, and no wiped node counts. No problem shows a lack at first."""
         nodes = [node for node in self.cluster.nodes if self.cluster.is_up(node.name) and node._state == "running"]
         members = [member for node in nodes for member in node.members()]
-        counted = {it.node for it in members if it.status in ("alive", "suspect")}
-        counted.update(voter for it in members if it.reachable and it.standing for voter in it.standing.voters)
-        return bool(counted - {node.id for node in nodes})
+        alive = {it.node for it in members if it.status in ("alive", "suspect")}
+        voters = {voter for it in members if it.reachable and it.standing for voter in it.standing.voters}
+        return len(voters) >= _COPIES_MIN and alive | voters <= {node.id for node in nodes}
 
 
 def _links(side: Collection[str], others: Collection[str]) -> Iterator[tuple[str, str]]:
