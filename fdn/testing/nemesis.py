@@ -509,7 +509,7 @@ class Nemesis:
 
     async def _until_repaired(self, timeout_s: float) -> bool:
         ends_at = self._loop.time() + timeout_s
-        while await self._problems() != []:
+        while await self._problems() != [] or not self._has_spare_voter():
             if self._loop.time() > ends_at:
                 return False
             await asyncio.sleep(_POLL_S)
@@ -532,9 +532,7 @@ class Nemesis:
             problems = await self.cluster[name].problems.ls()
         except Error:
             return None
-        if problems.missing or not self._has_spare_voter():
-            return None
-        return [it.id for it in problems if it.kind.startswith(_UNREPAIRED)]
+        return None if problems.missing else [it.id for it in problems if it.kind.startswith(_UNREPAIRED)]
 
     def _has_spare_voter(self) -> bool:
         """Return whether three running nodes vote, and no wiped node counts. No problem shows a lack at first."""
