@@ -137,7 +137,7 @@ class Model:
             act(*subject)
         self.now = max(self.now, now)
 
-    def _timers(self) -> Iterator[tuple[float, tuple[int, int], Any, tuple[Any, ...]]]:
+    def _timers(self) -> Iterator[tuple[float, tuple[int, float], Any, tuple[Any, ...]]]:
         for title, name in self.names.items():
             for task in name.tasks.values():
                 if task.state in ENDED:
@@ -148,8 +148,10 @@ class Model:
                     if task.state == "scheduled" and self._line(name, task.unique_key)[:1] in ([], [task]):
                         yield task.due_at, (2, task.place[1]), self._make_ready, (task,)
             for id, schedule in name.schedules.items():
-                if not schedule.is_held_up or name.last_runs[id].state in ENDED:
+                if not schedule.is_held_up:
                     yield schedule.due_at, (3, 0), self._fire, (title, id, schedule)
+                elif name.last_runs[id].state in ENDED:
+                    yield self.now, (3, schedule.due_at * (id != title)), self._fire, (title, id, schedule)
 
     def _fire(self, title: str, id: str, schedule: _Schedule) -> None:
         """Submit one task for all due runs. A task that is ready, and has never begun, stands for them."""
@@ -220,6 +222,7 @@ class Model:
         return id
 
     def _replace(self, task: Task, call: Call, start_at: float, debounce: float) -> None:
+        self._leave_queue(task)  # under its former key
         task.errors = 0
         task.holds_key = False
         task.call = call
@@ -447,7 +450,8 @@ class Model:
     def _make_ready(self, task: Task) -> None:
         task.state = "waiting"
         task.entered_at = self.now
-        task.place = (self.now, task.place[1])
+        has_followed = task.due_at < self.now  # the end of the task before it has made it ready
+        task.place = (self.now, next(self._numbers) if has_followed else task.place[1])
 
     def _end(self, task: Task, state: str) -> None:
         self._leave_queue(task)
