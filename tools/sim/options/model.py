@@ -77,6 +77,7 @@ class Task:
     entered_at: float = 0.0
     due_at: float = 0.0
     place: tuple[float, int] = (0.0, 0)
+    expires_as: int = 0  # the number of a merged submission whose expiry holds
     errors: int = 0
     has_begun: bool = False
     holds_key: bool = False
@@ -144,9 +145,10 @@ class Model:
                     yield task.entered_at + name.options.keep, (0, 0), name.tasks.pop, (task.id,)
                 elif task.state != "running":
                     if task.expires_at < math.inf:
-                        yield task.expires_at, (1, task.number), self._end, (task, "cancelled")
+                        yield task.expires_at, (1, task.expires_as or task.number), self._end, (task, "cancelled")
                     if task.state == "scheduled" and self._line(name, task.unique_key)[:1] in ([], [task]):
-                        yield task.due_at, (2, task.place[1]), self._make_ready, (task,)
+                        at = -math.inf if task.due_at < self.now else task.due_at  # it has waited for another task
+                        yield at, (2, task.place[1]), self._make_ready, (task,)
             for id, schedule in name.schedules.items():
                 if not schedule.is_held_up:
                     yield schedule.due_at, (3, 0), self._fire, (title, id, schedule)
@@ -200,7 +202,9 @@ class Model:
         line = self._line(name, key)
         if may_merge and line and (debounce is None or not line[-1].is_fixed):
             twin = line[-1]
-            twin.expires_at = max(twin.expires_at, expires_at)
+            if expires_at >= twin.expires_at:
+                twin.expires_at = expires_at
+                twin.expires_as = next(self._numbers)
             if debounce is not None:
                 self._replace(twin, call, start_at, debounce)
             return twin.id

@@ -128,6 +128,8 @@ class SharedLimits:
         """Take the present state of one name."""
         limit = self._limits.setdefault(message.name, _LimitRow())
         gap_s = limit.policy.gap_s
+        if all(it.asked.policy_at < message.policy_at for it in limit.sharers.values()):
+            limit.changed_at = now
         sharer = limit.sharers.setdefault(message.sharer, _Sharer(message))
         former, share = sharer.asked, message.share
         if message.sequence < former.sequence:
@@ -136,7 +138,6 @@ class SharedLimits:
         is_reset = has_left or share.epoch != former.share.epoch or share.granted < former.share.granted
         sharer.granted = share.granted if is_reset else max(sharer.granted, share.granted)
         sharer.asked = message
-        limit.changed_at = now if message.policy_at > former.policy_at else limit.changed_at
         limit.next_start_at += limit.policy.gap_s - gap_s  # a changed rate counts from the last start
         self._save(message.name)
         self._due_at[message.name] = self.step_at = 0.0
