@@ -192,7 +192,10 @@ class _Story:
             return [] if info.state in _ENDED else [f"stuck: it is {info.state}"]
         if program.edit not in (*SAFE_EDITS, "none"):
             return []
-        if not await self._is_ambiguous(name, getattr(program, self._builds["worker1"]), info.error):
+        build = self._builds["worker1"]
+        # reference/workflows.md: a roll-back that restores a removed step makes `flow.steps` grow faster.
+        may_restart_early = (program.edit, build) == ("remove", "old") and "flow.steps" in program.old
+        if not may_restart_early and not await self._is_ambiguous(name, getattr(program, build), info.error):
             return [f"parked_needlessly: {info.error}"]
         self.figures["ambiguous"] += 1
         return []

@@ -153,6 +153,6 @@ class Rehearsal(Pass):
         row = call.row
         if row.kind != "race" and row.name in self._given:
             return msgspec.structs.replace(row, state="succeeded", packed=self._given[row.name])
-        self._is_certain &= call.returns_nothing and "/" not in row.key
+        self._is_certain &= call.returns_nothing and "/" not in row.key.removeprefix(BEFORE)  # outside a race
         packed = _FALSE if row.key.startswith(MARKER) else self._results.get((row.kind, row.name), b"")
         return msgspec.structs.replace(row, state="succeeded", packed=packed)
