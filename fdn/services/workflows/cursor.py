@@ -137,10 +137,10 @@ class FlowCursor:
         kept = (it for it in (*namesakes, *self._renamed(call)) if call.position < it.sequence <= self.head.kept)
         return next((it for it in kept if it.kind == call.row.kind or not it.is_open), None)
 
-    def misfit(self, call: Call, *, is_inserted: bool) -> str:
+    def misfit(self, call: Call, *, is_inserted: bool, is_admitted: bool) -> str:
         """Return why a new call may repeat a stored one. Ask at the end of a rehearsal."""
         name, accepted = call.row.name, self.head.accepted
-        if self._has_lost(call.row):  # the call never starts
+        if not is_admitted and self._has_lost(call.row):  # only a background task outlives its lost branch
             return ""
         for it in self.namesakes(call):
             if self._has_lost(it) and _digest_of(it) != call.digest:  # a loser stops at an added step

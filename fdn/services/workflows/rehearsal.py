@@ -46,6 +46,7 @@ class Rehearsal(Pass):
         self._unreached = set(history.unmatched)  # by the real pass
         self._heirs: dict[str, str] = {}  # the reverse of `adopted`
         self._inserted: set[str] = set()
+        self._admitted: set[str] = set()  # the new calls that would start
         self._pending: list[str] = []  # the new calls since the last match
         self._certain: list[Call] = []  # the new calls before the first stand-in that may differ from the truth
         self._is_certain = True
@@ -79,7 +80,8 @@ class Rehearsal(Pass):
 
     def misfit(self, call: Call) -> str:
         """Return why a new call may repeat a stored one."""
-        return self.history.misfit(call, is_inserted=self.is_inserted(call))
+        is_admitted = call.row.key in self._admitted
+        return self.history.misfit(call, is_inserted=self.is_inserted(call), is_admitted=is_admitted)
 
     def certain_misfit(self) -> str:
         """Return why the code will not fit its history, whatever its new steps return."""
@@ -122,6 +124,7 @@ class Rehearsal(Pass):
         return known
 
     async def admit(self, call: Call) -> StepRow | None:
+        self._admitted.add(call.row.key)
         if not (self.history.unmatched or self._heirs) or len(self.new) >= _STAND_INS_MAX:
             await self.stall()
         if self._has_begun(call):
