@@ -78,6 +78,7 @@ class Task:
     due_at: float = 0.0
     place: tuple[float, int] = (0.0, 0)
     expires_as: int = 0  # the number of a merged submission whose expiry holds
+    shared_place: tuple[float, int] | None = None
     errors: int = 0
     has_begun: bool = False
     holds_key: bool = False
@@ -127,6 +128,7 @@ class Model:
         self.has_worker = False
         self._shared_start_at = -math.inf
         self._numbers = itertools.count(1)
+        self._resumed = (-math.inf, 0)  # the place of the last task whose schedule was held up
 
     # --- time
 
@@ -138,7 +140,7 @@ class Model:
             act(*subject)
         self.now = max(self.now, now)
 
-    def _timers(self) -> Iterator[tuple[float, tuple[int, float], Any, tuple[Any, ...]]]:
+    def _timers(self) -> Iterator[tuple[float, tuple[int, int], Any, tuple[Any, ...]]]:
         for title, name in self.names.items():
             for task in name.tasks.values():
                 if task.state in ENDED:
@@ -150,10 +152,8 @@ class Model:
                         at = -math.inf if task.due_at < self.now else task.due_at  # it has waited for another task
                         yield at, (2, task.place[1]), self._make_ready, (task,)
             for id, schedule in name.schedules.items():
-                if not schedule.is_held_up:
+                if not schedule.is_held_up or name.last_runs[id].state in ENDED:
                     yield schedule.due_at, (3, 0), self._fire, (title, id, schedule)
-                elif name.last_runs[id].state in ENDED:
-                    yield self.now, (3, schedule.due_at * (id != title)), self._fire, (title, id, schedule)
 
     def _fire(self, title: str, id: str, schedule: _Schedule) -> None:
         """Submit one task for all due runs. A task that is ready, and has never begun, stands for them."""
@@ -161,7 +161,11 @@ class Model:
         last = last_runs.get(id)
         if last is None or last.state in ENDED:
             stored = self.submit(title, f"{id}@{int(schedule.due_at)}", schedule.call, may_merge=False)
-            last_runs[id] = self.names[title].tasks[stored]
+            task = last_runs[id] = self.names[title].tasks[stored]
+            if schedule.is_held_up:  # schedules that go on together have no order
+                if self.now > self._resumed[0] + _LATENCY_S:
+                    self._resumed = task.place
+                task.shared_place = self._resumed
         elif last.state != "waiting" or last.has_begun:
             schedule.is_held_up = True
             return
@@ -456,6 +460,9 @@ class Model:
         task.entered_at = self.now
         has_followed = task.due_at < self.now  # the end of the task before it has made it ready
         task.place = (self.now, next(self._numbers) if has_followed else task.place[1])
+        if task.shared_place and not has_followed:
+            task.place = task.shared_place
+        task.shared_place = None
 
     def _end(self, task: Task, state: str) -> None:
         self._leave_queue(task)
