@@ -9,6 +9,7 @@ import time
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+import fdn
 from fdn.testing import virtual
 from tools.runs import Targets, equal, exit_status
 from tools.sim.options.draws import FEATURES
@@ -41,7 +42,7 @@ def play_seed(seed: int) -> Played:
             try:
                 await story.play()
                 played.append(Played("", story))
-            except Difference as difference:
+            except (Difference, fdn.Error) as difference:
                 played.append(Played(str(difference), story))
 
     logging.disable(logging.CRITICAL)

@@ -140,6 +140,9 @@ class Model:
             act(*subject)
         self.now = max(self.now, now)
 
+    def has_timer_within(self, seconds: float) -> bool:
+        return any(at <= self.now + seconds for at, *_ in self._timers())
+
     def _timers(self) -> Iterator[tuple[float, tuple[int, int], Any, tuple[Any, ...]]]:
         for title, name in self.names.items():
             for task in name.tasks.values():

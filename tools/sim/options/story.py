@@ -70,6 +70,8 @@ class Story:
                 tick += 1
             await asyncio.sleep(wait_s - _SETTLE_S)
             await self._compare(is_whole=False)
+            while self._model.has_timer_within(_SETTLE_S):  # an order must not race with a timer
+                await self._compare(is_whole=False)
             await self._draw_step()(self._rng.choice(self._names))
         await self._compare(is_whole=True)
 
