@@ -17,7 +17,7 @@ from typing import Any, Final
 import msgspec
 
 import fdn
-from fdn.services.tasks.records import FlowExport
+from fdn.services.tasks.records import BEFORE, FlowExport
 from fdn.services.workflows.checking import HistoryVerdict, check_history, read_export
 from fdn.testing import Cluster, virtual
 from fdn.testing.trials import repeatable
@@ -205,8 +205,11 @@ class _Story:
 
         Changed arguments look exactly like that, and the manual of every version says that they park.
         """
-        doubted = re.search(r"calls the step (\w+) with .* than its history has", error)
+        doubted = re.search(r"calls the step (?:before-)?(\w+) with .* than its history has", error)
         page = read_export(await self._tasks.run(name, name).export())
+        keys = {it.key for it in page.steps}
+        if "step before-" in error and any(it.removeprefix(BEFORE) not in keys for it in keys):
+            return True  # the step of an `undo_before` was interrupted, so the history lacks its label
         steps = (it for it in page.steps if doubted and it.name == doubted[1] and it.arguments)
         return any(not has_call(source, it.function, msgspec.msgpack.decode(it.arguments).get("what")) for it in steps)
 
