@@ -10,14 +10,14 @@ from typing import Final
 from fdn.errors import Error
 from fdn.runner.admission import OVERLOAD_S, refusal
 
-__all__ = ("Backlog", "Backlogs")
+__all__ = ("CallBacklog", "CallBacklogs")
 
 _GROWTH: Final = 1 / 32  # of the limit, for each call that ends
 _QUEUED: Final = 0.25  # of a call's time; while answers take less, every call is sent
 _LONGER: Final = 1.25  # a call with this multiple of the refused call's time is always sent
 
 
-class Backlog:
+class CallBacklog:
     """The calls to one method of one node that have begun since the node's first refusal."""
 
     __slots__ = ("budget_s", "ends_at", "limit", "open", "wait_s")
@@ -30,18 +30,18 @@ class Backlog:
         self.ends_at = 0.0
 
     def leave(self, took_s: float) -> None:
-        """Note the end of a call that `Backlogs.enter` has counted."""
+        """Note the end of a call that `CallBacklogs.enter` has counted."""
         self.open -= 1
         self.limit += _GROWTH
         self.wait_s = took_s if self.open else 0.0
 
 
-class Backlogs(dict[tuple[str, str], Backlog]):
+class CallBacklogs(dict[tuple[str, str], CallBacklog]):
     """The backlogs by node and target. It is empty, and costs nothing, unless a node refuses calls."""
 
     __slots__ = ()
 
-    def enter(self, node: str, target: str, budget_s: float, now: float) -> Backlog | None:
+    def enter(self, node: str, target: str, budget_s: float, now: float) -> CallBacklog | None:
         """Count a call, and return its backlog if it has one.
 
         Raises:
@@ -58,13 +58,13 @@ class Backlogs(dict[tuple[str, str], Backlog]):
         return backlog
 
     def on_error(
-        self, error: Error, node: str, target: str, counted: Backlog | None, budget_s: float, now: float
+        self, error: Error, node: str, target: str, counted: CallBacklog | None, budget_s: float, now: float
     ) -> None:
         """Lower the limit if the node has refused the call. A refusal that a handler has passed on does not count."""
         if error.facts.get("refused") == target and error.node == node:
             backlog = self.pop((node, target), None)  # the oldest stays first
             if backlog is None or now > backlog.ends_at:
-                backlog = Backlog()
+                backlog = CallBacklog()
             self[node, target] = backlog
             backlog.budget_s = budget_s
             backlog.ends_at = now + OVERLOAD_S

@@ -15,7 +15,7 @@ import msgspec
 
 from fdn._dataclass import dataclass
 from fdn.calls.attempts import OpenAttempts
-from fdn.calls.backlogs import Backlogs
+from fdn.calls.backlogs import CallBacklogs
 from fdn.calls.connector import Connector, LaneSender, Way
 from fdn.calls.loopback import DirectOutlet
 from fdn.calls.pending_calls import PendingCalls
@@ -106,7 +106,7 @@ class Caller(PendingCalls):
         self._connector = Connector(node, links, loop, refuses=settings.data.when_full == "refuse")
         super().__init__(node, self._connector, dispatcher, settings, loop, rng)
         self._data_links = links
-        self._backlogs = Backlogs()
+        self._backlogs = CallBacklogs()
         self._directory = directory
         self._routes = directory.routes
         self.observer = dispatcher.observer
