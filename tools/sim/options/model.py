@@ -77,8 +77,7 @@ class Task:
     entered_at: float = 0.0
     due_at: float = 0.0
     place: tuple[float, int] = (0.0, 0)
-    expires_as: int = 0  # the number of a merged submission whose expiry holds
-    shared_place: tuple[float, int] | None = None
+    was_held_up: bool = False
     errors: int = 0
     has_begun: bool = False
     holds_key: bool = False
@@ -128,7 +127,8 @@ class Model:
         self.has_worker = False
         self._shared_start_at = -math.inf
         self._numbers = itertools.count(1)
-        self._resumed = (-math.inf, 0)  # the place of the last task whose schedule was held up
+        self._resumed = (-math.inf, 0)  # the place of the last task that another task has held up
+        self._joined_at = -math.inf  # when a name last joined the shared limit
 
     # --- time
 
@@ -140,9 +140,6 @@ class Model:
             act(*subject)
         self.now = max(self.now, now)
 
-    def has_timer_within(self, seconds: float) -> bool:
-        return any(at <= self.now + seconds for at, *_ in self._timers())
-
     def _timers(self) -> Iterator[tuple[float, tuple[int, int], Any, tuple[Any, ...]]]:
         for title, name in self.names.items():
             for task in name.tasks.values():
@@ -150,10 +147,9 @@ class Model:
                     yield task.entered_at + name.options.keep, (0, 0), name.tasks.pop, (task.id,)
                 elif task.state != "running":
                     if task.expires_at < math.inf:
-                        yield task.expires_at, (1, task.expires_as or task.number), self._end, (task, "cancelled")
+                        yield task.expires_at, (1, task.number), self._end, (task, "cancelled")
                     if task.state == "scheduled" and self._line(name, task.unique_key)[:1] in ([], [task]):
-                        at = -math.inf if task.due_at < self.now else task.due_at  # it has waited for another task
-                        yield at, (2, task.place[1]), self._make_ready, (task,)
+                        yield task.due_at, (2, task.place[1]), self._make_ready, (task,)
             for id, schedule in name.schedules.items():
                 if not schedule.is_held_up or name.last_runs[id].state in ENDED:
                     yield schedule.due_at, (3, 0), self._fire, (title, id, schedule)
@@ -165,10 +161,7 @@ class Model:
         if last is None or last.state in ENDED:
             stored = self.submit(title, f"{id}@{int(schedule.due_at)}", schedule.call, may_merge=False)
             task = last_runs[id] = self.names[title].tasks[stored]
-            if schedule.is_held_up:  # schedules that go on together have no order
-                if self.now > self._resumed[0] + _LATENCY_S:
-                    self._resumed = task.place
-                task.shared_place = self._resumed
+            task.was_held_up = schedule.is_held_up
         elif last.state != "waiting" or last.has_begun:
             schedule.is_held_up = True
             return
@@ -209,9 +202,7 @@ class Model:
         line = self._line(name, key)
         if may_merge and line and (debounce is None or not line[-1].is_fixed):
             twin = line[-1]
-            if expires_at >= twin.expires_at:
-                twin.expires_at = expires_at
-                twin.expires_as = next(self._numbers)
+            twin.expires_at = max(twin.expires_at, expires_at)
             if debounce is not None:
                 self._replace(twin, call, start_at, debounce)
             return twin.id
@@ -311,6 +302,8 @@ class Model:
         name = self.names.setdefault(title, _Name(options))
         if name.options != options:
             name.changed_at = self.now
+        if options.shared and not name.options.shared:
+            self._joined_at = self.now
         for task in name.unfinished:
             task.holds_key &= options.ordered
         name.options = options
@@ -421,6 +414,8 @@ class Model:
             "key_rate": self._is_early(key_started_at, options.key_rate, changed_at, is_certain),
             "ordered": options.ordered and any(self._goes_first(it, task) for it in same_key),
         }
+        if is_certain and self.now < self._joined_at + _LATENCY_S:  # the limit may not know its new name yet
+            del limits["the shared concurrency"], limits["the shared rate"]
         return next((limit for limit, holds in limits.items() if holds), "")
 
     def _is_early(self, started_at: float, gap_s: float, changed_at: float, is_certain: bool) -> bool:
@@ -461,11 +456,12 @@ class Model:
     def _make_ready(self, task: Task) -> None:
         task.state = "waiting"
         task.entered_at = self.now
-        has_followed = task.due_at < self.now  # the end of the task before it has made it ready
-        task.place = (self.now, next(self._numbers) if has_followed else task.place[1])
-        if task.shared_place and not has_followed:
-            task.place = task.shared_place
-        task.shared_place = None
+        task.place = (self.now, task.place[1])
+        if task.was_held_up or task.due_at < self.now:  # tasks that are released together have no order
+            if self.now > self._resumed[0] + _LATENCY_S:
+                self._resumed = (self.now, next(self._numbers))
+            task.place = self._resumed
+            task.was_held_up = False
 
     def _end(self, task: Task, state: str) -> None:
         self._leave_queue(task)

@@ -46,7 +46,7 @@ class Story:
         self._functions: dict[str, Any] = {}
         self._stubs = {name: fdn.task_stub(name=name)(self._function(name)) for name in self._names}
         self._runs: dict[tuple[str, str], asyncio.Future[None]] = {}
-        self._ids: dict[str, str] = {}  # the product's id of a schedule's task, by the model's id
+        self._ids: dict[tuple[str, str], str] = {}  # the product's id of a task, by its name and the model's id
         self._groups: list[tuple[str, str]] = []
         self._start_at = 0.0
         self._starts: dict[int, tuple[float, str, str, Call]] = {}  # that the model has not seen yet, by grant
@@ -70,8 +70,6 @@ class Story:
                 tick += 1
             await asyncio.sleep(wait_s - _SETTLE_S)
             await self._compare(is_whole=False)
-            while self._model.has_timer_within(_SETTLE_S):  # an order must not race with a timer
-                await self._compare(is_whole=False)
             await self._draw_step()(self._rng.choice(self._names))
         await self._compare(is_whole=True)
 
@@ -83,7 +81,7 @@ class Story:
         self._model.check_idle()
         for name in self._names if is_whole else ():
             listed = await self._tasks.list(name, limit=None)
-            self._model.check_list(name, [(self._model_id(it.id), it.state) for it in listed])
+            self._model.check_list(name, [(self._model_id(name, it.id), it.state) for it in listed])
 
     async def _pause_briefly(self) -> None:
         """Let the product and the model follow one part of a step."""
@@ -125,10 +123,10 @@ class Story:
         if got != expected:
             raise Difference(f"the answer is {got!r}, not {expected!r}")
 
-    def _model_id(self, task_id: str) -> str:
+    def _model_id(self, name: str, task_id: str) -> str:
         schedule, _, time = task_id.partition("@")
         own = f"{schedule}@{int(datetime.datetime.fromisoformat(time).timestamp())}" if time else task_id
-        self._ids[own] = task_id
+        self._ids[name, own] = task_id
         return own
 
     # --- the worker
@@ -137,7 +135,7 @@ class Story:
         async def work(
             task: fdn.TaskContext, context: fdn.Context, key: Any = None, version: int = 0, body: str = ""
         ) -> None:
-            id = self._model_id(task.id)
+            id = self._model_id(name, task.id)
             self._note(f"starts {name} {id}")
             self.starts += 1
             self.reached[name] |= features_of(self._options[name])
@@ -261,7 +259,7 @@ class Story:
 
         async def submit() -> str:
             with fdn.headers({"tenant": tenant} if tenant else {}):
-                return self._model_id((await self._tasks.submit(target, args[:named], kwargs, id=id, **given)).id)
+                return self._model_id(name, (await self._tasks.submit(target, args[:named], kwargs, id=id, **given)).id)
 
         await self._expect(self._model.submit(name, id, call, **meant), submit())
 
@@ -278,7 +276,7 @@ class Story:
                 ids = await self._tasks.submit_many(
                     self._draw_target(name), [it for _, it in calls], group=group, **given
                 )
-            return [self._model_id(it) for it in ids]
+            return [self._model_id(name, it) for it in ids]
 
         await self._expect(expected, submit())
 
@@ -309,19 +307,19 @@ class Story:
     async def _cancel(self, name: str) -> None:
         if id := await self._draw_id(name):
             self._note(id, name, "cancel")
-            await self._expect(self._model.cancel(name, id), self._tasks.cancel(self._ids[id], name))
+            await self._expect(self._model.cancel(name, id), self._tasks.cancel(self._ids[name, id], name))
 
     async def _retry(self, name: str) -> None:
         if id := await self._draw_id(name):
             self._note(id, name, "retry")
-            await self._expect(self._model.retry(name, id), self._tasks.retry(self._ids[id], name))
+            await self._expect(self._model.retry(name, id), self._tasks.retry(self._ids[name, id], name))
 
     async def _draw_id(self, name: str) -> str:
         id = self._rng.choice(list(self._model.names[name].tasks) or [""])
-        if id and id not in self._ids:
+        if id and (name, id) not in self._ids:
             for info in await self._tasks.list(name, limit=None):
-                self._model_id(info.id)
-        return id if id in self._ids else ""
+                self._model_id(name, info.id)
+        return id if (name, id) in self._ids else ""
 
     async def _cancel_all(self, name: str) -> None:
         self._note("", name, "cancel_all")
