@@ -77,12 +77,13 @@ class GilWatch:
 
     Attributes:
         holds: Seconds of each hold, by `function (file:line)`.
-        freezes: The latest long holds, each as its end in monotonic time, its seconds, and the application's function.
+        freezes: The latest long holds, each as its end in monotonic time, its seconds, the application's function,
+            and whether its thread has used the processor.
     """
 
     def __init__(self) -> None:
         self.holds: dict[str, HistogramMetric] = {}
-        self.freezes = collections.deque[tuple[float, float, str]]((), _PLACES_MAX)
+        self.freezes = collections.deque[tuple[float, float, str, bool]]((), _PLACES_MAX)
         self._long_runs = collections.deque[tuple[float, float, str]]((), _PLACES_MAX)
         self._threads: dict[int, float] = {}
         self._threads_at = self._reported_at = 0.0  # both in processor time
@@ -92,10 +93,15 @@ class GilWatch:
         if (now := time.monotonic()) - began >= _FREEZE_S:
             self._long_runs.append((now, now - began, name))
 
-    def _returned(self, seconds: float) -> str:
-        """Name the call that has lasted through a hold, and has ended with it."""
-        now = time.monotonic()
-        return next((name for at, took_s, name in [*self._long_runs] if now - at < 0.5 and took_s > seconds - 1), "")
+    def frozen_by(self, since: float) -> dict[str, float]:
+        """Return the seconds of each function's latest long hold after a monotonic time."""
+        found = {}
+        for at, seconds, function, has_computed in [*self.freezes]:
+            # Without processor time as evidence, blame a call that has lasted through the hold and ended with it.
+            returned = (it for end, took_s, it in [*self._long_runs] if abs(end - at) < 0.5 and took_s > seconds - 1)
+            if at > since:
+                found[function if has_computed else next(returned, function)] = seconds
+        return found
 
     def mark(self, process_s: float) -> None:
         """Keep a recent reading of each thread's processor time."""
@@ -125,8 +131,7 @@ class GilWatch:
         holder = max(places, key=suspicion, default=None)
         place = "?" if holder is None else places[holder]
         if holder is not None and seconds >= _FREEZE_S:
-            function = self._returned(seconds) or _handler(frames[holder]) or place
-            self.freezes.append((time.monotonic(), seconds, function))
+            self.freezes.append((time.monotonic(), seconds, _handler(frames[holder]) or place, suspicion(holder)[0]))
         key = place if place in self.holds or len(self.holds) < _PLACES_MAX else "(other)"
         self.holds.setdefault(key, HistogramMetric("fdn_gil_hold_seconds")).observe(seconds)
         level = logging.WARNING if seconds >= _WARN_S else logging.DEBUG

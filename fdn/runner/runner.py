@@ -78,8 +78,7 @@ class Runner:
     def problems(self, node: str) -> "Iterator[Problem]":
         """Report each function that has held the GIL, and each name with blocked threads, with its oldest stack."""
         since = max(self._made_at, time.monotonic() - _FREEZE_SHOWN_S)
-        latest = {name: held_s for at, held_s, name in [*GIL.freezes] if at > since}
-        for function, seconds in latest.items():
+        for function, seconds in GIL.frozen_by(since).items():
             from fdn.problems import Problem
 
             yield Problem(
