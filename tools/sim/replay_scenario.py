@@ -232,6 +232,10 @@ async def compare(tree: Tree, rng: random.Random) -> dict[str, int]:
     return {"outcomes": len(first.actions), "replays": passes - 3}
 
 
+def _plan(simulation: Simulation, nodes: int) -> tuple[Fault, ...]:
+    return ()  # a run draws its own kills
+
+
 def _play(simulation: Simulation, nodes: int, faults: Sequence[Fault]) -> Figures:
     rng, disabled = simulation.world.rng("program"), logging.root.manager.disable
     tree = generate(rng, rng.randint(3, 7) if rng.random() < 0.95 else 16)
@@ -251,7 +255,7 @@ REPLAY: Final = Scenario(
     name="replay",
     summary="generated asyncio programs take the same path after each unloading and each kill",
     nodes=1,
-    plan=lambda simulation, nodes: (),
+    plan=_plan,
     play=_play,
     counted={kind: kind for kind in ("differed", "stuck", "interrupted")},
     summed=("outcomes", "replays"),
