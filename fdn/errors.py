@@ -298,8 +298,13 @@ _BY_WIRE_CODE: Final[Mapping[str, type[Error]]] = {
 
 def may_have_run(error: E) -> E:
     """Mark `error` as that of a request that may have been carried out, in whole or in part. Returns `error`."""
-    if isinstance(error, Error) and error.retryable:
-        _complete(error)
+    if not isinstance(error, Error):
+        return error
+    _complete(error)
+    if error.facts.get("maybe_carried_out") is False:  # its reporter knows only the last try
+        error.facts["maybe_carried_out"] = True
+        error.hint = "an earlier try may have been carried out; repeat it only if that does no harm"
+    if error.retryable:
         error.retryable = False
         error.facts.pop("not_begun", None)
         error.facts["maybe_carried_out"] = True

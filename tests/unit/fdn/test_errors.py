@@ -193,3 +193,9 @@ def test_no_body_makes_the_reader_raise(body: object) -> None:
     error = from_wire(body)
     assert isinstance(error, Error)
     assert len(str(error)) <= 2 * MESSAGE_BYTES_MAX + 2
+
+
+def test_a_repeated_request_forgets_that_its_last_try_had_no_effect():
+    error = errors.may_have_run(errors.DeadlineExceeded("late", hint="it is not stored", maybe_carried_out=False))
+    assert error.facts["maybe_carried_out"] is True
+    assert "not stored" not in str(error)
