@@ -103,6 +103,11 @@ class _Branch(Generic[T]):
     def empty(self) -> bool:
         return not (self.named or self.any or self.ends or self.rest)
 
+    def under(self, token: str) -> "list[_Branch[T]]":
+        """Return the branches that a token or a wildcard may go on with."""
+        named = self.named.values() if token in ("*", ">") else (self.named.get(token),)
+        return [it for it in (*named, self.any) if it is not None]
+
 
 class Patterns(Generic[T]):
     """Values by pattern, found by subject.
@@ -170,3 +175,16 @@ class Patterns(Generic[T]):
         for branch in reached:
             found += branch.ends
         return found
+
+    def overlapping(self, pattern: str) -> list[T]:
+        """The values of all patterns that share a subject with `pattern`. Wildcards cover system subjects here."""
+        found: list[T] = []
+        reached = [self._root]
+        for token in pattern.split("."):
+            found += [value for branch in reached for value in branch.rest]
+            reached = [below for branch in reached for below in branch.under(token)]
+            if token == ">":
+                while reached:
+                    found += [value for branch in reached for value in (*branch.ends, *branch.rest)]
+                    reached = [below for branch in reached for below in branch.under(token)]
+        return found + [value for branch in reached for value in branch.ends]

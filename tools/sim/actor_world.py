@@ -24,6 +24,7 @@ from fdn.services.actors.ledger import ActorLedger
 from fdn.services.actors.messages import ActorCall, TaskKey
 from fdn.services.actors.placement import ActorNode
 from fdn.services.actors.requests import DirectActor
+from fdn.services.actors.room import ActorRoom
 from fdn.services.actors.settings import ActorSettings
 from fdn.services.log.orders import OrderAnswers
 from fdn.services.partitions.tenant import ORDERS, OutboxEntry
@@ -74,6 +75,7 @@ class _ModelNode:
         self.injected: Mapping[type, object] = {}
         self.runner = Runner()
         self.host = ActorHost(world.declared, _SETTINGS, self)
+        self.room = ActorRoom({world.declared.name: self.host}, _SETTINGS.active_max)
         self.host.commits.busy_from = 1  # the scenario has few actors
         self.balancer = ActorBalancer({world.declared.name: self.host}, _SETTINGS, self)
         self.busy: Mapping[str, float] = self.balancer.busy

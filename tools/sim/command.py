@@ -18,6 +18,7 @@ from typing import Any, Final
 
 from tools.sim import Run, Scenario, lines_real, mutants, raft_real, run
 from tools.sim.cluster import command as cluster
+from tools.sim.cost import command as cost
 from tools.sim.options import command as options_command
 from tools.sim.scenarios import SCENARIOS, STUDIES
 from tools.sim.study import Study, StudyRequest
@@ -44,9 +45,10 @@ def play(arguments: Sequence[str]) -> int:
         return raft_real.play(arguments[1:])
     if arguments[:1] == ["lines-real"]:
         return lines_real.play(arguments[1:])
-    if arguments[:1] == ["cluster"]:
-        patch = _patch_of(arguments)
-        return cluster.main(arguments[1:]) if patch is None else _play_patched(patch, arguments)
+    if arguments[:1] in (["cluster"], ["cost"]):
+        if (patch := _patch_of(arguments)) is not None:
+            return _play_patched(patch, arguments)
+        return (cluster.main if arguments[0] == "cluster" else cost.main)(arguments[1:])
     if arguments[:1] == ["values"]:
         from tools.sim import values  # needs pydantic and Node.js
 
@@ -129,7 +131,8 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python3 -m tools sim",
         description=f"All of it in virtual time. {_MUTANTS} {_REAL}\n\n"
-        f"the whole product:\n  {'cluster':<{width}}  {cluster.SUMMARY}; see `sim cluster --help`\n\n"
+        f"the whole product:\n  {'cluster':<{width}}  {cluster.SUMMARY}; see `sim cluster --help`\n"
+        f"  {'cost':<{width}}  {cost.SUMMARY}\n\n"
         f"scenarios, for many seeds:\n{scenarios}\n\nstudies:\n{studies}",
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )

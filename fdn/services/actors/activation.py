@@ -321,7 +321,7 @@ class Activation:
             return ActorRedirect()
         if len(self._mailbox) > 2 * len(self._open) + 16:  # callers have left while one call blocks the actor
             self._mailbox = collections.deque(each for each in self._mailbox if not each.answer.done())
-        self._open[turn] = None
+        self._open[turn] = self._host.warm[self] = None
         if not has_run:
             self._mailbox.append(turn)
             self._has_work.set()
@@ -359,6 +359,7 @@ class Activation:
         if turn.call.task or turn.call.is_repeated:
             self._start_reviews()
         self.calls += 1
+        self._host.warm[self] = None
         self._is_quick = self.used_at - turn.began_at < _QUICK_S
         self.busy_s += self.used_at - turn.began_at + _CALL_COST_S
         if self._host.declared.is_saved:

@@ -7,7 +7,7 @@ from typing import Final
 
 from fdn.errors import Error
 from fdn.services.actors.host import ActorHost, ActorPeers
-from fdn.services.actors.placement import BUSY_MIN, plan_moves
+from fdn.services.actors.placement import BUSY_MIN, is_above_share, plan_moves
 from fdn.services.actors.problems import HotActor
 from fdn.services.actors.requests import HeldActors, HostSummary, ProbeActors
 from fdn.services.actors.settings import ActorSettings
@@ -18,6 +18,7 @@ _ASKED_MAX: Final = 16  # nodes in one comparison
 _NEW_SHARE: Final = 0.5  # of a measurement in an actor's smoothed load
 _HOT_LOAD: Final = 0.7  # share of an actor's time
 _HOT_CALLS_MIN: Final = 3  # unanswered
+_COLD_LOAD: Final = 1e-6
 _HOT_MAX: Final = 5
 _PROBED_MAX: Final = 2000  # keys in one request
 
@@ -34,14 +35,14 @@ class ActorBalancer:
     def __init__(self, hosts: Mapping[str, ActorHost], settings: ActorSettings, peers: ActorPeers) -> None:
         self._hosts, self._settings, self._peers = hosts, settings, peers
         self._probed: dict[str, set[str]] = {}  # node ids by class
+        self._homed: dict[str, object] = {}  # by class: the nodes and the number of actors when all were at home
         self.busy: dict[str, float] = {}
         self.moves = 0
         self.hot: list[HotActor] = []
 
     def summary(self) -> HostSummary:
         """Return the number and the load of this node's actors."""
-        loads = [each.load for host in self._hosts.values() for each in host.active.values()]
-        return HostSummary(len(loads), sum(loads))
+        return HostSummary(self._peers.active(), sum(it.load for host in self._hosts.values() for it in host.warm))
 
     async def run(self) -> None:
         """Compare and move at each interval, until the node has no actor."""
@@ -52,9 +53,12 @@ class ActorBalancer:
             span_s, measured_at = loop.time() - measured_at, loop.time()
             hot = []
             for host in self._hosts.values():
-                for each in host.active.values():
+                for each in list(host.warm):
                     each.load += _NEW_SHARE * (each.busy_s / span_s - each.load)
                     each.busy_s = 0.0
+                    if each.load < _COLD_LOAD and not each.open_calls:
+                        each.load = 0.0
+                        del host.warm[each]
                     if each.load >= _HOT_LOAD and each.open_calls >= _HOT_CALLS_MIN:
                         hot.append(HotActor(each.load, each.actor, each.open_calls))
             self.hot = sorted(hot, reverse=True)[:_HOT_MAX]
@@ -90,16 +94,22 @@ class ActorBalancer:
 
     def _plan(self, host: ActorHost, loads: dict[str, float], by_count: bool, limit: int) -> dict[str, str]:
         own, version = self._peers.node, host.declared.version
-        movable = {
-            key: it for key, it in host.active.items() if it.record and not (it.record.is_pinned or it.is_leaving)
-        }
+        movable = (
+            (key, it) for key, it in host.active.items() if it.record and not (it.record.is_pinned or it.is_leaving)
+        )
         if not (nodes := host.eligible(version)):
             return {}
         if host.declared.together is None and any(it.node == own for it in nodes):
-            costs = {key: 1.0 if by_count else it.load for key, it in movable.items()}
+            if not is_above_share(own, nodes, loads):
+                return {}
+            costs = {key: 1.0 if by_count else it.load for key, it in movable}
             return plan_moves(own, nodes, loads, costs, limit)
-        homes = ((key, host.place(key, version)) for key in movable)
-        return dict([(key, home) for key, home in homes if home != own][:limit])
+        if not host.warm and self._homed.get(host.declared.name) == (nodes, len(host.active)):
+            return {}
+        homes = ((key, host.place(key, version)) for key, _ in movable)
+        strays = [(key, home) for key, home in homes if home != own]
+        self._homed[host.declared.name] = None if strays else (nodes, len(host.active))
+        return dict(strays[:limit])
 
     async def _end_duplicates(self, host: ActorHost) -> None:
         """Both sides of a network partition may have started an actor without saved state. The lower id keeps it."""

@@ -48,6 +48,7 @@ from fdn.services.actors.messages import (
 )
 from fdn.services.actors.placement import ActorNode, home_of, overloaded
 from fdn.services.actors.requests import DirectActor, ProbeActors
+from fdn.services.actors.room import ActorRoom
 from fdn.services.actors.saving import CommitBatcher
 from fdn.services.actors.settings import ActorSettings
 
@@ -76,6 +77,7 @@ class ActorPeers(Protocol):
     busy: Mapping[str, float]
     injected: Mapping[type, object]
     runner: Runner
+    room: ActorRoom
 
     def wall(self) -> float:
         """Return the seconds since 1970."""
@@ -110,12 +112,14 @@ class ActorHost:
 
     Attributes:
         active: The activations by key.
+        warm: Those that have a call or a measurable load. An idle actor costs no measurement.
         troubles: The last actor, detail and loop time of each kind of refusal.
     """
 
     def __init__(self, declared: ActorClass, settings: ActorSettings, peers: ActorPeers) -> None:
         self.declared, self.settings, self.peers, self.loop = declared, settings, peers, asyncio.get_running_loop()
         self.active: dict[str, Activation] = {}
+        self.warm: dict[Activation, None] = {}
         self.troubles: dict[str, tuple[str, str, float]] = {}
         self.is_draining = False
         self._is_closed = False
@@ -161,7 +165,8 @@ class ActorHost:
 
         async def at(node: str) -> _Answer:
             if node == self.peers.node:
-                return await self._act(key, request)
+                with self.peers.room.ringing() if request.act == "ring" else contextlib.nullcontext():
+                    return await self._act(key, request)
             return await self.peers.ask_node(node, msgspec.structs.replace(request, is_forwarded=True))
 
         if request.is_forwarded:
@@ -296,6 +301,7 @@ class ActorHost:
         is_repeated = activation.has_obeyed(request.order)
         if request.act == "start" or (request.act == "move" and is_repeated):
             activation.load = max(activation.load, request.load)
+            self.warm[activation] = None
         elif request.act != "move":
             deletes = request.act == "delete" and not is_repeated
             activation.leave(deletes=deletes, order=request.order if deletes else "")
@@ -324,7 +330,7 @@ class ActorHost:
 
     def _activation(self, key: str) -> Activation:
         if (found := self.active.get(key)) is None:
-            if self.peers.active() >= self.settings.active_max:
+            if not self.peers.room.make():
                 message = f"node {self.peers.name} holds actors.active_max={self.settings.active_max} actors"
                 self.note("node_full", f"{self.declared.name}/{key}", message)
                 raise Overloaded(message, hint="add nodes, shorten the class's idle=, or raise the limit")
@@ -335,6 +341,7 @@ class ActorHost:
     def forget(self, activation: Activation) -> None:
         """Remove an activation that has ended."""
         del self.active[activation.key]
+        self.warm.pop(activation, None)
 
     def note(self, kind: str, actor: str, detail: str) -> None:
         """Record a refusal or a warning for the list of problems."""

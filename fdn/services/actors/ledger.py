@@ -9,16 +9,15 @@ Each decision reads and writes without waiting in between, so the token fences a
 """
 
 import asyncio
-import contextvars
 import itertools
 import logging
-import math
 from collections.abc import Awaitable, Callable, Collection
 from typing import Any, Final
 
 import msgspec
 
-from fdn.errors import Error
+from fdn.errors import Error, NotFound, Overloaded
+from fdn.services.actors.alarms import RETRY_S, DueRows, actor_of, due_row
 from fdn.services.actors.messages import (
     ActorGrant,
     ActorRecord,
@@ -47,12 +46,10 @@ _decode_record = msgspec.msgpack.Decoder(ActorRecord).decode
 _decode_reply = msgspec.msgpack.Decoder(KeptReply).decode
 _LAST: Final = "\U0010ffff"
 _REPLIES_MAX: Final = 100_000  # above every `actors.replies_max`
-_PAGE: Final = 256  # due rows in one pass of the loop
-_WAKING_MAX: Final = 256
-_RETRY_S: Final = 1.0
+_FAILING_MAX: Final = 256
+_AGAIN_S: Final = 0.01  # after a wake-up that has left an alarm due
 _REVIEW_S: Final = 60.0  # between two looks at the replies that one actor keeps for tasks
 _KEPT_S_MAX: Final = 120.0  # for which a due alarm may keep its actor on a silent holder
-_SLEEP_S_MAX: Final = 60.0  # the wall clock may be set
 _Changes = dict[str, bytes | None]
 
 
@@ -68,7 +65,6 @@ class ActorLedger:
         check: Raises `Denied` if a node id may not do the act to the subject.
 
     Attributes:
-        overdue: The reason why the last wake-up of an actor class has failed, and when it first did, by class.
         failing: The last error of an alarm whose method has raised, by actor.
     """
 
@@ -88,14 +84,17 @@ class ActorLedger:
         self._alive: frozenset[str] = frozenset()
         self._grants = itertools.count(1)
         self._waking: dict[str, asyncio.Task[None]] = {}
-        self._cursor = "d/"
-        self._timer: asyncio.TimerHandle | None = None
-        self._is_closed = False
-        self.due_at = math.inf
-        self.overdue: dict[str, tuple[str, float]] = {}
+        self._due = DueRows(table, wall, self._on_due)
+        self._overdue: dict[str, tuple[str, float]] = {}
         self.failing: dict[str, str] = {}
         self._load_failures()
         self.look_at(0.0)
+
+    @property
+    def overdue(self) -> dict[str, tuple[str, float]]:
+        """The reason why the last wake-up of an actor class has failed, and when it first did, by class."""
+        self._overdue = {kind: it for kind, it in self._overdue.items() if kind in self._due}
+        return self._overdue
 
     def on_members(self, alive: frozenset[str]) -> None:
         """Take the ids of the living nodes. The next claim frees an actor whose holder is not among them."""
@@ -107,10 +106,9 @@ class ActorLedger:
 
     def close(self) -> None:
         """End the timers, because the leadership has ended."""
-        self._is_closed = True
-        for each in (self._timer, *self._waking.values(), *self._reviews.values()):
-            if each is not None:
-                each.cancel()
+        self._due.close()
+        for each in (*self._waking.values(), *self._reviews.values()):
+            each.cancel()
 
     async def answer(self, sender: str, request: bytes) -> bytes:
         """Decide a member's request, and answer when a majority has everything that the answer shows."""
@@ -242,53 +240,34 @@ class ActorLedger:
         changes.update(dict.fromkeys(due_before.keys() - due.keys()))
         for row in sorted(due.keys() - due_before.keys()):
             changes[row] = b"1"
-            self.look_at(due[row])
+            self._due.add(row, due[row])
 
     # -- time
 
     def look_at(self, at: float) -> None:
         """Look for due rows at the wall time `at`, unless an earlier look is planned."""
-        if at < self.due_at and not self._is_closed:
-            if self._timer is not None:
-                self._timer.cancel()
-            self.due_at, wait_s = at, min(max(at - self._wall(), 0.001), _SLEEP_S_MAX)
-            self._timer = self._loop.call_later(wait_s, self._look, context=contextvars.Context())
+        self._due.look_at(at)
 
     def idle_s(self) -> float:
         """Return the seconds until the next due row; 0 while an alarm runs."""
-        return 0.0 if self._waking else max(0.0, self.due_at - self._wall())
+        return 0.0 if self._waking else max(0.0, self._due.due_at - self._wall())
 
-    def _look(self) -> None:
-        """Handle one page of due rows. A pass goes through all of them, so a stuck class holds no other class up."""
-        now, self.due_at = self._wall(), math.inf
-        if not (room := min(_PAGE, _WAKING_MAX - max(len(self._waking), len(self._reviews)))):
-            self.look_at(now + _RETRY_S)
-            return
-        end = f"d/{int(now * 1000) + 1:012x}"
-        rows = self._table.scan(self._cursor, end, room)
-        for row, _ in rows:
-            self._on_due(row.split("/", 2)[2], now)
-        if len(rows) == room:
-            self._cursor = rows[-1][0] + "\1"
-            self.look_at(now)
-            return
-        self._cursor = "d/"
-        self.overdue = {kind: it for kind, it in self.overdue.items() if self._table.scan("d/", end, 1)}
-        if self._table.scan("d/", end, 1):
-            self.look_at(now + _RETRY_S)
-        for row, _ in self._table.scan(end, "d0", 1):
-            self.look_at(int(row.split("/")[1], 16) / 1000)
-
-    def _on_due(self, actor: str, now: float) -> None:
-        if (record := self._record(actor)) is None:
+    def _on_due(self, row: str, now: float) -> None:
+        if (record := self._record(actor := actor_of(row))) is None:
             return
         if 0 < record.sweep_at <= now:
-            self._sweep(actor, record, now)
-        if actor not in self._waking and any(alarm.at <= now for alarm in record.alarms.values()):
-            self._waking[actor] = self._loop.create_task(self._ring(actor), name="fdn-actor-alarm")
+            self._sweep(row, record, now)
+        if actor in self._waking or row not in _due_rows(actor, record):
+            return
+        if any(alarm.at <= now for alarm in record.alarms.values()):
+            self._due.begin(row)
+            self._waking[actor] = self._loop.create_task(self._ring(row), name="fdn-actor-alarm")
+        else:  # by a rounding error
+            self._due.retry(row, _AGAIN_S)
 
-    def _sweep(self, actor: str, record: ActorRecord, now: float) -> None:
+    def _sweep(self, row: str, record: ActorRecord, now: float) -> None:
         """Delete the replies that have expired, and review those that are kept for a task."""
+        actor = actor_of(row)
         due_before, replies = _due_rows(actor, record), self._replies(actor)
         expired = {f"r/{actor}\1{key}": it for key, it in replies.items() if it.expires_at <= now}
         changes: _Changes = {row: None for row, it in expired.items() if it.task is None}
@@ -299,43 +278,45 @@ class ActorLedger:
         self._save(actor, record, due_before, changes)
         self._table.write(changes)
         if (due := {row: it for row, it in expired.items() if it.task}) and actor not in self._reviews:
-            self._reviews[actor] = self._loop.create_task(self._review(actor, due), name="fdn-actor-replies")
+            self._due.begin(row)
+            self._reviews[actor] = self._loop.create_task(self._review(row, due), name="fdn-actor-replies")
 
-    async def _review(self, actor: str, due: dict[str, KeptReply]) -> None:
+    async def _review(self, due_at_row: str, due: dict[str, KeptReply]) -> None:
         try:
             living = await self._living({it.task for it in due.values() if it.task})
         finally:
-            del self._reviews[actor]
+            del self._reviews[actor_of(due_at_row)]
+            self._due.end(due_at_row)
         now, same = self._wall(), {row: it for row, it in due.items() if self._table.get(row) == _encode(it)}
         self._table.write({row: _encode(renewed(it, now)) if it.task in living else None for row, it in same.items()})
 
-    async def _ring(self, actor: str) -> None:
+    async def _ring(self, row: str) -> None:
+        actor, failure = actor_of(row), None
         kind = actor.partition("/")[0]
         try:
             await self._wake(actor)
         except Error as error:
-            self.overdue[kind] = error.message, self.overdue.get(kind, ("", self._wall()))[1]
+            failure = error
+            self._overdue[kind] = error.message, self.overdue.get(kind, ("", self._wall()))[1]
             _log.debug("the alarm of actor %s waits: %s", actor, error)
         else:
-            self.overdue.pop(kind, None)
+            self._overdue.pop(kind, None)
         finally:
             del self._waking[actor]
-        record = self._record(actor)
-        if self._cursor != "d/":
-            self.look_at(self._wall())
-        elif record and record.alarms and kind not in self.overdue:
-            self.look_at(max(min(alarm.at for alarm in record.alarms.values()), self._wall() + 0.01))
+            self._due.end(row, is_served=not isinstance(failure, NotFound | Overloaded))
+        for left in _due_rows(actor, self._record(actor) or ActorRecord()):
+            self._due.retry(left, _AGAIN_S if failure is None else RETRY_S)
 
     def _note_failures(self, actor: str, record: ActorRecord) -> _Changes:
         """Update `failing`, and return the row from which the next leader learns it."""
         was_failing = self.failing.pop(actor, None) is not None
         for name, alarm in record.alarms.items():
-            if alarm.failures and len(self.failing) < _PAGE:
+            if alarm.failures and len(self.failing) < _FAILING_MAX:
                 self.failing[actor] = f"{name}: {alarm.error}"
         return {} if was_failing == (actor in self.failing) else {f"f/{actor}": None if was_failing else b"1"}
 
     def _load_failures(self) -> None:
-        for row, _ in self._table.scan("f/", "f0", _PAGE):
+        for row, _ in self._table.scan("f/", "f0", _FAILING_MAX):
             if not self._note_failures(row[2:], self._record(row[2:]) or ActorRecord()):
                 self._table.write({row: None})
 
@@ -345,4 +326,4 @@ def _due_rows(actor: str, record: ActorRecord) -> dict[str, float]:
     times = [record.sweep_at] if record.sweep_at else []
     if record.alarms:
         times.append(min(alarm.at for alarm in record.alarms.values()))
-    return {f"d/{math.ceil(at * 1000):012x}/{actor}": at for at in times}
+    return {due_row(actor, at): at for at in times}

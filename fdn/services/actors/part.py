@@ -60,6 +60,7 @@ from fdn.services.actors.requests import (
     ShowActor,
     StopActor,
 )
+from fdn.services.actors.room import ActorRoom
 from fdn.services.actors.settings import ActorSettings
 from fdn.services.actors.state import read_notes
 from fdn.services.partitions.part import PartitionsPart
@@ -100,6 +101,7 @@ class ActorsPart(Part):
         self.runner = kernel.runner
         self.hosts: dict[str, ActorHost] = {}
         self._settings: ActorSettings = kernel.settings.section("actors")
+        self.room = ActorRoom(self.hosts, self._settings.active_max)
         self._balancer = ActorBalancer(self.hosts, self._settings, self)
         self._balancing: asyncio.Task[None] | None = None
         self._nodes: dict[str, tuple[int, dict[str, ActorNode]]] = {}  # by class, with the registry's revision
@@ -197,7 +199,10 @@ class ActorsPart(Part):
             await asyncio.wait([self._balancing])
 
     def stats(self) -> ActorStats:
-        summary, mailbox = self._balancer.summary(), sum(each.open_calls for each in self._activations())
+        summary, mailbox = (
+            self._balancer.summary(),
+            sum(it.open_calls for host in self.hosts.values() for it in host.warm),
+        )
         return ActorStats(summary.active, mailbox, summary.busy, self._balancer.moves)
 
     def problems(self) -> Iterable[Problem]:
@@ -347,12 +352,15 @@ class ActorsPart(Part):
         prefix, limit = request.name and f"{request.name}/{request.prefix}", request.limit + 1
         nodes, missing = await self._ask_hosts(HeldActors(prefix, limit), request.node)
         found: dict[str, ActorInfo] = {}
+        holders: dict[str, str] = {}
         if not request.active and not request.node and (partitions := await self._partitions()):
             scan = pack(ScanActors(prefix, limit))
             for page in await asyncio.gather(*(partitions.ask(it, _TENANT, scan) for it in range(PARTITIONS))):
                 records = msgspec.msgpack.decode(page, type=dict[str, ActorRecord])
                 found |= {actor: _info(actor, it) for actor, it in records.items() if it.state_bytes or it.alarms}
-        found |= {f"{it.name}/{it.key}": it for summary in nodes.values() for it in summary.actors}
+                holders |= {actor: _holder_of(it) for actor, it in records.items()}
+        held = ((f"{it.name}/{it.key}", it) for summary in nodes.values() for it in summary.actors)
+        found |= {actor: it for actor, it in held if holders.get(actor, it.node) == it.node}
         if request.name and not found and request.name not in self._classes():
             raise self._unknown(request.name)
         summaries = {name: HostSummary(it.active, it.busy) for name, it in nodes.items()}
@@ -377,7 +385,13 @@ class ActorsPart(Part):
             answer = await self.ask_leader(actor, pack(InspectActor(actor)))
             stored = msgspec.msgpack.decode(answer, type=ActorGrant | None)
         nodes, missing = await self._ask_hosts(HeldActors(actor, 1))
-        info = next((it for node in nodes.values() for it in node.actors if it.key == request.key), None)
+        held = [it for node in nodes.values() for it in node.actors if it.key == request.key]
+        if held and stored is not None:  # a former holder keeps its copy until its next call
+            holder = _holder_of(stored.record)
+            held = [it for it in held if it.node == holder] or [
+                msgspec.structs.replace(_info(actor, stored.record), node=holder)
+            ]
+        info = next(iter(held), None)
         if info is None and stored is not None and (stored.state or stored.record.alarms):
             info = _info(actor, stored.record)
         if info is None:
@@ -452,6 +466,10 @@ class ActorsPart(Part):
 def _is_from_holder(error: BaseException) -> bool:
     """Return whether a forwarded call has ended on the actor's holder, or was cancelled there too."""
     return isinstance(error, asyncio.CancelledError) or bool(getattr(error, "node", None))
+
+
+def _holder_of(record: ActorRecord) -> str:
+    return record.holder.rpartition("-")[0]
 
 
 def _info(actor: str, record: ActorRecord) -> ActorInfo:

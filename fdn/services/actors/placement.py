@@ -10,7 +10,7 @@ from typing import Final
 
 from fdn._dataclass import dataclass
 
-__all__ = ("BUSY_MIN", "ActorNode", "home_of", "overloaded", "plan_moves")
+__all__ = ("BUSY_MIN", "ActorNode", "home_of", "is_above_share", "overloaded", "plan_moves")
 
 BUSY_MIN: Final = 0.05  # seconds in methods per second, below which the number of actors decides
 _SHED_ABOVE: Final = 1.1  # times the mean
@@ -51,6 +51,13 @@ def overloaded(nodes: Collection[ActorNode], busy: Mapping[str, float]) -> set[s
     return {it.node for it in known if busy[it.node] > max(BUSY_MIN, _SKIP_ABOVE * mean * it.weight)}
 
 
+def is_above_share(own: str, nodes: Collection[ActorNode], loads: Mapping[str, float]) -> bool:
+    """Return whether the node `own` has so much more load than its share that it should give some away."""
+    weights = {it.node: it.weight for it in nodes if it.node in loads}
+    mean = sum(loads[node] for node in weights) / max(1, sum(weights.values()))
+    return own in weights and loads[own] > _SHED_ABOVE * mean * weights[own]
+
+
 def plan_moves(
     own: str, nodes: Collection[ActorNode], loads: MutableMapping[str, float], costs: Mapping[str, float], limit: int
 ) -> dict[str, str]:
@@ -63,13 +70,11 @@ def plan_moves(
         costs: The load of each movable actor by key, in the unit of `loads`.
         limit: The maximum number of moves.
     """
-    weights = {it.node: it.weight for it in nodes if it.node in loads}
-    if own not in weights:
+    if not is_above_share(own, nodes, loads):
         return {}
+    weights = {it.node: it.weight for it in nodes if it.node in loads}
     mean = sum(loads[node] for node in weights) / sum(weights.values())
     excess = {node: loads[node] - mean * weight for node, weight in weights.items()}
-    if loads[own] <= _SHED_ABOVE * mean * weights[own]:
-        return {}
     part = excess[own] / sum(each for each in excess.values() if each > 0)
     room = {node: -each * part for node, each in excess.items() if each < 0}
     moves: dict[str, str] = {}

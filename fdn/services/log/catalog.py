@@ -13,7 +13,7 @@ import msgspec
 from fdn.coordination.key_value.desired import DesiredRows, StoredRow
 from fdn.errors import Error
 from fdn.messages.subjects import Patterns
-from fdn.services.log.records import StreamRow, overlap
+from fdn.services.log.records import StreamRow
 
 __all__ = ("PREFIX", "StreamCatalog")
 
@@ -85,10 +85,7 @@ class StreamCatalog:
 
     def overlapping(self, pattern: str) -> list[str]:
         """Return the names of the streams that can store subjects of `pattern`."""
-        head = pattern.partition(".")[0]
-        heads = ("",) if head in "*>" else (head, "*", ">")
-        streams = self._subjects.items()
-        return sorted({name for name, own in streams for it in own if it.startswith(heads) and overlap(pattern, it)})
+        return sorted(set(self._patterns.overlapping(pattern)))
 
     def route(self, name: str, subjects: tuple[str, ...]) -> bool:
         """Let a stream capture exactly these subjects on this node. Returns whether that is a change."""

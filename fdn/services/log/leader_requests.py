@@ -1,7 +1,12 @@
-"""Sends requests to the leader of a stream or a partition, and repeats them until some leader answers."""
+"""Sends requests to the leader of a stream or a partition, and repeats them until some leader answers.
+
+A standing request is a long poll. Once its leader has confirmed it, it has no repetition and no deadline: one renewal
+for each leader keeps all standing requests open. A leader of an earlier release refuses the renewal, and answers soon.
+"""
 
 import asyncio
 import collections
+import contextvars
 import math
 import random
 from collections.abc import Callable
@@ -12,6 +17,7 @@ import msgspec
 from fdn._dataclass import dataclass
 from fdn.errors import Error, NotLeader, from_wire, may_have_run
 from fdn.services.log.messages import LeaderRequest
+from fdn.services.log.standing import RENEW, RENEW_S
 from fdn.values.numbering import process_numbers
 
 __all__ = ("LeaderRequests",)
@@ -32,7 +38,9 @@ class _OpenRequest:
     message: Any
     size: int
     done: Callable[[Any], None]
+    timeout_s: float
     deadline_at: float
+    stands: bool
     is_admitted: bool = False
     node: str = ""  # the node that was asked last
     sends: int = 0
@@ -60,6 +68,7 @@ class LeaderRequests:
         send: Gets a node id, a message, and the message's size in bytes.
         on_unanswered: Called with a leader that has left a request unanswered for long, and with its log.
         late: Returns the error for a log that has not answered in time.
+        renew: Sends a renewal to a node id.
         window_bytes: The size of one log's unanswered requests, above which further requests wait.
     """
 
@@ -71,6 +80,7 @@ class LeaderRequests:
         send: Callable[[str, Any, int], None],
         on_unanswered: Callable[[str, str], None],
         late: Callable[[str], Error],
+        renew: Callable[[str, LeaderRequest], None],
         window_bytes: float = math.inf,
     ) -> None:
         self._loop = loop
@@ -81,6 +91,11 @@ class LeaderRequests:
         self._window_bytes = window_bytes
         self._numbers = process_numbers(rng)
         self._open: dict[int, _OpenRequest] = {}
+        self._ticking: dict[int, _OpenRequest] = {}  # all but the confirmed standing requests
+        self._standing: dict[str, set[int]] = {}  # by the node that was asked last
+        self._renewals: dict[int, tuple[str, frozenset[int]]] = {}  # the unanswered ones, by number
+        self._send_renewal = renew
+        self._renewing: asyncio.TimerHandle | None = None
         self._windows: dict[str, _Window] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._ticks_at = math.inf
@@ -94,15 +109,18 @@ class LeaderRequests:
 
     def request(self, log: str, name: str, payload: Any) -> LeaderRequest:
         """Return a new message that asks a leader for `name`."""
-        return LeaderRequest(log, self.next_number(), name, msgspec.Raw(_encode(payload)))
+        return LeaderRequest(
+            log, self.next_number(), name, msgspec.Raw(_encode(payload)), getattr(payload, "stands", False)
+        )
 
     def begin(
         self, log: str, message: Any, size: int, done: Callable[[Any], None], timeout_s: float = math.inf
     ) -> None:
         """Send a message. `done` gets the answer or an `Error` later, unless the caller cancels the message."""
-        entry = _OpenRequest(log, message, size, done, self._loop.time() + timeout_s)
+        stands = getattr(message, "stands", False)
+        entry = _OpenRequest(log, message, size, done, timeout_s, self._loop.time() + timeout_s, stands)
         window = self._windows.get(log) or self._windows.setdefault(log, _Window())
-        self._open[message.number] = window.open[message.number] = entry
+        self._open[message.number] = self._ticking[message.number] = window.open[message.number] = entry
         window.waiting.append(entry)
         self._admit(window)
         self._tick_by(entry.deadline_at)
@@ -126,6 +144,9 @@ class LeaderRequests:
             return
         window = self._windows[entry.log]
         del window.open[number]
+        self._ticking.pop(number, None)
+        if entry.stands:
+            self._standing.get(entry.node, set()).discard(number)
         if entry.is_admitted:
             window.admitted_bytes -= entry.size
         if not window.open:
@@ -138,6 +159,7 @@ class LeaderRequests:
         if (window := self._windows.get(log)) is not None:
             for entry in window.open.values():
                 if entry.is_admitted:
+                    self._resume(entry)
                     entry.silent_s, entry.refused_s = _SILENT_S, _REFUSED_S
                     self._transmit(window, entry)
 
@@ -145,9 +167,12 @@ class LeaderRequests:
         """Take an answer, if it comes from the node that was asked last."""
         entry = self._open.get(number)
         if entry is None or entry.node != sender:
+            if number in self._renewals and wire_error is None and self._renewals[number][0] == sender:
+                self._on_renewed(*self._renewals.pop(number), msgspec.msgpack.decode(body, type=list[int]))
             return
         error = None if wire_error is None else from_wire(wire_error)
         if isinstance(error, NotLeader):
+            self._resume(entry)
             self._repeat_after(entry, entry.refused_s)
             entry.silent_s = _SILENT_S
             entry.refused_s = min(2 * entry.refused_s, _REFUSED_S_MAX)
@@ -165,8 +190,8 @@ class LeaderRequests:
 
     def close(self, error: Callable[[], Error]) -> None:
         """End all requests, and the timer."""
-        if self._timer is not None:
-            self._timer.cancel()
+        for timer in filter(None, (self._timer, self._renewing)):
+            timer.cancel()
         self._ticks_at = -math.inf
         for log in list(self._windows):
             self.fail(log, error)
@@ -184,7 +209,9 @@ class LeaderRequests:
                 self._transmit(window, entry)
 
     def _transmit(self, window: _Window, entry: _OpenRequest) -> None:
-        entry.node = self._leader_of(entry.log)
+        former, entry.node = entry.node, self._leader_of(entry.log)
+        if entry.stands:
+            self._stand(entry, former)
         entry.repeats_at = math.inf
         if entry.node:
             if entry.silent_s > _SILENT_S:
@@ -194,6 +221,42 @@ class LeaderRequests:
             self._repeat_after(entry, entry.silent_s + on_the_way_s)
             entry.sends += 1
             entry.silent_s = min(2 * entry.silent_s, _SILENT_S_MAX)
+
+    def _stand(self, entry: _OpenRequest, former: str) -> None:
+        self._standing.get(former, set()).discard(entry.message.number)
+        if entry.node:
+            self._standing.setdefault(entry.node, set()).add(entry.message.number)
+            self._renew_later()
+
+    def _renew_later(self) -> None:
+        if self._renewing is None and self._ticks_at > -math.inf:
+            self._renewing = self._loop.call_later(RENEW_S, self._renew, context=contextvars.Context())
+
+    def _renew(self) -> None:
+        self._renewing = None
+        for node, numbers in self._renewals.values():
+            self._on_renewed(node, frozenset(), sorted(numbers))
+        self._standing = {node: numbers for node, numbers in self._standing.items() if numbers}
+        self._renewals = {self.next_number(): (node, frozenset(it)) for node, it in self._standing.items()}
+        for number, (node, numbers) in self._renewals.items():
+            self._send_renewal(node, LeaderRequest("", number, RENEW, msgspec.Raw(_encode(sorted(numbers)))))
+            self._renew_later()
+
+    def _on_renewed(self, node: str, listed: frozenset[int], missing: list[int]) -> None:
+        confirmed = listed.difference(missing)
+        for number in [number for number, it in self._ticking.items() if number in confirmed and it.node == node]:
+            del self._ticking[number]
+        for number in missing:
+            if (entry := self._open.get(number)) is not None and number not in self._ticking:
+                self._resume(entry)
+                self._repeat_after(entry, 0.0)
+
+    def _resume(self, entry: _OpenRequest) -> None:
+        """Give a confirmed standing request its repetitions and a deadline again."""
+        if entry.message.number not in self._ticking:
+            self._ticking[entry.message.number] = entry
+            entry.deadline_at = self._loop.time() + entry.timeout_s
+            self._tick_by(entry.deadline_at)
 
     def _repeat_after(self, entry: _OpenRequest, seconds: float) -> None:
         entry.repeats_at = self._loop.time() + seconds
@@ -210,7 +273,7 @@ class LeaderRequests:
         now = max(self._loop.time(), self._ticks_at)
         self._timer = None
         self._ticks_at = next_at = math.inf
-        for number, entry in list(self._open.items()):
+        for number, entry in list(self._ticking.items()):
             if number not in self._open:
                 continue
             if entry.deadline_at <= now:
@@ -221,4 +284,4 @@ class LeaderRequests:
                 self._transmit(self._windows[entry.log], entry)
             next_at = min(next_at, entry.deadline_at, entry.repeats_at)
         # A tick visits every request, so many open requests get fewer ticks.
-        self._tick_by(max(next_at, now + min(_TICK_S_MIN, len(self._open) * _REFUSED_S)))
+        self._tick_by(max(next_at, now + min(_TICK_S_MIN, len(self._ticking) * _REFUSED_S)))

@@ -44,6 +44,7 @@ from fdn.services.log.progress import DOUBT, ProgressWatch
 from fdn.services.log.records import StreamRow, node_of
 from fdn.services.log.replication import StreamCopy
 from fdn.services.log.settings import StreamingSettings
+from fdn.services.log.standing import RENEW, StandingRequests
 from fdn.services.log.store import StreamStore
 from fdn.transports.channel import Channel
 from fdn.transports.errors import OversizedEnvelope
@@ -113,7 +114,9 @@ class LogsPart(Part, Generic[Led]):
             lambda node, message, size: self._send(node, message),
             self.watch.doubt,
             self._late,
+            self._send,
         )
+        self._standing = StandingRequests(self._loop)
         self._boot = random_bits(53)
         self._disk: StreamDisk | None = None
         self._holder: CopyHolder[Led] | None = None
@@ -251,7 +254,7 @@ class LogsPart(Part, Generic[Led]):
     async def ask_leader(
         self, name: str, request: str, payload: Any, reply: Any = Any, timeout_s: float | None = None
     ) -> Any:
-        """Ask a log's leader, at least once.
+        """Ask a log's leader, at least once. A payload with `stands` makes a standing request.
 
         Raises:
             DeadlineExceeded: No leader answered in time.
@@ -528,6 +531,10 @@ class LogsPart(Part, Generic[Led]):
                 self.watch.on_answer(sender)
         elif isinstance(message, LeaderRequest) and message.request == DOUBT:
             self.watch.on_doubt(message.stream)
+        elif isinstance(message, LeaderRequest) and message.request == RENEW:
+            with contextlib.suppress(ValueError):
+                missing = self._standing.renew(sender, msgspec.msgpack.decode(message.body, type=list[int]))
+                self._send(sender, LeaderAnswer(message.number, msgspec.Raw(_encode(missing))))
         elif isinstance(message, LeaderRequest) and message.request == "backup":
             if (sender, message.number) not in self._backup_requests:
                 self._backup_requests.add((sender, message.number))

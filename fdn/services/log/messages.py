@@ -70,6 +70,7 @@ class LeaderRequest(msgspec.Struct, array_like=True, frozen=True, tag=5):
     number: int
     request: str
     body: msgspec.Raw
+    stands: bool = False  # see `fdn.services.log.standing`
 
 
 class LeaderAnswer(msgspec.Struct, array_like=True, frozen=True, tag=6):

@@ -9,9 +9,10 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.errors import BadRequest, Error, Overloaded, to_wire
+from fdn.errors import BadRequest, Error, NotLeader, Overloaded, to_wire
 from fdn.services.log.orders import OrderAnswers
 from fdn.services.log.settings import StreamingSettings
+from fdn.services.log.standing import StandingRequests
 from fdn.services.partitions.led import LedPartition
 from fdn.services.partitions.messages import MessageBatcher, TenantAnswers, TenantAsk
 from fdn.services.partitions.outbox import OUTBOX, AskTenant, OutboxCourier
@@ -63,6 +64,7 @@ class HostedPartition:
 
     Attributes:
         running: The requests that tenants work on.
+        standing: The number of standing requests among them, which the members' task names bound.
         opening: The tasks that load a tenant's part, by tenant.
         failures: Why a tenant with rows in this partition does not run, by tenant.
     """
@@ -72,6 +74,7 @@ class HostedPartition:
         self.courier = courier
         self.tenants: dict[str, Tenant] = {}
         self.running: dict[_AskId, asyncio.Future[bytes]] = {}
+        self.standing = 0
         self.opening: dict[str, asyncio.Task[None]] = {}
         self.failures: dict[str, str] = {}
 
@@ -95,8 +98,10 @@ class TenantHost:
         send: Callable[[str, TenantAnswers], None],
         ask: AskTenant,
         spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]],
+        standing: StandingRequests,
     ) -> None:
         self._node = node
+        self._standing = standing
         self._requests_max = settings.requests_max
         self._answer_bytes = settings.answer_bytes
         self._load = load
@@ -154,7 +159,7 @@ class TenantHost:
                 early[key] = ask
         elif key in hosted.running:
             return
-        elif len(hosted.running) + len(early) >= self._requests_max:
+        elif len(hosted.running) - hosted.standing + len(early) >= self._requests_max:
             text = f"the leader of partition {ask.partition} works on streaming.requests_max={self._requests_max}"
             self._reply(key, Overloaded(text, hint="try again"))
         elif (tenant := hosted.tenants.get(ask.tenant)) is None:
@@ -172,7 +177,10 @@ class TenantHost:
                 self._reply(key, error)
             else:
                 hosted.running[key] = future
-                future.add_done_callback(functools.partial(self._on_answered, hosted, key))
+                future.add_done_callback(functools.partial(self._on_answered, hosted, key, ask.stands))
+                if ask.stands:
+                    hosted.standing += 1
+                    self._standing.add(*key, future)
 
     async def _answer_each(self, tenant: Tenant, sender: str, requests: list[bytes]) -> bytes:
         async def answer(request: bytes) -> dict[str, Any] | None:
@@ -184,13 +192,16 @@ class TenantHost:
 
         return _encode(await asyncio.gather(*map(answer, requests)))
 
-    def _on_answered(self, hosted: HostedPartition, key: _AskId, future: asyncio.Future[bytes]) -> None:
+    def _on_answered(self, hosted: HostedPartition, key: _AskId, stands: bool, future: asyncio.Future[bytes]) -> None:
         del hosted.running[key]
-        if not future.cancelled():
-            if (error := future.exception()) is None:
-                self._reply(key, future.result())
-            elif not hosted.led.ended:
-                self._reply(key, error)
+        hosted.standing -= stands
+        if future.cancelled():
+            if stands and not hosted.led.ended:
+                self._reply(key, NotLeader("the request was not renewed"))  # a sender that goes on repeats it
+        elif (error := future.exception()) is None:
+            self._reply(key, future.result())
+        elif not hosted.led.ended:
+            self._reply(key, error)
 
     def _reply(self, key: _AskId, result: bytes | BaseException) -> None:
         if isinstance(result, BaseException):

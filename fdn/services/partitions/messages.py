@@ -27,6 +27,7 @@ class TenantAsk(msgspec.Struct, array_like=True, gc=False):
     epoch: int
     tenant: str
     request: bytes | list[bytes]
+    stands: bool = False  # see `fdn.services.log.standing`
 
 
 class TenantAsks(msgspec.Struct, array_like=True, frozen=True, tag=8):

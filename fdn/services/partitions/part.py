@@ -100,11 +100,18 @@ class PartitionsPart(LogsPart[LedPartition]):
         )
         late = functools.partial(self._late, hint="see `fdn partition ls` and `fdn problems`")
         self._asks = LeaderRequests(
-            self._loop, kernel.rng, self.leader_of, self._send_ask, self.watch.doubt, late, _WINDOW_BYTES
+            self._loop, kernel.rng, self.leader_of, self._send_ask, self.watch.doubt, late, self._send, _WINDOW_BYTES
         )
         self._is_new = True
         self._host = TenantHost(
-            self._loop, self._node, self.settings, self._tenant, self._pass, self._ask_tenant, self._spawn
+            self._loop,
+            self._node,
+            self.settings,
+            self._tenant,
+            self._pass,
+            self._ask_tenant,
+            self._spawn,
+            self._standing,
         )
         self._steward = PartitionSteward(self)
         self._creating: asyncio.Task[None] | None = None
@@ -159,11 +166,13 @@ class PartitionsPart(LogsPart[LedPartition]):
         """
         return await self._find(lambda: self.is_created or self._catch_up.wanted > 0, "tasks and actors")
 
-    async def ask(self, partition: int, tenant: str, request: bytes, *, timeout: float | None = None) -> bytes:
+    async def ask(
+        self, partition: int, tenant: str, request: bytes, *, timeout: float | None = None, stands: bool = False
+    ) -> bytes:
         """Return the answer of a tenant on a partition's leader. The first use creates the partitions.
 
         The request is repeated after a failover or a lost answer, so it must name the state that it wants, or carry
-        an id for `Table.orders`.
+        an id for `Table.orders`. With `stands`, `timeout` runs only while no leader confirms the request.
 
         Raises:
             DeadlineExceeded: No leader answered within `timeout`, whose default is `calls.timeout_s`.
@@ -174,10 +183,10 @@ class PartitionsPart(LogsPart[LedPartition]):
         if not self.is_created and (self._creating is None or self._creating.done()):
             self._creating = self._spawn(self._create())
         timeout_s = self.kernel.settings.calls.timeout_s if timeout is None else timeout
-        return await self._ask_tenant(partition, tenant, request, timeout_s)
+        return await self._ask_tenant(partition, tenant, request, timeout_s, stands)
 
     def _ask_tenant(
-        self, partition: int, tenant: str, request: bytes | list[bytes], timeout_s: float
+        self, partition: int, tenant: str, request: bytes | list[bytes], timeout_s: float, stands: bool = False
     ) -> Coroutine[Any, Any, bytes]:
         size = sum(map(len, request)) if isinstance(request, list) else len(request)
         if size > WRITE_BYTES_MAX:
@@ -186,7 +195,7 @@ class PartitionsPart(LogsPart[LedPartition]):
         if len(self._asks) >= self.settings.requests_max:
             text = f"this node waits for streaming.requests_max={self.settings.requests_max} answers of partitions"
             raise Overloaded(text, hint="send less at once")
-        message = TenantAsk(self._asks.next_number(), partition, 0, tenant, request)
+        message = TenantAsk(self._asks.next_number(), partition, 0, tenant, request, stands)
         return self._asks.ask(NAMES[partition], message, size, timeout_s)
 
     def _send_ask(self, node: str, message: TenantAsk, size: int) -> None:
@@ -346,6 +355,8 @@ class PartitionsPart(LogsPart[LedPartition]):
             for number, result in message.answers:
                 self._asks.on_answer(sender, number, result, result if isinstance(result, dict) else None)
         else:
+            if isinstance(message, LeaderAnswer):  # perhaps to a renewal
+                self._asks.on_answer(sender, message.number, message.body, message.error)
             super()._on_message(sender, message)
 
     def _on_copy_message(self, holder: CopyHolder[LedPartition], message: CopyMessage) -> None:

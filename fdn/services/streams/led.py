@@ -54,7 +54,7 @@ class LedStream:
         base: The header of the newest batch that retention has removed.
         is_ready: Whether all earlier epochs are committed.
         ended: Whether the leadership has ended.
-        on_commit: Callbacks for each growth of `last`.
+        on_commit: Callbacks for each batch that makes `last` grow.
         on_end: Callbacks for the end of the leadership.
     """
 
@@ -75,8 +75,8 @@ class LedStream:
         self.state: Mapping[str, bytes] = state
         self.last, self._total_bytes = tip.last, tip.total_bytes
         self.is_ready = self.ended = False
-        self.on_commit: list[Callable[[], None]] = []
-        self.on_end: list[Callable[[], None]] = []
+        self.on_commit: list[Callable[[EventBatch], None]] = []
+        self.on_end: dict[Callable[[], None], None] = {}
         self._disk = disk
         self._settings = settings
         self._wall = wall
@@ -238,7 +238,7 @@ class LedStream:
         self.last, self._total_bytes = batch.last, batch.total_bytes
         _wake(list(self._readers))
         for callback in self.on_commit:
-            self._loop.call_soon(callback)
+            self._loop.call_soon(callback, batch)
 
     async def _read_disk(self, start: int, since: float, limit: int) -> tuple[int, int, list[EventBatch]]:
         """Read from the store. Damage ends this leadership, and the reader's node then asks the next leader."""

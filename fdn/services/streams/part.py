@@ -95,7 +95,13 @@ class StreamsPart(LogsPart[LedStream]):
         self._object_to = kernel.events.object_to
         self._declarations = StreamDeclarations(self)
         self._responder = LeaderResponder(
-            self._node, self.settings.requests_max, self._send, self._spawn, self._object_to, self._answer_stream
+            self._node,
+            self.settings.requests_max,
+            self._send,
+            self._spawn,
+            self._object_to,
+            self._answer_stream,
+            self._standing,
         )
         self._outboxes: dict[str, StreamOutbox] = {}
         self._numbers = itertools.count(1)
@@ -234,8 +240,12 @@ class StreamsPart(LogsPart[LedStream]):
         subjects = {*self.catalog.row(name).policy.subjects, *self._catch_up.planned(name)}
         if name in self._declarations.pending:
             subjects.update(self.kernel.settings.streams[name].subjects)
-        if self.catalog.route(name, tuple(sorted(subjects))) and self._gate.sink is self:
+        if not self.catalog.route(name, tuple(sorted(subjects))):
+            return
+        if self._gate.sink is self:
             self._gate.changed()
+        if (consumers := self.kernel.started("consumers")) is not None:
+            consumers.on_subjects(subjects)
 
     def announce_planned(self) -> None:
         """Tell the members which streams of this node's settings do not exist yet."""

@@ -12,6 +12,7 @@ from fdn.errors import BadRequest, Error, NotLeader, Overloaded, to_wire
 from fdn.messages.subjects import valid_pattern
 from fdn.services.log.catalog import PREFIX
 from fdn.services.log.messages import LeaderAnswer, LeaderRequest, ReadRange, Submission
+from fdn.services.log.standing import StandingRequests
 from fdn.services.streams.led import LedStream
 from fdn.transports.wire.envelope import NIL
 
@@ -39,7 +40,9 @@ class LeaderResponder:
         spawn: Callable[[Coroutine[Any, Any, Any]], asyncio.Task[Any]],
         object_to: Callable[[str, str, str], Error | None] | None,
         answer_other: Callable[[LedStream, str, str, msgspec.Raw], Awaitable[Any]],
+        standing: StandingRequests,
     ) -> None:
+        self._standing = standing
         self._node = node
         self._requests_max = requests_max
         self._send = send
@@ -71,8 +74,10 @@ class LeaderResponder:
         else:
             task = self._spawn(self._answer(led, sender, request))
             cancel: Callable[[], Any] = task.cancel
-            led.on_end.append(cancel)
+            led.on_end[cancel] = None
             task.add_done_callback(functools.partial(_on_answered, led, cancel, done))
+            if request.stands:
+                self._standing.add(sender, request.number, task)
 
     async def _answer(self, led: LedStream, sender: str, request: LeaderRequest) -> msgspec.Raw:
         if request.request == "purge":
@@ -105,7 +110,7 @@ class LeaderResponder:
 def _on_answered(
     led: LedStream, cancel: Callable[[], Any], done: Callable[[Any], None], task: asyncio.Task[msgspec.Raw]
 ) -> None:
-    led.on_end.remove(cancel)
+    del led.on_end[cancel]
     if task.cancelled() or (task.exception() is not None and led.ended):
         done(NotLeader(f"this node has stopped leading stream {led.name}"))
     else:

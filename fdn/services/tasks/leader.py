@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 import msgspec
 
 from fdn.errors import BadRequest, Conflict, Denied, Error, NotFound, NotLeader, Overloaded, Unreachable
+from fdn.services.log.standing import STANDING_S
 from fdn.services.partitions.tenant import OutboxEntry, partition_of
 from fdn.services.tasks import messages
 from fdn.services.tasks.decisions.child_ends import may_be_retried, release_child
@@ -35,6 +36,7 @@ _log = logging.getLogger(__name__)
 _WRITE_BYTES_MAX: Final = 1024 * 1024
 _ANSWER_BYTES_MAX: Final = 512 * 1024
 _RECHECK_S: Final = 30.0  # the wall clock may be set while a timer waits
+_REST_S_MAX: Final = 0.05
 _FINAL_S: Final = 1.0  # after a task's success, in which no other leader can have given its id to a new task
 _GREETING_S: Final = 2.0  # in which a node that has started during a failover sends its first pull
 _DROP_MAX: Final = 1000
@@ -82,6 +84,7 @@ class TaskLeader:
         self.queues = {name: self._open(name) for name in names}
         self._limits = SharedLimits(self._rows)
         self._alive: frozenset[str] = frozenset()
+        self._boots = self._known_boots()
         self._touched = dict.fromkeys(names)  # the names that the next turn steps
         self._step_at: dict[str, float] = {}
         self._replies: list[tuple[_Reply, bytes | Error]] = []
@@ -95,6 +98,7 @@ class TaskLeader:
         self._written: asyncio.Future[None] | None = None  # the commit of the latest write
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
+        self._awaits_members = False  # whether a silent holder may yet return
         self._is_closed = False
         self._greeted_at = self._loop.time() + _GREETING_S * (table.epoch > 1)
         self._warned: set[tuple[str, str]] = set()  # a name, and the option that the warning was about
@@ -125,23 +129,35 @@ class TaskLeader:
     def on_members(self, alive: frozenset[str]) -> None:
         """Free the tasks of the members that have died or restarted."""
         self._alive = alive
+        if all(self._is_alive(*it) for it in self._boots) and not self._awaits_members:
+            return
         for name, queue in self.queues.items():
             self._touched[name] = None
             gone = [it for it in queue.ledger.held.values() if not self._is_alive(it.holder, it.generation)]
             granted_at = {it.holder: it.started_at for it in sorted(gone, key=lambda it: it.started_at)}
             left = {node for node, at in granted_at.items() if self._stopped_at(node) >= at}
             queue.on_members(self._is_alive, left.__contains__, self._wall())
+        self._boots = self._known_boots()
+        self._awaits_members = not all(self._is_alive(*it) for it in self._boots)
         self._wake()
+
+    def _known_boots(self) -> set[tuple[str, int]]:
+        """Return the id and the generation of each node that some queue counts on."""
+        boots: set[tuple[str, int]] = set()
+        for queue in self.queues.values():
+            boots.update(
+                queue.ledger.runners.items(), ((it.holder, it.generation) for it in queue.ledger.held.values())
+            )
+            boots.update((node, it.pull.generation) for node, it in queue.pullers.items() if not it.pull.slots)
+        return boots
 
     def holders(self) -> set[str]:
         """Return the nodes that run tasks."""
-        return {it.holder for queue in self.queues.values() for it in queue.ledger.held.values()}
+        return {node for queue in self.queues.values() for node in queue.ledger.held_by}
 
     def on_restarts(self) -> None:
         """Free the tasks of the members that have restarted without counting as dead."""
-        holders = ((it.holder, it.generation) for queue in self.queues.values() for it in queue.ledger.held.values())
-        pullers = ((node, it.pull.generation) for queue in self.queues.values() for node, it in queue.pullers.items())
-        if not all(self._is_alive(*each) for each in {*holders, *pullers}):
+        if any(node in self._alive and not self._is_alive(node, generation) for node, generation in self._boots):
             self.on_members(self._alive)
 
     def close(self) -> None:
@@ -373,7 +389,10 @@ class TaskLeader:
         return self.queues[name]
 
     def _open(self, name: str) -> TaskQueue:
-        return TaskQueue(name, self._rows, self._settings, self._checkpoint, self._is_upgraded, self._node)
+        def may_serve(node: str) -> bool:
+            return self._allows is None or self._allows(node, "serve", f"fdn.task.{name}")
+
+        return TaskQueue(name, self._rows, self._settings, self._checkpoint, self._is_upgraded, self._node, may_serve)
 
     def _is_alive(self, node: str, generation: int) -> bool:
         return node in self._alive and generation >= self._generation_of(node)
@@ -386,13 +405,21 @@ class TaskLeader:
             raise Unreachable(f"the leader of task {pull.name} takes node {node} for dead")
         if not queue.pull(node, pull, now):
             return PullAnswer()
+        self._boots.add((node, pull.generation))
         pulls = self._pulls.setdefault(pull.name, {})
         if (former := pulls.get(node)) is not None:
             self._end_wait(former, PullAnswer())
         pulls[node] = reply
         wait_s = PULL_WAIT_S if pull.slots or pull.running else 0.0  # a leaving node waits for this answer
+        if pull.stands:
+            wait_s = STANDING_S
+            reply.add_done_callback(functools.partial(self._on_given_up, pull.name, node), context=self._context)
         self._wait(reply, wait_s, pull.name, [], functools.partial(self._end_pull, pull.name, node, wait_s > 0))
         return _LATER
+
+    def _on_given_up(self, name: str, node: str, reply: _Reply) -> None:
+        if self._pulls[name].get(node) is reply and not self._is_closed:
+            self._end_pull(name, node, True)
 
     def _end_pull(self, name: str, node: str, may_last: bool = False) -> None:
         queue, answer = self.queues.get(name), None
@@ -482,10 +509,12 @@ class TaskLeader:
             self._limits.on_clock_set_back()
             self.began_at = min(self.began_at, now)
         self._turned_at = now
+        began, is_chore = self._loop.time(), True
         try:
             for name in list(self._touched):
                 queue = self.queues[name]
                 queue.step(now)
+                is_chore &= not queue.granter.news
                 self._answer_waits(name, queue)
                 self._warn_of_headers(name, queue)
                 self._step_at[name] = queue.next_step_at()
@@ -499,7 +528,9 @@ class TaskLeader:
         if (at := self._next_step_at()) < self._timer_at and not self._is_closed:
             if self._timer is not None:
                 self._timer.cancel()
-            pause_s = 0.0 if at <= now else min(at - now + 1e-5, _RECHECK_S)
+            # Work that goes on rests as long as it has run, so that it leaves half of the loop to other requests.
+            rest_s = min(self._loop.time() - began, _REST_S_MAX) if is_chore else 0.0
+            pause_s = rest_s if at <= now else min(at - now + 1e-5, _RECHECK_S)
             self._timer, self._timer_at = self._loop.call_later(pause_s, self.on_clock, context=self._context), at
 
     def _warn_of_headers(self, name: str, queue: TaskQueue) -> None:
@@ -520,10 +551,10 @@ class TaskLeader:
         return min(min(self._step_at.values(), default=math.inf), self._limits.step_at)
 
     def _answer_waits(self, name: str, queue: TaskQueue) -> None:
-        for node in list(self._pulls.get(name, ())):
-            puller = queue.pullers.get(node)
-            if puller is None or puller.answer is None or puller.answer.grants or puller.answer.revoked:
+        for node in queue.granter.news:
+            if node in self._pulls.get(name, ()):
                 self._end_pull(name, node)
+        queue.granter.news.clear()
         ends: dict[_Reply, list[TaskEnd]] = {}
         for record in queue.ended:
             if record.state in ENDED:

@@ -146,6 +146,7 @@ class PullTasks(_Message, tag="pull"):
         build: The digest of a workflow's code, or of a task's signature. It is empty on version 0.2.0.
         origin: Where the node's function is defined; empty on version 0.2.0.
         room: The number of further tasks that the node can begin now, or None if only `slots` limits them.
+        stands: Whether the node is idle, and renews this pull together with its other standing requests.
     """
 
     node_name: str
@@ -159,6 +160,7 @@ class PullTasks(_Message, tag="pull"):
     room: int | None = None
     build: str = ""
     origin: str = ""
+    stands: bool = False
 
 
 class TaskGrant(msgspec.Struct, array_like=True, gc=False):

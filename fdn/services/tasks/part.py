@@ -2,10 +2,11 @@
 
 import asyncio
 import dataclasses
+import itertools
 import logging
 import math
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
@@ -46,7 +47,10 @@ _Runner = TypeVar("_Runner", bound=TaskRunner)
 _LEAVE_S: Final = 2.0
 _SCHEDULE_ID_MAX: Final = 220  # characters; the id of a run adds its time
 _CATCH_UP_S: Final = 1.0  # for which a query waits for a workflow to read its signals
+_LIST_ROUNDS: Final = 64  # pages that one request for a list reads, within `_LIST_S`
+_LIST_S: Final = 1.0
 _encode = msgspec.msgpack.Encoder().encode
+_decode_scan = msgspec.msgpack.Decoder(list[tuple[str, TaskInfo | None]]).decode
 
 
 @dataclasses.dataclass(frozen=True)
@@ -316,9 +320,28 @@ class TasksPart(Part):
 
     @answers(requests.ListTasks)
     async def _list(self, request: requests.ListTasks) -> TaskPage:
-        found = await self._collect(messages.ScanTasks(request.name, request), list[tuple[str, TaskInfo | None]])
-        page = sorted(found, key=lambda each: each[0], reverse=True)[: request.limit]
-        return TaskPage([info for _, info in page if info], page[-1][0] if len(page) == request.limit else "")
+        """Merge the partitions' pages. Only the partition whose cursor holds the merge up is asked again."""
+        numbers = [partition_of(valid_task_name(request.name))] if request.name else [*range(PARTITIONS)]
+        if not await self._exists():
+            return TaskPage()
+        cursors, found = dict.fromkeys(numbers, request.before), dict[str, TaskInfo]()
+        ends_at = self.kernel.loop.time() + _LIST_S
+
+        async def read_page(number: int) -> None:
+            message = messages.ScanTasks(request.name, msgspec.structs.replace(request, before=cursors.pop(number)))
+            page = _decode_scan(await self._partitions.ask(number, TENANT, _encode(message)))
+            found.update((cursor, info) for cursor, info in page if info is not None)
+            if len(page) == request.limit:
+                cursors[number] = page[-1][0]
+
+        for rounds in itertools.count(1):
+            await _all_of(map(read_page, numbers))
+            edge = max(cursors.values(), default="")
+            merged = sorted((it for it in found if it >= edge), reverse=True)[: request.limit]
+            if len(merged) == request.limit or not edge or rounds == _LIST_ROUNDS or self.kernel.loop.time() > ends_at:
+                break
+            numbers = [max(cursors, key=cursors.__getitem__)]
+        return TaskPage([found[it] for it in merged], merged[-1] if len(merged) == request.limit else edge)
 
     @answers(requests.CountTasks)
     async def _count(self, request: requests.CountTasks) -> list[TaskCounts]:
@@ -448,7 +471,8 @@ class TasksPart(Part):
         return bool(self._runners) or await self._partitions.exists()
 
     async def _send(self, message: messages.ToTaskLeader, timeout_s: float | None = None) -> bytes:
-        return await self._partitions.ask(partition_of(message.name), TENANT, _encode(message), timeout=timeout_s)
+        number, stands = partition_of(message.name), isinstance(message, messages.PullTasks) and message.stands
+        return await self._partitions.ask(number, TENANT, _encode(message), timeout=timeout_s, stands=stands)
 
     async def _collect(self, message: messages.ToTaskLeader, kind: type[list[_T]]) -> list[_T]:
         """Join the answers of the name's partition, or of all partitions for an empty name."""
@@ -456,12 +480,7 @@ class TasksPart(Part):
         if not await self._exists():
             return []
         asked = (self._partitions.ask(number, TENANT, _encode(message)) for number in numbers)
-        found: list[Any] = []
-        for answer in await asyncio.gather(*asked, return_exceptions=True):
-            if isinstance(answer, BaseException):
-                raise answer
-            found += msgspec.msgpack.decode(answer, type=kind)
-        return found
+        return [it for answer in await _all_of(asked) for it in msgspec.msgpack.decode(answer, type=kind)]
 
     async def _normalised(self, name: str, task: NewTask) -> NewTask:
         """Give a submission an id and packed arguments, and move large arguments into a file."""
@@ -486,6 +505,14 @@ class TasksPart(Part):
                 await self._send(messages.StoreTaskChunk(name, task.file, index, data))
             task.packed = outline_of(task.packed)
         return task
+
+
+async def _all_of(work: Iterable[Awaitable[_T]]) -> list[_T]:
+    """Return all results. Raise the first error only when all work has ended."""
+    results: list[Any] = await asyncio.gather(*work, return_exceptions=True)
+    for error in (it for it in results if isinstance(it, BaseException)):
+        raise error
+    return results
 
 
 def _check_headers(name: str, headers: dict[str, str] | None) -> None:

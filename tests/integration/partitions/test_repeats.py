@@ -135,8 +135,8 @@ def deliveries(monkeypatch):
     """Record each request that has got an answer from a leader, or from an actor's holder."""
     seen, ask_tenant, ask_stream, direct = [], PartitionsPart._ask_tenant, StreamsPart.ask, ActorHost.direct
 
-    async def to_tenant(part, partition, tenant, request, timeout_s):
-        answer = await ask_tenant(part, partition, tenant, request, timeout_s)
+    async def to_tenant(part, partition, tenant, request, *limits):
+        answer = await ask_tenant(part, partition, tenant, request, *limits)
         for each in request if isinstance(request, list) else [request]:
             message = msgspec.msgpack.decode(each, type=TYPES[tenant])
             if isinstance(message, messages.AdoptChild) and message.name == "wrap":

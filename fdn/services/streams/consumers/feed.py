@@ -61,6 +61,7 @@ class GroupFeed:
     Args:
         wanted: Returns the number of events to pull.
         on_runs: Takes the events of one pull.
+        may_stand: Whether the port renews standing requests, as a member's does.
 
     Attributes:
         problem: Why the last request has failed, or empty.
@@ -74,7 +75,9 @@ class GroupFeed:
         identity: ConsumerIdentity,
         wanted: Callable[[], int],
         on_runs: Callable[[list[EventRun]], None],
+        may_stand: bool = False,
     ) -> None:
+        self._may_stand = may_stand
         self.stream = identity.stream
         self.problem = ""
         self._patience_s = POLL_S
@@ -118,6 +121,7 @@ class GroupFeed:
                             self.room.clear()
                             await self.room.wait()
             pull = PullEvents(*self._identity, number, self._wanted(), set(self._holding))
+            pull.stands = self._may_stand and bool(pull.count) and not self._holding and not self.problem
             asked_at = loop_time()
             try:
                 answer = await self._ask(pull, POLL_S)
@@ -159,9 +163,10 @@ class GroupFeed:
         return bool(self._outcomes)
 
     async def _ask(self, request: Request[A], wait_s: float = 0.0) -> A:
-        began = loop_time()
+        began, stands = loop_time(), isinstance(request, PullEvents) and request.stands
         try:
             answer = await self._port.ask(request, self._patience_s + wait_s)
+            began = loop_time() if stands else began
         finally:  # with a fixed timeout, an overloaded leader would only see repeated requests
             self._patience_s = min(max(POLL_S, 3 * (loop_time() - began - wait_s)), _PATIENCE_S_MAX)
         if self.problem:

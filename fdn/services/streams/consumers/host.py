@@ -14,11 +14,13 @@ import msgspec
 
 from fdn.errors import Error, NotFound, Overloaded, Unreachable
 from fdn.services.log.records import StoredEvent, overlap
+from fdn.services.log.standing import STANDING_S
 from fdn.services.streams.consumers.event import has_field, order_key
 from fdn.services.streams.consumers.group import DurableGroup, UnackedEvent
 from fdn.services.streams.consumers.requests import POLL_S, PulledEvents, PullEvents, SettleEvents
 from fdn.services.streams.consumers.settings import ConsumerSettings
 from fdn.services.streams.consumers.store import DeadLetter, GroupStore
+from fdn.services.streams.consumers.tail import StreamTail
 
 if TYPE_CHECKING:
     from fdn.kernel import Kernel
@@ -44,13 +46,18 @@ def answer_bytes_max(kernel: "Kernel") -> int:
 class _Consumer(msgspec.Struct):
     number: int = 0  # of its newest pull
     silent_beats: int = 0
+    stands: bool = False  # whether its member's renewals vouch for it
     generation: int = 0  # of its member at its first pull; its name has a lower one after an older `data_dir`
 
 
 class GroupHost:
-    """One group for the duration of one leadership. A group without consumers has no task and no timer."""
+    """One group for the duration of one leadership. A group whose consumers all stand has no timer."""
 
-    def __init__(self, name: str, group: DurableGroup, led: "LedStream", store: GroupStore, kernel: "Kernel") -> None:
+    def __init__(
+        self, name: str, group: DurableGroup, led: "LedStream", store: GroupStore, tail: StreamTail, kernel: "Kernel"
+    ) -> None:
+        self._tail = tail
+        self._follows = False  # whether the group wants no event up to `tail.examined`
         self.name, self.group, self.position = name, group, group.position
         self.former_pattern = ""  # its consumers may still report their last events
         self._led, self._store, self._kernel, self._loop = led, store, kernel, kernel.loop
@@ -68,11 +75,13 @@ class GroupHost:
         self._beat: asyncio.TimerHandle | None = None
         self._pause: asyncio.TimerHandle | None = None
         self._serving: asyncio.Task[None] | None = None
+        tail.add(self)
         self._on_beat()
 
     def close(self) -> None:
         """End all activity, because the leadership has ended or the group is removed."""
         self._is_closed = True
+        self._tail.discard(self)
         for each in (self._beat, self._pause, self._serving):
             if each is not None:
                 each.cancel()
@@ -88,6 +97,22 @@ class GroupHost:
         """Serve the waiting pulls, because events may have become available."""
         if self._waiting and (self._serving is None or self._serving.done()):
             self._serving = self._loop.create_task(self._serve(), name=f"fdn-group-{self.name}")
+
+    def on_wanted(self) -> None:
+        """Note that the events behind `tail.examined` may match the pattern."""
+        self._follow()
+        self._follows = False
+        self.wake()
+
+    def save_cursor(self) -> None:
+        """Store the cursor soon, if it has moved."""
+        self._follow()
+        if self._saved_cursor != self.position.cursor:
+            self._save_soon()
+
+    def _follow(self) -> None:
+        if self._follows:
+            self.position.cursor = max(self.position.cursor, self._tail.examined)
 
     # -- consumers
 
@@ -105,17 +130,17 @@ class GroupHost:
             member = self._kernel.view().members.get(pull.consumer.partition("/")[0])
             consumer = self._consumers[pull.consumer] = _Consumer(generation=member.incarnation[0] if member else 0)
         runs = self.group.runs_of(pull.consumer, pull.number)  # a repeated pull gets the same events
-        self._beat = self._beat or self._loop.call_later(self._beat_s, self._on_beat)
+        self._beat_later()
         consumer.silent_beats = 0
         if pull.number > consumer.number:
-            consumer.number = pull.number
+            consumer.number, consumer.stands = pull.number, False
             self._answer(pull.consumer, [])
             for event in self.group.held_by(pull.consumer):
                 if event.pull < pull.number and event.pull not in pull.holding:  # the answer was lost
                     self.group.give_back(event)
                     self.wake()
             if pull.count and not runs:
-                runs = await self._wait(pull)
+                runs = await self._wait(pull, consumer)
         waited_s = self._loop.time() - began
         if runs:
             await self._load([event for run in runs for event in run])
@@ -203,7 +228,9 @@ class GroupHost:
                 if not overlap(pattern, self._events[event.sequence].subject):
                     event.is_revived = False  # its dead letter stays
                     self._remove(event)
+        self.on_wanted()
         position.pattern, position.ordered_by = pattern, ordered_by
+        self._tail.add(self)
         group.rekey({sequence: order_key(self._events[sequence], ordered_by) for sequence in group.unacked})
         await self.save()
         text = f"group {self.name} of stream {self._led.name} reads {pattern} with ordered_by={ordered_by or None}"
@@ -228,6 +255,7 @@ class GroupHost:
 
     async def measure_lag(self) -> None:
         """Look up when the oldest unfinished event was stored, for `lag_s` in `describe`."""
+        self._follow()
         waiting = (it.sequence for it in self.group.unacked.values() if not it.is_revived)
         sequence = max(min(waiting, default=self.position.cursor + 1), self._led.first)
         if self._oldest_event is None or self._oldest_event[0] != sequence:
@@ -236,6 +264,7 @@ class GroupHost:
 
     def describe(self) -> dict[str, Any]:
         """Return the group's row of `fdn.stream.groups`."""
+        self._follow()
         self._drop_removed()
         position, unacked = self.position, self.group.unacked
         row = self._led.copy.row
@@ -272,13 +301,17 @@ class GroupHost:
         limits = self._settings
         return len(self.group.unacked) >= limits.unacked_max or self.group.size >= limits.unacked_bytes_max
 
-    async def _wait(self, pull: PullEvents) -> _Runs:
+    async def _wait(self, pull: PullEvents, consumer: _Consumer) -> _Runs:
         answer: asyncio.Future[_Runs] = self._loop.create_future()
         self._waiting[pull.consumer] = pull, answer
+        consumer.stands = pull.stands and not self.group.unacked
         self.wake()
         try:
-            await asyncio.wait([answer], timeout=min(POLL_S, 2 * self._beat_s))
+            await asyncio.wait([answer], timeout=STANDING_S if consumer.stands else min(POLL_S, 2 * self._beat_s))
         finally:
+            if consumer.number == pull.number:
+                consumer.stands = False
+            self._beat_later()
             if not answer.done():
                 self._answer(pull.consumer, [])
         return answer.result()
@@ -290,6 +323,7 @@ class GroupHost:
     async def _serve(self) -> None:
         group, bytes_max = self.group, min(_PULL_BYTES_MAX, answer_bytes_max(self._kernel))
         while pull := next((it for it, _ in self._waiting.values() if not group.is_isolated(it.consumer)), None):
+            self._follow()
             self._drop_removed()
             backlog = len(group.unacked) + self._led.copy.row.count(self.position.cursor, self._led.last)
             count = min(pull.count, backlog // len(self._waiting) + 1)  # waiting consumers share a burst
@@ -303,6 +337,7 @@ class GroupHost:
                     while self._waiting:
                         self._waiting.popitem()[1][1].set_exception(error)
             else:
+                self._follows = self.position.cursor >= self._led.last
                 if self._pause is not None:
                     self._pause.cancel()
                 if group.due_at < math.inf:
@@ -312,6 +347,7 @@ class GroupHost:
     async def _scan(self, count: int) -> None:
         """Move the cursor over one page of the log."""
         position, count = self.position, max(count, _SCAN_EVENTS_MIN)
+        self._follows = False
         page = await self._led.read(position.cursor + 1, limit=max(count, _PAGE_EVENTS_MIN))
         begin = page.events[0].sequence if page.events else page.next
         if (missed := self._led.copy.row.count(position.cursor, begin - 1)) > 0:
@@ -390,12 +426,17 @@ class GroupHost:
         self._warn("has missed events", f"retention removed up to {count} before they were handled")
 
     def _on_beat(self) -> None:
+        self._beat = None
         for consumer in self._consumers.values():
-            consumer.silent_beats += 1
+            consumer.silent_beats += not consumer.stands
         self.expire_consumers()
-        if self._saved_cursor != self.position.cursor:
-            self._save_soon()
-        self._beat = self._loop.call_later(self._beat_s, self._on_beat) if self._consumers else None
+        self.save_cursor()
+        if not all(it.stands for it in self._consumers.values()):
+            self._beat_later()
+
+    def _beat_later(self) -> None:
+        if self._beat is None and not self._is_closed:
+            self._beat = self._loop.call_later(self._beat_s, self._on_beat)
 
     def _save_soon(self) -> None:
         self.wake()
@@ -404,6 +445,7 @@ class GroupHost:
 
     def _write(self) -> "asyncio.Future[None]":
         self._check_open()
+        self._follow()
         self._saved_cursor = self.position.cursor
         return self._store.save(self.name, self.group, self._loop.time())
 

@@ -34,6 +34,7 @@ from fdn.services.streams.consumers.requests import (
     UpdateGroup,
 )
 from fdn.services.streams.consumers.store import GroupStore
+from fdn.services.streams.consumers.tail import StreamTail
 
 if TYPE_CHECKING:
     from fdn.kernel import Kernel
@@ -50,10 +51,11 @@ class LedGroups:
         self._settings = kernel.settings.section("consumers")
         self._store = store = GroupStore(led, self._settings.dead_bytes_max)
         groups = store.restore(kernel.loop.time())
-        self.hosts = {name: GroupHost(name, group, led, store, kernel) for name, group in groups.items()}
+        self._tail = tail = StreamTail(kernel.loop, led.last)
+        self.hosts = {name: GroupHost(name, group, led, store, tail, kernel) for name, group in groups.items()}
         self._began = kernel.loop.time()
         self._watches: dict[GroupHost, GroupWatch] = {}
-        led.on_commit.append(self._on_commit)
+        led.on_commit.append(tail.on_commit)
 
     def close(self) -> None:
         """End the groups' activity."""
@@ -97,10 +99,6 @@ class LedGroups:
 
     def _selected(self, query: GroupQuery) -> list[GroupHost]:
         return [self._host(name) for name in ([query.group] if query.group else sorted(self.hosts))]
-
-    def _on_commit(self) -> None:
-        for host in self.hosts.values():
-            host.wake()
 
     def _host(self, name: str) -> GroupHost:
         if name not in self.hosts:
@@ -166,7 +164,8 @@ class LedGroups:
             position = GroupPosition(
                 valid_pattern(join.pattern), join.ordered_by, self._kernel.rng.getrandbits(52), cursor
             )
-            self.hosts[name] = GroupHost(name, DurableGroup(position, (), 0.0), led, self._store, self._kernel)
+            group = DurableGroup(position, (), 0.0)
+            self.hosts[name] = GroupHost(name, group, led, self._store, self._tail, self._kernel)
         host = self.hosts[name]
         if (host.position.pattern, host.position.ordered_by) != (join.pattern, join.ordered_by):
             if (

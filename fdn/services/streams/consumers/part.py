@@ -12,7 +12,7 @@ from fdn._dataclass import dataclass
 from fdn.declarations import DeclaredSubscription
 from fdn.errors import ConfigError, DeadlineExceeded, NotFound, NotLeader, Unreachable
 from fdn.keys.acts import acts_of
-from fdn.messages.subjects import valid_pattern
+from fdn.messages.subjects import Patterns, valid_pattern
 from fdn.parts import typed_request
 from fdn.port import A, Port, Request
 from fdn.problems import Problem
@@ -64,6 +64,7 @@ class ConsumersPart(Part):
         self.port: Port = _OwnPort(self)
         self._led: dict[LedStream, LedGroups] = {}
         self._subscriptions: dict[DurableSubscription[Any], None] = {}
+        self._by_pattern: Patterns[DurableSubscription[Any]] = Patterns()
         self._unstarted: list[DurableSubscription[Any]] = []
         self._failed: dict[str, DurableSubscription[Any]] = {}  # by group
         self._stopped = 0
@@ -107,6 +108,12 @@ class ConsumersPart(Part):
     def on_ready(self) -> None:
         while self._unstarted:
             self._unstarted.pop(0)._start()
+
+    def on_subjects(self, subjects: Iterable[str]) -> None:
+        """Have the subscriptions look for their streams, because a stream has begun to store these subjects."""
+        for pattern in sorted(subjects):
+            for subscription in self._by_pattern.overlapping(pattern):
+                subscription._rejoin.set()
 
     def on_view(self, view: "View") -> None:
         for groups in self._led.values():
@@ -167,7 +174,7 @@ class ConsumersPart(Part):
             raise NotLeader(f"this node has stopped leading stream {led.name}")
         if led not in self._led:
             self._led[led] = LedGroups(led, self.kernel)
-            led.on_end.append(lambda: self._led.pop(led).close())
+            led.on_end[lambda: self._led.pop(led).close()] = None
         return self._led[led]
 
     async def answer_stream(self, led: "LedStream", sender: str, request: str, body: msgspec.Raw) -> Any:
@@ -213,13 +220,15 @@ class ConsumersPart(Part):
             )
         consumer = f"{kernel.identity.node}/{kernel.identity.generation}/{kernel.rng.getrandbits(40):x}"
         subscription = DurableSubscription[Any](
-            self.port, checked, consumer, handler, payload, self._on_closed, self._subscriptions, is_declared
+            self.port, checked, consumer, handler, payload, self._on_closed, self._subscriptions, is_declared, True
         )
+        self._by_pattern.add(subscription.pattern, subscription)
         self._subscriptions[subscription] = None
         return subscription
 
     def _on_closed(self, subscription: DurableSubscription[Any]) -> None:
         del self._subscriptions[subscription]
+        self._by_pattern.discard(subscription.pattern, subscription)
         if subscription.error is not None:
             self._stopped += 1
             self._failed = {group: it for group, it in self._failed.items() if it._is_declared or not it._is_noticed}

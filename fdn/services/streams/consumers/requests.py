@@ -127,11 +127,15 @@ class _OfConsumer(LeaderQuery[A]):
 
 @_reader("fdn.stream.pull")
 class PullEvents(_OfConsumer[PulledEvents]):
-    """Takes events, and renews the hold on the events of the earlier pulls in `holding`."""
+    """Takes events, and renews the hold on the events of the earlier pulls in `holding`.
+
+    A member's idle consumer sets `stands`: the leader then waits for an event for as long as the member renews it.
+    """
 
     number: _Count
     count: Annotated[int, msgspec.Meta(ge=0, le=PULL_EVENTS_MAX)]
     holding: set[int]
+    stands: bool = False
 
 
 class EventOutcome(NamedTuple):

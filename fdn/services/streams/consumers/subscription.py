@@ -83,7 +83,9 @@ class DurableSubscription(Generic[T]):
         on_closed: Callable[[Any], object],
         siblings: Sized = (),
         is_declared: bool = False,
+        is_on_member: bool = False,
     ) -> None:
+        self._is_on_member = is_on_member  # whose part renews its pulls, and tells it of new streams
         self.pattern, self.durable = options.pattern, options.group
         self.handled = self.failed = 0
         self.error: Exception | None = None
@@ -306,7 +308,9 @@ class DurableSubscription(Generic[T]):
                 group_id = await self._port.ask(join, timeout_s)
                 consumer = f"{self._consumer}-{next(self._joins)}"  # each feed numbers its pulls from 1
                 identity = ConsumerIdentity(stream, self.pattern, self.durable, group_id, consumer)
-                self._feeds[stream] = GroupFeed(self._port, options, identity, self._wanted, self._on_runs)
+                self._feeds[stream] = GroupFeed(
+                    self._port, options, identity, self._wanted, self._on_runs, self._is_on_member
+                )
                 self._spawn(self._read(self._feeds[stream], uid), self._tasks)
                 self._has_joined = True
 
@@ -319,8 +323,9 @@ class DurableSubscription(Generic[T]):
         """Wait for the first stream, and notice the streams that are created later, or created again."""
         while True:
             if self._feeds or self._problem:
+                idle_s = None if self._is_on_member else 2 * POLL_S
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(_REJOIN_S if self._problem else 2 * POLL_S):
+                    async with asyncio.timeout(_REJOIN_S if self._problem else idle_s):
                         await self._rejoin.wait()
             self._rejoin.clear()
             try:

@@ -1,6 +1,5 @@
 """Which waiting task goes to which node, within the limits of its name. Pure."""
 
-import collections
 import dataclasses
 import heapq
 import math
@@ -10,7 +9,7 @@ from typing import Final
 from fdn.services.tasks.decisions.crashes import grant_of
 from fdn.services.tasks.decisions.keys import KeyLimits
 from fdn.services.tasks.decisions.ledger import TaskLedger
-from fdn.services.tasks.decisions.misfits import Misfits, is_misfit
+from fdn.services.tasks.decisions.misfits import Misfits
 from fdn.services.tasks.decisions.reindexing import Reindexer
 from fdn.services.tasks.decisions.shared_limits import settle_share
 from fdn.services.tasks.messages import PullAnswer, PullTasks
@@ -25,6 +24,7 @@ _GRANT_BYTES_MAX: Final = 1024 * 1024
 _LONG_HISTORY: Final = 50  # entries from which a replay costs more than an uneven load
 _SORTING_S: Final = 0.25  # for which no task starts while the waiting tasks are sorted anew
 _GATHERING_S: Final = 5.0  # in which the pulls of all running nodes reach a new leader
+_Load = tuple[float, bool, str]
 
 
 @dataclasses.dataclass(slots=True)
@@ -48,28 +48,39 @@ class Granter:
     Args:
         requeue: Makes a parked task an ordinary waiting task.
         leader: The id of this node.
+        may_serve: Returns whether the rules let a node id run the tasks. They may change while a pull stands.
 
     Attributes:
         pullers: The nodes that run the tasks, by node id.
+        news: The nodes whose pull needs its answer, until the driver empties this set.
         step_at: When `step` has work although no request arrives.
     """
 
     def __init__(
-        self, ledger: TaskLedger, settings: TaskSettings, requeue: Callable[[TaskRecord, float], None], leader: str
+        self,
+        ledger: TaskLedger,
+        settings: TaskSettings,
+        requeue: Callable[[TaskRecord, float], None],
+        leader: str,
+        may_serve: Callable[[str], bool],
     ) -> None:
+        self._may_serve = may_serve
         self._leader = leader
         self._ledger = ledger
         self._settings = settings
         self._requeue = requeue
-        self._by_holder = collections.Counter(record.holder for record in ledger.held.values())
+        self._loads: list[_Load] = []  # a heap of the open pulls with room; its reader skips outdated entries
+        self._named: dict[str, str] = {}  # node ids by name
+        self._has_youngest = False
+        self._routes_first = False
         self._gathered_at = 0.0
         self._sorted_at = 0.0
         self._review_at = math.inf
-        parked = filter(None, map(ledger.get, ledger.flows.marked("p", 2**31)))
-        self.misfits = Misfits(it.id for it in parked if is_misfit(it.error))
+        self.misfits = Misfits(ledger, self.pulls)
         self.keys = KeyLimits(ledger)
         self._reindexer = Reindexer(ledger, self.keys)
         self.pullers: dict[str, Puller] = {}
+        self.news: dict[str, None] = {}
         self.step_at = math.inf
 
     def pulls(self) -> list[PullTasks]:
@@ -79,9 +90,16 @@ class Granter:
     def open(self, node: str, puller: Puller, now: float) -> None:
         """Take a node's pull in place of its former one."""
         pull, row = puller.pull, self._ledger.row
-        if node not in self.pullers or not pull.slots:
+        former = self.pullers.get(node)
+        if not pull.slots or (former is None and not self._has_youngest):
             self._review_options(now)
+        if former is None or not (former.pull.slots and pull.slots) or former.pull.started_at != pull.started_at:
+            self.misfits.on_nodes()
         self.pullers[node] = puller
+        self._named[pull.node_name] = node
+        self._offer(node)
+        if puller.answer is not None and (puller.answer.grants or puller.answer.revoked):
+            self.news[node] = None
         self._ledger.note_runner(node, pull.generation if pull.slots else None)
         if pull.slots and pull.started_at >= row.policy_at:
             self._adopt(pull, now)
@@ -91,20 +109,26 @@ class Granter:
         for node in [node for node, generation in self._ledger.runners.items() if not is_alive(node, generation)]:
             self._ledger.note_runner(node, None)
         for node in [node for node, it in self.pullers.items() if not is_alive(node, it.pull.generation)]:
-            del self.pullers[node]
+            self._named.pop(self.pullers.pop(node).pull.node_name, None)
+            self.news[node] = None
+            self.misfits.on_nodes()
             self._review_options(now)
 
     def on_release(self, record: TaskRecord) -> None:
         """Count the end of a grant."""
         self.keys.on_stop(record)
-        self._by_holder[record.holder] -= 1
-        if not self._by_holder[record.holder]:
-            del self._by_holder[record.holder]
+        self._offer(record.holder)
+
+    def revoke(self, record: TaskRecord) -> None:
+        """Tell a task's holder to stop the run. A holder without an open pull learns that from its next pull."""
+        if (puller := self.pullers.get(record.holder)) and puller.answer is not None:
+            puller.answer.revoked.append(record.stamp)
+            self.news[record.holder] = None
 
     def is_full(self) -> bool:
         """Return whether the running tasks take all of `concurrency`, or all slots."""
         policy = self._ledger.row.policy
-        return not self._free_slots() or (not policy.per and 0 < policy.concurrency <= len(self._ledger.held))
+        return not self._free_slots(1) or (not policy.per and 0 < policy.concurrency <= len(self._ledger.held))
 
     def step(self, now: float) -> None:
         """Grant a bounded number of tasks."""
@@ -113,16 +137,21 @@ class Granter:
             self._review_at = math.inf
             if youngest := max(self.pulls(), key=lambda it: it.started_at, default=None):
                 self._adopt(youngest, now)
+            self._has_youngest = youngest is not None
         self.step_at = self._review_at
         if self._reindexer.step(now):
             self.step_at = now
             if row.policy.is_ordered or now < self._sorted_at:  # an earlier task may not have its place yet
                 return
+        if self.misfits.step():
+            self.step_at = now
         if not row.paused_at and (ledger.count("waiting") or self.misfits):
             if row.next_start_at > now:
                 row.next_start_at = row.policy.bounded_start(row.next_start_at, now)
-            has_requeued = bool(self.misfits) and self._route(now)
-            if self._grant(now) or has_requeued:
+            # Parked and ready tasks take turns. A parked task may have expired while timers are due.
+            routes = bool(self.misfits) and ledger.timers.earliest > now
+            steps = (self._route, self._grant) if self._routes_first else (self._grant, self._route)
+            if [step for step in (steps if routes else (self._grant,)) if step(now)]:
                 self.step_at = now
             elif row.next_start_at > now:
                 self.step_at = min(self.step_at, row.next_start_at)
@@ -170,25 +199,52 @@ class Granter:
 
     def _wanted(self) -> int:
         """Return the number of tasks that only a shared limit holds back."""
-        room = 0 if self._ledger.row.paused_at else min(self._free_slots(), STEP_MAX)
-        routed = any(self.misfits.has_work_for(it) for it in self.pulls())
+        routed = bool(self.misfits) and any(self.misfits.has_work_for(it) for it in self.pulls())
+        most = 0 if self._ledger.row.paused_at else min(self._ledger.count("waiting") + routed, STEP_MAX)
+        room = self._free_slots(most)
         return min(room, len(self._ledger.ready_ids(room)) + routed)
 
-    def _free_slots(self) -> int:
-        pulls = ((node, it.pull) for node, it in self.pullers.items() if it.pull.room != 0)
-        return sum(max(0, pull.slots - self._by_holder[node]) for node, pull in pulls)
+    def _free_slots(self, most: int) -> int:
+        free = 0
+        for node, it in self.pullers.items():
+            if free >= most:
+                break
+            free += 0 if it.pull.room == 0 else max(0, it.pull.slots - self._held_by(node))
+        return min(free, most)
+
+    def _held_by(self, node: str) -> int:
+        return len(self._ledger.held_by.get(node, ()))
 
     def _room_of(self, node: str) -> int:
         """Return the number of tasks that a node's open pull can still take."""
-        puller = self.pullers[node]
-        if puller.answer is None:
+        puller = self.pullers.get(node)
+        if puller is None or puller.answer is None:
             return 0
-        free = puller.pull.slots - self._by_holder[node]
+        if puller.pull.stands and not puller.answer.grants and not self._may_serve(node):
+            puller.answer, self.news[node] = None, None  # the node's next pull gets the refusal
+            return 0
+        free = puller.pull.slots - self._held_by(node)
         return free if puller.pull.room is None else min(free, puller.pull.room - len(puller.answer.grants))
 
-    def _load_of(self, node: str) -> tuple[float, bool, str]:
+    def _load_of(self, node: str) -> _Load:
         """Return a node's place in the order of granting. Among equals the leader is first: it needs no message."""
-        return self._by_holder[node] / self.pullers[node].pull.slots, node != self._leader, node
+        return self._held_by(node) / self.pullers[node].pull.slots, node != self._leader, node
+
+    def _offer(self, node: str) -> None:
+        """Enter a node's present load into the heap."""
+        if len(self._loads) > 2 * len(self.pullers) + 16:
+            self._loads = sorted({it for it in self._loads if self._is_current(it)})
+        if (puller := self.pullers.get(node)) is not None and puller.answer is not None and puller.pull.slots:
+            heapq.heappush(self._loads, self._load_of(node))
+
+    def _is_current(self, load: _Load) -> bool:
+        return self._room_of(load[-1]) > 0 and load == self._load_of(load[-1])
+
+    def _least_loaded(self) -> str:
+        """Return the node that gets the next task, or an empty text."""
+        while self._loads and not self._is_current(self._loads[0]):
+            heapq.heappop(self._loads)
+        return self._loads[0][-1] if self._loads else ""
 
     def _route(self, now: float) -> bool:
         """Grant parked misfits to the nodes whose code has not tried them. Return whether one must wait for its key."""
@@ -207,46 +263,37 @@ class Granter:
                 else:
                     self._give(record, node, now)
                     record.ready_stamp = record.stamp
+                    self._routes_first = False
         return has_requeued
 
     def _grant(self, now: float) -> bool:
         """Grant waiting tasks to the least loaded open pulls. Return whether the step has ended before its work."""
         ledger, policy = self._ledger, self._ledger.row.policy
-        free = {node: room for node in self.pullers if (room := self._room_of(node)) > 0}
-        room = min(sum(free.values()), self._allowance(now))
-        loads = [self._load_of(node) for node in free]
-        heapq.heapify(loads)
-        size = looked = 0
-        while room > 0 and looked < STEP_MAX:
-            limit = min(room, STEP_MAX - looked)
+        room, size, looked = self._allowance(now), 0, 0
+        while room > 0 and looked < STEP_MAX and (node := self._least_loaded()):
+            limit = min(room, STEP_MAX - looked, max(self._room_of(node), looked))
             ids = ledger.ready_ids(limit)
             for task_id in ids:
-                if size > _GRANT_BYTES_MAX:
-                    return True
+                if not (node := self._least_loaded()):
+                    return False
                 record = ledger.get(task_id)
+                if size > _GRANT_BYTES_MAX or (record is not None and 0 < record.expires_at <= now):
+                    return True
                 if record is None or record.is_blocked or (policy.per and self.keys.blocks(record)):
                     continue
-                if record.node and (node := self._last_node(record, free)):
-                    loads = sorted(it for it in loads if it[-1] != node)
-                else:
-                    node = heapq.heappop(loads)[-1]
-                self._give(record, node, now)
+                self._give(record, (record.node and self._last_node(record)) or node, now)
+                self._routes_first = True
                 size += len(record.packed)
                 room -= 1
-                free[node] -= 1
-                if free[node]:
-                    heapq.heappush(loads, self._load_of(node))
             looked += len(ids)
             if not ids or (len(ids) < limit and not policy.per):  # a key's next task may have joined the queue
                 break
         return looked >= STEP_MAX
 
-    def _last_node(self, record: TaskRecord, free: dict[str, int]) -> str:
+    def _last_node(self, record: TaskRecord) -> str:
         """Return the free node that may still have a workflow with a long history loaded, or an empty text."""
-        head = self._ledger.flows.find(record.id)
-        if head is None or head.steps < _LONG_HISTORY:
-            return ""
-        return next((it for it, room in free.items() if room and self.pullers[it].pull.node_name == record.node), "")
+        head, node = self._ledger.flows.find(record.id), self._named.get(record.node, "")
+        return node if head is not None and head.steps >= _LONG_HISTORY and self._room_of(node) > 0 else ""
 
     def _give(self, record: TaskRecord, node: str, now: float) -> None:
         ledger, row, puller = self._ledger, self._ledger.row, self.pullers[node]
@@ -257,7 +304,6 @@ class Granter:
         record.ready_stamp, record.stamp, record.progress = record.stamp, ledger.next_stamp(now), None
         record.turn = 0
         ledger.put_in(record)
-        self._by_holder[node] += 1
         self.keys.on_start(record, now)
         if row.policy.shared and row.share is not None:
             row.share.used += 1
@@ -268,3 +314,5 @@ class Granter:
         grant.has_bare_keys = record.has_bare_keys
         grant.is_constrained = record.is_constrained
         puller.answer.grants.append(grant)
+        self.news[node] = None
+        self._offer(node)

@@ -85,6 +85,13 @@ class KeyLimits:
             self._move(front, is_blocked=True)
         self.unblock(record.key)
 
+    def block_early(self, record: TaskRecord) -> None:
+        """Set a new task aside if its key is full, so that no later grant has to pass it."""
+        if self._running and record.state == "waiting" and not self._ledger.row.policy.has_lanes:
+            record.key = self.key_of(record)
+            if self.is_full(record.key):
+                self._move(record, is_blocked=True)
+
     def admits(self, record: TaskRecord) -> bool:
         """Return whether the limits of a task's key let it start now."""
         return not self._is_closed(record.key) and not self._is_kept(record)

@@ -50,6 +50,7 @@ class TaskLedger:
     Attributes:
         row: The name's own state. Set `is_changed` after a change.
         held: The records that have a holder, by token.
+        held_by: Those records by holder and token.
         earliest: For `scheduled` and each final state, a time that no task's stamp precedes.
         timers: The expiries, the ends of the keys' pauses, and the stored schedules.
         held_up: The stored schedules that wait for their last task, by due time.
@@ -76,6 +77,9 @@ class TaskLedger:
         self._open: dict[str, TaskRecord] = {}  # the records that were changed since `save`
         self.earliest: dict[TaskState, float] = dict.fromkeys(("scheduled", *ENDED), 0.0)
         self.held = {record.stamp: record for record in self.oldest("running", 2**31)}
+        self.held_by: dict[str, dict[int, TaskRecord]] = {}
+        for token, record in self.held.items():
+            self.held_by.setdefault(record.holder, {})[token] = record
 
     def count(self, state: TaskState) -> int:
         """Return the number of tasks in a state."""
@@ -147,13 +151,15 @@ class TaskLedger:
         """Remove a record from the indexes and counts."""
         self._index(record, False)
         if record.holder:
-            del self.held[record.stamp]
+            del self.held[record.stamp], self.held_by[record.holder][record.stamp]
+            if not self.held_by[record.holder]:
+                del self.held_by[record.holder]
 
     def put_in(self, record: TaskRecord) -> None:
         """Store a new or changed record."""
         self._index(record, True)
         if record.holder:
-            self.held[record.stamp] = record
+            self.held[record.stamp] = self.held_by.setdefault(record.holder, {})[record.stamp] = record
         elif record.state in self.earliest:
             self.earliest[record.state] = min(self.earliest[record.state], record.stamp / 1e6)
         self.touch(record)

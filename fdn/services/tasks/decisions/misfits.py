@@ -1,17 +1,23 @@
 """Parked tasks whose arguments or history did not fit a node's code, and the nodes that may still try them. Pure."""
 
-from collections.abc import Iterable, Iterator
-from typing import Final
+import dataclasses
+from collections.abc import Callable, Iterable, Iterator
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from fdn.errors import Error, from_wire, to_wire
 from fdn.services.tasks.messages import PullTasks
 
+if TYPE_CHECKING:
+    from fdn.services.tasks.decisions.ledger import TaskLedger
+
 __all__ = ("Misfits", "has_unfit_arguments", "is_misfit", "parking")
 
 _FACT: Final = "misfit"
 _Boot = tuple[str, float]  # a node's name and start
+_Boots = frozenset[_Boot]
+_PAGE: Final = 256
 
 
 def parking(reason: str, hint: str, *, is_misfit: bool, **facts: bool) -> bytes:
@@ -32,30 +38,79 @@ def has_unfit_arguments(error: bytes) -> bool:
     return bool(error) and "arguments" in from_wire(msgspec.msgpack.decode(error)).facts
 
 
+@dataclasses.dataclass(slots=True)
+class _Sweep:
+    """One pass over the parked tasks. The nodes `former` have tried those behind `after`, and `boots` the others."""
+
+    former: _Boots
+    boots: _Boots
+    after: str = ""
+
+
 class Misfits:
     """Lets each running build try a misfit once, and again after a node's start. A new leader begins afresh.
 
-    A node of version 0.2.0 gets no misfit, because it does not check its replays.
+    Only the misfits that a running node has yet to try are in memory. After a node's start, a sweep reads the others
+    from the rows, one page at a time. A node of version 0.2.0 gets no misfit, because it does not check its replays.
+
+    Args:
+        pulls: Returns the last pull of each node that takes tasks.
     """
 
-    def __init__(self, parked: Iterable[str]) -> None:
-        self._tried = dict.fromkeys(parked, frozenset[_Boot]())
-        self._waiting = {frozenset[_Boot](): dict.fromkeys(self._tried)} if self._tried else {}
+    def __init__(self, ledger: "TaskLedger", pulls: Callable[[], list[PullTasks]]) -> None:
+        self._ledger = ledger
+        self._pulls = pulls
+        self._tried: dict[str, _Boots] = {}
+        self._waiting: dict[_Boots, dict[str, None]] = {}
+        # The nodes that have tried each misfit that is not in memory. None stands for all nodes.
+        self._swept: _Boots | None = frozenset() if ledger.flows.marked("p", 1) else None
+        self._sweep: _Sweep | None = None
+        self._has_new_nodes = False
 
     def __bool__(self) -> bool:
         return bool(self._waiting)
 
-    def park(self, task_id: str, build: str, pulls: Iterable[PullTasks]) -> None:
-        """Note that a workflow does not fit the running nodes with this build."""
-        former = self._tried.get(task_id, frozenset())
+    def on_nodes(self) -> None:
+        """Note that a node has begun or stopped to take tasks."""
+        self._has_new_nodes = self._swept is not None or bool(self._waiting)
+
+    def step(self) -> bool:
+        """Read the next page of a sweep, once the nodes have taken the last one. Return whether to step again."""
+        if self._has_new_nodes:
+            self._review(self._pulls())
+        if (sweep := self._sweep) is None or sweep.former in self._waiting:
+            return False
+        ids = self._ledger.flows.marked("p", _PAGE, sweep.after)
+        for task_id in ids:
+            record = None if task_id in self._tried else self._ledger.get(task_id)
+            if record is not None and is_misfit(record.error):
+                self._wait(task_id, sweep.former)
+        if len(ids) == _PAGE:
+            sweep.after = ids[-1]
+        else:
+            self._swept, self._sweep = sweep.boots, None
+            self._has_new_nodes = True
+        return True
+
+    def park(self, task_id: str, build: str) -> bool:
+        """Note that a task does not fit the running nodes with this build. Return whether another node may fit it."""
+        former, pulls = self._tried.get(task_id, frozenset()), self._pulls()
         tried = frozenset(_boot(it) for it in pulls if it.build == build or _boot(it) in former)
         self.forget(task_id)
-        self._tried[task_id] = tried
-        self._waiting.setdefault(tried, {})[task_id] = None
+        if any(_may_try(it, tried) for it in pulls):
+            self._wait(task_id, tried)
+            return True
+        self._leave_on_disk(tried)
+        return False
 
     def is_untried(self, task_id: str, pulls: Iterable[PullTasks]) -> bool:
-        """Return whether a running node may still fit a parked workflow."""
-        return task_id in self._tried and any(_may_try(it, self._tried[task_id]) for it in pulls)
+        """Return whether a running node may still fit a parked task."""
+        if (tried := self._tried.get(task_id)) is None:
+            sweep = self._sweep
+            tried = sweep.boots if sweep is not None and task_id <= sweep.after else self._swept
+        if tried is None or not any(_may_try(it, tried) for it in pulls):
+            return False
+        return task_id in self._tried or ((record := self._ledger.get(task_id)) is not None and is_misfit(record.error))
 
     def has_work_for(self, pull: PullTasks) -> bool:
         """Return whether a node may try some parked task."""
@@ -74,6 +129,26 @@ class Misfits:
             self._stop_waiting(task_id)
             del self._tried[task_id]
 
+    def _review(self, pulls: list[PullTasks]) -> None:
+        self._has_new_nodes = False
+        if self._sweep is not None and not any(_may_try(it, self._sweep.former) for it in pulls):
+            self._swept, self._sweep = self._sweep.former & self._sweep.boots, None
+        for tried in [it for it in self._waiting if not any(_may_try(pull, it) for pull in pulls)]:
+            for task_id in self._waiting.pop(tried):
+                del self._tried[task_id]
+            self._leave_on_disk(tried)
+        if self._sweep is None and self._swept is not None and any(_may_try(it, self._swept) for it in pulls):
+            self._sweep = _Sweep(self._swept, frozenset(map(_boot, pulls)))
+
+    def _leave_on_disk(self, tried: _Boots) -> None:
+        self._swept = tried if self._swept is None else self._swept & tried
+        if self._sweep is not None:
+            self._sweep.boots &= tried
+
+    def _wait(self, task_id: str, tried: _Boots) -> None:
+        self._tried[task_id] = tried
+        self._waiting.setdefault(tried, {})[task_id] = None
+
     def _stop_waiting(self, task_id: str) -> None:
         group = self._waiting.get(tried := self._tried[task_id], {})
         group.pop(task_id, None)
@@ -85,5 +160,5 @@ def _boot(pull: PullTasks) -> _Boot:
     return pull.node_name, pull.started_at
 
 
-def _may_try(pull: PullTasks, tried: frozenset[_Boot]) -> bool:
+def _may_try(pull: PullTasks, tried: _Boots) -> bool:
     return bool(pull.slots and pull.build) and _boot(pull) not in tried

@@ -30,6 +30,7 @@ from fdn.services.tasks.values import outline_of
 
 __all__ = ("TaskQueue",)
 
+_CHORES_MAX: Final = 64  # timers, and deletions of one state, in one step
 _EXPIRY_BATCH_S: Final = 0.25
 _EXPIRY_LEAD_MAX: Final = 20
 _TIES_S: Final = 0.0005
@@ -44,6 +45,7 @@ class TaskQueue:
         checkpoint: Called between the releases of tasks, where the driver may commit, so that no write grows too large.
         is_upgraded: Returns whether the upgrade to version 0.3.0 is confirmed.
         leader: The id of this node.
+        may_serve: Returns whether the rules let a node id run the tasks.
 
     Attributes:
         pullers: The nodes that run the tasks, by node id.
@@ -64,9 +66,10 @@ class TaskQueue:
         checkpoint: Callable[[], None],
         is_upgraded: Callable[[], bool] = lambda: True,
         leader: str = "",
+        may_serve: Callable[[str], bool] = lambda node: True,
     ) -> None:
         self.ledger = TaskLedger(name, rows, settings)
-        self.granter = Granter(self.ledger, settings, self._requeue, leader)
+        self.granter = Granter(self.ledger, settings, self._requeue, leader, may_serve)
         self.pullers = self.granter.pullers
         self.timetable = Timetable(self.ledger, settings, self._submit_scheduled)
         self.unique = UniqueKeys(self.ledger)
@@ -148,8 +151,7 @@ class TaskQueue:
         self.ledger.take_out(record)
         record.error = record.error if error is None else _encode(to_wire(error))
         self._enter(record, "cancelled", now)
-        if (puller := self.pullers.get(record.holder)) and puller.answer is not None:
-            puller.answer.revoked.append(record.stamp)
+        self.granter.revoke(record)
         if had_turn:
             self._keys.unblock(record.key)
         return True
@@ -187,7 +189,7 @@ class TaskQueue:
 
     def pull(self, node: str, pull: PullTasks, now: float) -> bool:
         """Open a node's pull in place of its former one. Return False for a pull that is out of date."""
-        held = [record for record in self.ledger.held.values() if record.holder == node]
+        held = list(self.ledger.held_by.get(node, {}).values())
         seen = [(record.generation, record.pull) for record in held]
         if (former := self.pullers.get(node)) is not None:
             seen.append((former.pull.generation, former.pull.number))
@@ -353,9 +355,7 @@ class TaskQueue:
 
     def _parks_misfit(self, record: TaskRecord, report: RunReport, now: float) -> bool:
         """Park a task whose arguments may fit another node's function. Return False for a task that must fail."""
-        self._note_misfit(record)
-        if not record.is_checked and not self._misfits.is_untried(record.id, self.granter.pulls()):
-            self._misfits.forget(record.id)
+        if not self._note_misfit(record) and not record.is_checked:
             return False
         flows, cause = self.ledger.flows, from_wire(msgspec.msgpack.decode(report.packed)).message
         hint = "start a node whose function takes them, or cancel the task"
@@ -367,16 +367,16 @@ class TaskQueue:
         self._release(record, "waiting", now, NEVER)
         return True
 
-    def _note_misfit(self, record: TaskRecord) -> None:
+    def _note_misfit(self, record: TaskRecord) -> bool:
         holder = self.pullers.get(record.holder)
-        self._misfits.park(record.id, holder.pull.build if holder else "", self.granter.pulls())
+        return self._misfits.park(record.id, holder.pull.build if holder else "")
 
     def _begins_undoing(self, record: TaskRecord, now: float, may_skip: bool) -> bool:
         """Have a workflow with compensations cancel itself. Return False for a task that must end at once."""
-        flows, pulls = self.ledger.flows, self.granter.pulls()
+        flows = self.ledger.flows
         if (head := flows.find(record.id)) is None:
             return False
-        is_parked = flows.is_parked(record.id)
+        is_parked, pulls = flows.is_parked(record.id), self.granter.pulls()
         # Changed code may have given an undo to a stored step.
         is_changed = head.steps and not is_parked and any(it.build not in ("", head.build) for it in pulls)
         if not head.has_undo and not is_changed:
@@ -392,8 +392,7 @@ class TaskQueue:
         self._misfits.forget(record.id)
         self.ledger.take_out(record)
         self._enter(record, "waiting", now)
-        if (puller := self.pullers.get(record.holder)) and puller.answer is not None:
-            puller.answer.revoked.append(record.stamp)
+        self.granter.revoke(record)
         return True
 
     def _rewind(self, record: TaskRecord, order: messages.RewindFlow, now: float) -> None:
@@ -462,7 +461,7 @@ class TaskQueue:
         if any(it.start_at for it in due):
             ledger.forget_ties(now, STEP_MAX)
         for state in ENDED:
-            for record in ledger.due(state, now - self.policy.keep_s, STEP_MAX):
+            for record in ledger.due(state, now - self.policy.keep_s, _CHORES_MAX):
                 if not self._future.restores(record, now) and not stays_for_parent(ledger, record, now):
                     ledger.delete(record)
                 self._checkpoint()
@@ -470,7 +469,7 @@ class TaskQueue:
             ledger.files.sweep(now)
         if ledger.timers.earliest <= now:
             self._run_timers(now)
-        if ledger.timers.earliest > now and not self._awaits_ties:  # an expired task may still stand in the queue
+        if not self._awaits_ties:
             self.granter.step(now)
 
     def next_step_at(self) -> float:
@@ -489,7 +488,7 @@ class TaskQueue:
         )
 
     def _run_timers(self, now: float) -> None:
-        for _, subject in self.ledger.timers.due(now, STEP_MAX):
+        for _, subject in self.ledger.timers.due(now, _CHORES_MAX):
             kind, key = subject[0], subject[1:]
             if kind == EXPIRY_TIMER:
                 error = Cancelled(f"task {self.ledger.name} {key} has expired", hint="retry() runs it", expired=True)
@@ -580,6 +579,8 @@ class TaskQueue:
         self._enter(record, "waiting" if error is None else "failed", now, due_at)
         if twin is None:
             ledger.tally("submitted")
+            if policy.per:
+                self._keys.block_early(record)
         if record.debounced_at:
             self._drop_stale_retry(record.unique, now)
         return record.id
@@ -717,8 +718,7 @@ class TaskQueue:
         else:
             record.errors, record.error = record.errors + 1, report.packed
         self._enter(record, "succeeded" if report.outcome == "succeeded" else "failed", now)
-        if (puller := self.pullers.get(record.holder)) and puller.answer is not None:
-            puller.answer.revoked.append(record.stamp)
+        self.granter.revoke(record)
         if had_turn:
             self._keys.unblock(record.key)
         return True

@@ -1,6 +1,8 @@
 """The leader's views of its tasks: infos, ends, pages and counts. Pure."""
 
-from collections.abc import Iterable
+import heapq
+import itertools
+from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 import msgspec
@@ -30,6 +32,7 @@ from fdn.services.tasks.requests import (
     TaskEnd,
     TaskInfo,
     TaskSchedule,
+    TaskState,
 )
 from fdn.values.units import format_duration
 
@@ -132,28 +135,38 @@ def scan_tasks(ledgers: Iterable[TaskLedger], query: ListTasks) -> list[tuple[st
     end = position_of(stamp_of(query.until) + 1) if query.until else "~"
     before, _, before_name = query.before.partition(SEPARATOR)
     states = set(query.states or STATES)
-    found: list[tuple[str, TaskLedger]] = []
+    indexes: list[tuple[TaskLedger, TaskState, str]] = []
     for ledger in ledgers:
         stop = min(end, before + SEPARATOR * (ledger.name < before_name)) if before else end
         is_held = any(record.state in states for record in ledger.held.values())
-        for state in STATES:
-            if is_held if state == "running" else state in states and ledger.count(state):
-                positions = ledger.listed(state, query.limit, start, stop)
-                found += [(f"{position}{SEPARATOR}{ledger.name}", ledger) for position in positions]
-    found.sort(key=lambda each: each[0], reverse=True)
+        kept = (it for it in STATES if (is_held if it == "running" else it in states and ledger.count(it)))
+        indexes += [(ledger, state, stop) for state in kept]
+
+    def newest_first(ledger: TaskLedger, state: TaskState, stop: str) -> Iterator[tuple[str, TaskLedger]]:
+        count = query.limit // len(indexes) + 1
+        while positions := ledger.listed(state, count, start, stop):
+            yield from ((f"{position}{SEPARATOR}{ledger.name}", ledger) for position in positions)
+            if len(positions) < count:
+                return
+            stop, count = positions[-1], 2 * count
+
+    merged = heapq.merge(*itertools.starmap(newest_first, indexes), key=lambda each: each[0], reverse=True)
     page: list[tuple[str, TaskInfo | None]] = []
-    for cursor, ledger in found[: query.limit]:
+    for cursor, ledger in itertools.islice(merged, query.limit):
         record = ledger.get(cursor[STAMP_DIGITS:].partition(SEPARATOR)[0])
-        info = None if record is None else info_of(ledger, record, is_full=query.is_full)
-        is_wanted = (
-            info is not None
-            and info.state in states
-            and query.node in ("", info.node)
-            and query.error.casefold() in info.error.casefold()
-            and query.labels.items() <= info.labels.items()
-        )
-        page.append((cursor, info if is_wanted else None))
+        if record is None or record.state not in states or not _is_selected(ledger, record, query):
+            page.append((cursor, None))
+        else:
+            page.append((cursor, info_of(ledger, record, is_full=query.is_full)))
     return page
+
+
+def _is_selected(ledger: TaskLedger, record: TaskRecord, query: ListTasks) -> bool:
+    return (
+        query.node in ("", record.node)
+        and (not query.error or query.error.casefold() in error_text(record.error).casefold())
+        and (not query.labels or query.labels.items() <= ledger.flows.head(record.id).labels.items())
+    )
 
 
 def counts_of(queue: TaskQueue, now: float) -> TaskCounts:

@@ -87,9 +87,9 @@ class FlowHistories:
         self.changed[task_id] = None
         self._rows.put(self._key("w", task_id), _encode(head))
 
-    def marked(self, mark: str, limit: int) -> list[str]:
+    def marked(self, mark: str, limit: int, after: str = "") -> list[str]:
         """Return the ids of the workflows with a mark, such as `p` for the parked ones."""
-        return self._under(mark, limit=limit) if self._is_used else []
+        return self._under(mark, limit=limit, after=after) if self._is_used else []
 
     def is_parked(self, task_id: str) -> bool:
         """Return whether a workflow is parked."""
@@ -347,9 +347,9 @@ class FlowHistories:
     def _key(self, kind: str, *parts: str) -> str:
         return SEPARATOR.join((f"{kind}/{self._name}", *parts))
 
-    def _under(self, kind: str, *parts: str, limit: int = _ALL) -> list[str]:
+    def _under(self, kind: str, *parts: str, limit: int = _ALL, after: str = "") -> list[str]:
         prefix = self._key(kind, *parts, "")
-        return [key[len(prefix) :] for key in self._rows.scan(prefix, end_of(prefix), limit)]
+        return [key[len(prefix) :] for key in self._rows.scan(prefix + (after and after + "\0"), end_of(prefix), limit)]
 
     def _step(self, task_id: str, key: str) -> StepRow | None:
         data = self._rows.get(self._key("s", task_id, key))

@@ -93,6 +93,7 @@ class TaskRunner:
         self._takes_more = True
         self._number = number_at(host.started_at)
         self._offered = 0  # the slots of the open pull
+        self._stands = False  # whether the open pull has no end
         self._blocked: set[int] = set()  # the tokens of the ended runs whose threads go on
         self._turn: asyncio.Task[None] | None = None  # waits for a slot of the node
         self._recovering: asyncio.Task[None] | None = None  # waits until worker processes start again
@@ -124,9 +125,12 @@ class TaskRunner:
         return self._setting if self._takes_more and self.held >= 0.75 * (self._slots.size + self._slots.lent) else ""
 
     def set_default_slots(self, slots: int, threads: int) -> None:
-        """Follow new values of `tasks.slots` and `tasks.threads`, from the next pull on."""
-        if self._setting:
-            self._slots.size = slots if self._setting == "tasks.slots" else threads
+        """Follow new values of `tasks.slots` and `tasks.threads`."""
+        size = slots if self._setting == "tasks.slots" else threads
+        if self._setting and size != self._slots.size:
+            self._slots.size = size
+            if self._stands:
+                self._renew_pull()
 
     def start(self) -> None:
         """Pull tasks, with the present number of slots."""
@@ -190,6 +194,10 @@ class TaskRunner:
         identity = host.node_name, host.generation(), host.started_at
         self._offered = self._capacity()
         slots = max(1, self._offered) if self._takes_more else 0  # to the leader, a node with 0 slots drains
+        room = self._room()
+        is_idle = not self._held and not self._blocked and self.refusal is None
+        # The capacity of worker processes changes without notice, so their pulls end regularly.
+        self._stands = is_idle and bool(slots) and room != 0 and self._place.pool is None
         return messages.PullTasks(
             self._name,
             *identity,
@@ -198,9 +206,10 @@ class TaskRunner:
             slots,
             running,
             ending,
-            self._room(),
+            room,
             self._build,
             self._origin,
+            self._stands,
         )
 
     def _capacity(self) -> int:

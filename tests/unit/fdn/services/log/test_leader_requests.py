@@ -8,12 +8,12 @@ from fdn.services.log.leader_requests import LeaderRequests
 from fdn.testing import virtual
 
 
-def requests_to(leaders, sent, **options):
+def requests_to(leaders, sent, renew=None, **options):
     def send(node, message, size):
         sent.append(node + message.request)
 
     return LeaderRequests(
-        asyncio.get_running_loop(), random.Random(1), leaders.get, send, lambda *_: None, DeadlineExceeded, **options
+        asyncio.get_running_loop(), random.Random(1), leaders.get, send, lambda *_: None, DeadlineExceeded, renew, **options
     )
 
 

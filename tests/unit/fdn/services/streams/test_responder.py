@@ -15,7 +15,9 @@ def test_the_leader_checks_each_submission_and_takes_it_once():
         return LeaderRequest("s", number, "submit", msgspec.msgpack.encode([1, 1, [[it, None] for it in subjects]]))
 
     led, errors = Mock(), []
-    responder = LeaderResponder("n1", 1, lambda _, it: errors.append(type(from_wire(it.error))), None, object_to, None)
+    responder = LeaderResponder(
+        "n1", 1, lambda _, it: errors.append(type(from_wire(it.error))), None, object_to, None, None
+    )
     responder.on_request("n2", submit(1, "a"), None)
     for request in (submit(2, "a", "secret"), submit(3, 7), submit(4, "a"), submit(4, "a"), submit(5, "a")):
         responder.on_request("n2", request, led)

@@ -1,0 +1,72 @@
+"""Keeps a node's actors within `actors.active_max`: idle saved actors make room, and alarms get only a share."""
+
+import contextlib
+import itertools
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Final
+
+from fdn.errors import Overloaded
+
+if TYPE_CHECKING:
+    from fdn.services.actors.activation import Activation
+    from fdn.services.actors.host import ActorHost
+
+__all__ = ("ActorRoom",)
+
+_SAMPLE: Final = 8  # actors of one class, of which the least recently used one leaves
+_SAMPLES_MAX: Final = 64
+_LEAVING_SHARE: Final = 0.25  # of the limit: actors that are being released while their successors start
+_RINGING_SHARE: Final = 0.5
+
+
+class ActorRoom:
+    """The limit that the classes of one node share."""
+
+    def __init__(self, hosts: Mapping[str, "ActorHost"], active_max: int) -> None:
+        self._hosts = hosts
+        self._active_max = active_max
+        self._leaving = 0
+        self._ringing = 0
+
+    def make(self) -> bool:
+        """Return whether one more actor may start. At the limit, an idle actor leaves for it."""
+        if sum(len(host.active) for host in self._hosts.values()) - self._leaving < self._active_max:
+            return True
+        if self._leaving >= max(1, _LEAVING_SHARE * self._active_max) or (idle := self._find_idle()) is None:
+            return False
+        idle.leave()
+        self._leaving += 1
+        idle.task.add_done_callback(self._on_left)
+        return True
+
+    @contextlib.contextmanager
+    def ringing(self) -> Iterator[None]:
+        """Hold a share of the limit while an actor's alarms run.
+
+        Raises:
+            Overloaded: Alarms have their whole share. The partition's leader tries again.
+        """
+        if self._ringing >= max(1, _RINGING_SHARE * self._active_max):
+            raise Overloaded(f"running alarms take half of actors.active_max={self._active_max}")
+        self._ringing += 1
+        try:
+            yield
+        finally:
+            self._ringing -= 1
+
+    def _on_left(self, task: object) -> None:
+        self._leaving -= 1
+
+    def _find_idle(self) -> "Activation | None":
+        """Sample the front of each class, and move the sample to its end. An unsaved actor would lose its state."""
+        hosts = [it for it in self._hosts.values() if it.declared.is_saved and it.declared.idle_s is not None]
+        for _ in range(_SAMPLES_MAX):
+            idle = []
+            for host in hosts:
+                for each in list(itertools.islice(host.active.values(), _SAMPLE)):
+                    host.active[each.key] = host.active.pop(each.key)
+                    if each.record is not None and not (each.open_calls or each.running or each.is_leaving):
+                        idle.append(each)
+            if idle or all(len(host.active) <= _SAMPLE for host in hosts):
+                return min(idle, key=lambda it: it.used_at, default=None)
+        return None
