@@ -372,6 +372,7 @@ class Records:
         due = self._replica.next_deadline()
         if due is not None and due <= self._now:
             self._choose_partners()
+            self._replica.stretch = max(1.0, len(self._alive) / _LISTED_MAX)  # a round costs more in a larger cluster
             self._feed(Tick())
             self._tick_count += 1
 
@@ -462,7 +463,9 @@ class Records:
             self._ignored_count += 1
             return
         if isinstance(message, Entries):
-            each = {entry.key: entry for entry in message.entries}  # a correct peer sends one entry for each key
+            known = self._replica.get
+            # A correct peer sends one entry for each key.
+            each = {entry.key: entry for entry in message.entries if known(entry.key) != entry}
             self._take(sender, tuple(entry for entry in each.values() if self._is_welcome(sender, entry)))
         else:
             self._feed(AntiEntropyReceived(sender, message))
@@ -519,7 +522,7 @@ class Records:
         if (
             not 0 < len(entry.key) <= _ID_BYTES_MAX
             or len(entry.value) > self._settings.record_bytes_max
-            or not all(0 <= part < _VERSION_PART_MAX for part in entry.version)
+            or not 0 <= min(entry.version) <= max(entry.version) < _VERSION_PART_MAX
         ):
             return None
         try:
@@ -531,7 +534,8 @@ class Records:
 
     def _choose_partners(self) -> None:
         """Choose the peers for the next anti-entropy round."""
-        every = _WIDE_ROUND * max(1, len(self._alive) // LARGE_MEMBERS)  # the cluster's total stays the same
+        # The cluster's total of wide rounds stays the same.
+        every = _WIDE_ROUND * max(1, min(len(self._alive), _LISTED_MAX) // LARGE_MEMBERS)
         is_wide = self._broadcasts and (not self._peers or self._tick_count % every == every - 1)
         self._feed(Peers(frozenset(self._alive if is_wide else self._peers)))
 

@@ -2,6 +2,7 @@
 
 from typing import Final
 
-__all__ = ("LARGE_MEMBERS",)
+__all__ = ("HUGE_MEMBERS", "LARGE_MEMBERS")
 
 LARGE_MEMBERS: Final = 16  # other members, from which a cluster saves messages and connections
+HUGE_MEMBERS: Final = 128  # from which a crowd alone makes a node save work, as a lack of processors does

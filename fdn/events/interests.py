@@ -12,7 +12,7 @@ from fdn.errors import Error
 from fdn.messages.directory import Balance
 from fdn.messages.offers import Interest, decode_interests, sections
 from fdn.messages.subjects import Patterns, is_pattern
-from fdn.runtime.membership.view import Member, NodeState, View
+from fdn.runtime.membership.view import EMPTY_VIEW, Member, NodeState, View
 
 __all__ = ("Interests", "QueueGroup", "SubjectRoute")
 
@@ -87,7 +87,7 @@ class Interests:
         self._own = own
         self.balance: Callable[[str, Sequence[str]], Balance | None] = lambda group, nodes: None
         self.restrict: Callable[[str], Callable[[str, str], Error | None] | None] = lambda node: None
-        self._sections: dict[bytes, bytes] = {}  # the encoded interests of each record
+        self._view = EMPTY_VIEW
         self._decoded: dict[bytes, tuple[Interest, ...]] = {}  # filled when this node publishes
         self._wants: dict[str, tuple[bytes, bool]] = {}  # node -> its interests, and whether it is well
         self._own_drains = False
@@ -100,18 +100,17 @@ class Interests:
 
     def on_view(self, view: View) -> None:
         """The cluster has changed."""
-        former, self._sections = self._sections, {}
-        wants: dict[str, tuple[bytes, bool]] = {}
-        for node, encoded in sorted(view.offers.items()):
-            interests = former[encoded] if encoded in former else sections(encoded)[1]
-            self._sections[encoded] = interests
-            member = view.members.get(node)
-            if interests and member is not None and node != self._me and _takes_events(member):
-                wants[node] = interests, _is_well(member)
+        former, self._view = self._view, view
+        wants = dict(self._wants)
+        for node in (*view.changed_since(former), *former.members.keys() - view.members.keys()):
+            member, encoded = view.members.get(node), view.offers.get(node)
+            wants.pop(node, None)
+            if member and encoded and node != self._me and _takes_events(member) and (wish := sections(encoded)[1]):
+                wants[node] = wish, _is_well(member)
         me = view.members.get(self._me)
         drains = me is not None and me.state is NodeState.DRAINING
         if wants != self._wants or drains != self._own_drains:
-            self._wants, self._own_drains = wants, drains
+            self._wants, self._own_drains = dict(sorted(wants.items())), drains
             self._forget()
 
     def own_changed(self) -> None:

@@ -231,8 +231,7 @@ class Publisher:
 
     def on_view(self, view: View) -> None:
         """The cluster has changed."""
-        others = sum(not each.me and each.status in ("alive", "suspect") for each in view.members.values())
-        self.savings.on_members(others, self.published)
+        self.savings.on_members(max(0, len(view.offers) - 1), self.published)
         self._direct_max = view.direct_max
         for links in (self._links, self._failing):
             for node in [node for node in links if node not in view.members]:

@@ -31,6 +31,7 @@ _LATE_S: Final = 0.05  # ten switch intervals: Python code yields the lock soone
 _CALLBACKS_S: Final = 0.25  # allowed for one pass of the loop, which competes for the lock after each system call
 _BASELINE_S: Final = 0.02
 _THREAD_BASELINE_S: Final = 0.1
+_FEW_THREADS: Final = 16  # more threads are read less often
 _WARN_S: Final = 1.0
 _FREEZE_S: Final = 2.0  # from which the members may take the node for dead
 _WAKES_PER_S_MIN: Final = 50  # a thread that waits for the lock wakes once in each switch interval
@@ -105,7 +106,7 @@ class GilWatch:
 
     def mark(self, process_s: float) -> None:
         """Keep a recent reading of each thread's processor time."""
-        if abs(process_s - self._threads_at) > _THREAD_BASELINE_S:
+        if abs(process_s - self._threads_at) > _THREAD_BASELINE_S * max(1, len(self._threads) / _FEW_THREADS):
             self._threads_at, self._threads = process_s, _thread_times()
 
     def report(self, frames: dict[int, FrameType], seconds: float, process_s: float) -> None:

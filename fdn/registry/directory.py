@@ -53,10 +53,10 @@ class RegistryDirectory:
         """The cluster has changed; returns what that changes of the instances."""
         former, self._view = self._view, view
         changes: list[Change] = []
-        for node, member in view.members.items():
+        for node in view.changed_since(former):
+            if (member := view.members.get(node)) is None:
+                continue  # this node's offers are known before its first view
             before, encoded, told = former.members.get(node), view.offers.get(node), former.offers.get(node)
-            if member is before and encoded is told:
-                continue  # nearly all of them, each time
             stands_the_same = before is not None and _standing(before) == _standing(member)
             if not stands_the_same or (encoded and sections(encoded)[0]) != (told and sections(told)[0]):
                 self._forget_routes_to(member)

@@ -65,6 +65,9 @@ class AntiEntropy:
     Args:
         settings: Intervals and limits.
         rng: Seeded by the driver; the only source of randomness.
+
+    Attributes:
+        stretch: Multiplies the interval between two rounds.
     """
 
     def __init__(self, settings: AntiEntropySettings, rng: random.Random) -> None:
@@ -76,6 +79,7 @@ class AntiEntropy:
         self._peers: frozenset[NodeId] = frozenset()
         self._round_at: float | None = None
         self._again: dict[NodeId, float] = {}  # peers with whom a round did not get to everything
+        self.stretch = 1.0
         self._now = 0.0
         self._out: list[AntiEntropyEffect] = []
         self._rounds = self._parts = self._taken = self._given = self._deferred = self._ignored = 0
@@ -109,8 +113,9 @@ class AntiEntropy:
         return out
 
     def next_deadline(self) -> float | None:
-        deadlines = [*self._again.values()] if self._round_at is None else [self._round_at, *self._again.values()]
-        return min(deadlines, default=None)
+        if not self._again:
+            return self._round_at
+        return min([*self._again.values()] if self._round_at is None else [self._round_at, *self._again.values()])
 
     def get(self, key: bytes) -> VersionedEntry | None:
         """What is held of a key."""
@@ -151,7 +156,7 @@ class AntiEntropy:
         self._send(peer, Compare((("", self.root()),)))
 
     def _next_round(self) -> float:
-        return self._now + self._settings.interval_s * self._rng.uniform(0.75, 1.25)
+        return self._now + self.stretch * self._settings.interval_s * self._rng.uniform(0.75, 1.25)
 
     # -- messages
 
@@ -234,6 +239,8 @@ class AntiEntropy:
         self._hold(entry)
 
     def _take(self, sender: NodeId, entry: VersionedEntry) -> None:
+        if self._entries.get(entry.key) == entry:  # each neighbour passes the same news on
+            return
         if self._flaw(entry) is not None or self._total_bytes + self._growth(entry) > self._settings.total_bytes_max:
             self._ignored += 1
         elif self._hold(entry):
@@ -272,7 +279,7 @@ class AntiEntropy:
             )
         if not is_sane(entry.version):
             return f"version {entry.version} is out of range; its parts go from 0 to 2**63 - 1"
-        if len(self._tree) >= settings.entries_max and entry.key not in self._entries:
+        if len(self._entries) >= settings.entries_max and entry.key not in self._entries:
             return f"there are entries_max={settings.entries_max} entries; drop some, or raise it on every node"
         return None
 

@@ -105,4 +105,4 @@ def supersedes(version: Version, digest: bytes, held_version: Version, held_dige
 
 def is_sane(version: Version) -> bool:
     """Whether a version may be believed."""
-    return all(0 <= part <= _PART_MAX for part in version)
+    return 0 <= version[0] <= _PART_MAX and 0 <= version[1] <= _PART_MAX

@@ -5,7 +5,7 @@ A key's place is decided by the digest of the key, so that any set of keys is sp
 mean equal contents; where they differ, one of the children does. With n keys of which d differ, finding them takes
 about 16 d log16(n) digests.
 
-Digests are computed when they are asked for, and kept until a key below them changes: a put costs the length of a path.
+A put only notes its key. The next question brings the changed paths up to date, from the leaves to the root.
 """
 
 from collections.abc import Iterator
@@ -21,9 +21,13 @@ DIGEST_BYTES: Final = 16  # by chance two differ and look equal once in 2**64 co
 DEPTH: Final = 4  # 65,536 leaves: some fifteen keys each, at a million
 _DIGITS: Final = "0123456789abcdef"
 _EMPTY: Final = bytes(DIGEST_BYTES)
+_CHANGED_MAX: Final = 2048  # keys that one update takes at most
+_BUCKET: Final = 2  # the depth of the parts that list their leaves
+_SLOTS: Final = {digit: slice(at * DIGEST_BYTES, (at + 1) * DIGEST_BYTES) for at, digit in enumerate(_DIGITS)}
+_NO_CHILDREN: Final = _EMPTY * len(_DIGITS)
 
 
-def digest_of(data: bytes) -> bytes:
+def digest_of(data: bytes | bytearray) -> bytes:
     """The digest by which contents are compared."""
     return blake3.blake3(data).digest(DIGEST_BYTES)
 
@@ -31,53 +35,39 @@ def digest_of(data: bytes) -> bytes:
 class MerkleTree:
     """What one replica holds, without the values."""
 
-    __slots__ = ("_counts", "_digests", "_leaves")
+    __slots__ = ("_buckets", "_changed", "_children", "_root", "_summaries")
 
     def __init__(self) -> None:
-        self._leaves: dict[str, dict[bytes, EntrySummary]] = {}
-        self._counts: dict[str, int] = {}  # keys below each part, where there are any
-        self._digests: dict[str, bytes] = {}  # of parts that have not changed since they were asked for
+        self._summaries: dict[bytes, EntrySummary] = {}
+        self._changed: set[bytes] = set()  # the keys that the structures below do not show yet
+        self._buckets: dict[str, dict[str, tuple[bytes, ...]]] = {}  # the sorted keys of each leaf
+        self._children: dict[str, bytearray] = {}  # the digests of the sixteen children of each part that has keys
+        self._root = _EMPTY
 
     def __len__(self) -> int:
-        return self._counts.get("", 0)
+        return len(self._summaries)
 
     def get(self, key: bytes) -> EntrySummary | None:
-        return self._leaves.get(_place(key), {}).get(key)
+        return self._summaries.get(key)
 
     def put(self, key: bytes, version: Version, digest: bytes) -> None:
         """Hold this of a key, in the place of what was held."""
-        place = _place(key)
-        leaf = self._leaves.setdefault(place, {})
-        is_new = key not in leaf
-        leaf[key] = EntrySummary(key, version, digest)
-        self._changed(place, int(is_new))
+        self._summaries[key] = EntrySummary(key, version, digest)
+        self._note(key)
 
     def remove(self, key: bytes) -> None:
         """Hold nothing of a key. Idempotent."""
-        place = _place(key)
-        leaf = self._leaves.get(place, {})
-        if leaf.pop(key, None) is not None:
-            if not leaf:
-                del self._leaves[place]
-            self._changed(place, -1)
+        if self._summaries.pop(key, None) is not None:
+            self._note(key)
 
     def count(self, part: str) -> int:
         """Keys in a part."""
-        return self._counts.get(part, 0)
+        return sum(map(len, self._leaves(part).values())) if part else len(self)
 
     def digest(self, part: str) -> bytes:
         """Of everything in a part; all zeros for an empty one."""
-        if part not in self._counts:
-            return _EMPTY
-        digest = self._digests.get(part)
-        if digest is None:
-            if len(part) == DEPTH:
-                leaf = self._leaves[part]
-                contents = b"".join(_digest_of_summary(leaf[key]) for key in sorted(leaf))
-            else:
-                contents = b"".join(self.digest(child) for child in self.children(part))
-            digest = self._digests[part] = digest_of(contents)
-        return digest
+        self._update()
+        return bytes(self._children.get(part[:-1], _NO_CHILDREN)[_SLOTS[part[-1]]]) if part else self._root
 
     def children(self, part: str) -> list[str]:
         """The parts of a part that is no leaf."""
@@ -85,35 +75,52 @@ class MerkleTree:
 
     def summaries(self, part: str) -> Iterator[EntrySummary]:
         """All that is held in a part, in an order that is the same for equal contents."""
-        if part not in self._counts:
-            return
-        # All of it is what small replicas exchange, again and again while many meet: without the way down the tree.
-        for place in sorted(self._leaves) if not part else self._places(part):
-            leaf = self._leaves[place]
-            for key in sorted(leaf):
-                yield leaf[key]
+        return iter([self._summaries[key] for _, keys in sorted(self._leaves(part).items()) for key in keys])
 
     def is_part(self, part: str) -> bool:
         """Whether this names a part of any tree."""
-        return len(part) <= DEPTH and all(digit in _DIGITS for digit in part)
+        return len(part) <= DEPTH and not part.strip(_DIGITS)
 
-    def _places(self, part: str) -> Iterator[str]:
-        if len(part) == DEPTH:
-            yield part
+    def _note(self, key: bytes) -> None:
+        self._changed.add(key)
+        if len(self._changed) > _CHANGED_MAX:
+            self._update()
+
+    def _leaves(self, part: str) -> dict[str, tuple[bytes, ...]]:
+        self._update()
+        if len(part) >= _BUCKET:
+            return {place: it for place, it in self._buckets.get(part[:_BUCKET], {}).items() if place.startswith(part)}
+        leaves: dict[str, tuple[bytes, ...]] = {}
+        for name in self.children(part) if part else self._buckets:
+            leaves.update(self._buckets.get(name, ()))
+        return leaves
+
+    def _update(self) -> None:
+        if not self._changed:
             return
-        for child in self.children(part):
-            if child in self._counts:
-                yield from self._places(child)
+        summaries, digests = self._summaries, {}
+        for key in self._changed:
+            place = _place(key)
+            bucket = self._buckets.setdefault(place[:_BUCKET], {})
+            keys = [it for it in sorted({key, *bucket.pop(place, ())}) if it in summaries]
+            if keys:
+                bucket[place] = tuple(keys)
+            digests[place] = digest_of(b"".join([_digest_of_summary(summaries[it]) for it in keys])) if keys else _EMPTY
+        self._changed.clear()
+        for _ in range(DEPTH):
+            digests = self._carry_up(digests)
+        self._root = digests[""]
 
-    def _changed(self, place: str, more: int) -> None:
-        for length in range(DEPTH + 1):
-            part = place[:length]
-            self._digests.pop(part, None)
-            count = self._counts.get(part, 0) + more
-            if count:
-                self._counts[part] = count
-            else:
-                del self._counts[part]
+    def _carry_up(self, digests: dict[str, bytes]) -> dict[str, bytes]:
+        """Store the new digests of some parts of one depth, and return those of their parents."""
+        parents: dict[str, bytearray] = {}
+        for part, digest in digests.items():
+            parent = part[:-1]
+            children = parents[parent] = self._children[parent] = self._children.get(parent) or bytearray(_NO_CHILDREN)
+            children[_SLOTS[part[-1]]] = digest
+        for parent in [parent for parent, children in parents.items() if children == _NO_CHILDREN]:
+            del self._children[parent]
+        return {parent: _EMPTY if it == _NO_CHILDREN else digest_of(it) for parent, it in parents.items()}
 
 
 def _place(key: bytes) -> str:

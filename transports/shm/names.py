@@ -10,6 +10,7 @@ import fcntl
 import os
 import re
 import stat
+import time
 from typing import Final
 
 __all__ = ("FOLDER", "create", "is_name", "new_name", "open_shared", "remove_unused", "sweep")
@@ -19,6 +20,9 @@ _PREFIX: Final = "fdn-"
 _NAME: Final = re.compile(r"fdn-[0-9a-f]{32}")
 _TRIES: Final = 8
 _SWEPT_MAX: Final = 4096  # files looked at in one sweep
+_FEW_FILES: Final = 64
+_REST_S: Final = 0.2  # for each file in use
+_rests_until: dict[str, float] = {}  # by folder
 
 
 def is_name(name: str) -> bool:
@@ -94,8 +98,13 @@ def remove_unused(folder: str, name: str, fd: int) -> bool:
 
 
 def sweep(folder: str) -> int:
-    """Remove the files of ours that no process uses: those of processes that were killed. Returns how many."""
+    """Remove the files of ours that no process uses: those of processes that were killed. Returns how many.
+
+    Each node of a machine has a file, and each would open all of them. So a process rests after a long sweep.
+    """
     removed = looked_at = 0
+    if time.monotonic() < _rests_until.get(folder, 0.0):
+        return 0
     try:
         entries = os.scandir(folder)
     except OSError:
@@ -108,6 +117,8 @@ def sweep(folder: str) -> int:
             if looked_at > _SWEPT_MAX:
                 break
             removed += _sweep_one(folder, entry.name)
+    if looked_at - removed > _FEW_FILES:
+        _rests_until[folder] = time.monotonic() + _REST_S * (looked_at - removed)
     return removed
 
 

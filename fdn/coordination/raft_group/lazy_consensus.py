@@ -6,7 +6,7 @@ The rest is the part `fdn.coordination.part`, which a node imports only when it 
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -17,7 +17,7 @@ from fdn.errors import Conflict, Error
 from fdn.runtime.control.control_plane import ControlPlane
 from fdn.runtime.control.control_requests import Answer
 from fdn.runtime.membership.identity import NodeIdentity
-from fdn.runtime.membership.view import Member, Standing, View
+from fdn.runtime.membership.view import FIRST_VERSION, Member, Standing, View
 from fdn.runtime.parts.upgrade_confirmation import adopted, obstacle_to_confirming
 from fdn.settings import Settings
 
@@ -59,7 +59,7 @@ class LazyConsensus:
         self.control = control
         self.settings = settings
         self.identity = identity
-        self.members: dict[str, Member] = {}
+        self.members: Mapping[str, Member] = {}
         self.first_voters: tuple[str, ...] = ()
         self.is_retiring = False
         self.foreign: set[str] = set()
@@ -207,9 +207,14 @@ class LazyConsensus:
 
     def on_view(self, view: View) -> None:
         """Adopt the cluster id that members gossip, and note the members that gossip another one."""
-        self.members = dict(view.members)
+        self.members = view.members
         self.founding.on_view(self.members)
-        for member in view.members.values():
+        telling = [
+            it
+            for it in view.members.values()
+            if it.standing and (it.standing.cluster_id or it.standing.confirmed or it.version == FIRST_VERSION)
+        ]
+        for member in telling:
             said = "" if member.standing is None else member.standing.cluster_id
             if said and said != self.identity.cluster_id and member.status in ("alive", "suspect"):
                 self._on_cluster_id(member, said)
@@ -219,7 +224,7 @@ class LazyConsensus:
             self.first_voters = ()
             self.stand(*self._stood)
         if not self.identity.is_confirmed:
-            self.confirm(adopted(self.identity.confirmed, filter(self._may_confirm, view.members.values())))
+            self.confirm(adopted(self.identity.confirmed, filter(self._may_confirm, telling)))
 
     def _may_confirm(self, member: Member) -> bool:
         if member.standing is None or member.node in self.foreign or member.status not in ("alive", "suspect"):

@@ -39,7 +39,7 @@ from fdn.runtime.membership.member_claims import (
     log_refutation,
     name_objection,
 )
-from fdn.runtime.membership.member_facts import clashes, fact_of
+from fdn.runtime.membership.member_facts import MemberReports
 from fdn.runtime.membership.overlays import OVERLAY, OVERLAY_FEATURE, Overlays
 from fdn.runtime.membership.own_record import OwnRecord
 from fdn.runtime.membership.sides import CutOffNotices
@@ -50,7 +50,7 @@ from fdn.topologies import records, relay, swim, switching
 from fdn.topologies.anti_entropy import Message as RecordsMessage
 from fdn.topologies.errors import RemoteProtocolError
 from fdn.topologies.identity import NodeId
-from fdn.topologies.sizes import LARGE_MEMBERS
+from fdn.topologies.sizes import HUGE_MEMBERS, LARGE_MEMBERS
 from fdn.topologies.swim.messages import Gossip, PushPull
 from fdn.transports.channel import Channel
 from fdn.transports.transport import ConnectionEvent, EventKind, Transport
@@ -137,6 +137,8 @@ class ControlPlane:
         self._neighbours: frozenset[NodeId] | None = None  # None: all members
         self._swim: swim.Swim | None = None
         self._claims: dict[NodeId, swim.MemberClaim] = {}  # what we believe of the others
+        self._reports = MemberReports(self._claims)
+        self._has_news = False
         self._records: records.Records | None = None
         self._decoded = DecodedRecords(lambda node: None if self._records is None else self._records.get(node))
         self._driven: dict[str, Driven[Any]] = {}
@@ -176,11 +178,11 @@ class ControlPlane:
         self._ack_timeout_s = swim_settings.ack_timeout_s
         me = claim_of(identity)
         node, pump = NodeId(identity.node), self._pump
-        self._own.start(pump.on_other_timer, self._may_rest, self.is_starved)
+        self._own.start(pump.on_other_timer, self._may_rest, self._saves_work, self.is_crowded)
         pump.on_wake = self._on_wake
         self._swim = swim.Swim(me, swim_settings, self._rng, self._is_overloaded)
         sync = records.RecordsSettings.local() if self._settings.pace == "local" else records.RecordsSettings()
-        self._records = records.Records(node, identity.incarnation[0], sync, self._rng, self.is_starved)
+        self._records = records.Records(node, identity.incarnation[0], sync, self._rng, self._saves_work)
         self._driven = {
             SWIM: pump.drive(self._swim, self._on_swim, on_late=self._on_late),
             RECORDS: pump.drive(self._records, self._on_records, self._set_records_slack),
@@ -230,7 +232,13 @@ class ControlPlane:
         return self._swim is not None and self._swim.is_starved(self._loop.time())
 
     def _is_starved_now(self) -> bool:
-        return self._was_overloaded and self.is_starved()
+        return (self._was_overloaded and self.is_starved()) or self._is_swamped()
+
+    def _is_swamped(self) -> bool:
+        return len(self._claims) > HUGE_MEMBERS and self.is_crowded()
+
+    def _saves_work(self) -> bool:
+        return self.is_starved() or self._is_swamped()
 
     def _is_seed_slow(self) -> bool:
         return self.is_starved() or self.is_crowded()
@@ -537,6 +545,10 @@ class ControlPlane:
             self._greeter.set_feature(NEWCOMER_FEATURE, self._is_newcomer)
         if self._swim is not None and self._swim.is_joining:
             self._end_joining()
+        if self._has_news and self.advising is not None:
+            self._has_news = False
+            self._reports.flush()
+            self.advising.on_news()
         self._views.publish_if_due(len(self._claims))
         self._joiner.check_settled()
 
@@ -613,7 +625,7 @@ class ControlPlane:
                     self._broadcasting.broadcast(RECORDS, records.encode(message))
             case records.RecordChanged(owner):
                 self._note_changed(owner)
-                self._on_news()
+                self._has_news = True
             case _:
                 assert_never(effect)
 
@@ -628,9 +640,11 @@ class ControlPlane:
         assert self.overlays is not None
         is_joining = self._swim is not None and self._swim.is_joining
         self.overlays.on_member_changed(change, waits=is_joining or is_batched)
-        self._on_news()
+        self._has_news = True
         self._joiner.on_member_changed(change)
-        self._publish_change(change)
+        assert self._swim is not None
+        for fact in self._reports.facts_of(change, self._swim.me):
+            self.fact(fact)
         if is_live(change.after) and not is_live(change.before):
             alive = records.PeerAlive(change.subject, is_restarted(change))
             if is_batched:  # its record follows within this step
@@ -639,7 +653,7 @@ class ControlPlane:
                 self._feed(RECORDS, alive)
                 if self.links.is_open(change.subject, Channel.GOSSIP):
                     self._on_within_earshot(change.subject)
-        if is_ours_to_tell(change, NodeId(self._identity.node)) and not self._is_left_to_gossip():
+        if is_ours_to_tell(change, self._swim.me.subject) and not self._is_left_to_gossip():
             self._broadcast_claim(change.after)
         if not is_live(change.after):
             for layer in self.layers:
@@ -670,10 +684,14 @@ class ControlPlane:
         assert self._broadcasting is not None
         former, self._neighbours = self._neighbours, self.overlays.neighbours
         if former != self._neighbours:
-            self._changed = None
+            moved = None if former is None or self._neighbours is None else sorted(former ^ self._neighbours)
+            if moved is None:
+                self._changed = None
+            elif self._changed is not None:
+                self._changed.update(dict.fromkeys(moved))
             self._feed(SWIM, swim.Neighbours(self._neighbours))
             self._feed(RECORDS, records.Broadcasts(self._neighbours is not None))
-            for node in self._claims:
+            for node in self._claims if moved is None else filter(self._claims.__contains__, moved):
                 was, is_one = (peers is None or node in peers for peers in (former, self._neighbours))
                 if was and not is_one:
                     self._feed(RECORDS, records.PeerDown(node))
@@ -683,10 +701,6 @@ class ControlPlane:
         self._views.is_stale = True
         if self._broadcasting.neighbours(self.overlays.broadcast_peers):
             self._introduce_us()
-
-    def _on_news(self) -> None:
-        if self.advising is not None:
-            self.advising.on_news()
 
     def _introduce_us(self) -> None:
         """Announce this node, now that it has a peer to tell."""
@@ -766,12 +780,3 @@ class ControlPlane:
             changed=None if changed is None else filter(None, map(self._claims.get, changed)),
         )
         return self._view
-
-    def _publish_change(self, change: swim.MemberChanged) -> None:
-        assert self._swim is not None
-        fact = fact_of(change)
-        if fact is not None and change.after is not None:
-            if change.after.status is swim.Status.ALIVE:
-                for clash in clashes(change.after, (self._swim.me, *self._claims.values()), change.at):
-                    self.fact(clash)
-            self.fact(fact)

@@ -24,6 +24,7 @@ _FDN = __file__.removesuffix(os.path.join("runtime", "control", "data_side.py"))
 _ASYNCIO = os.path.dirname(asyncio.__file__) + os.sep
 _CHORES_S = 1.5  # between two calls of `on_beat` on a sleeping loop
 _QUIET_NS = 2_000_000  # processor time between two beats, above which a loop is busy and its lag is measured
+_QUIET_SHARE = 0.04  # of the time between two beats; nodes that share a loop would keep each other awake
 
 
 class LoopSide:
@@ -56,6 +57,7 @@ class LoopSide:
         has_clock = sys.platform == "linux" and thread_id == threading.get_ident()
         self._cpu_clock = time.pthread_getcpuclockid(thread_id) if has_clock else None
         self._cpu_ns = 0
+        self._looked_ns = time.monotonic_ns()
         self._chores_at = 0.0
         self._posted: collections.deque[tuple[Callable[..., None], tuple[Any, ...]]] = collections.deque()
         self._is_woken = False
@@ -119,13 +121,14 @@ class LoopSide:
         """Return whether the loop waits for events. Only the standard loop on Linux reveals that."""
         if self._cpu_clock is None or not self._loop.is_running():
             return False
-        before_ns = self._cpu_ns
+        before_ns, looked_ns, self._looked_ns = self._cpu_ns, self._looked_ns, time.monotonic_ns()
+        quiet_ns = max(_QUIET_NS, _QUIET_SHARE * (self._looked_ns - looked_ns))
         try:
             self._cpu_ns = time.clock_gettime_ns(self._cpu_clock)
         except OSError:  # the thread has just ended
             return False
         if self._cpu_ns != before_ns:
-            frame = current_frames().get(self._thread_id) if self._cpu_ns - before_ns < _QUIET_NS else None
+            frame = current_frames().get(self._thread_id) if self._cpu_ns - before_ns < quiet_ns else None
             caller = (
                 frame_attribute(frame, "f_back") if frame is not None and frame.f_code.co_name == "select" else None
             )

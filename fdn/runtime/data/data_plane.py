@@ -279,8 +279,8 @@ class DataPlane:
     def on_view(self, view: View) -> None:
         """Take over a new view: calls to members that died fail now, links to them close."""
         former, self.links.view = self.links.view, view
-        for node, member in view.members.items():
-            was = former.members.get(node)
+        for member in filter(None, map(view.members.get, view.changed_since(former))):
+            was = former.members.get(node := member.node)
             if member.status in ("dead", "left") and (was is None or was.status not in ("dead", "left")):
                 # The news that it left may overtake its last messages, and its goodbye follows those. Keep listening.
                 self._forget(node, f"{member.name} is {member.status}: {member.reason}", listen=member.status == "left")

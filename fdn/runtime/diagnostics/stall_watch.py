@@ -41,6 +41,7 @@ class StallWatch:
 
     Attributes:
         stalls: The latest blocks, oldest first.
+        patience: Multiplies all three times.
     """
 
     def __init__(self, interval_s: float, warn_s: float, max_s: float) -> None:
@@ -50,6 +51,7 @@ class StallWatch:
         self._asked_at: float | None = None  # of the beat that is not answered yet; one is under way at a time
         self._next_at = 0.0
         self.state = NodeState.SERVING
+        self.patience = 1.0
         self.last_lag_s = 0.0
         self.worst_lag_s = 0.0
         self.stalls: collections.deque[LoopStall] = collections.deque(maxlen=_STALLS_MAX)
@@ -74,16 +76,16 @@ class StallWatch:
         if self.stalls and self.stalls[-1].at == self._asked_at:
             self.stalls[-1] = self.stalls[-1]._replace(lag_s=self.last_lag_s)
         self._asked_at = None
-        self._next_at = now + self._interval_s
+        self._next_at = now + self.patience * self._interval_s
         return self._become(NodeState.SERVING)
 
     def check(self, now: float) -> bool:
         """Returns whether the state has changed because the beat under way is overdue."""
         lag = self.lag_s(now)
-        if lag < self._warn_s:
+        if lag < self.patience * self._warn_s:
             return False
         self.worst_lag_s = max(self.worst_lag_s, lag)
-        return self._become(NodeState.WEDGED if lag >= self._max_s else NodeState.STALLED)
+        return self._become(NodeState.WEDGED if lag >= self.patience * self._max_s else NodeState.STALLED)
 
     def note_stall(self, where: str, now: float) -> None:
         """Record the block under way, once."""
@@ -100,7 +102,7 @@ class StallWatch:
             return self._next_at
         if self.state is NodeState.WEDGED:
             return None
-        return self._asked_at + (self._warn_s if self.state is NodeState.SERVING else self._max_s)
+        return self._asked_at + self.patience * (self._warn_s if self.state is NodeState.SERVING else self._max_s)
 
     def _become(self, state: NodeState) -> bool:
         changed = state is not self.state

@@ -12,7 +12,7 @@ import asyncio
 import collections
 import functools
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Generic, Protocol, TypeVar
 
 from fdn.topologies.swim import Tick
@@ -72,6 +72,14 @@ class Driven(Generic[_Input]):
         """Hand in what another core's effect is to this one."""
         for effect in self.core.handle(input, self._pump.loop.time()):
             self._carry_out(effect)
+        self._after()
+
+    def feed_all_now(self, inputs: Iterable[_Input]) -> None:
+        """Hand in a batch as `feed_now` does, and call `after` only once."""
+        now = self._pump.loop.time()
+        for input in inputs:
+            for effect in self.core.handle(input, now):
+                self._carry_out(effect)
         self._after()
 
 

@@ -2,6 +2,7 @@
 
 import types
 from collections.abc import Callable, Iterable, Mapping
+from typing import TypeVar
 
 import msgspec
 
@@ -12,6 +13,7 @@ from fdn.topologies.records import Record
 
 __all__ = ("DecodedRecords", "make_view")
 
+_T = TypeVar("_T")
 _LIVE = (swim.Status.ALIVE, swim.Status.SUSPECT)
 _record_decoder = msgspec.msgpack.Decoder(NodeRecord)
 _NOTHING_SAID = NodeRecord(), bytes(NodeRecord().offers)
@@ -77,7 +79,7 @@ def make_view(
     # Where links are few, that there is none says nothing of a member; that we have none at all says it of all.
     in_touch = neighbours is not None and any(map(is_linked, neighbours))
     if in_touch and changed is not None:
-        members, offers, parts, others = dict(former.members), dict(former.offers), dict(former.parts), changed
+        members, offers, parts, others = _copied(former.members), _copied(former.offers), dict(former.parts), changed
     for claim in (me, *others):
         node, is_me, is_live = claim.subject, claim is me, claim.status in _LIVE
         kept = records.get(node)
@@ -87,7 +89,7 @@ def make_view(
         member = Member(
             node=node,
             name=claim.name,
-            status=claim.status.value,
+            status=claim.status._value_,
             incarnation=claim.incarnation,
             endpoints=claim.endpoints,
             tags=claim.tags,
@@ -121,6 +123,11 @@ def make_view(
         parts,
         direct_max,
     )
+
+
+def _copied(mapping: Mapping[str, _T]) -> dict[str, _T]:
+    """`dict` would read a proxy key by key."""
+    return mapping.copy() if isinstance(mapping, types.MappingProxyType) else dict(mapping)
 
 
 def _decoded(payload: bytes) -> tuple[NodeRecord, bytes]:

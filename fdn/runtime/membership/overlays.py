@@ -259,8 +259,8 @@ class Overlays:
     def on_joined(self) -> None:
         """The first member list has arrived, or the attempt to join has ended."""
         changes, self._held_back = self._held_back, []
-        for change in changes:
-            self._driven.feed_now(change)
+        if changes:
+            self._driven.feed_all_now(changes)
 
     def on_admitted(self, joiners: Collection[NodeId], adapts: Callable[[NodeId], bool | None]) -> None:
         """Say that the full mesh is over, if it is, before the news of a batch makes any member extend it."""

@@ -22,6 +22,7 @@ _log = logging.getLogger("fdn.runtime.own_record")
 _PAUSE_MIN_S = 0.001
 _IDLE_AFTER = 8  # beats in a row that found the user's loop asleep
 _IDLE_INTERVALS = 4  # beat intervals by which the next beat of an idle member may wait for another timer
+_PATIENCE = 10.0  # among many members on a starved machine, where each report costs every member a view
 _TICK = Tick()
 
 
@@ -64,12 +65,14 @@ class OwnRecord:
         self._is_watching = False
         self._asleep_count = 0
         self._is_starved: Callable[[], bool] = bool
+        self._is_crowded: Callable[[], bool] = bool
 
     def start(
         self,
         on_timer: Callable[[float], None],
         may_rest: Callable[[], bool] = bool,
         is_starved: Callable[[], bool] = bool,
+        is_crowded: Callable[[], bool] = bool,
     ) -> None:
         """Begin to watch the user's loop.
 
@@ -77,7 +80,9 @@ class OwnRecord:
             on_timer: Gets the due time of each beat, which shows this loop's lag.
             may_rest: Returns whether a sleeping loop may get its beats with `on_wake` only.
             is_starved: Returns whether the machine lacks processors. All its loops then stall, which is no news.
+            is_crowded: Returns whether the members of a large cluster are slow.
         """
+        self._is_crowded = is_crowded
         self._is_starved = is_starved
         self._may_rest = may_rest
         self._report_timer = on_timer
@@ -188,6 +193,8 @@ class OwnRecord:
 
     def _tick(self) -> None:
         try:
+            if self.watch.state is NodeState.SERVING:
+                self.watch.patience = _PATIENCE if self._is_crowded() and self._is_starved() else 1.0
             for effect in self.watch.handle(_TICK, self._loop.time()):
                 self.carry_out(effect)
         finally:

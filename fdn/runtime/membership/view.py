@@ -5,9 +5,11 @@ The control plane makes them; the data plane, the user and the command line read
 
 import enum
 import functools
+import itertools
+import operator
 import sys
 import types
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Final
 
 import msgspec
@@ -15,6 +17,7 @@ import msgspec
 __all__ = ("EMPTY_VIEW", "FIRST_VERSION", "Member", "NodeRecord", "NodeState", "Standing", "View", "rank")
 
 FIRST_VERSION: Final = "0.1.0"  # its records name no version
+_LIVING: Final = ("alive", "suspect")
 
 
 class NodeState(enum.StrEnum):
@@ -186,16 +189,23 @@ class View(msgspec.Struct, frozen=True):
     @property
     def is_founded(self) -> bool:
         """Whether a living member, this node included, belongs to a cluster that has consensus."""
-        return any(it.cluster_id for it in self.standings())
+        return any(it.standing.cluster_id and it.status in _LIVING for it in self.members.values() if it.standing)
 
     @property
     def has_leader(self) -> bool:
         """Whether a living member leads consensus. Without one, this node may have missed any decision."""
-        return any(it.role == "leader" for it in self.standings())
+        return any(it.standing.role == "leader" and it.status in _LIVING for it in self.members.values() if it.standing)
+
+    def changed_since(self, former: "View") -> list[str]:
+        """Return the ids of the members that are new, or whose `Member` or offers are other objects than in `former`.
+
+        The comparison runs in C. A loop over a thousand members would cost each reader of each view far more.
+        """
+        return list(dict.fromkeys((*_replaced(self.members, former.members), *_replaced(self.offers, former.offers))))
 
     def standings(self) -> list[Standing]:
         """Return the standing of each member that is alive or suspect, and has told it."""
-        return [it.standing for it in self.members.values() if it.standing and it.status in ("alive", "suspect")]
+        return [it.standing for it in self.members.values() if it.standing and it.status in _LIVING]
 
     def named(self, name: str) -> Member | None:
         """The member with this node id or, failing that, this name; the living before the dead."""
@@ -207,6 +217,10 @@ class View(msgspec.Struct, frozen=True):
 
 
 EMPTY_VIEW = View(types.MappingProxyType({}), types.MappingProxyType({}))
+
+
+def _replaced(new: Mapping[str, object], old: Mapping[str, object]) -> Iterator[str]:
+    return itertools.compress(new, map(operator.is_not, new.values(), map(old.get, new)))
 
 
 @functools.lru_cache(maxsize=64)  # each stored task asks whether the upgrade is confirmed

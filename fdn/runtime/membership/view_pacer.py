@@ -11,7 +11,7 @@ __all__ = ("ViewPacer",)
 _MANY = 16  # members, from which on not each change is worth a view of its own
 _VIEW_PAUSE_S = 0.0001  # for each member: a view costs about a tenth of that
 _STARVED_FACTOR = 100  # on a machine that lacks processors: one view a second among 100 members
-_STARVED_S_MAX = 1.5
+_STARVED_S_MAX = 10.0
 _VIEW_LAG_FACTOR = 3.0  # by how much longer than the loop is late
 _VIEW_LAG_S_MAX = 0.5
 

@@ -23,6 +23,7 @@ __all__ = ("BlackBoxPart",)
 
 _PROTOCOL: Final = "fdn.blackbox"
 _MEMORY_STEP: Final = 5  # intervals between two lasting points of the memory curve
+_CROWDED_STEP: Final = 30  # intervals between two boxes while the members of a large cluster are slow
 _MEMORY_POINTS: Final = 30
 _TASKS_MAX: Final = 200
 _STACKS_MAX: Final = 16
@@ -109,6 +110,8 @@ class BlackBoxPart(Part):
     def _tick(self, count: int) -> None:
         kernel = self.kernel
         self._timer = kernel.host.loop.call_later(max(0.05, self._settings.blackbox_interval_s), self._tick, count + 1)
+        if count % _CROWDED_STEP and kernel.control.is_crowded():
+            return
         if (view := kernel.control.last_view) is not self._view:
             self._view, self._holders = view, self._choose_holders()
         holders, now, resident = self._holders, kernel.wall(), _resident_bytes()
