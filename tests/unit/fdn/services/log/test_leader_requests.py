@@ -13,7 +13,14 @@ def requests_to(leaders, sent, renew=None, **options):
         sent.append(node + message.request)
 
     return LeaderRequests(
-        asyncio.get_running_loop(), random.Random(1), leaders.get, send, lambda *_: None, DeadlineExceeded, renew, **options
+        asyncio.get_running_loop(),
+        random.Random(1),
+        leaders.get,
+        send,
+        lambda *_: None,
+        DeadlineExceeded,
+        renew,
+        **options,
     )
 
 
