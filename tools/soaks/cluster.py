@@ -3,11 +3,15 @@
 `formed_s` runs from the start until every node sees every node as alive and reachable, with its record. `agreed_s` runs
 from the kill until every survivor sees exactly the survivors. `idle_cpu` is the mean percent of a core for one member.
 `false_deaths` counts each member's verdicts on living nodes. One such verdict, or a missed time limit, fails the soak.
+
+With `--features`, three nodes store, each in its own process, and every node is a worker of 50 task names. The kill
+comes when a fifth of `--tasks` has ended. `tasks_lost` counts those without the right result at the end.
 """
 
 import argparse
 import asyncio
 import contextlib
+import itertools
 import json
 import os
 import re
@@ -30,7 +34,7 @@ from fdn.hosting.processes import prefork
 from fdn.values.durations import to_seconds
 from tools.runs import MEASURED, NONE, SOME, RunParser, Targets, report, say
 from tools.soaks import cluster_nodes
-from tools.soaks.cluster_nodes import Crowd
+from tools.soaks.cluster_nodes import TASK_NAMES, Crowd
 
 __all__ = ("run", "verdict")
 
@@ -38,8 +42,8 @@ _ROOT: Final = Path(__file__).parents[2]
 _POLL_S: Final = 0.25
 _PROCESS_BYTES: Final = 32e6  # not shared with other processes
 _NODE_BYTES: Final = 4e6  # of each further node in a process
-_STORING: Final = 5  # nodes with a data directory, for --features
-_TASKS: Final = 50
+_STORING: Final = 3  # nodes with a data directory, for --features
+_WAVE: Final = 100  # tasks in one submission
 _EVENTS: Final = 50
 _FEATURE_S: Final = 60.0
 _FIGURES: Final = (
@@ -157,11 +161,12 @@ def run(arguments: Sequence[str]) -> int:
 def _measure(folder: Path, hosts: list[_Host], options: argparse.Namespace, result: dict[str, Any]) -> None:
     hosts.append(seed := _Host(folder, range(1), "", options))
     _wait("the first node's start", lambda: seed.sees(1), 60.0)
-    firsts = range(1, options.nodes, options.per_process)
+    spared = min(_STORING, options.nodes) if options.features else 1
+    firsts = [*range(1, spared), *range(spared, options.nodes, options.per_process)]
     result["start_cpu_s"] = None if options.fork else round(_cpu_s(hosts) * (len(firsts) + 1), 1)
     _say(f"starting {options.nodes - 1} nodes in {len(firsts)} processes at once")
     began, endpoint = time.monotonic(), seed.report()["endpoint"]
-    groups = (range(first, min(first + options.per_process, options.nodes)) for first in firsts)
+    groups = itertools.starmap(range, itertools.pairwise([*firsts, options.nodes]))
     with _spares(folder, len(firsts)) if options.fork else contextlib.nullcontext([None] * len(firsts)) as spares:
         hosts.extend(_Host(folder, it, endpoint, options, spare) for it, spare in zip(groups, spares, strict=True))
     try:
@@ -176,22 +181,56 @@ def _measure(folder: Path, hosts: list[_Host], options: argparse.Namespace, resu
         result["false_suspicions"] = sum(host.report().get("suspect", 0) for host in hosts)
         result["false_deaths"] = sum(host.report().get("dead", 0) for host in hosts)
     count = max(1, options.kill // options.per_process)
-    victims = [hosts[1 + number * (len(hosts) - 1) // count] for number in range(count)]
+    victims = [hosts[spared + number * (len(hosts) - spared) // count] for number in range(count)]
     result["killed"] = sum(len(host.numbers) for host in victims)
-    _say(f"killing {result['killed']} nodes")
-    began = time.monotonic()
-    _kill(victims)
-    _wait_agreed("agreement", [host for host in hosts if host not in victims], options.agree_timeout)
-    result["agreed_s"] = round(time.monotonic() - began, 1)
+
+    def kill() -> None:
+        _say(f"killing {result['killed']} nodes")
+        began = time.monotonic()
+        _kill(victims)
+        _wait_agreed("agreement", [host for host in hosts if host not in victims], options.agree_timeout)
+        result["agreed_s"] = round(time.monotonic() - began, 1)
+
+    if options.features:
+        asyncio.run(_run_tasks(seed, kill, options, result))
+    else:
+        kill()
+
+
+async def _run_tasks(
+    seed: _Host, kill: Callable[[], None], options: argparse.Namespace, result: dict[str, Any]
+) -> None:
+    """Run the tasks, and call `kill` in their midst."""
+    ended, under_way = 0, asyncio.Event()
+
+    async def run_wave(first: int, name: str) -> None:
+        nonlocal ended
+        numbers = range(first, min(first + _WAVE, options.tasks))
+        async with window:
+            runs = await client.tasks.submit_many(name, [(number,) for number in numbers])
+            squares = await asyncio.gather(*(it.result(timeout=options.timeout) for it in runs))
+        ended += sum(square == number * number for number, square in zip(numbers, squares, strict=True))
+        result["tasks_lost"] = options.tasks - ended
+        if ended >= options.tasks / 5:
+            under_way.set()
+
+    async def kill_later() -> None:
+        await under_way.wait()
+        result["tasks_before_kill"] = ended
+        await asyncio.to_thread(kill)
+
+    _say(f"running {options.tasks} tasks")
+    result["tasks_lost"], began, window = options.tasks, time.monotonic(), asyncio.Semaphore(len(TASK_NAMES))
+    async with fdn.Client(seed.report()["endpoint"], timeout=_FEATURE_S) as client, asyncio.timeout(options.timeout):
+        killing = asyncio.create_task(kill_later())
+        await asyncio.gather(*map(run_wave, range(0, options.tasks, _WAVE), itertools.cycle(TASK_NAMES)))
+        result["tasks_s"] = round(time.monotonic() - began, 1)
+        assert not result["tasks_lost"], "tasks have ended with wrong results"
+        await killing
 
 
 async def _try_features(seed: _Host, count: int, result: dict[str, Any]) -> None:
     """Use each feature through a client, and note the seconds that it took."""
-
-    async def tasks() -> None:
-        runs = [await client.submit("square", number) for number in range(_TASKS)]
-        results = [await each.result() for each in runs]
-        assert results == [number * number for number in range(_TASKS)], f"the tasks returned {results}"
 
     async def streams() -> None:
         await client.streams.create("crowd", ["crowd.>"])
@@ -215,7 +254,7 @@ async def _try_features(seed: _Host, count: int, result: dict[str, Any]) -> None
             assert f'"n{count - 1}"' in answer.read().decode(), "the dashboard's overview lacks the last node"
 
     async with fdn.Client(seed.report()["endpoint"], timeout=_FEATURE_S) as client:
-        for feature in (tasks, streams, config, dashboard):
+        for feature in (streams, config, dashboard):
             _say(f"trying {feature.__name__}")
             began = time.monotonic()
             async with asyncio.timeout(_FEATURE_S):
@@ -283,17 +322,21 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
     parser.option("--preset", "lan", "of the failure detector", choices=("local", "lan", "wan"))
     parser.option("--fork", False, "fork the processes from one import, as `fdn up` does")
     parser.option("--features", False, "try tasks, streams, configuration and the dashboard")
+    parser.option("--tasks", 20_000, "tasks that run during the kill, with --features", least=1)
     parser.option("--settle", "10s", "pause before the idle measurement", type=duration)
     parser.option("--idle", "10s", "length of the idle measurement", type=duration)
-    parser.option("--timeout", "100s", "limit for the formation", type=duration)
+    parser.option("--timeout", "100s", "limit for the formation, and for the tasks", type=duration)
     parser.option("--agree-timeout", "10s", "limit for agreeing on the deaths", type=duration)
     parser.option("--join-timeout", "100s", "the nodes' join_timeout_s", type=duration)
     parser.new_folder()
     options = parser.parse_args(arguments)
     if options.kill is None:
         options.kill = max(1, options.nodes // 4)
-    if not 0 < options.kill < options.nodes:
-        parser.error(f"cannot kill {options.kill} of {options.nodes} nodes: at least one must die, and one survive")
+    spared = _STORING if options.features else 1
+    if not 0 < options.kill <= options.nodes - spared:
+        parser.error(
+            f"cannot kill {options.kill} of {options.nodes} nodes: at least one must die, and {spared} survive"
+        )
     needed = options.nodes * (_PROCESS_BYTES / options.per_process + _NODE_BYTES * (options.per_process > 1))
     if needed > psutil.virtual_memory().available:
         parser.error(f"{options.nodes} nodes need {needed / 1e9:.1f} GB of free memory")

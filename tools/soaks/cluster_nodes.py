@@ -11,8 +11,10 @@ from typing import Any, Final
 
 import fdn
 
-__all__ = ("Crowd", "app", "level", "square")
+__all__ = ("TASK_NAMES", "Crowd", "app", "level", "square")
 
+TASK_NAMES: Final = tuple(f"square{number}" for number in range(50))
+_TASK_S: Final = 0.2
 _PAUSE_S: Final = 0.5  # between two reports
 _QUIET_S: Final = 8.0  # after a change, until the views surely show it; then the reporter sleeps
 
@@ -25,10 +27,14 @@ class Crowd(fdn.Config):
     level: int = 0
 
 
-@app.task()
 async def square(number: int) -> int:
-    """The task that the soak submits."""
+    """The task that the soak submits. It lasts a moment, so that a kill interrupts some runs."""
+    await asyncio.sleep(_TASK_S)
     return number * number
+
+
+for _name in TASK_NAMES:
+    app.task(name=_name)(square)
 
 
 @app.service("level")

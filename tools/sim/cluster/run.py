@@ -222,7 +222,10 @@ class _Run:
             await nemesis.replace_damaged()
             try:
                 problems = await judge.api.problems.ls()
-                left = [f"{it.id}: {it.sentence}" for it in problems if it.kind not in expected]
+                unheard = [f"node_gone:{name}" for name in nemesis.unwitnessed()]
+                left = [
+                    f"{it.id}: {it.sentence}" for it in problems if it.kind not in expected and it.id not in unheard
+                ]
                 left += [f"missing: {name} gives no answer" for name in problems.missing]
             except PASSING as error:
                 left = [f"unanswered: {error}"]

@@ -184,6 +184,11 @@ class ShapeNemesis(Nemesis):
         super().__init__(cluster, faults)
         self._is_founded = False
         self._added = cluster.shape.state_nodes
+        self._witnesses: dict[str, list[Process]] = {}  # of each retired node, the processes that saw it leave
+
+    def unwitnessed(self) -> list[str]:
+        """Return the retired nodes whose goodbye no running node has heard. The manual lets them count as dead."""
+        return [name for name, heard in self._witnesses.items() if not any(it.is_alive for it in heard)]
 
     def restart_settings(self, name: str) -> dict[str, object]:
         """Keep `join`, which decides the founder, until a node has seen the cluster's consensus."""
@@ -223,6 +228,7 @@ class ShapeNemesis(Nemesis):
         if is_retired and any(it != name and int(it[1:]) <= self.cluster.shape.state_nodes for it in self._stores()):
             self.cluster.world.reach("cluster: a node was retired")
             self.cluster.nodes.remove(self.cluster[name])
+            self._witnesses[name] = [it for it in self.cluster.processes.values() if _saw_leave(it, name)]
         else:
             await self.revive(name)
 
@@ -249,6 +255,13 @@ class ShapeNemesis(Nemesis):
         has_consensus = await super()._has_consensus(name)
         self._is_founded |= has_consensus
         return has_consensus
+
+
+def _saw_leave(process: Process, name: str) -> bool:
+    """A node that holds it as alive may still hear the goodbye, and counts."""
+    if not process.is_alive or process.name == name or not isinstance(node := process.api, fdn.Node):
+        return False
+    return any(it.name == name and it.status != "dead" for it in node.members())
 
 
 def _merged(tables: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
