@@ -27,6 +27,7 @@ from fdn.consensus.machine import (
 from fdn.coordination.key_value.expiry import without_expiry
 from fdn.coordination.key_value.kv_requests import transaction_of
 from fdn.coordination.key_value.paging import Pager, is_oversized
+from fdn.coordination.key_value.resting import Rest, RestingWatches
 from fdn.coordination.key_value.rows import Storable, cas_condition, guard_of, is_shown, stored, ttl_seconds
 from fdn.coordination.key_value.updates import Updates
 from fdn.coordination.requests.bridge import Bridge
@@ -81,6 +82,7 @@ class Kv(Handle):
         self._bridge = bridge
         self._check = check
         self._timeout_s = timeout_s
+        self._resting = RestingWatches(self._ask_changes, _WAIT_S)
 
     def __repr__(self) -> str:
         return f"<key-value store timeout={self._timeout_s:g}s>"
@@ -397,23 +399,44 @@ class Kv(Handle):
         """
         valid_text("the key", key)
         while True:
-            self._check()
-            body = _encode(WatchFor(key, prefix, since, _WAIT_S))
-            try:
-                answer = await self._bridge.ask(QuestionKind.WATCH, body, 2 * _WAIT_S)
-            except Error as error:
-                if not error.transient and not isinstance(error, TimeoutError):
-                    raise
-                await asyncio.sleep(_AGAIN_S)
-                continue  # there may be a majority again, some day
-            changes = answer.result
-            assert isinstance(changes, Changes)
-            if changes.compacted:
-                raise compacted(since, changes.compacted)
+            changes = await self._next_changes(key, prefix, since)
             for change in changes.changes:
                 if is_shown(change.key, key):
                     yield change
             since = changes.next
+
+    async def _next_changes(self, key: str, prefix: bool, since: int) -> Changes:
+        """Wait for some changes. After an empty answer, the watch shares one poll with the other idle watches."""
+        rest: Rest | None = None
+        try:
+            while True:
+                self._check()
+                try:
+                    changes = await self._ask_changes(WatchFor(key, prefix, since, _WAIT_S))
+                except Error as error:
+                    if not error.transient and not isinstance(error, TimeoutError):
+                        raise
+                    await asyncio.sleep(_AGAIN_S)
+                    continue  # there may be a majority again, some day
+                if changes.compacted:
+                    raise compacted(since, changes.compacted)
+                if changes.changes:
+                    return changes
+                since = changes.next
+                if rest is None:
+                    if self._resting.is_full:
+                        self._resting = RestingWatches(self._ask_changes, _WAIT_S)
+                    rest = self._resting.add(key, prefix, since)
+                elif rest.is_covered or rest.woken.done():
+                    since, rest = max(since, await rest.woken), None
+        finally:
+            if rest is not None:
+                rest.woken.cancel()
+
+    async def _ask_changes(self, wanted: WatchFor) -> Changes:
+        changes = (await self._bridge.ask(QuestionKind.WATCH, _encode(wanted), 2 * _WAIT_S)).result
+        assert isinstance(changes, Changes)
+        return changes
 
     async def wait(
         self, key: str, wanted: Callable[[KeyValue | None], bool], *, timeout: Duration | None = None

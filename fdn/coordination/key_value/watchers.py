@@ -1,39 +1,72 @@
 """The waiting watches of keys. A watch wakes only when one of its keys changes, not on every write."""
 
 import asyncio
+from collections.abc import Callable
+from typing import Generic, TypeVar
 
 from fdn.consensus.machine import Compacted, Machine
 
-__all__ = ("Watchers",)
+__all__ = ("KeyIndex", "Watchers")
+
+_T = TypeVar("_T")
+
+
+class KeyIndex(Generic[_T]):
+    """Finds the values that are entered under a key, or under one of its prefixes."""
+
+    def __init__(self) -> None:
+        self.exact: dict[str, dict[_T, None]] = {}
+        self.prefixes: dict[str, dict[_T, None]] = {}
+        self._lengths: dict[int, int] = {}  # the number of prefixes of each length
+
+    def add(self, key: str, exact: bool, value: _T) -> None:
+        """Enter a value."""
+        if not exact and key not in self.prefixes:
+            self._lengths[len(key)] = self._lengths.get(len(key), 0) + 1
+        (self.exact if exact else self.prefixes).setdefault(key, {})[value] = None
+
+    def remove(self, key: str, exact: bool, value: _T) -> None:
+        """Remove an entered value."""
+        table = self.exact if exact else self.prefixes
+        del table[key][value]
+        if not table[key]:
+            del table[key]
+            if not exact and (left := self._lengths.pop(len(key)) - 1):
+                self._lengths[len(key)] = left
+
+    def matching(self, key: str) -> list[_T]:
+        """Return the values that a change of `key` concerns."""
+        below = (self.prefixes.get(key[:length], ()) for length in self._lengths if length <= len(key))
+        return [value for values in (self.exact.get(key, ()), *below) for value in values]
+
+    def every(self) -> list[_T]:
+        """Return all values."""
+        return [value for values in (*self.exact.values(), *self.prefixes.values()) for value in values]
 
 
 class Watchers:
-    """The watches on one copy of the state. It belongs to the control plane's loop.
-
-    Args:
-        machine: The copy.
-        loop: The loop.
-    """
+    """The watches on one copy of the state. It belongs to the control plane's loop."""
 
     def __init__(self, machine: Machine, loop: asyncio.AbstractEventLoop) -> None:
         self._machine = machine
         self._loop = loop
-        self._waiting: dict[asyncio.Future[int], tuple[str, bool]] = {}  # for which key, or prefix, and whether a key
+        self._index: KeyIndex[asyncio.Future[int]] = KeyIndex()
+        self._sets: dict[asyncio.Future[int], Callable[[str], bool]] = {}
         self._seen = int(machine.index)  # changes up to here were looked through
 
     def on_applied(self) -> None:
-        """The state has changed."""
+        """Wake the watches whose keys have changed."""
         first, self._seen = self._seen + 1, int(self._machine.index)
-        if not self._waiting:
+        if not (self._index.exact or self._index.prefixes or self._sets):
             return
         try:
-            changed = {change.key for change in self._machine.history.since(first)}
+            changed = dict.fromkeys(change.key for change in self._machine.history.since(first))
+            woken = [future for key in changed for future in self._index.matching(key)]
+            woken += [future for future, wants in self._sets.items() if any(map(wants, changed))]
         except Compacted:
-            changed = None  # unknown
-        for future, (key, exact) in self._waiting.items():
-            if future.done():
-                continue
-            if changed is None or (key in changed if exact else any(each.startswith(key) for each in changed)):
+            woken = [*self._index.every(), *self._sets]
+        for future in woken:
+            if not future.done():
                 future.set_result(first)
 
     async def wait(self, key: str, exact: bool, timeout_s: float) -> int:
@@ -42,12 +75,24 @@ class Watchers:
         Returns:
             The first revision that has to be looked at.
         """
-        future: asyncio.Future[int] = self._loop.create_future()
-        self._waiting[future] = key, exact
+        self._index.add(key, exact, future := self._loop.create_future())
+        try:
+            return await self._wait(future, timeout_s)
+        finally:
+            self._index.remove(key, exact, future)
+
+    async def wait_any(self, wants: Callable[[str], bool], timeout_s: float) -> int:
+        """Wait like `wait`, for any key that `wants` accepts."""
+        self._sets[future := self._loop.create_future()] = wants
+        try:
+            return await self._wait(future, timeout_s)
+        finally:
+            del self._sets[future]
+
+    async def _wait(self, future: "asyncio.Future[int]", timeout_s: float) -> int:
         try:
             async with asyncio.timeout(timeout_s):
                 return await future
         except TimeoutError:
-            return self._seen + 1
-        finally:
-            del self._waiting[future]
+            # A change may have come in the same pass as the timeout.
+            return self._seen + 1 if future.cancelled() else future.result()

@@ -30,6 +30,7 @@ __all__ = (
     "Questions",
     "Until",
     "WatchFor",
+    "WatchSet",
     "decode",
     "encode",
 )
@@ -50,6 +51,14 @@ class QuestionKind(enum.IntEnum):
     COPY = 7  # an encoded `CopyFor`
 
 
+class WatchSet(msgspec.Struct, frozen=True, array_like=True):
+    """The keys and prefixes of several watches, and the time to wait for a change of any."""
+
+    keys: tuple[str, ...]
+    prefixes: tuple[str, ...]
+    wait_s: float
+
+
 class WatchFor(msgspec.Struct, frozen=True, array_like=True):
     """Which changes are wanted.
 
@@ -58,12 +67,14 @@ class WatchFor(msgspec.Struct, frozen=True, array_like=True):
         prefix: Which of both.
         since: The first revision of interest; 0: from now on.
         wait_s: How long to wait for one, if there is none.
+        instead: Replaces `key`, `prefix` and `wait_s`. A node of an earlier release ignores it.
     """
 
     key: str
     prefix: bool
     since: int
     wait_s: float
+    instead: WatchSet | None = None
 
 
 class Changes(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -71,11 +82,13 @@ class Changes(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
     Attributes:
         compacted: The oldest revision that is still known, if that asked for is not any more; else 0.
+        is_of_set: Whether these are the changes for `WatchFor.instead`.
     """
 
     changes: tuple[KeyChange, ...]
     next: int
     compacted: int = 0
+    is_of_set: bool = False
 
 
 class CopyFor(msgspec.Struct, frozen=True, array_like=True):

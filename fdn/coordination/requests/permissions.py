@@ -45,6 +45,8 @@ def _acts(question: Question) -> Iterator[tuple[str, str]]:
     elif question.about is QuestionKind.WATCH:
         watched = _watches.decode(question.body)
         yield "read", _keys(watched.key, watched.prefix)
+        if watched.instead is not None:
+            yield from (("read", key) for key in (*watched.instead.keys, *map(beginning, watched.instead.prefixes)))
     elif question.about is QuestionKind.LINE:
         line = _lines.decode(question.body)
         yield "hold", f"{line.kind.value}/{line.name or '>'}"

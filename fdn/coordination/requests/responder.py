@@ -27,6 +27,7 @@ from fdn.coordination.requests.messages import (
     QuestionKind,
     Until,
     WatchFor,
+    WatchSet,
 )
 from fdn.errors import BadRequest, Error, NotLeader, Overloaded, to_wire
 
@@ -155,6 +156,8 @@ class Responder:
     async def _watch(self, wanted: WatchFor) -> Changes:
         machine = self._group.machine
         since = wanted.since or machine.index + 1
+        if wanted.instead is not None:
+            return await self._watch_set(wanted.instead, since)
         gives_up_at = self._loop.time() + _bounded(wanted.wait_s)
         while True:
             try:
@@ -168,6 +171,23 @@ class Responder:
             if left <= 0:
                 return Changes((), since)
             since = max(since, await self._watchers.wait(wanted.key, not wanted.prefix, left))
+
+    async def _watch_set(self, wanted: WatchSet, since: int) -> Changes:
+        machine, keys = self._group.machine, frozenset(wanted.keys)
+
+        def wants(key: str) -> bool:
+            return key in keys or key.startswith(wanted.prefixes)
+
+        def read() -> list[KeyChange]:
+            return [change for change in machine.history.since(since) if wants(change.key)]
+
+        try:
+            if not (found := read()):
+                since = max(since, await self._watchers.wait_any(wants, _bounded(wanted.wait_s)))
+                found = read()
+        except Compacted as error:
+            return Changes((), error.oldest, error.oldest)
+        return msgspec.structs.replace(cut(found, max(machine.index, since - 1)), is_of_set=True)
 
     def _tell(
         self,

@@ -16,7 +16,8 @@ class ActorSettings:
 
     # This node's share of the actors, relative to the weights of the other nodes.
     weight: int = within(1, 1, 1000)
-    # Actors in this node's memory. A call that would start one more fails with `Overloaded`.
+    # Actors in this node's memory. At the limit, an idle saved actor leaves for a new one.
+    # Without such an actor, the call fails with `Overloaded`. Running alarms take at most half of the limit.
     active_max: int = within(100_000, 1, 10_000_000)
     # Unanswered calls of one actor, unless its class sets `mailbox_max`. Further calls fail with `Overloaded`.
     mailbox_max: int = within(1000, 1, 100_000)

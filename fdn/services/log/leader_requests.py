@@ -225,12 +225,16 @@ class LeaderRequests:
     def _stand(self, entry: _OpenRequest, former: str) -> None:
         self._standing.get(former, set()).discard(entry.message.number)
         if entry.node:
+            # The first renewal comes soon: it also ends the requests of this node's former process.
+            self._renew_within(RENEW_S if entry.node in self._standing else _REFUSED_S)
             self._standing.setdefault(entry.node, set()).add(entry.message.number)
-            self._renew_later()
 
-    def _renew_later(self) -> None:
-        if self._renewing is None and self._ticks_at > -math.inf:
-            self._renewing = self._loop.call_later(RENEW_S, self._renew, context=contextvars.Context())
+    def _renew_within(self, seconds: float) -> None:
+        at = self._loop.time() + seconds
+        if self._ticks_at > -math.inf and (self._renewing is None or at < self._renewing.when()):
+            if self._renewing is not None:
+                self._renewing.cancel()
+            self._renewing = self._loop.call_at(at, self._renew, context=contextvars.Context())
 
     def _renew(self) -> None:
         self._renewing = None
@@ -238,9 +242,9 @@ class LeaderRequests:
             self._on_renewed(node, frozenset(), sorted(numbers))
         self._standing = {node: numbers for node, numbers in self._standing.items() if numbers}
         self._renewals = {self.next_number(): (node, frozenset(it)) for node, it in self._standing.items()}
-        for number, (node, numbers) in self._renewals.items():
+        for number, (node, numbers) in list(self._renewals.items()):
             self._send_renewal(node, LeaderRequest("", number, RENEW, msgspec.Raw(_encode(sorted(numbers)))))
-            self._renew_later()
+            self._renew_within(RENEW_S)
 
     def _on_renewed(self, node: str, listed: frozenset[int], missing: list[int]) -> None:
         confirmed = listed.difference(missing)

@@ -103,6 +103,7 @@ class TaskLeader:
         self._greeted_at = self._loop.time() + _GREETING_S * (table.epoch > 1)
         self._warned: set[tuple[str, str]] = set()  # a name, and the option that the warning was about
         self.began_at = self._turned_at = wall()
+        self._wake()  # stored timers and limits may be due
 
     def answer(self, sender: str, request: bytes) -> "asyncio.Future[bytes]":
         """Apply a request at once, and return the future of its answer."""

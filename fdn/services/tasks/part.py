@@ -325,7 +325,8 @@ class TasksPart(Part):
         if not await self._exists():
             return TaskPage()
         cursors, found = dict.fromkeys(numbers, request.before), dict[str, TaskInfo]()
-        ends_at = self.kernel.loop.time() + _LIST_S
+        now = asyncio.get_running_loop().time
+        ends_at = now() + _LIST_S
 
         async def read_page(number: int) -> None:
             message = messages.ScanTasks(request.name, msgspec.structs.replace(request, before=cursors.pop(number)))
@@ -338,7 +339,7 @@ class TasksPart(Part):
             await _all_of(map(read_page, numbers))
             edge = max(cursors.values(), default="")
             merged = sorted((it for it in found if it >= edge), reverse=True)[: request.limit]
-            if len(merged) == request.limit or not edge or rounds == _LIST_ROUNDS or self.kernel.loop.time() > ends_at:
+            if len(merged) == request.limit or not edge or rounds == _LIST_ROUNDS or now() > ends_at:
                 break
             numbers = [max(cursors, key=cursors.__getitem__)]
         return TaskPage([found[it] for it in merged], merged[-1] if len(merged) == request.limit else edge)

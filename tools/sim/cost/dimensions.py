@@ -169,6 +169,7 @@ async def _overdue_alarms(cluster: Cluster, count: int) -> Operation:
     """The class has no node. Each partition needs an alarm at the small size too."""
     await _actors(cluster, count + 40, cluster.now.timestamp() + 20)
     await cluster.stop("w")
+    await cluster.advance(count / 4)  # the first probe of each actor removes its former holder, with one write
     return _one_task(await _worker(cluster, _task_app(1), "v"))
 
 

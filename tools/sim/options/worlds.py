@@ -215,7 +215,7 @@ class _DirectPart(TasksPart):
         self._settings = TaskSettings()
         self._partitions: Any = types.SimpleNamespace(ask=self._ask)
 
-    async def _ask(self, number: int, tenant: str, request: bytes, timeout: float | None = None) -> bytes:
+    async def _ask(self, number: int, tenant: str, request: bytes, **_: object) -> bytes:
         return await self._world.ask_leader(msgspec.msgpack.decode(request, type=messages.ToTaskLeader))
 
     async def _exists(self) -> bool:

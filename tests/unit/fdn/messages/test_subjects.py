@@ -36,6 +36,23 @@ def test_the_trie_agrees_with_the_rule(patterns: list[str], subject: str):
     assert sorted(trie.matching(subject)) == wanted
 
 
+def plainly_overlaps(one: list[str], other: list[str]) -> bool:
+    if not (one and other):
+        return one == other
+    if ">" in (one[0], other[0]):
+        return True
+    return (one[0] == other[0] or "*" in (one[0], other[0])) and plainly_overlaps(one[1:], other[1:])
+
+
+@given(st.lists(PATTERNS, max_size=12), PATTERNS)
+def test_the_trie_finds_the_patterns_that_share_a_subject(patterns: list[str], asked: str):
+    trie: Patterns[int] = Patterns()
+    for index, pattern in enumerate(patterns):
+        trie.add(pattern, index)
+    wanted = [index for index, it in enumerate(patterns) if plainly_overlaps(it.split("."), asked.split("."))]
+    assert sorted(trie.overlapping(asked)) == wanted
+
+
 @given(st.lists(PATTERNS, max_size=12), st.data())
 def test_what_is_taken_out_leaves_the_trie_as_if_it_had_never_been(patterns: list[str], data: st.DataObject):
     gone = data.draw(st.sets(st.sampled_from(range(len(patterns))))) if patterns else set()

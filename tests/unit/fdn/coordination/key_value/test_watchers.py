@@ -50,7 +50,7 @@ async def test_only_who_waits_for_what_has_changed_is_woken() -> None:
     watchers.on_applied()
     assert [await task for task in (all_, key, part)] == [1, 2, 2]
     assert await other == 3  # in vain, and what was said until then need not be looked at again
-    assert not watchers._waiting
+    assert not watchers._index.every()
 
 
 @virtual

@@ -18,7 +18,7 @@ from fdn.consensus.machine import (
     Put,
     Txn,
 )
-from fdn.coordination.requests.messages import CopyFor, LineFor, Question, QuestionKind, WatchFor
+from fdn.coordination.requests.messages import CopyFor, LineFor, Question, QuestionKind, WatchFor, WatchSet
 from fdn.coordination.requests.permissions import objection
 from fdn.errors import Denied, Error
 
@@ -37,6 +37,11 @@ OF_TXN = [("read", "a"), ("write", "b"), ("write", "c/>"), ("read", "e"), ("writ
         (QuestionKind.READ, Get("a/b"), [("read", "a/b")]),
         (QuestionKind.LOCAL_READ, Get("a/b", True), [("read", "a/>")]),
         (QuestionKind.WATCH, WatchFor("a/", True, 0, 1.0), [("read", "a/>")]),
+        (
+            QuestionKind.WATCH,
+            WatchFor("a", False, 0, 0.0, WatchSet(("b",), ("c/",), 1.0)),
+            [("read", "a"), ("read", "b"), ("read", "c/>")],
+        ),
         (QuestionKind.COPY, CopyFor(7), [("read", ">")]),
         (QuestionKind.LINE, LineFor(ClaimKind.QUEUE, ""), [("hold", "queue/>")]),
         (QuestionKind.RENEW, 7, []),

@@ -1,7 +1,7 @@
 import pytest
 
 from fdn.runtime.diagnostics import facts
-from fdn.runtime.membership.member_facts import clashes, fact_of
+from fdn.runtime.membership.member_facts import MemberReports
 from fdn.topologies.identity import NodeId
 from fdn.topologies.swim import MemberChanged, MemberClaim, Status
 
@@ -10,6 +10,13 @@ A, B = NodeId("a-1"), NodeId("b-1")
 
 def claim(status: Status, node: NodeId = A, name: str = "a") -> MemberClaim:
     return MemberClaim(node, (1, 2), status, name, by=B, reason="why")
+
+
+def fact_of(change):
+    reports = MemberReports({A: change.after})
+    if change.before is not None:
+        reports.facts_of(MemberChanged(A, None, change.before, 0.0), claim(Status.ALIVE, B, "b"))
+    return next(iter(reports.facts_of(change, claim(Status.ALIVE, B, "b"))), None)
 
 
 @pytest.mark.parametrize(
@@ -34,5 +41,7 @@ def test_what_it_was_before_is_told_and_forgetting_is_no_news():
 
 
 def test_a_name_belongs_to_one_living_node():
-    others = [claim(Status.ALIVE), claim(Status.ALIVE, B), claim(Status.DEAD, NodeId("c-1"))]
-    assert clashes(claim(Status.ALIVE), others, 5.0) == [facts.NameClash(5.0, "a", (A, B))]
+    others = [claim(Status.DEAD, NodeId("c-1")), claim(Status.ALIVE, B), claim(Status.ALIVE)]
+    reports, me = MemberReports({it.subject: it for it in others}), claim(Status.ALIVE, NodeId("me-1"), "me")
+    found = [fact for it in others for fact in reports.facts_of(MemberChanged(it.subject, None, it, 5.0), me)]
+    assert [it for it in found if isinstance(it, facts.NameClash)] == [facts.NameClash(5.0, "a", (A, B))]

@@ -1,10 +1,12 @@
 import asyncio
 import random
 
+import msgspec
 import pytest
 
 from fdn.errors import DeadlineExceeded, NotLeader, to_wire
 from fdn.services.log.leader_requests import LeaderRequests
+from fdn.services.log.standing import RENEW_S, StandingRequests
 from fdn.testing import virtual
 
 
@@ -58,3 +60,61 @@ async def test_requests_beyond_the_window_wait_in_order_and_keep_their_deadlines
     last.cancel()
     await asyncio.wait([last])
     assert not len(requests)
+
+
+class Leader:
+    """Holds each standing request, and answers renewals. A leader of an earlier release refuses them."""
+
+    def __init__(self, *, renews=True):
+        self.sent, self.renewals, self.work, self.renews = [], 0, {}, renews
+        self.standing = StandingRequests(asyncio.get_running_loop())
+        self.requests = requests_to({"s": "a"}, self.sent, self.on_renewal)
+
+    def ask(self, answers):
+        message = self.requests.request("s", "", Pull())
+        self.requests.begin("s", message, 0, answers.append, 30.0)
+        self.work[message.number] = asyncio.Future()
+        self.standing.add("w", message.number, self.work[message.number])
+        return message.number
+
+    def on_renewal(self, node, renewal):
+        self.renewals += 1
+        missing = self.standing.renew("w", msgspec.msgpack.decode(renewal.body))
+        refusal = None if self.renews else to_wire(NotLeader("no such stream"))
+        self.requests.on_answer(node, renewal.number, msgspec.msgpack.encode(missing), refusal)
+
+
+class Pull(msgspec.Struct):
+    stands: bool = True
+
+
+@virtual
+async def test_one_renewal_keeps_all_standing_requests_open():
+    leader, answers = Leader(), []
+    numbers = [leader.ask(answers) for _ in range(100)]
+    await asyncio.sleep(1)
+    leader.sent.clear()
+    await asyncio.sleep(100 * RENEW_S)
+    assert (leader.sent, leader.renewals, answers) == ([], 101, [])
+    assert not any(it.done() for it in leader.work.values())
+
+    leader.work[numbers[0]].set_result(None)  # its answer is lost
+    await asyncio.sleep(RENEW_S)
+    assert leader.sent == ["a"]
+
+
+@virtual
+async def test_a_standing_request_keeps_its_deadline_under_a_leader_of_an_earlier_release():
+    leader, answers = Leader(renews=False), []
+    leader.ask(answers)
+    await asyncio.sleep(31)
+    assert [type(it) for it in answers] == [DeadlineExceeded]
+
+
+@virtual
+async def test_a_leader_drops_the_standing_requests_of_a_silent_member():
+    leader = Leader()
+    work = leader.work[leader.ask([])]
+    leader.requests.close(lambda: DeadlineExceeded("closed"))
+    await asyncio.sleep(3 * RENEW_S)
+    assert work.cancelled()

@@ -18,7 +18,7 @@ NIL = msgspec.Raw(b"\xc0")
             [3, *HEAD, 5, [1, 9], 8, [[10, 2, 4, 0.0, 0, b"", b""]], None, None],
         ),
         (messages.Replicated(*HEAD, round=5, version=3, ends={2: 10}), [4, *HEAD, 5, 3, {2: 10}, 0]),
-        (messages.LeaderRequest(stream="s", number=1, request="info", body=NIL), [5, "s", 1, "info", None]),
+        (messages.LeaderRequest(stream="s", number=1, request="info", body=NIL), [5, "s", 1, "info", None, False]),
         (messages.LeaderAnswer(number=1, body=NIL), [6, 1, None, None]),
         (messages.MessagePiece(number=1, index=0, count=2, data=b"x"), [7, 1, 0, 2, b"x"]),
     ],

@@ -1,0 +1,83 @@
+"""Alarms get a share of a node and of a leader, and never all of it."""
+
+import asyncio
+import datetime
+
+import pytest
+
+import fdn
+from fdn.testing import Cluster, until, virtual
+
+
+def shop(rung, slow_s=0.0):
+    app = fdn.App("shop")
+
+    class Ringer:
+        state: int
+        me: fdn.ActorContext
+
+        async def set(self, at: datetime.datetime) -> None:
+            self.state += 1
+            self.me.alarm(self.ring, at=at)
+
+        async def count(self) -> int:
+            return self.state
+
+    @app.actor("cart")
+    class Cart(Ringer):
+        async def ring(self) -> None:
+            await asyncio.sleep(slow_s)
+            rung.append("cart")
+
+    @app.actor("auction")
+    class Auction(Ringer):
+        async def ring(self) -> None:
+            rung.append("auction")
+
+    return app, Cart, Auction
+
+
+@virtual
+async def test_idle_actors_make_room_for_alarms_and_calls():
+    app, cart, auction = shop(rung := [])
+    async with Cluster(1, app=app, parts={"actors": {"active_max": 10}}) as cluster:
+        due = cluster.now + datetime.timedelta(seconds=20)
+        for key in range(60):
+            await cluster[0].actor(cart, key).set(due)
+        await until(lambda: len(rung) == 60)
+        assert await cluster[0].actor(auction, 1).count() == 0
+        assert [await cluster[0].actor(cart, key).count() for key in range(60)] == [1] * 60
+
+
+@virtual
+async def test_an_actor_without_saved_state_never_makes_room():
+    app = fdn.App("shop")
+
+    @app.actor("counter")
+    class Counter:
+        total = 0
+
+        async def add(self) -> int:
+            self.total += 1
+            return self.total
+
+    async with Cluster(1, app=app, parts={"actors": {"active_max": 2}}) as cluster:
+        assert [await cluster[0].actor(Counter, key).add() for key in (0, 1)] == [1, 1]
+        with pytest.raises(fdn.Overloaded):
+            await cluster[0].actor(Counter, 2).add()
+        assert [await cluster[0].actor(Counter, key).add() for key in (0, 1)] == [2, 2]
+
+
+@virtual
+async def test_slow_alarms_of_one_class_leave_slots_to_another(monkeypatch):
+    monkeypatch.setattr("fdn.services.actors.alarms._SLOTS", 2)
+    monkeypatch.setattr("fdn.services.actors.alarms._SLOTS_MIN", 1)
+    app, cart, auction = shop(rung := [], slow_s=20)
+    async with Cluster(1, app=app) as cluster:
+        due = cluster.now + datetime.timedelta(seconds=10)
+        await asyncio.gather(*(cluster[0].actor(cart, key).set(due) for key in range(80)))
+        later = due + datetime.timedelta(seconds=2)
+        await asyncio.gather(*(cluster[0].actor(auction, key).set(later) for key in range(8)))
+        await cluster.advance((later - cluster.now).total_seconds() + 2)
+        assert rung == ["auction"] * 8
+        await until(lambda: len(rung) == 88, "all alarms ring", 400)
