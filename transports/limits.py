@@ -51,6 +51,7 @@ class Limits:
         heartbeat_stalled_s: Seconds without any answer after which a data or events connection is dropped. libzmq stops
             reading, pongs too, while a receiver whose user code is wedged has a full queue; this must exceed the
             longest such stall that is to be survived.
+        gossip_slowness: Multiplies the times of a gossip dialler's pings. The failure detector watches its peer too.
         connect_timeout_s: Seconds that a dial may wait for TCP to connect, name resolution included.
         handshake_timeout_s: Seconds that a peer may take for the ZMTP handshake once TCP is connected.
         introduction_s: Seconds that a peer connected to a listener may take to identify itself (see `Listener.admit`);
@@ -102,6 +103,7 @@ class Limits:
     heartbeat_interval_s: float = 1.0
     heartbeat_timeout_s: float = 5.0
     heartbeat_stalled_s: float = 30.0
+    gossip_slowness: float = 1.0
     connect_timeout_s: float = 3.0
     handshake_timeout_s: float = 3.0
     introduction_s: float = math.inf

@@ -27,6 +27,8 @@ _STARVED_QUIET_S: Final = 8.0  # without a new joiner, after which the load is n
 _STRAGGLER_S: Final = 1.0  # without a new joiner, once the load has fallen
 _UNREADY_S: Final = 5.0  # after an overloaded moment, while a joiner must redial: a second batch would wait far longer
 _STARVED_HOLD_S: Final = 80.0
+_LARGE_BATCH: Final = 40  # joiners, from which a batch waits for as long as others keep coming
+_QUIET_S_EACH: Final = 0.0125  # without a new joiner, for each joiner of a large batch
 
 
 class Crowd:
@@ -95,8 +97,11 @@ class Admission:
         """When to call `take`; infinite while no joiner waits."""
         if not self.claims:
             return math.inf
-        due_at = self._first_at + self._hold_s
-        if is_ready := len(self._ready) == len(self.claims):
+        due_at, is_ready = self._first_at + self._hold_s, len(self._ready) == len(self.claims)
+        if len(self.claims) >= _LARGE_BATCH:  # a second batch would cost every member far more than the wait
+            quiet_s = min(_QUIET_S_EACH * len(self.claims) * (1 if is_ready else 3), _STARVED_QUIET_S)
+            due_at = min(self._last_at + quiet_s, self._first_at + _STARVED_HOLD_S)
+        elif is_ready:
             due_at = min(due_at, self._last_at + self._quiet_s)
         # Each batch keeps all members busy, and the joiners that have yet to start need those processors.
         starved_until = min(self.starved_at + _RECOVERY_S, self._last_at + _STARVED_QUIET_S)

@@ -54,7 +54,8 @@ def _heartbeats(kind: int, channel: Channel, limits: Limits) -> tuple[float, flo
     if channel.carries_payloads:
         return interval_s, limits.heartbeat_stalled_s, limits.heartbeat_stalled_s
     if kind == zmq.DEALER:
-        return 2 * interval_s, timeout_s - interval_s, timeout_s + interval_s
+        factor = limits.gossip_slowness if channel is Channel.GOSSIP else 1.0
+        return factor * 2 * interval_s, factor * (timeout_s - interval_s), factor * (timeout_s + interval_s)
     if channel is Channel.GOSSIP:  # it has no clients, so its pings only free descriptors
         return limits.heartbeat_stalled_s, timeout_s, 0.0
     return interval_s, timeout_s, timeout_s

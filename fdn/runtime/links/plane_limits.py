@@ -8,6 +8,8 @@ from fdn.transports.limits import FRAME_SLACK_BYTES, Limits
 
 __all__ = ("control_limits", "data_limits")
 
+_WAN_SLOWNESS = 5.0  # as that preset's probes
+
 
 def data_limits(settings: Settings) -> Limits:
     """Return the limits of the data plane's transport."""
@@ -25,6 +27,7 @@ def data_limits(settings: Settings) -> Limits:
         strangers_max=links.strangers_max,
         flood_per_s=links.flood_per_s,
         unread_bytes_max=links.unread_bytes_max,
+        gossip_slowness=_WAN_SLOWNESS if settings.pace == "wan" else 1.0,
     )
 
 
