@@ -35,7 +35,7 @@ The driver's duties, in order:
 import dataclasses
 import math
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from typing import Final, assert_never
 
 import msgspec
@@ -82,6 +82,7 @@ __all__ = (
     "Version",
     "decode",
     "encode",
+    "in_messages",
 )
 
 Version = tuple[int, int]  # (boot generation, counter), compared as a tuple
@@ -96,7 +97,7 @@ _STARVED_BATCH_S: Final = 1.5
 _LISTED_MAX: Final = 128  # in a cluster up to this size differences are found in one step, for 60 bytes a node
 
 
-class Record(msgspec.Struct, frozen=True):
+class Record(msgspec.Struct, frozen=True, gc=False):
     """What one node says of itself."""
 
     owner: NodeId
@@ -287,19 +288,10 @@ class Records:
         own = self._replica.get(self._me.encode())
         return None if own is None else Entries((own,))
 
-    def snapshot(self, owners: Iterable[NodeId] | None, bytes_max: int) -> list[Message]:
+    def snapshot(self, owners: Iterable[NodeId] | None, bytes_max: int, but: Container[bytes] = ()) -> list[Message]:
         """Return the records of `owners`, or all records, in messages of about `bytes_max` at most."""
-        parts: list[list[VersionedEntry]] = []
-        room = 0
-        for owner in self._held if owners is None else owners:
-            if (entry := self._replica.get(owner.encode())) is not None:
-                size = len(entry.key) + len(entry.value) + _ENTRY_BYTES
-                if size > room:
-                    parts.append([])
-                    room = bytes_max
-                parts[-1].append(entry)
-                room -= size
-        return [Entries(tuple(part)) for part in parts]
+        keys = (owner.encode() for owner in (self._held if owners is None else owners))
+        return in_messages(filter(None, (self._replica.get(key) for key in keys if key not in but)), bytes_max)
 
     def stats(self) -> RecordsStats:
         replica = self._replica.stats()
@@ -424,7 +416,9 @@ class Records:
     def _on_peer_alive(self, peer: NodeId) -> None:
         record = self._forget(peer)
         self._alive[peer] = None
-        if self._replica.next_deadline() is None:  # otherwise the next round chooses
+        if self._replica.next_deadline() is None and (
+            self._peers or self._broadcasts
+        ):  # otherwise the next round chooses
             self._choose_partners()
         if record is not None:
             self._take(peer, (VersionedEntry(peer.encode(), record.version, record.payload),))
@@ -553,6 +547,20 @@ class Records:
                     self._out.append(RecordChanged(owner, entry.version, entry.value))
                 case _:
                     assert_never(effect)
+
+
+def in_messages(entries: Iterable[VersionedEntry], bytes_max: int) -> list[Message]:
+    """Pack records into messages of about `bytes_max` at most."""
+    parts: list[list[VersionedEntry]] = []
+    room = 0
+    for entry in entries:
+        size = len(entry.key) + len(entry.value) + _ENTRY_BYTES
+        if size > room:
+            parts.append([])
+            room = bytes_max
+        parts[-1].append(entry)
+        room -= size
+    return [Entries(tuple(part)) for part in parts]
 
 
 def _size(record: Record | None) -> int:

@@ -38,6 +38,7 @@ from fdn.topologies.swim import (
     MemberClaim,
     Met,
     Neighbours,
+    Previewed,
     Received,
     Refuted,
     Send,
@@ -250,7 +251,7 @@ class Member:
                     self._send(peer, message)
                 case MemberChanged():
                     self._on_changed(effect)
-                case Admitted():
+                case Admitted() | Previewed():
                     raise AssertionError("no node of this model greets as a newcomer")
                 case Refuted(me):
                     self._process.note("refutes", *me.incarnation)

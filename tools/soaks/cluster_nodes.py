@@ -15,6 +15,7 @@ __all__ = ("TASK_NAMES", "Crowd", "app", "level", "square")
 
 TASK_NAMES: Final = tuple(f"square{number}" for number in range(50))
 _TASK_S: Final = 0.2
+_SWITCH_S: Final = 0.1  # each thread that waits for the shared interpreter lock wakes this often
 _PAUSE_S: Final = 0.5  # between two reports
 _QUIET_S: Final = 8.0  # after a change, until the views surely show it; then the reporter sleeps
 
@@ -62,6 +63,8 @@ class _Changes(logging.Handler):
 async def _serve(plan: dict[str, Any]) -> None:
     changes = _Changes()
     logging.getLogger("fdn").addHandler(changes)
+    if len(plan["nodes"]) > 1:
+        sys.setswitchinterval(_SWITCH_S)
     nodes = [fdn.Node(*[app] * plan["features"], **settings) for settings in plan["nodes"]]
     await asyncio.gather(*(node.start() for node in nodes))
     former_known: list[tuple[fdn.Member, ...]] = []

@@ -30,7 +30,7 @@ Version = tuple[int, int]  # compared as a tuple; each writer raises it, for exa
 _PART_MAX: Final = 2**63 - 1
 
 
-class VersionedEntry(msgspec.Struct, frozen=True, array_like=True):
+class VersionedEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """One key, its version and value."""
 
     key: bytes

@@ -8,6 +8,7 @@ import math
 from typing import Final
 
 from fdn.topologies.identity import NodeId
+from fdn.topologies.sizes import HUGE_MEMBERS
 from fdn.topologies.swim.messages import MemberClaim
 from fdn.topologies.swim.settings import SwimSettings
 
@@ -27,6 +28,9 @@ _STARVED_QUIET_S: Final = 8.0  # without a new joiner, after which the load is n
 _STRAGGLER_S: Final = 1.0  # without a new joiner, once the load has fallen
 _UNREADY_S: Final = 5.0  # after an overloaded moment, while a joiner must redial: a second batch would wait far longer
 _STARVED_HOLD_S: Final = 80.0
+_READING_LOOK_S: Final = 0.5
+_CALM_LOOKS: Final = 3  # in a row that must find free processors
+_READING_S_MAX: Final = 150.0
 _LARGE_BATCH: Final = 40  # joiners, from which a batch waits for as long as others keep coming
 _QUIET_S_EACH: Final = 0.0125  # without a new joiner, for each joiner of a large batch
 
@@ -77,9 +81,13 @@ class Admission:
     The first few joiners wait for nothing. Further joiners form a batch, which closes when no other joiner follows and
     the machine has processors to spare.
 
+    On a starved machine, a huge batch first gets a preview of itself, and goes on waiting while it reads that. A member
+    dials others, and one that has yet to read its list would fetch the list again from each of them.
+
     Attributes:
         claims: The waiting joiners, the earliest first.
         starved_at: When this machine last lacked processors.
+        previewed: The joiners that have the claims of their batch.
     """
 
     def __init__(self, settings: SwimSettings) -> None:
@@ -89,14 +97,16 @@ class Admission:
         self._hold_s = min(_HOLD_INTERVALS * settings.probe_interval_s, _HOLD_S_MAX)
         self.claims: dict[NodeId, MemberClaim] = {}
         self._ready: set[NodeId] = set()
-        self._row = 0
+        self._row = self._calm_looks = 0
+        self.previewed: tuple[NodeId, ...] = ()
+        self._look_at = self._read_by = math.inf
         self._first_at = self._last_at = self.starved_at = -math.inf
 
     @property
     def due_at(self) -> float:
         """When to call `take`; infinite while no joiner waits."""
-        if not self.claims:
-            return math.inf
+        if self.previewed or not self.claims:
+            return self._look_at
         due_at, is_ready = self._first_at + self._hold_s, len(self._ready) == len(self.claims)
         if len(self.claims) >= _LARGE_BATCH:  # a second batch would cost every member far more than the wait
             quiet_s = min(_QUIET_S_EACH * len(self.claims) * (1 if is_ready else 3), _STARVED_QUIET_S)
@@ -130,10 +140,26 @@ class Admission:
         self.claims.pop(peer, None)
         self._ready.discard(peer)
 
+    def preview(self, now: float) -> tuple[MemberClaim, ...]:
+        """Return the batch if it needs a preview now."""
+        if self.previewed or len(self.claims) <= HUGE_MEMBERS or self.starved_at <= self._first_at:
+            return ()
+        self.previewed, self._calm_looks = tuple(self.claims), 0
+        self._look_at, self._read_by = now + _READING_LOOK_S, now + _READING_S_MAX
+        return tuple(self.claims.values())
+
+    def is_reading(self, now: float, *, is_overloaded: bool) -> bool:
+        """Look at the load, and return whether the joiners are still busy with their preview."""
+        self._calm_looks, self._look_at = 0 if is_overloaded else self._calm_looks + 1, now + _READING_LOOK_S
+        return self._calm_looks < _CALM_LOOKS and now < self._read_by
+
     def take(self, now: float) -> list[MemberClaim]:
         """Remove and return the joiners that are ready. Return all if none is, or if the machine has been starved."""
         ready = [claim for peer, claim in self.claims.items() if peer in self._ready]
         batch = ready if ready and self.starved_at <= self._first_at else list(self.claims.values())
+        if self.previewed:
+            batch = [self.claims[peer] for peer in self.previewed if peer in self.claims]
+        self.previewed, self._look_at = (), math.inf
         for claim in batch:
             self.forget(claim.subject)
         self._first_at = now

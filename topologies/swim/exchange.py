@@ -42,7 +42,7 @@ class Exchange:
         claims, size = self._membership.claims(now), self._settings.push_pull_claims_max
         parts = [PushPull(tuple(claims[at : at + size]), reply and at == 0) for at in range(0, len(claims), size)]
         self._sent_at |= dict.fromkeys(peers, now)
-        return [Send(peer, part) for peer in peers for part in parts]
+        return [Send(peer, part) for part in parts for peer in peers]
 
     def answer(self, peer: NodeId, now: float, *, reply: bool) -> list[Send]:
         """Send the list at most once a probe interval: both sides of a meeting ask, and a hostile peer asks often."""

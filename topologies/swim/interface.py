@@ -19,6 +19,7 @@ __all__ = (
     "MemberChanged",
     "Met",
     "Neighbours",
+    "Previewed",
     "Received",
     "Refuted",
     "Send",
@@ -109,7 +110,7 @@ class Send(msgspec.Struct, frozen=True):
     message: Message
 
 
-class MemberChanged(msgspec.Struct, frozen=True):
+class MemberChanged(msgspec.Struct, frozen=True, gc=False):
     """What we believe of another member changed. Accuser and reason are in `after`.
 
     `before` is None for one never heard of, `after` is None for one that is forgotten.
@@ -140,7 +141,13 @@ class Admitted(msgspec.Struct, frozen=True):
     changes: tuple[MemberChanged, ...]  # that make them members; no effects of their own
 
 
-Effect = Send | MemberChanged | Refuted | Admitted
+class Previewed(msgspec.Struct, frozen=True):
+    """These waiting joiners are sent each other's claims next. The driver sends them each other's records."""
+
+    joiners: tuple[NodeId, ...]
+
+
+Effect = Send | MemberChanged | Refuted | Admitted | Previewed
 
 
 @dataclass(frozen=True, slots=True)

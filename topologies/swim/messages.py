@@ -58,7 +58,7 @@ class Status(enum.StrEnum):
     LEFT = "left"  # said goodbye; final for its incarnation
 
 
-class MemberClaim(msgspec.Struct, frozen=True, array_like=True):
+class MemberClaim(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """One statement about one member. SWIM section 4.2; carries the whole identity, so that it stands alone.
 
     Attributes:

@@ -76,6 +76,7 @@ from fdn.topologies.swim.interface import (
     MemberChanged,
     Met,
     Neighbours,
+    Previewed,
     Received,
     Refuted,
     Send,
@@ -287,8 +288,7 @@ class Swim:
                 due = min(due, verdict_at, self._remind_at)
             probe_at = self._prober.next_deadline()
             due = min(due, self._strangers.due_at, due if probe_at is None else probe_at)
-            if self.waiting:
-                due = min(due, self._admission.due_at, self._crowd.announce_at)
+            due = min(due, self._admission.due_at, self._crowd.announce_at if self.waiting else due)
         return None if due == math.inf else due
 
     @property
@@ -550,7 +550,18 @@ class Swim:
             self._send(neighbour, Gossip(tuple(claim for claim in held if claim is not None)))
 
     def _admit(self, now: float) -> None:
-        batch, earlier, self._out = self._admission.take(now), self._out, []
+        admission, size = self._admission, self._settings.push_pull_claims_max
+        if claims := admission.preview(now):
+            parts = [Gossip(claims[at : at + size], is_told=True) for at in range(0, len(claims), size)]
+            self._out.append(Previewed(admission.previewed))
+            self._out += [Send(peer, part) for part in parts for peer in admission.previewed]
+            return
+        if (has_preview := bool(admission.previewed)) and admission.is_reading(
+            now, is_overloaded=self._is_overloaded()
+        ):
+            return
+        batch, earlier, self._out = admission.take(now), self._out, []
+        rest = self._exchange.push(*(it.subject for it in batch), now=now, reply=False) if has_preview else None
         self._is_broadcast = True
         for claim in batch:
             self._apply(claim, self.me.subject, now)
@@ -558,7 +569,7 @@ class Swim:
         changes, self._out = tuple(it for it in self._out if isinstance(it, MemberChanged)), earlier
         if joiners := tuple(claim.subject for claim in batch if self._is_live(claim.subject)):
             self._out.append(Admitted(joiners, changes))
-            self._out += self._exchange.push(*joiners, now=now, reply=False)
+            self._out += rest or self._exchange.push(*joiners, now=now, reply=False)
 
     def _on_leave(self, reason: str) -> None:
         if self._left:

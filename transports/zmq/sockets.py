@@ -12,6 +12,8 @@ from fdn.transports.parcel import Buffer
 
 __all__ = ("make_socket", "milliseconds", "read_message", "send_message")
 
+_ACCEPT_QUEUE = 4096  # a crowd dials its seed at once, and libzmq's 100 would drop most attempts
+
 # Below this a copy is cheaper than keeping libzmq's message alive.
 _COPY_BYTES_MAX = 32 * 1024
 # The copy threshold for sending. It is higher than for receiving, because a thread of pyzmq is woken for each buffer
@@ -29,6 +31,7 @@ def make_socket(
     """
     socket = context.socket(kind)
     socket.set(zmq.LINGER, 0)
+    socket.set(zmq.BACKLOG, _ACCEPT_QUEUE)
     socket.set(zmq.SNDHWM, limits.send_hwm)
     # libzmq (4.3.5) aborts the whole process when it has stopped reading a connection because the queue behind it is
     # full, that connection breaks, and a ping is due on it or lies in what was read: "Assertion failed: !_io_error". A

@@ -90,7 +90,9 @@ class ControlLinks:
         publish: Callable[[Fact], None],
         owner: LinksOwner,
         is_patient: Callable[[], bool] = bool,
+        has_joiners: Callable[[], bool] = bool,
     ) -> None:
+        self._has_joiners = has_joiners
         self._is_patient = is_patient
         self._transport = transport
         self._greeter = greeter
@@ -311,6 +313,11 @@ class ControlLinks:
         """Whether a link to that node should be open and is not, though it was, or was tried."""
         links = (self._links.get((node, channel)) for channel in self._kept_channels(node))
         return node in self._wanted and any(link and link.connection is None and link.losses for link in links)
+
+    @property
+    def count(self) -> int:
+        """The number of links, open or not."""
+        return len(self._links)
 
     def open_to(self, feature: str) -> list[str]:
         """Return the peers that support a feature and have open links on both channels."""
@@ -564,7 +571,7 @@ class ControlLinks:
         """
         self._sweeper = None
         self._skipped_sweeps = (self._skipped_sweeps + 1) % CROWD_PATIENCE if self._is_patient() else 0
-        for link, sent_before in [] if self._skipped_sweeps else list(self._passing.items()):
+        for link, sent_before in [] if self._skipped_sweeps or self._has_joiners() else list(self._passing.items()):
             sent = -1 if link.connection is None else link.connection.stats().messages_sent
             if link.connection is not None and sent == sent_before:
                 self._let_go(link, "not needed")

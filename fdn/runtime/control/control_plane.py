@@ -7,6 +7,7 @@ one core's effects are another's inputs. It publishes immutable views of the clu
 import asyncio
 import functools
 import logging
+import math
 import random
 from collections.abc import Callable, Collection
 from typing import Any, assert_never
@@ -68,6 +69,7 @@ _EVIDENCE = {
 }
 _RECORDS_SLACK_S = 1.0  # for which an anti-entropy round waits for the timer of a probe
 _CHORES_WAIT_S = 2.0  # after a death on a starved machine, until anti-entropy and dials to the dead go on
+_ROUTES_PAUSE_S = 0.5
 _READ_S_MAX = 0.1  # to read what arrived during a stall of this loop, before any peer is accused
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -124,6 +126,7 @@ class ControlPlane:
             publish=self.fact,
             owner=self,
             is_patient=self._is_patient,
+            has_joiners=lambda: self._swim is not None and bool(self._swim.waiting),
         )
         make_link = functools.partial(Link, transport=transport, settings=settings.links, loop=loop, rng=rng)
         self.duplicates = DuplicateWatch(greeter, loop, make_link)
@@ -160,7 +163,7 @@ class ControlPlane:
         self._cut_off = CutOffNotices(lambda: self.links.send_clients(Envelope(Kind.CORE, "fdn.cut_off")))
         self._malformed = self._unknown_kinds = 0
         self._load_due_at = loop.time()
-        self._closed = self._is_in_touch = self._is_newcomer = self._was_overloaded = False
+        self._closed = self._is_in_touch = self._is_newcomer = self._was_overloaded = self._tells_routes = False
 
     # -- life cycle
 
@@ -408,6 +411,7 @@ class ControlPlane:
         if identity.endpoints and not lives_elsewhere(identity, self._claims.get(NodeId(identity.node))):
             if self._swim is not None and self._records is not None and self._joiner.is_newcomer:
                 self._swim.is_joining = True
+                self._driven[RECORDS].waits_until = math.inf  # its rounds would dial other joiners
                 is_new = (
                     identity.node not in self._claims and identity.node != self._identity.node
                 )  # `join` may list it
@@ -462,7 +466,20 @@ class ControlPlane:
         if not (was_in_touch and self._is_in_touch):  # with a linked neighbour, no other link shows in a view
             self._changed = None
             self._views.request()
-        self.routes.on_links(self.links)
+        self._tell_routes_soon()
+
+    def _tell_routes_soon(self) -> None:
+        """A seed's links change by the thousand, and each telling visits them all."""
+
+        def tell() -> None:
+            self._tells_routes = False
+            self.routes.on_links(self.links)
+
+        if self.links.count < HUGE_MEMBERS:
+            self.routes.on_links(self.links)
+        elif not self._tells_routes:
+            self._tells_routes = True
+            self._loop.call_later(_ROUTES_PAUSE_S, tell)
 
     # -- the driver
 
@@ -524,6 +541,7 @@ class ControlPlane:
     def _end_joining(self) -> None:
         if self._swim is not None and self.overlays is not None and not self._joiner.is_newcomer:
             self._swim.is_joining = False
+            self._driven[RECORDS].waits_until = self._loop.time()
             self.overlays.on_joined()
 
     def _pass_to_layers(self, sender: NodeId, protocol: str, body: msgspec.Raw | bytearray) -> bool:
@@ -549,7 +567,8 @@ class ControlPlane:
             self._has_news = False
             self._reports.flush()
             self.advising.on_news()
-        self._views.publish_if_due(len(self._claims))
+        if not (self._is_newcomer and len(self._claims) > HUGE_MEMBERS):  # each part of a preview would cost a view
+            self._views.publish_if_due(len(self._claims))
         self._joiner.check_settled()
 
     def _publish_view(self) -> None:
@@ -575,12 +594,15 @@ class ControlPlane:
         return min(lag_s, _READ_S_MAX)
 
     def _on_swim(self, effect: swim.Effect) -> None:
+        assert self._admitting is not None
         match effect:
             case swim.Send(peer, message):
                 if message is not self._encoded[0]:
                     self._encoded = message, swim.encode(message)
-                is_joiner = self._admitting is not None and self._admitting.is_recent(peer, self._loop.time())
+                is_joiner = peer not in self._claims or self._admitting.is_recent(peer, self._loop.time())
                 self.send_core(peer, SWIM, self._encoded[1], is_whole=is_joiner)
+            case swim.Previewed(joiners):
+                self._admitting.preview(joiners)
             case swim.Admitted():
                 self._on_admitted(effect)
             case swim.MemberChanged():

@@ -171,7 +171,7 @@ class CorePump:
 
     def _due(self, driven: Driven[Any]) -> float | None:
         due = driven.core.next_deadline()
-        return due if due is None else max(due, driven.waits_until)
+        return None if due is None or driven.waits_until == math.inf else max(due, driven.waits_until)
 
     def _cancel_timer(self) -> None:
         if self._timer is not None:

@@ -40,6 +40,7 @@ class Admitting:
         self._send = send
         self._broadcast = broadcast
         self._waiting: dict[NodeId, Entries] = {}
+        self._previewed: set[bytes] = set()  # the keys of the records that the waiting batch has
         self._recent: dict[NodeId, float] = {}  # when each joiner was admitted
 
     def hold(self, joiner: NodeId, message: Message, waiting: Collection[NodeId]) -> None:
@@ -58,12 +59,21 @@ class Admitting:
         """Whether this member has just joined in one of this node's batches."""
         return node in self._recent and now - self._recent[node] < _RECENT_S
 
+    def preview(self, joiners: Sequence[NodeId]) -> None:
+        """Send waiting joiners each other's records."""
+        entries = [self._waiting[node].entries[0] for node in joiners if node in self._waiting]
+        self._previewed = {entry.key for entry in entries}
+        self._send_records(joiners, records.in_messages(entries, _BODY_BYTES_MAX))
+
+    def _send_records(self, joiners: Sequence[NodeId], messages: Sequence[Message]) -> None:
+        for body in map(records.encode, messages):
+            for joiner in joiners:
+                self._send(joiner, RECORDS, body)
+
     def on_admitted(self, joiners: Sequence[NodeId], now: float) -> None:
         """Send the records first, so that a receiver knows what a member serves when it learns of the member."""
-        snapshot = [records.encode(message) for message in self._held.snapshot(None, _BODY_BYTES_MAX)]
-        for joiner in joiners:
-            for body in snapshot:
-                self._send(joiner, RECORDS, body)
+        sent, self._previewed = self._previewed, set()
+        self._send_records(joiners, self._held.snapshot(None, _BODY_BYTES_MAX, but=sent))
         news = [(RECORDS, records.encode(message)) for message in self._held.snapshot(joiners, _BODY_BYTES_MAX)]
         news += [(SWIM, body) for body in _told([self._claims[joiner] for joiner in joiners])]
         self._recent = {node: at for node, at in self._recent.items() if now - at < _RECENT_S}

@@ -20,7 +20,7 @@ from fdn.transports.wire.handshake import Identity, Refused
 __all__ = ("Joiner",)
 
 _log = logging.getLogger("fdn.runtime.control_plane")
-_SLOW_SEED_S_MAX = 120.0  # longer than a starved seed holds a batch
+_SLOW_SEED_S_MAX = 300.0  # longer than a starved seed holds a batch
 
 
 class Joiner:

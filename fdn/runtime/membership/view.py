@@ -78,7 +78,7 @@ class Standing(msgspec.Struct, frozen=True, omit_defaults=True):
     restored_at: int = 0
 
 
-class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
+class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """The gossiped record of one node: versioned, newest wins.
 
     Attributes:
@@ -102,7 +102,7 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     adapts: bool = False
 
 
-class Member(msgspec.Struct, frozen=True):
+class Member(msgspec.Struct, frozen=True, gc=False):
     """A cluster member, as one node sees it.
 
     Attributes:
