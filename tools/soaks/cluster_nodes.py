@@ -67,17 +67,17 @@ async def _serve(plan: dict[str, Any]) -> None:
         sys.setswitchinterval(_SWITCH_S)
     nodes = [fdn.Node(*[app] * plan["features"], **settings) for settings in plan["nodes"]]
     await asyncio.gather(*(node.start() for node in nodes))
-    former_known: list[tuple[fdn.Member, ...]] = []
-    is_whole, quiet_s, former_text = False, 0.0, ""
+    known: list[tuple[fdn.Member, ...]] = [()] * len(nodes)
+    seen, whole, quiet_s, former_text = [0] * len(nodes), [False] * len(nodes), 0.0, ""
     while True:
-        known = [node.members() for node in nodes]
-        if known != former_known or changes.happened.is_set():
-            former_known = known
-            views = [[member for member in members if member.status in ("alive", "suspect")] for members in known]
-            is_whole = all(member.reachable and member.pid for view in views for member in view)
-            report = {"endpoint": nodes[0].endpoint, "seen": [len(view) for view in views], "whole": is_whole}
-            if (text := json.dumps(report | changes.counts)) != former_text:
-                print(former_text := text, flush=True)
+        for index, node in enumerate(nodes):
+            if (members := node.members()) is not known[index]:
+                view = [member for member in members if member.status in ("alive", "suspect")]
+                known[index], seen[index] = members, len(view)
+                whole[index] = all(member.reachable and member.pid for member in view)
+        report = {"endpoint": nodes[0].endpoint, "seen": seen, "whole": (is_whole := all(whole))}
+        if (text := json.dumps(report | changes.counts)) != former_text:
+            print(former_text := text, flush=True)
         if is_whole and quiet_s >= _QUIET_S:
             await changes.happened.wait()
         quiet_s = 0.0 if changes.happened.is_set() else quiet_s + _PAUSE_S
