@@ -207,8 +207,8 @@ async def _run_tasks(
         nonlocal ended
         numbers = range(first, min(first + _WAVE, options.tasks))
         async with window:
-            runs = await client.tasks.submit_many(name, [(number,) for number in numbers])
-            squares = await asyncio.gather(*(it.result(timeout=options.timeout) for it in runs))
+            ids = await client.tasks.submit_many(name, [(number,) for number in numbers])
+            squares = await client.tasks.group(name, ids).results(options.timeout)
         ended += sum(square == number * number for number, square in zip(numbers, squares, strict=True))
         result["tasks_lost"] = options.tasks - ended
         if ended >= options.tasks / 5:

@@ -59,6 +59,7 @@ __all__ = ("LogsPart",)
 _log = logging.getLogger("fdn.services.streams.logs")
 _CORE: Final = int(Kind.CORE)
 _RETRY_S: Final = 0.5
+_MANY: Final = 32  # members
 _POLL_S: Final = 0.02
 _PULL_S: Final = 2.0
 _SLOW_KEPT_S: Final = 300.0  # without a write, after which a slow store gets a new chance
@@ -117,6 +118,7 @@ class LogsPart(Part, Generic[Led]):
             self._send,
         )
         self._standing = StandingRequests(self._loop)
+        self._gossiped = 0  # the serial in this node's record
         self._boot = random_bits(53)
         self._disk: StreamDisk | None = None
         self._holder: CopyHolder[Led] | None = None
@@ -390,6 +392,10 @@ class LogsPart(Part, Generic[Led]):
     def _gossip(self) -> None:
         if self._is_started and not self._is_closed:
             record = self._record()
+            if not record.store and record.serial <= self._catch_up.wanted and len(self.kernel.view().members) > _MANY:
+                # Others announce this serial. If each worker did, a new leader would cost a message for each pair.
+                record = msgspec.structs.replace(record, serial=self._gossiped)
+            self._gossiped = record.serial
             self.publish_record(_encode(record) if record.serial or record.planned or record.fault else b"")
             self._review()
 
