@@ -119,8 +119,8 @@ def _spares(folder: Path, count: int) -> Iterator[list[socket.socket]]:
 def _settings(folder: Path, number: int, seed: str, options: argparse.Namespace) -> dict[str, Any]:
     settings: dict[str, Any] = {"name": f"n{number}", "bind": "tcp://127.0.0.1:0", "join": [seed] * bool(seed)}
     settings |= {"preset": options.preset, "topology": options.topology, "join_timeout_s": options.join_timeout}
-    if options.features and number < _STORING:
-        settings["data_dir"] = str(folder / f"n{number}")
+    if options.features:
+        settings |= {"data_dir": str(folder / f"n{number}")} if number < _STORING else {"stateless": True}
     if options.features and not number:
         settings["parts"] = {"dashboard": {"listen": "127.0.0.1:0"}}
     return settings
