@@ -12,7 +12,7 @@ from fdn.topologies.sizes import HUGE_MEMBERS
 from fdn.topologies.swim.messages import MemberClaim
 from fdn.topologies.swim.settings import SwimSettings
 
-__all__ = ("BATCHES_FROM", "Admission", "Crowd")
+__all__ = ("BATCHES_FROM", "PREVIEW_S_MAX", "Admission", "Crowd")
 
 BATCHES_FROM: Final = 12  # other members, from which joiners may have to wait
 _BUSY_INTERVALS: Final = 10.0  # for which a seed's announcement of a crowd, or an overloaded machine, counts
@@ -31,6 +31,7 @@ _STARVED_HOLD_S: Final = 80.0
 _READING_LOOK_S: Final = 0.5
 _CALM_LOOKS: Final = 3  # in a row that must find free processors
 _READING_S_MAX: Final = 150.0
+PREVIEW_S_MAX: Final = _READING_S_MAX + 30  # after which a joiner with a preview asks another member for its list
 _LARGE_BATCH: Final = 40  # joiners, from which a batch waits for as long as others keep coming
 _QUIET_S_EACH: Final = 0.0125  # without a new joiner, for each joiner of a large batch
 

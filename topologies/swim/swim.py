@@ -61,8 +61,9 @@ from typing import assert_never
 import msgspec
 
 from fdn.topologies.identity import NodeId
+from fdn.topologies.sizes import HUGE_MEMBERS
 from fdn.topologies.swim.awareness import Awareness
-from fdn.topologies.swim.crowd import BATCHES_FROM, Crowd
+from fdn.topologies.swim.crowd import BATCHES_FROM, PREVIEW_S_MAX, Crowd
 from fdn.topologies.swim.deaths import REFUSED, Deaths
 from fdn.topologies.swim.exchange import STRETCH_ABOVE, Exchange
 from fdn.topologies.swim.interface import (
@@ -292,6 +293,10 @@ class Swim:
         return None if due == math.inf else due
 
     @property
+    def _has_preview(self) -> bool:
+        return self.is_joining and self._membership.live_count > HUGE_MEMBERS
+
+    @property
     def _left(self) -> bool:
         return self._membership.me.status is Status.LEFT
 
@@ -341,15 +346,16 @@ class Swim:
                 interval_s = self._settings.probe_interval_s
                 self._prober.extend(now, self._settings.crowd_intervals_max * interval_s)
                 self._suspicions.extend(now, interval_s, self._settings.crowd_intervals_max * interval_s)
-            if self.is_joining and (self.is_starved(now) or now < self._crowd.announced_until):
+            if self._has_preview or (self.is_joining and (self.is_starved(now) or now < self._crowd.announced_until)):
                 self._prober.skip_turn(now)  # hundreds of joiners would probe one seed
             self._prober.share(self._neighbours is not None and self._prober.is_large, now)
             probes = self._prober.probes_count
             self._carry_out(self._prober.tick(now), now)
             if self._prober.probes_count > probes and self.is_starved(now):  # silence proves little there anyway
                 self._prober.skip_turn(now + _STARVED_TURNS_SKIPPED * self._settings.probe_interval_s)
+            is_crowded = self._has_preview or self.is_crowded(now)
             successor = self._strangers.take_successor(are_dying=now < self._deaths.many_until)
-            for peer in filter(None, (successor, self._strangers.take_random(now, is_crowded=self.is_crowded(now)))):
+            for peer in filter(None, (successor, self._strangers.take_random(now, is_crowded=is_crowded))):
                 self._carry_out(self._prober.probe_now(peer, now), now)
             if self._suspicions and now >= self._remind_at:
                 self._remind(now)
@@ -734,7 +740,9 @@ class Swim:
 
     def _on_arrival(self, now: float) -> None:
         self._crowd.on_arrival(now)
-        if self.is_crowded(now):  # a member without neighbours may have missed a batch
+        if self._has_preview:  # any other joiner's answer would end the wait
+            self._exchange.due_at = now + PREVIEW_S_MAX
+        elif self.is_crowded(now):  # a member without neighbours may have missed a batch
             settled_at = now + _SETTLED_INTERVALS * self._settings.probe_interval_s
             self._exchange.due_at = min(self._exchange.due_at, settled_at)
 
