@@ -12,6 +12,7 @@ from fdn.topologies.swim import (
     MemberClaim,
     Met,
     Neighbours,
+    Previewed,
     Received,
     Send,
     Starved,
@@ -76,6 +77,32 @@ def test_a_waiting_joiner_is_no_member_until_its_batch():
     admitted, listed = (it for it in seed.handle(Tick(), 0.5) if isinstance(it, Admitted) or it.peer == "late")
     assert (admitted.joiners, [it.subject for it in admitted.changes]) == (("late",), ["late"])
     assert len(listed.message.claims) == 17
+
+
+def test_a_huge_batch_on_a_starved_machine_reads_its_preview_in_silence():
+    load = [True]
+    seed = Swim(claim("seed"), SwimSettings(), random.Random(0), lambda: load[0])
+    joiner = Swim(claim("n200"), SwimSettings(), random.Random(0))
+    joiner.is_joining = True
+    joiner.handle(Met(claim("seed")), 0.0)
+    for number in range(201):
+        seed.handle(Met(claim(f"n{number}"), is_newcomer=number >= 12), 0.0)
+    seed.handle(Starved(), 0.1)
+    steps, asked, joined_at = [], set(), None
+    for now in (number / 2 for number in range(1, 100)):
+        load[0] = now < 40
+        for effect in seed.handle(Tick(), now):
+            if isinstance(effect, Previewed | Admitted):
+                steps.append(type(effect))
+            elif isinstance(effect, Send) and effect.peer == "n200":
+                joiner.handle(Received("seed", effect.message), now)
+                joined_at = now if isinstance(effect.message, PushPull) else joined_at
+        if joined_at:
+            break
+        asked |= {it.peer for it in joiner.handle(Tick(), now) if isinstance(it, Send)}
+    assert (steps, joined_at) == ([Previewed, Admitted], 41.0)
+    assert asked <= {"seed"}
+    assert joiner.members().keys() == seed.members().keys()
 
 
 def test_a_joiner_that_gives_up_is_not_admitted():
