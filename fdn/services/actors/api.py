@@ -88,6 +88,7 @@ class _ActorCaller:
     async def send(self, name: str, method: str, call: ActorCall, timeout_s: float | None) -> bytes:
         port, actor, pause_s = self._port, (name, call.key), 0.005
         gives_up_at, misses = port.steady() + (port.timeout_s if timeout_s is None else timeout_s), 0
+        was_begun = False  # whether an earlier try may have been carried out
         while True:
             if not (holder := self._holders.get(actor)):
                 port.declare_repeated(name)
@@ -97,9 +98,13 @@ class _ActorCaller:
             except Error as error:
                 if call.is_repeated and isinstance(error, Overloaded):  # it says nothing of the earlier copies
                     may_have_run(error).facts["has_copies"] = True
-                if is_lost(error) or isinstance(error, TimeoutError):
+                repeats = is_lost(error)
+                if was_begun:
+                    may_have_run(error)
+                was_begun |= not (error.retryable or isinstance(error, NotFound))
+                if repeats or isinstance(error, TimeoutError):
                     self._holders.pop(actor, None)
-                if not is_lost(error):
+                if not repeats:
                     raise
                 call.is_repeated |= not isinstance(error, NotFound)
                 is_missing = isinstance(error, NotFound) and not holder
@@ -111,7 +116,8 @@ class _ActorCaller:
                 if (timeout_s := gives_up_at - port.steady() - pause_s) <= pause_s:
                     if is_away or (holder and isinstance(error, NotFound)):
                         hint = "its nodes may be restarting; allow more time, or see `fdn members`"
-                        raise Unreachable(f"no running node has the actor class {name!r}", hint=hint) from error
+                        away = Unreachable(f"no running node has the actor class {name!r}", hint=hint)
+                        raise (may_have_run(away) if was_begun else away) from error
                     raise
                 await port.sleep(pause_s)
                 pause_s = min(2 * pause_s, 0.2)

@@ -297,3 +297,22 @@ async def test_many_actors_share_requests_and_one_reply_each_and_lose_nothing_in
         assert {len(it._replies._brief.replies) for it in held} == {1}
         asyncio.get_running_loop().call_later(0.003, cluster.kill, cluster[1])
         assert await asyncio.gather(*(count(key, 3) for key in range(120))) == [[4, 5, 6]] * 120
+
+
+@virtual
+async def test_a_refused_repetition_does_not_deny_the_first_try():
+    app, begun = fdn.App("shop"), asyncio.Event()
+
+    @app.actor("till")
+    class Till:
+        async def charge(self) -> None:
+            begun.set()
+            await asyncio.sleep(1)
+
+    async with Cluster(1, app=app) as cluster:
+        charging = asyncio.ensure_future(cluster.client().actor(Till, 1).charge())
+        await begun.wait()
+        cluster.kill(0)
+        with pytest.raises(fdn.Error) as caught:
+            await charging
+        assert not caught.value.retryable
