@@ -210,7 +210,17 @@ class ConsensusMember:
         return change_before_stop(self._me, known, self._consensus.members)
 
     async def close(self) -> None:
-        """Let go of everything. Idempotent."""
+        """Let go of everything. A close that runs out of time still frees the log for the next start. Idempotent."""
+        try:
+            await self._close()
+        except asyncio.CancelledError:
+            if self.group is not None:
+                self.group.close()
+            if self._thread is not None:
+                self._thread.let_go()
+            raise
+
+    async def _close(self) -> None:
         self._closed = True
         if self._founding_timer is not None:
             self._founding_timer.cancel()

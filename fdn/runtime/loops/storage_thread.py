@@ -75,6 +75,7 @@ class StorageThread(Generic[_Write, _Opened]):
         self._working: asyncio.Future[None] | None = None
         self._own_services: asyncio.TimerHandle | None = None
         self._tidying: asyncio.TimerHandle | None = None
+        self._closing: asyncio.Future[None] | None = None
         self._failed = False
         self._closed = False
 
@@ -135,13 +136,20 @@ class StorageThread(Generic[_Write, _Opened]):
             self._queue.put(None)
             await asyncio.wait([self._working])
         self._closed = True
-        for timer in (self._own_services, self._tidying):
-            if timer is not None:
-                timer.cancel()
         await self._loop.run_in_executor(self._files, lambda: None)
-        await self._loop.run_in_executor(self._log, self._storage.close)
-        self._files.shutdown(wait=False)
-        self._log.shutdown(wait=False)
+        await asyncio.shield(self.let_go())
+
+    def let_go(self) -> "asyncio.Future[None]":
+        """Close the storage behind its queued writes, without waiting. That frees its directory. Idempotent."""
+        if self._closing is None:
+            self._closed, self._linger_s = True, 0.0
+            for timer in filter(None, (self._own_services, self._tidying)):
+                timer.cancel()
+            self._queue.put(None)
+            self._closing = self._loop.run_in_executor(self._log, self._storage.close)
+            self._files.shutdown(wait=False)
+            self._log.shutdown(wait=False)
+        return self._closing
 
     def _give(self, write: _Write | None, then: Callable[[], None]) -> None:
         if self._failed:
@@ -198,7 +206,7 @@ class StorageThread(Generic[_Write, _Opened]):
         error = None if working.cancelled() else working.exception()
         if error is not None:
             self._fail(error)
-        elif self._unreported and not self._queue.empty():
+        elif self._unreported and not self._queue.empty() and self._closing is None:
             self._work()  # it came just then
 
     def _keep_up(self) -> None:
