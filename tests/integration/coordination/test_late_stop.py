@@ -2,7 +2,7 @@
 
 import asyncio
 
-from fdn.coordination.requests.requester import Requester
+from fdn.coordination.requests.voter_probes import VoterProbes
 from fdn.testing import Cluster, virtual
 
 
@@ -11,7 +11,7 @@ async def test_a_node_starts_again_after_its_consensus_has_not_closed_in_time(mo
     async with Cluster(1) as cluster:
         await cluster[0].kv.put("colour", b"red")
         with monkeypatch.context() as patch:
-            patch.setattr(Requester, "close", lambda self: asyncio.Event().wait())
+            patch.setattr(VoterProbes, "close", lambda self: asyncio.Event().wait())
             await cluster.stop(0)
         node = await cluster.start(0)
         assert await node.kv.get("colour") == b"red"
