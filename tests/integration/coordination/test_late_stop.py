@@ -14,4 +14,4 @@ async def test_a_node_starts_again_after_its_consensus_has_not_closed_in_time(mo
             patch.setattr(VoterProbes, "close", lambda self: asyncio.Event().wait())
             await cluster.stop(0)
         node = await cluster.start(0)
-        assert await node.kv.get("colour") == b"red"
+        assert (await node.kv.get("colour")).value == b"red"
