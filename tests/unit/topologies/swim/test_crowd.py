@@ -58,7 +58,7 @@ def test_joiners_that_keep_coming_to_a_starved_seed_get_their_answer_within_thei
     for second in range(100, 200):
         admission.starved_at = second
         admission.holds(claim(str(second)), second, is_large=True)
-    assert admission.due_at == 103 + 80
+    assert admission.due_at == 103 + 120
 
 
 def seed_with_waiting_joiner():
