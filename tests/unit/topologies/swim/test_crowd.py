@@ -55,7 +55,7 @@ def test_a_seed_that_has_been_starved_waits_for_stragglers_and_leaves_none_behin
 
 def test_joiners_that_keep_coming_to_a_starved_seed_get_their_answer_within_their_patience():
     admission = Admission(SwimSettings())
-    for second in range(100, 200):
+    for second in range(100, 240):
         admission.starved_at = second
         admission.holds(claim(str(second)), second, is_large=True)
     assert admission.due_at == 103 + 120
