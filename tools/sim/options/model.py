@@ -81,6 +81,7 @@ class Task:
     errors: int = 0
     has_begun: bool = False
     holds_key: bool = False
+    retried_at: float = -math.inf  # by a retry of many
 
     @property
     def is_fixed(self) -> bool:
@@ -264,6 +265,8 @@ class Model:
 
     def retry_all(self, name: str, state: str, group: str = "") -> int:
         chosen = [it for it in self.names[name].tasks.values() if it.state == state and it.id.startswith(group)]
+        for task in chosen:
+            task.retried_at = self.now
         return sum(self.retry(name, it.id) for it in sorted(chosen, key=lambda it: it.number))
 
     def pause(self, name: str, is_paused: bool) -> bool:
@@ -349,6 +352,8 @@ class Model:
     def _take_turn(self, name: _Name, task: Task, others: list[Task]) -> None:
         """A key has no second turn at one priority while another key could start all the time."""
         key, level = name.key_of(task), self._rank(task)[0]
+        if self.now < task.retried_at + _LATENCY_S:  # a retry of many makes its tasks ready in their order
+            others = [it for it in others if it.retried_at != task.retried_at or it.number < task.number]
         idle = [name.key_of(it) for it in others if name.key_of(it) != key and self._rank(it)[0] <= level]
         name.passed_over = [pair for pair in name.passed_over if pair[0] in idle]
         if any(served == (key, level) for _, served in name.passed_over):
