@@ -336,6 +336,8 @@ class Model:
             raise Difference(f"{title} {id} starts against {limit}")
         options = name.options
         others = [it for it in name.having("waiting") if it is not task and not self._limit(it, is_certain=False)]
+        if self.now < task.retried_at + _LATENCY_S:  # a retry of many makes its tasks ready in their order
+            others = [it for it in others if it.retried_at != task.retried_at or it.number < task.number]
         takes_turns = options.fair or options.ordered or options.key_rate
         for other in others:
             if (not takes_turns or name.key_of(other) == name.key_of(task)) and self._rank(other) < self._rank(task):
@@ -352,8 +354,6 @@ class Model:
     def _take_turn(self, name: _Name, task: Task, others: list[Task]) -> None:
         """A key has no second turn at one priority while another key could start all the time."""
         key, level = name.key_of(task), self._rank(task)[0]
-        if self.now < task.retried_at + _LATENCY_S:  # a retry of many makes its tasks ready in their order
-            others = [it for it in others if it.retried_at != task.retried_at or it.number < task.number]
         idle = [name.key_of(it) for it in others if name.key_of(it) != key and self._rank(it)[0] <= level]
         name.passed_over = [pair for pair in name.passed_over if pair[0] in idle]
         if any(served == (key, level) for _, served in name.passed_over):
