@@ -577,8 +577,6 @@ class ConsensusMember:
     def _after_change(self) -> None:
         if self._closed or self.group is None:
             return
-        if self.group.is_stopped:
-            self.requester.on_lost(self._me)  # watches that wait here move to another holder
         self._stand()
         self.requester.on_leader()
 
@@ -590,6 +588,8 @@ class ConsensusMember:
         """Tell the cluster where we stand, if that is new."""
         role, term, voters = "", 0, tuple[str, ...]()
         self._report_problems()
+        if self.group is not None and not self._holds_data():  # its disk has failed, or the leader has removed it
+            self.requester.on_lost(self._me)  # watches that wait here move to another holder
         if self._is_stopped():
             self._control.pin(())
         elif self._is_witness():

@@ -39,12 +39,14 @@ __all__ = ("Done", "LeaderRoutes", "Requester", "SentCommand", "error_of", "new_
 _log = logging.getLogger("fdn.coordination.asker")
 _LOOK_S: Final = 0.05  # between two looks at what is unanswered
 _ASK_AGAIN_S: Final = 1.0  # without an answer from one that seems to lead: the question, or the answer, was lost
+_LINE_AGAIN_S: Final = 12.0  # a question about a line waits at the leader for 10 s at most
 _OVERDUE_S: Final = 0.2
 _STARVED_FACTOR: Final = 8
 _HINTS_MAX: Final = 3  # that one question follows without a pause
 _ASKED_ANYBODY: Final = frozenset(
     {QuestionKind.LOCAL_READ, QuestionKind.WATCH, QuestionKind.COPY}
 )  # any holder of the log can answer
+_PATIENCE_S: Final = {QuestionKind.WATCH: math.inf, QuestionKind.LINE: _LINE_AGAIN_S}  # a watch has a near deadline
 _FOUNDING_S: Final = 120.0  # in which an operator starts the first nodes of a cluster, one after the other
 _RENEWALS: Final = 3  # of a session within its time
 _RENEW_TIMEOUT_S: Final = 5.0
@@ -93,19 +95,21 @@ class _Asked:
         self.question = question
         self.ends_at = ends_at
         self.done = done
-        # An answer may be lost on the way; that to a watch may take its time.
-        self.patience_s = math.inf if question.about in (QuestionKind.WATCH, QuestionKind.LINE) else _ASK_AGAIN_S
+        self.patience_s = _PATIENCE_S.get(question.about, _ASK_AGAIN_S)  # then it is asked again
         self.sent_to = ""
         self.sent_at = 0.0
         self.times = 0
         self.is_direct = False  # whether its only attempt came from the user's loop
 
     def rests_until(self) -> float:
-        """Return the time before which a watch that waits at its holder needs no look; 0 for any other request."""
-        return self.ends_at - _ASK_AGAIN_S if self.sent_to and self.patience_s == math.inf else 0.0
+        """Return the time before which a request that waits at its holder needs no look; 0 for any other request."""
+        return min(self.ends_at - _ASK_AGAIN_S, self.sent_at + self.patience_s) if self._is_waiting() else 0.0
+
+    def _is_waiting(self) -> bool:
+        return bool(self.sent_to) and self.patience_s > _ASK_AGAIN_S
 
     def is_overdue(self, now: float) -> bool:
-        if self.sent_to and self.patience_s == math.inf:
+        if self._is_waiting():
             return self.ends_at - now < _ASK_AGAIN_S
         return self.times > 1 or now - self.sent_at > _OVERDUE_S
 

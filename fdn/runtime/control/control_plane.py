@@ -431,6 +431,7 @@ class ControlPlane:
         self._feed(SWIM, swim.Evidence(NodeId(node), _EVIDENCE[event.kind], event.detail))
 
     def on_link_lost(self, node: str, why: str) -> None:
+        self.requests.on_link_lost(node)
         for layer in self.layers:
             layer.on_lost(node, why)
 
@@ -675,6 +676,8 @@ class ControlPlane:
                 self._feed(RECORDS, alive)
                 if self.links.is_open(change.subject, Channel.GOSSIP):
                     self._on_within_earshot(change.subject)
+        elif is_live(change.after) and is_restarted(change):  # what waited for the former process is lost
+            self.on_link_lost(change.subject, "it has restarted")
         if is_ours_to_tell(change, self._swim.me.subject) and not self._is_left_to_gossip():
             self._broadcast_claim(change.after)
         if not is_live(change.after):

@@ -68,6 +68,7 @@ class ControlRequests:
         self._next_id = first_id
         self._send = send
         self._pending: dict[int, tuple[str, asyncio.Future[Any]]] = {}
+        self._repeatable: set[int] = set()  # the ids of pending requests that fail when their link is lost
         self._tasks: set[asyncio.Task[None]] = set()
         self._of_owner: collections.Counter[bytes | str] = collections.Counter()  # of those, by `Session.owner`
         self.is_closed = False
@@ -91,12 +92,30 @@ class ControlRequests:
             await self.request_encoded(node, target, msgspec.Raw(_encode(payload)), timeout_s, channel)
         )
 
+    async def request_repeatable(self, node: str, target: str, payload: Any, timeout_s: float) -> Any:
+        """Like `request`, but raise `Unreachable` when the link is lost, so that the caller can repeat it at once."""
+        call_id = self._coming_id()
+        self._repeatable.add(call_id)
+        try:
+            return await self.request(node, target, payload, timeout_s)
+        finally:
+            self._repeatable.discard(call_id)
+
+    def on_link_lost(self, node: str) -> None:
+        """Fail the repeatable requests to a member. The lost connection may have held them, or their answers."""
+        for call_id in sorted(self._repeatable):
+            asked, future = self._pending.get(call_id, ("", None))
+            if future is not None and asked == node and not future.done():
+                future.set_exception(Unreachable(f"the connection to node {node} was lost", maybe_carried_out=True))
+
+    def _coming_id(self) -> int:
+        return (self._next_id + 1) & 0xFFFF_FFFF_FFFF_FFFF
+
     async def request_encoded(
         self, node: str, target: str, body: msgspec.Raw, timeout_s: float, channel: Channel = Channel.COORDINATION
     ) -> msgspec.Raw:
         """Ask any member, this node included, and return the encoded answer. Raises the errors of `request`."""
-        self._next_id = (self._next_id + 1) & 0xFFFF_FFFF_FFFF_FFFF
-        call_id = self._next_id
+        call_id = self._next_id = self._coming_id()
         future: asyncio.Future[msgspec.Raw] = self._loop.create_future()
         try:
             if node == self._node:

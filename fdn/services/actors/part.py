@@ -318,7 +318,8 @@ class ActorsPart(Part):
         first, *rest = request.path
         name, payload = request.passed, request.payload
         passed = (request.NAME, msgspec.structs.replace(request, path=rest).to_payload()) if rest else (name, payload)
-        return await self.kernel.host.run(self.kernel.control.requests.request(first, *passed, request.timeout_s))
+        requests = self.kernel.control.requests
+        return await self.kernel.host.run(requests.request_repeatable(first, *passed, request.timeout_s))
 
     @answers(ProbeActors)
     async def _probe(self, request: ProbeActors) -> list[str]:
