@@ -7,10 +7,22 @@ from typing import Any, Final
 
 from tools.sim.options.model import Declared
 
-__all__ = ("BODY", "FEATURES", "KINDS", "TICK_S", "Account", "Kind", "draw_options", "features_of", "keywords_of")
+__all__ = (
+    "BODY",
+    "FEATURES",
+    "KINDS",
+    "OFF_TICK_S",
+    "TICK_S",
+    "Account",
+    "Kind",
+    "draw_options",
+    "features_of",
+    "keywords_of",
+)
 
 TICK_S: Final = 1.0  # every duration is a multiple, so that only timers of one order can fall due together
 BODY: Final = "b" * 20_000  # the arguments become a file, of which the leader has an outline
+OFF_TICK_S: Final = 0.2503  # of an expiry: no chain of expiries ends exactly when a schedule falls due
 _DECLARED: Final = (
     "slots priority retries keep concurrency rate shared per_concurrency key_rate ordered fair unique debounce expires "
     "every header_key"
@@ -84,7 +96,7 @@ def draw_options(rng: random.Random, features: Collection[str]) -> Declared:
         fair=fair,
         unique=(*unique, "tenant") if unique is not None and has_header else unique,
         debounce=some("debounce", 0.0, 0.4 * TICK_S, TICK_S, otherwise=None),
-        expires=some("expires", TICK_S + 0.25, 5 * TICK_S + 0.25, otherwise=None),
+        expires=some("expires", TICK_S + OFF_TICK_S, 5 * TICK_S + OFF_TICK_S, otherwise=None),
         every=some("every", 2 * TICK_S, 5 * TICK_S),
     )
 

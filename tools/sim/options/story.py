@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final
 
 import fdn
-from tools.sim.options.draws import BODY, FEATURES, KINDS, TICK_S, draw_options, features_of, keywords_of
+from tools.sim.options.draws import BODY, FEATURES, KINDS, OFF_TICK_S, TICK_S, draw_options, features_of, keywords_of
 from tools.sim.options.model import Call, Difference, Model
 from tools.sim.options.worlds import World
 
@@ -237,7 +237,7 @@ class Story:
         if self._has(name, "own_debounce"):
             both["debounce"] = rng.choice((0.0, TICK_S))
         if self._has(name, "own_expires"):
-            both["expires"] = rng.choice((1, 4)) * TICK_S + 0.25
+            both["expires"] = rng.choice((1, 4)) * TICK_S + OFF_TICK_S
         if self._has(name, "at", 0.6):
             self._start_at = self._start_at if self._start_at > now + 0.1 else now + 4 * TICK_S
             timing = {"at": self._start_at}
