@@ -220,8 +220,8 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         - `deliveries`: receivers acknowledge this node's messages.
         - `sends`: the send queues empty.
 
-        The node still handles late messages from members. Finally, it hands waiting at-least-once messages to other
-        members.
+        Finally, the node hands waiting at-least-once messages to other members. It still handles late messages, such
+        as a call that names it. If the node stops during such a call, the caller gets `Cancelled`.
 
         Returns:
             A report of the stages. It is true if all work finished in time.

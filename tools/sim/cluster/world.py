@@ -20,6 +20,7 @@ from tools.sim.history import History, Outcome
 __all__ = ("PASSING", "Answer", "Injected", "Process", "Workload", "World")
 
 _T = TypeVar("_T")
+_STOPS: Final = ("restart", "retire", "crash_stopping")
 # Any request may raise these errors while faults last.
 PASSING: Final = (fdn.DeadlineExceeded, fdn.Unreachable, fdn.NoQuorum, fdn.NotLeader, fdn.Overloaded)
 
@@ -161,8 +162,9 @@ class World:
         except Exception as error:
             self._check_alive(process)
             self.note(f"{process.id} {what} raised {type(error).__name__}")
-            if isinstance(error, fdn.Conflict) and error.facts.get("maybe_carried_out") and self.faults:
-                # reference/api.md, `fdn.Kv`: an outage has outlasted the session. That refuses nothing.
+            # reference/api.md, `fdn.Kv`: an outage has outlasted the session. That refuses nothing.
+            is_forgotten = isinstance(error, fdn.Conflict) and error.facts.get("maybe_carried_out") and self.faults
+            if isinstance(error, fdn.Error) and (is_forgotten or self._met_a_stop(error, began_at)):
                 unknown = fdn.Unreachable(error.message, maybe_carried_out=True)
                 return Answer(outcome=Outcome.UNKNOWN, error=unknown, began_at=began_at, ended_at=self.now)
             self.require(
@@ -177,6 +179,12 @@ class World:
         self.acknowledged += 1
         self.note(f"{process.id} {what} ok{f' {value!r:.80}' if isinstance(value, int | str) else ''}")
         return Answer(outcome=Outcome.OK, value=value, began_at=began_at, ended_at=self.now)
+
+    def _met_a_stop(self, error: fdn.Error, began_at: float) -> bool:
+        """reference/api.md, `Node.drain`: a stop cancels the handler of a call that has come after the drain."""
+        stops = [it for it in self.faults if it.kind in _STOPS and it.began_at <= began_at]
+        names = [name for it in stops if it.ended_at is None or it.ended_at >= began_at for name in it.names]
+        return isinstance(error, fdn.Cancelled) and error.message.endswith(tuple(f" on {name}" for name in names))
 
     def _check_alive(self, process: Process) -> None:
         if not process.is_alive:
