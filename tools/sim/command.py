@@ -19,6 +19,7 @@ from typing import Any, Final
 from tools.sim import Run, Scenario, lines_real, mutants, raft_real, run
 from tools.sim.cluster import command as cluster
 from tools.sim.cost import command as cost
+from tools.sim.healing import command as healing
 from tools.sim.options import command as options_command
 from tools.sim.scenarios import SCENARIOS, STUDIES
 from tools.sim.study import Study, StudyRequest
@@ -26,6 +27,7 @@ from tools.sim.study import Study, StudyRequest
 __all__ = ("play",)
 
 _SEEDS_PER_JOB: Final = 10
+_WHOLE: Final = {"cluster": cluster.main, "cost": cost.main, "healing": healing.main}
 _MUTANTS: Final = "`mutants` instead of a scenario plays each planted bug of tests/mutants until a seed sees it."
 _REAL: Final = (
     "`options` compares tasks with a model of their options. "
@@ -45,10 +47,10 @@ def play(arguments: Sequence[str]) -> int:
         return raft_real.play(arguments[1:])
     if arguments[:1] == ["lines-real"]:
         return lines_real.play(arguments[1:])
-    if arguments[:1] in (["cluster"], ["cost"]):
+    if arguments and arguments[0] in _WHOLE:
         if (patch := _patch_of(arguments)) is not None:
             return _play_patched(patch, arguments)
-        return (cluster.main if arguments[0] == "cluster" else cost.main)(arguments[1:])
+        return _WHOLE[arguments[0]](arguments[1:])
     if arguments[:1] == ["values"]:
         from tools.sim import values  # needs pydantic and Node.js
 
@@ -132,7 +134,8 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
         prog="python3 -m tools sim",
         description=f"All of it in virtual time. {_MUTANTS} {_REAL}\n\n"
         f"the whole product:\n  {'cluster':<{width}}  {cluster.SUMMARY}; see `sim cluster --help`\n"
-        f"  {'cost':<{width}}  {cost.SUMMARY}\n\n"
+        f"  {'cost':<{width}}  {cost.SUMMARY}\n"
+        f"  {'healing':<{width}}  {healing.SUMMARY}\n\n"
         f"scenarios, for many seeds:\n{scenarios}\n\nstudies:\n{studies}",
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
