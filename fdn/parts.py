@@ -539,7 +539,7 @@ PARTS: Final = [
         record_bytes_max=5,
         rows="alerts",
         backup="fdn.services.alerts.backup:AlertsBackup",
-        exports=("fdn.services.alerts.requests",),
+        exports=("fdn.services.alerts.relays", "fdn.services.alerts.requests"),
     ),
     PartOf(
         "doctor",

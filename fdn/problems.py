@@ -35,6 +35,8 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
         alert: The state of the problem's alert: `pending`, `firing`, `unknown`, or empty without an open alert.
         acked_by: The operator who has acknowledged the alert.
         silenced: Whether a silence selects the problem.
+        evidence_age_s: Seconds since the last error, retry or slow call, where a window of the past shows the
+            condition. Beyond 5 s, the alert neither fires nor notifies until new evidence comes.
     """
 
     kind: str
@@ -56,6 +58,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     alert: str = ""
     acked_by: str = ""
     silenced: bool = False
+    evidence_age_s: float = 0.0
 
     _columns = ("level", "id", "sentence", "look")
 

@@ -25,6 +25,7 @@ _LINES_MAX: Final = 10
 _ROW_BYTES_MAX: Final = 900_000  # the key-value store takes 1 MiB
 _NUMBERS_MAX: Final = 12
 _CAUSE_WAIT_S: Final = 20.0  # for a pending cause to fire, and for a dependant to recover after its cause
+_FRESH_S: Final = 5.0  # for which an error or a slow call speaks for the present
 _PRESENT: Final = ("severity", "text", "reason", "look", "numbers", "sources", "builtin", "labels")
 _OVER: Final = {
     "node_gone": "node {} is no longer gone",
@@ -70,11 +71,17 @@ class Alert(msgspec.Struct, frozen=True):
 
 
 class AlertFinding(NamedTuple):
-    """A condition that holds at this moment. `causes` are the ids of alerts that would explain it, the best first."""
+    """A condition that holds at this moment.
+
+    Attributes:
+        causes: The ids of alerts that would explain it, the best first.
+        is_fresh: Whether its evidence is new. A window outlasts its cause, so an alert fires and notifies only then.
+    """
 
     alert: Alert
     hold_s: float
     causes: tuple[str, ...]
+    is_fresh: bool = True
 
 
 def finding(
@@ -111,7 +118,8 @@ def finding_of(problem: Problem, hold_s: float) -> AlertFinding:
         causes=problem.causes,
     )
     finite = [(_plain(name), value) for name, value in problem.numbers.items() if math.isfinite(value)]
-    return found._replace(alert=replace(found.alert, numbers=dict(finite[:_NUMBERS_MAX]), builtin=True))
+    alert = replace(found.alert, numbers=dict(finite[:_NUMBERS_MAX]), builtin=True)
+    return found._replace(alert=alert, is_fresh=problem.evidence_age_s <= _FRESH_S)
 
 
 class AlertSilence(msgspec.Struct, frozen=True):
@@ -212,18 +220,18 @@ class AlertLedger(msgspec.Struct):
         found = self._admitted(findings, settings.alerts_max)
         for alert in [each for each in self.alerts.values() if each.id not in found]:
             self._on_absent(alert, is_unknown(alert), now, settings)
-        for key, (new, hold_s, _) in found.items():
+        for key, (new, hold_s, _, is_fresh) in found.items():
             alert = self.alerts.get(key) or replace(new, since=now)
             if alert.state == "firing" and alert.absent_since and not alert.told_at:  # it may have a new cause
                 alert = replace(new, since=now, acked_by=alert.acked_by)
             since = min(alert.since, now)  # the clock may have been set back
             present = {field: getattr(new, field) for field in _PRESENT}
             alert = replace(alert, **present, since=since, absent_since=0.0)
-            fires = alert.state == "unknown" or (alert.state == "pending" and now - since >= hold_s)
+            fires = alert.state == "unknown" or (alert.state == "pending" and is_fresh and now - since >= hold_s)
             self.alerts[key] = replace(alert, state="firing") if fires else alert
         self._group(found, now)
         for alert in self.listed():
-            if alert.state == "firing" and alert.id in found and not alert.told_at:
+            if alert.state == "firing" and alert.id in found and found[alert.id].is_fresh and not alert.told_at:
                 self._fire(alert, now)
 
     def tell(self, news: Alert, at: float, now: float, history_max: int) -> None:
@@ -288,7 +296,7 @@ class AlertLedger(msgspec.Struct):
                 return is_known and cause.state == "firing" and now - cause.absent_since < _CAUSE_WAIT_S
             if cause.acked_by or self.is_silenced(cause, now):
                 return is_known and bool(cause.told_at)
-            is_near = cause.since + found[cause.id].hold_s - now <= _CAUSE_WAIT_S
+            is_near = abs(cause.since + found[cause.id].hold_s - now) <= _CAUSE_WAIT_S
             return cause.state == "firing" or (cause.state == "pending" and is_near)
 
         # In a circle of dependencies, the oldest alert is visited last and stays on top.

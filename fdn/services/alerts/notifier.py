@@ -49,7 +49,7 @@ class Notifier:
 
     def __init__(self, part: Part, settings: AlertSettings) -> None:
         self._part = part
-        self._kernel = kernel = part.kernel
+        self.kernel = kernel = part.kernel
         self.settings = settings
         self._me = kernel.identity.node
         self._run = f"{self._me}/{kernel.identity.generation}"
@@ -78,7 +78,7 @@ class Notifier:
         self._ends_at = math.inf if self.settings.may_notify else self._now() + self.settings.watch_s
         if self._task is None or (self._task.done() and not self._task.cancelled()):
             self.has_looked.clear()
-            self.on_view(self._kernel.control.last_view)
+            self.on_view(self.kernel.control.last_view)
             self._become(NotifierRole.STANDBY if self.settings.may_notify else NotifierRole.WATCHER)
             self._task = asyncio.create_task(self._loop(), name="fdn-alerts", context=contextvars.Context())
 
@@ -139,8 +139,8 @@ class Notifier:
         async with self._sending:
             known = set(self.store.ledger.history)
             wait_s = self.evaluator.apply(self.store.ledger)
-            self.evaluated_at = self._kernel.wall()
-            self.store.ledger.claim(self._kernel.identity.name, self._run, is_alone=self.role is NotifierRole.ALONE)
+            self.evaluated_at = self.kernel.wall()
+            self.store.ledger.claim(self.kernel.identity.name, self._run, is_alone=self.role is NotifierRole.ALONE)
             self._write_journal(known)
             if not await self._save():
                 return 0.0
@@ -153,7 +153,7 @@ class Notifier:
         try:
             await store.read(whole=others != self._others_read)
             self._others_read = others
-            is_free = store.holder not in self._kernel.control.last_view.offers  # which lists the living members
+            is_free = store.holder not in self.kernel.control.last_view.offers  # which lists the living members
             holds = store.holder == self._me or (is_free and is_first)
             if store.is_dirty or (holds and store.holder != self._me):
                 await store.write(lease=holds)
@@ -198,7 +198,7 @@ class Notifier:
             self._part.publish_record(record)
 
     def _match(self, *, wanted: bool) -> None:
-        kernel = self._kernel
+        kernel = self.kernel
         if wanted and not self._matching:
             wake = functools.partial(kernel.host.post, self._woken.set)
             runs = (pattern.run(kernel.node, wake) for pattern in self.evaluator.patterns)
@@ -210,7 +210,7 @@ class Notifier:
         for event in self.store.ledger.history.values():
             if event.id not in known and event.event != "healing":  # the healer writes its own entries
                 alert, fires = event.alert, event.event == "firing"
-                self._kernel.journal.write(
+                self.kernel.journal.write(
                     "alert",
                     alert.service or alert.node or alert.id,
                     f"alert {event.event}: {alert.text or alert.id}",

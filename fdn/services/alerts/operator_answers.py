@@ -10,6 +10,7 @@ import msgspec
 from fdn.runtime.control.responding import answers
 from fdn.services.alerts.ledger import Alert, AlertLedger, AlertSilence
 from fdn.services.alerts.notifier import Notifier
+from fdn.services.alerts.relays import WITHOUT_RELAY, dismiss_outboxes
 from fdn.services.alerts.requests import (
     AckAlerts,
     AlertHistory,
@@ -50,6 +51,10 @@ class OperatorAnswers:
     @answers(AckAlerts)
     async def _acknowledge(self, change: AckAlerts) -> dict[str, Any]:
         ledger = await self._ledger()
+        outboxes = [it.subject for it in ledger.listed() if it.name == WITHOUT_RELAY and it.matches(change.match)]
+        if change.close and outboxes:
+            await dismiss_outboxes(self._notifier.kernel, outboxes)
+            ledger = await self._ledger()
         known = set(ledger.history)
         alerts = ledger.acknowledge(
             change.match, change.by or "operator", change.comment, self._now, close=change.close

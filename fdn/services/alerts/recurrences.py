@@ -158,6 +158,5 @@ class DroppedEvents:
                     look=f"fdn metrics query fdn_events_dropped_total --where node={self._me} --last 10m --step 30s",
                     numbers={"dropped_events": dropped, "window_s": round(span_s, 1)},
                     node=self._me,
-                    hold_s=_DROPS_S / 2,
                     causes=(f"loop_stalls:{self._me}",),
                 )

@@ -15,6 +15,7 @@ from fdn.runtime.diagnostics.redaction import redacted
 from fdn.runtime.loops.loop_reading import LoopReading
 from fdn.services.alerts.early_warnings import EarlyWarnings
 from fdn.services.alerts.recurrences import MEMORY_S, DroppedEvents, crash_loops, leader_changes, loop_stalls
+from fdn.services.alerts.relays import outboxes_without_relay
 from fdn.services.alerts.settings import AlertSettings
 from fdn.services.alerts.trends import BURN_WINDOWS_S, GAP_MAX_S
 from fdn.services.alerts.vitals import HISTORY, KeySightings, Vitals, VitalsTracker, read_resources
@@ -106,6 +107,7 @@ class VitalsReporter:
         found = [
             *self._of_data_plane,
             *await kernel.problems("control"),
+            *outboxes_without_relay(kernel),
             *loop_stalls(me, kernel.control.stalls, kernel.host.loop.time()),
             *self._warnings.of_links(*kernel.control.round_trips(), kernel.host.loop.time()),
             *(each for each in repeats if as_witness or each.node == me),

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from fdn.problems import Problem
 from fdn.runtime.parts.trends import counted
 from fdn.services.alerts.trends import BURN_WINDOWS_S
-from fdn.services.alerts.vitals import CallBatch, ServiceErrors, Vitals, broken_callees
+from fdn.services.alerts.vitals import CallBatch, ServiceErrors, Vitals, broken_callees, error_age_s
 from fdn.values.units import format_duration
 
 __all__ = ("WORSE_FACTOR", "worse_instances")
@@ -79,6 +79,7 @@ def _failing(method: str, node: str, batches: Mapping[str, CallBatch], vitals: M
         reason=f"{method} fails {share:.1%} there, and {usual:.1%} elsewhere",
         look=shlex.join(["fdn", "errors", batch.service]),
         numbers={"error_share": share, "siblings_error_share": usual} | problem.numbers,
+        evidence_age_s=vitals[node].age_s + error_age_s(_handled(batch.service, vitals[node])),
     )
 
 
@@ -117,6 +118,7 @@ def _slower(method: str, node: str, batches: Mapping[str, CallBatch], vitals: Ma
         f"{format_duration(usual_s)} elsewhere",
         look=shlex.join(["fdn", "service", "stats", batch.service, "--by", "node", "--last", "5m"]),
         numbers={"median_s": batch.median_s, "siblings_median_s": usual_s} | latest | problem.numbers,
+        evidence_age_s=vitals[node].age_s + batch.fast_s,
     )
 
 

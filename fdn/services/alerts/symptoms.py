@@ -16,7 +16,7 @@ from fdn.runtime.parts.trends import rough_duration
 from fdn.services.alerts.settings import AlertSettings
 from fdn.services.alerts.siblings import WORSE_FACTOR, worse_instances
 from fdn.services.alerts.trends import BURN_WINDOWS_S, QUIET_SPANS_S
-from fdn.services.alerts.vitals import CallBatch, ServiceErrors, Vitals, broken_callees
+from fdn.services.alerts.vitals import CallBatch, ServiceErrors, Vitals, broken_callees, error_age_s
 from fdn.values.units import format_duration, format_size
 
 __all__ = ("broken_callees", "symptoms")
@@ -75,6 +75,7 @@ class _Failures:
         recent = [it for _, it in reports if it.windows[0][1]] or [it for _, it in reports]
         self.error = max(recent, key=lambda it: (it.direction != "out", it.windows[0][1])).error
         self.failing_s = _failing_s([it for _, it in reports])
+        self.age_s = error_age_s(it for _, it in reports)
         self.windows = {
             span_s: _Window.of((it.direction, min(span_s, it.covered_s), *it.windows[index]) for _, it in reports)
             for index, span_s in enumerate(BURN_WINDOWS_S)
@@ -223,6 +224,7 @@ def _failing_services(
             sources=failures.sources,
             hold_s=hold_s,
             causes=(f"service_gone:{service}", *callees, *losses),
+            evidence_age_s=failures.age_s,
         )
 
 
@@ -239,6 +241,7 @@ def _failing_subjects(subjects: Mapping[str, _Reports], settings: AlertSettings)
             numbers=_numbers(present, "events"),
             sources=failures.sources,
             hold_s=None,
+            evidence_age_s=failures.age_s,
         )
 
 
@@ -271,6 +274,7 @@ def _retry_storms(services: Mapping[str, _Reports], just_lost: Collection[str]) 
                 sources=tuple(node for node, it in callers if it.retries[2]),
                 hold_s=_RETRY_HOLD_S,
                 causes=(f"service_gone:{service}", *_losses(just_lost)),
+                evidence_age_s=min(it.retried_s for _, it in callers if it.retries[2]),
             )
 
 
@@ -298,6 +302,7 @@ def _slow(methods: Mapping[str, Mapping[str, CallBatch]], vitals: Mapping[str, V
                 sources=tuple(fresh),
                 hold_s=None,
                 causes=tuple(broken_callees(service, vitals, ("service_gone", "service_slow"))),
+                evidence_age_s=min(it.fast_s for it in fresh.values()),
             )
 
 

@@ -30,6 +30,7 @@ __all__ = (
     "Vitals",
     "VitalsTracker",
     "broken_callees",
+    "error_age_s",
     "read_resources",
 )
 
@@ -68,6 +69,8 @@ class ServiceErrors(msgspec.Struct, omit_defaults=True):
         stopped: Seconds since steady traffic has stopped, and its calls per second.
         error: The name of the latest frequent error.
         quiet: The result of `ErrorWindows.quiet`. None without an error, and from an earlier release.
+        failed_s: Seconds since the last sample with a new error. 0 without an error, and from an earlier release.
+        retried_s: Seconds since the last sample with a new retry; 0 without `retries`.
     """
 
     service: str
@@ -80,6 +83,8 @@ class ServiceErrors(msgspec.Struct, omit_defaults=True):
     stopped: tuple[_Amount, _Amount] = (0.0, 0.0)
     error: str = ""
     quiet: tuple[_Amount, _Amount, list[_Amount]] | None = None
+    failed_s: _Amount = 0.0
+    retried_s: _Amount = 0.0
 
 
 class CallBatch(msgspec.Struct):
@@ -105,6 +110,11 @@ class CallBatch(msgspec.Struct):
     spells: list[tuple[_Amount, _Amount, _Amount]] = []
     key: str = ""
 
+    @property
+    def fast_s(self) -> float:
+        """Seconds since the last spell that was at least half as slow as this batch."""
+        return min((end_s for _, end_s, median_s in self.spells if 2 * median_s >= self.median_s), default=self.age_s)
+
 
 class Exhaustion(msgspec.Struct):
     """A resource that is full, or will be in `left_s` seconds. Nodes that share it report the same `device`."""
@@ -126,7 +136,7 @@ class Vitals(msgspec.Struct, omit_defaults=True):
         callees: For each service of the member, the services that it has called.
         wanted: Services to which a call failed within the last minute.
         unknown: Targets that no known service has, and to which a call failed within the last minute.
-        subjects: Subjects whose handlers have recently failed.
+        subjects: Subjects with recent events. An earlier release leaves out those without an error.
         problems: What the member's parts and its own records report.
         is_cold: Whether the member has just begun to sample, and so cannot date its errors yet.
         is_late: Whether the sample has not ended in time. Only `problems` is then valid.
@@ -193,27 +203,33 @@ class _Traffic:
         self.tries, self.retries = Samples(_RECENT_S), Samples(_RECENT_S)
         self.tries.add(began, 0)
         self.retries.add(began, 0)
+        self._failed_at = self._retried_at = began
 
     def report(self, name: str, direction: str, totals: _Totals, now: float) -> ServiceErrors:
-        self.error = next((kind for kind, _ in (totals.errors - self.errors).most_common(1)), self.error)
+        for kind, _ in (totals.errors - self.errors).most_common(1):
+            self.error = kind
+            self._failed_at = now
         self.errors, windows = totals.errors, self.windows
         counts = windows.add(now, totals.calls, totals.errors.total())
         self.tries.add(now, totals.calls)
+        if totals.retries > self.retries.values[-1]:
+            self._retried_at = now
         self.retries.add(now, totals.retries)
         (tries, span_s), (retries, _) = self.tries.rise(_SHORT_S), self.retries.rise(_SHORT_S)
-        retried = (span_s, tries, retries) if retries and span_s <= GAP_MAX_S else (0.0, 0.0, 0.0)
-        present, failing_s, stopped = windows.present(), windows.failing_s(), windows.stopped()
+        has_retried = retries > 0 and span_s <= GAP_MAX_S
         return ServiceErrors(
-            name,
-            direction,
-            counts,
-            present,
-            windows.covered_s,
-            failing_s,
-            retried,
-            stopped,
-            self.error,
-            windows.quiet(),
+            service=name,
+            direction=direction,
+            windows=counts,
+            present=windows.present(),
+            covered_s=windows.covered_s,
+            failing_s=windows.failing_s(),
+            retries=(span_s, tries, retries) if has_retried else (0.0, 0.0, 0.0),
+            stopped=windows.stopped(),
+            error=self.error,
+            quiet=windows.quiet(),
+            failed_s=now - self._failed_at if self.error else 0.0,
+            retried_s=now - self._retried_at if has_retried else 0.0,
         )
 
 
@@ -234,6 +250,7 @@ class VitalsTracker:
         self._methods: dict[str, _Method] = {}
         self._failures: dict[str, tuple[int, float]] = {}
         self._services: dict[str, str] = {}  # by target; it never changes, so that a service's totals only grow
+        self._unassigned: set[str] = set()  # the targets that have had calls, and no known service
         self._trends: dict[str, ResourceTrend] = {}
         self._resources: dict[str, Exhaustion] = {}
 
@@ -256,10 +273,9 @@ class VitalsTracker:
         vitals, is_cold = Vitals(), not history and now - self.sampled_at > GAP_MAX_S
         self._restore_methods(history, services)
         totals = self._read_meters(now, meters, services, vitals)
+        self._begin_anew(totals, now)
         self._restore_windows(history, services, totals, now)
         self._restore_trends(history, resources)
-        for key in [key for key in self._traffic if key[1] == "event" and key not in totals]:
-            del self._traffic[key]  # the subject now counts under its shape
         for key in sorted({*totals, *self._traffic}):
             if key not in self._traffic:
                 self._traffic[key] = _Traffic(self.sampled_at)
@@ -267,7 +283,7 @@ class VitalsTracker:
             vitals.is_cold |= is_cold and bool(report.error)
             if key[1] != "event" and report.windows[-1][0]:
                 vitals.errors.append(report)
-            elif report.windows[1][1]:
+            elif report.windows[1][0]:  # also without an error, because another member's errors are a share of all
                 vitals.subjects.append(report)
         for name, (used, limit, device) in resources.items():
             if name not in self._trends:
@@ -289,7 +305,7 @@ class VitalsTracker:
         for meter in meters:
             target, by_kind = meter.target, meter.errors.copy()
             key = self._key_of(meter.activity, target, services)
-            if key is None or (key[1] == "event" and not by_kind):
+            if key is None:
                 continue
             if meter.activity == "call.out" and self._failed_recently(target, sum(by_kind.values()), now):
                 if key[0]:
@@ -297,6 +313,7 @@ class VitalsTracker:
                 elif "NotFound" in by_kind and len(vitals.unknown) < _UNKNOWN_MAX:
                     vitals.unknown.append(target)
             if not key[0]:
+                self._unassigned.add(target)
                 continue
             durations, totals = meter.read(), found[key]
             errors = {kind: count for kind, count in by_kind.items() if _counts(kind, key)}
@@ -306,6 +323,17 @@ class VitalsTracker:
             if meter.activity == "call.in" and (batch := self._batch(target, durations, sum(errors.values()), now)):
                 vitals.batches[target] = batch
         return dict(found)
+
+    def _begin_anew(self, totals: Mapping[tuple[str, str], _Totals], now: float) -> None:
+        """Restart the windows whose totals have taken over older counts, which would all seem to be new."""
+        assigned = self._unassigned & self._services.keys()
+        self._unassigned -= assigned
+        keys = {(self._services[target], "out") for target in assigned}
+        for key in [key for key in self._traffic if key[1] == "event" and key not in totals]:
+            del self._traffic[key]  # the subject now counts under its shape
+            keys.update(it for it in totals if it[1] == "event" and "*" in it[0])
+        for key in keys & totals.keys():
+            self._traffic[key] = _Traffic(now - 2 * GAP_MAX_S)
 
     def _key_of(self, activity: str, target: str, services: Collection[str]) -> tuple[str, str] | None:
         """Return the service and direction of a meter, or its subject and `event`. An unknown service is empty."""
@@ -409,6 +437,11 @@ def broken_callees(
     for name in reached:
         reached += sorted({it for each in vitals.values() for it in each.callees.get(name, ())}.difference(reached))
     return [f"{kind}:{name}" for name in reached[1:] for kind in kinds]
+
+
+def error_age_s(reports: Iterable[ServiceErrors]) -> float:
+    """Return the seconds since the last sample with a new error; 0 if that is unknown."""
+    return min((it.failed_s for it in reports if it.windows[2][1]), default=0.0)
 
 
 def read_resources(data_dir: str, memory_bytes_max: int) -> dict[str, tuple[float, float, str]]:

@@ -9,6 +9,7 @@ from fdn.parts import PartOf
 from fdn.problems import Problem
 from fdn.runner.place import Place
 from fdn.runtime.parts.part import Part
+from fdn.services.alerts.relays import stay_recorded
 from fdn.services.outbox.relay import OutboxRelay
 from fdn.services.outbox.table import OutboxTable
 from fdn.services.tasks.part import TasksPart
@@ -25,6 +26,7 @@ class OutboxPart(Part):
     def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
         super().__init__(kernel, declared)
         self._relays: list[OutboxRelay] = []
+        self._names: set[str] = set()
         self._places: list[Place] = []
         self._running: list[asyncio.Task[None]] = []
 
@@ -32,6 +34,7 @@ class OutboxPart(Part):
         kernel = self.kernel
         tasks = await kernel.load(TasksPart)
         for table in declarations:
+            self._names.add(table.name)
             self._places.append(place := Place(kernel.runner, "outbox", threads=1))
             self._relays.append(
                 OutboxRelay(table, place, tasks.add_once, kernel.settings.section("outbox"), kernel.wall)
@@ -39,9 +42,11 @@ class OutboxPart(Part):
         return ()
 
     def on_ready(self) -> None:
-        self._running = [
-            asyncio.create_task(it.run(), name="fdn-outbox", context=contextvars.Context()) for it in self._relays
-        ]
+        work = [*(it.run() for it in self._relays), self._stay_recorded()]
+        self._running = [asyncio.create_task(it, name="fdn-outbox", context=contextvars.Context()) for it in work]
+
+    async def _stay_recorded(self) -> None:
+        await self.kernel.host.run(stay_recorded(self.kernel, self._names))
 
     async def leave(self) -> None:
         for task in self._running:

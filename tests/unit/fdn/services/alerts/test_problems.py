@@ -75,6 +75,24 @@ async def test_an_error_share_is_the_present_one_everywhere_and_ends_with_the_er
 
 
 @virtual
+async def test_the_share_of_a_failing_subscription_counts_its_window_and_all_nodes():
+    app, broken = fdn.App("shop"), set()
+
+    @app.subscribe("orders.placed")
+    async def bill(number: int, node: fdn.Node):
+        assert node.name not in broken
+
+    async with Cluster(2, app=app, consensus=_CALM) as cluster:
+        for number in range(52):
+            broken = {"n2"} if number >= 40 else set()
+            await cluster[0].publish("orders.placed", number)
+            await asyncio.sleep(1)
+            found = [it.numbers for it in await cluster[0].problems.ls() if it.kind == "subscription_failing"]
+            assert all(it["total_events"] <= 2 * it["window_s"] + 2 for it in found)
+        assert found[0]["error_share"] == pytest.approx(0.5, abs=0.1)
+
+
+@virtual
 async def test_a_slow_service_and_stopped_traffic_show_and_only_the_first_alerts():
     faults = set()
     async with Cluster(1, app=shop(faults), parts={"alerts": {"notify": "always", "worse_s": 10}}) as cluster:

@@ -4,6 +4,9 @@ import types
 import pytest
 
 from fdn.metrics.distribution import Distribution
+from fdn.services.alerts.ledger import AlertLedger, finding_of
+from fdn.services.alerts.settings import AlertSettings
+from fdn.services.alerts.symptoms import symptoms
 from fdn.services.alerts.vitals import VitalsTracker, read_resources
 from fdn.services.metrics import process
 
@@ -20,6 +23,51 @@ def test_faults_of_callers_spend_no_budget_and_an_old_batch_expires():
     assert vitals.batches["eu.shop.buy"].calls == 50
     later = tracker.sample(700, [meter], {}, [], {})
     assert (later.batches, later.errors, list(later.resources)) == ({}, [], ["disk"])
+
+
+def meter_of(activity, target, calls, errors=0, median_s=0.001, retries=0):
+    durations = Distribution()
+    durations.add(median_s, calls)
+    failed = {"KeyError": errors} if errors else {}
+    return types.SimpleNamespace(activity=activity, target=target, errors=failed, retries=retries, read=durations.copy)
+
+
+@pytest.mark.parametrize(
+    ("activity", "before", "after"), [("event.in", "order.7", "order.*"), ("call.out", "pay.charge", "pay.charge")]
+)
+def test_old_errors_are_not_new_when_their_subject_is_folded_or_their_service_appears(activity, before, after):
+    tracker = VitalsTracker(0)
+    for now in range(10, 400, 10):
+        tracker.sample(now, [meter_of(activity, before, 50, 50)], {}, [], {})
+    for now, calls in ((400, 50), (405, 55)):
+        vitals = tracker.sample(now, [meter_of(activity, after, calls, 50)], {}, ["pay"], {})
+    assert [it.windows[0] for it in (*vitals.errors, *vitals.subjects)] == [(5, 0)]
+
+
+@pytest.mark.parametrize("rate", [0.5, 20])
+@pytest.mark.parametrize("lasts_s", [15, 45, 200])
+@pytest.mark.parametrize("fault", ["one slow", "all slow", "one fails", "events fail", "retries"])
+def test_an_alert_begins_only_while_its_cause_lasts(fault, lasts_s, rate):
+    begins, settings, ledger = 150, AlertSettings(), AlertLedger()
+    trackers = {name: VitalsTracker(0, 5) for name in ("n1", "n2")}
+    activity = {"events fail": "event.in", "retries": "call.out"}.get(fault, "call.in")
+    meters = {name: meter_of(activity, "pay", 0) for name in trackers}
+    for now in range(2, begins + lasts_s + 70, 2):
+        for name, meter in meters.items():
+            is_ill = begins < now <= begins + lasts_s and (name == "n2" or not fault.startswith("one"))
+            calls = int(2 * rate) if now <= begins + lasts_s else int(now % 10 == 0)  # few calls end a batch late
+            if calls:
+                meter.read.__self__.add(0.5 if is_ill and "slow" in fault else 0.001, calls)
+            meter.retries += calls // 2 * (is_ill and fault == "retries")
+            if is_ill and "fail" in fault:
+                meter.errors["KeyError"] = meter.errors.get("KeyError", 0) + calls
+        vitals = {name: it.sample(now, [meters[name]], {}, ["pay"], {}) for name, it in trackers.items()}
+        problems = [it for it in symptoms(vitals, settings, now) if it.level != "notice"]
+        found = [finding_of(it, settings.worse_s if it.hold_s is None else it.hold_s) for it in problems]
+        ledger.update(found, lambda alert: False, now, settings)
+    fired = {it.alert.id: it.at - begins for it in ledger.history.values() if it.event == "firing"}
+    assert all(at <= lasts_s + 6 for at in fired.values()), fired
+    assert fired or lasts_s < 200 or (fault == "retries" and rate < 20)
 
 
 def test_resources_of_this_process(tmp_path):

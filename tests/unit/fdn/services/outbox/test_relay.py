@@ -160,3 +160,29 @@ async def test_a_backlog_and_an_unreadable_table_are_problems_while_they_last(sh
         shop.execute("ALTER TABLE away RENAME TO fdn_outbox")
         await cluster[0].tasks.cancel_all("unserved")
         assert (await problems_of(cluster[0]), shop.left()) == ({}, 0)
+
+
+@virtual
+async def test_an_outbox_without_its_last_relay_is_a_problem_until_a_relay_starts_or_an_operator_dismisses_it(shop):
+    async with Cluster(1, app=[shop.worker]) as cluster:
+        node, missed = cluster[0], "outbox_without_relay:shop"
+
+        async def listed_after(seconds):
+            await asyncio.sleep(seconds)
+            return list(await problems_of(node))
+
+        for name in ("first", "second"):
+            await cluster.start(name, shop.relay, stateless=True)
+        await asyncio.sleep(2)
+        await cluster.stop("first")
+        assert await listed_after(65) == []
+        await cluster.stop("second")
+        assert (await listed_after(30), await listed_after(30)) == ([], [missed])
+        await cluster.start("third", shop.relay, stateless=True)
+        assert await listed_after(2) == []
+        cluster.kill("third")
+        await node.ask(node.id, "fdn.alerts.ls", {})
+        assert await listed_after(80) == [missed]
+        await node.ask(node.id, "fdn.alerts.ack", {"match": missed, "by": "ann", "close": True})
+        assert await listed_after(5) == []
+        assert missed not in (await node.ask(node.id, "fdn.alerts.ls", {}))["closed"]  # the condition has ended

@@ -1,0 +1,107 @@
+"""The record of the nodes that relay each outbox. Without a relay, no node can see an outbox's rows.
+
+A relay enters itself, the leader of consensus judges the record, and an operator dismisses an outbox.
+"""
+
+import contextlib
+import shlex
+from collections.abc import Collection, Iterator
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from fdn.coordination.key_value.desired import DesiredRows, StoredRow
+from fdn.problems import Problem
+
+if TYPE_CHECKING:
+    from fdn.kernel import Kernel
+
+__all__ = ("WITHOUT_RELAY", "dismiss_outboxes", "outboxes_without_relay", "stay_recorded")
+
+WITHOUT_RELAY: Final = "outbox_without_relay"
+
+_KEY: Final = "fdn.alerts/relays"
+_RESTART_S: Final = 60.0  # for which a relay is not missed
+
+
+class _RelayRun(msgspec.Struct):
+    """One run of a node, and the outboxes that it relays. A node may restart without its relays."""
+
+    node: str
+    generation: int
+    name: str
+    outboxes: list[str]
+
+
+async def stay_recorded(kernel: "Kernel", outboxes: Collection[str]) -> None:
+    """Keep this node's relays in the record, also through a restore. Runs on the control plane until cancelled."""
+    identity, rows = kernel.identity, DesiredRows(kernel.consensus.ask_store)
+    is_new = True  # only a new relay removes others, so that two nodes which miss each other do not write for ever
+
+    async def enter(row: StoredRow) -> None:
+        nonlocal is_new
+        generation, _ = kernel.control.last_view.members[identity.node].incarnation
+        mine = _RelayRun(node=identity.node, generation=generation, name=identity.name, outboxes=sorted(outboxes))
+        if mine not in (runs := _decode(row.value)):
+            for run in runs:
+                if is_new and not _is_running(kernel, run):
+                    run.outboxes = [it for it in run.outboxes if it not in outboxes]
+            if await _write(rows, row, [*runs, mine]):
+                is_new = False
+
+    await rows.follow(_KEY, enter)
+
+
+async def dismiss_outboxes(kernel: "Kernel", outboxes: Collection[str]) -> None:
+    """Remove outboxes from the record, until a relay enters them again.
+
+    Raises:
+        Error: There is no majority.
+    """
+    rows = DesiredRows(kernel.consensus.ask_store)
+    while True:
+        runs = _decode((row := await rows.read(_KEY)).value)
+        for run in runs:
+            run.outboxes = [it for it in run.outboxes if it not in outboxes]
+        if await _write(rows, row, runs):
+            return
+
+
+def outboxes_without_relay(kernel: "Kernel") -> Iterator[Problem]:
+    """Find the recorded outboxes that no living node relays, if this node leads consensus."""
+    member = kernel.consensus.awake
+    if member is None or member.group is None or member.group.status().leader != member.me:
+        return
+    from fdn.consensus.machine import Get  # here, because most members hold no log
+
+    runs = [run for row in member.group.machine.get(Get(_KEY)) for run in _decode(row.value)]
+    if not runs or kernel.host.loop.time() - kernel.started_at < _RESTART_S:
+        return
+    moved = {it.subject for it in kernel.journal.recent(("member",), kernel.wall() - _RESTART_S)}
+    relayed = {it for run in runs if run.name in moved or _is_running(kernel, run) for it in run.outboxes}
+    for outbox in sorted({it for run in runs for it in run.outboxes} - relayed):
+        names = sorted({run.name for run in runs if outbox in run.outboxes})
+        dismissal = shlex.join(["fdn", "alerts", "ack", f"{WITHOUT_RELAY}:{outbox}", "--close"])
+        yield Problem(
+            kind=WITHOUT_RELAY,
+            subject=outbox,
+            sentence=f"no node relays the outbox of the database {outbox}, so its tasks wait",
+            reason=f"start a relay, or dismiss the outbox with `{dismissal}`; its last relay ran on {', '.join(names)}",
+            look=f"fdn journal {names[0]}",
+            causes=tuple(f"node_gone:{name}" for name in names),
+        )
+
+
+def _is_running(kernel: "Kernel", run: _RelayRun) -> bool:
+    member = kernel.control.last_view.members.get(run.node)
+    return member is not None and member.status in ("alive", "suspect") and member.incarnation[0] <= run.generation
+
+
+def _decode(value: bytes | None) -> list[_RelayRun]:
+    with contextlib.suppress(ValueError, RecursionError):  # the relays write an unreadable record anew
+        return msgspec.json.decode(value or b"[]", type=list[_RelayRun])
+    return []
+
+
+async def _write(rows: DesiredRows, row: StoredRow, runs: list[_RelayRun]) -> int:
+    return await rows.replace([row], {_KEY: msgspec.json.encode([it for it in runs if it.outboxes])})
