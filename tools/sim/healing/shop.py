@@ -49,7 +49,7 @@ class Shop:
 
     Attributes:
         calls: The start of each ordinary call from the outside, and whether it succeeded.
-        served: The time and the service of each ordinary request, by node.
+        served: The times of the ordinary requests, by service and node.
         hurt: The time and the node of each request that the guilty fault has failed or slowed.
     """
 

@@ -3,7 +3,10 @@
 import pytest
 
 from tools.sim.healing.command import misses, summarize
+from tools.sim.healing.oracle import Record, lasting_wrong_actions
 from tools.sim.healing.run import play
+from tools.sim.healing.shop import Shop
+from tools.sim.healing.story import Release, draw
 
 pytestmark = pytest.mark.slow
 
@@ -32,3 +35,17 @@ def test_a_slow_instance_is_healed_and_its_seed_replays(slow_instance):
 )
 def test_a_missed_target_or_a_long_run_without_its_rare_states_fails(slow_instance, change):
     assert misses(summarize([slow_instance]) | change)
+
+
+GOOD = Release(at_s=5, path="web.timeout_s", value=6.0)
+GUILTY = Release(at_s=20, path="web.timeout_s", value=0.002, is_guilty=True)
+
+
+@pytest.mark.parametrize(
+    ("value", "repeats", "is_wrong"),
+    [(6.0, {}, False), (0.002, {}, False), (5.0, {}, True), (0.002, {GUILTY: 30}, False), (6.0, {GUILTY: 30}, True)],
+)
+def test_only_a_guilty_release_that_was_not_repeated_may_be_away(value, repeats, is_wrong):
+    record = Record(story=draw(0), shop=Shop(draw(0), float), made=[GOOD, GUILTY], repeats=repeats)
+    record.values = {GOOD.path: {"n1": value}}
+    assert bool(lasting_wrong_actions(record)) == is_wrong
