@@ -1,13 +1,20 @@
-"""The dashboard's feed of actors. It shows no state, which needs a permission of its own."""
+"""The dashboard's feeds of actors. Only the feed of one actor shows state, and needs the permission to read it."""
 
+import asyncio
+import json
 from typing import Any, Final
 
 import msgspec
 
-from fdn.services.actors.requests import ListActors
+from fdn.errors import NotFound
+from fdn.services.actors.requests import ActorInfo, ListActors, ShowActor
 from fdn.services.dashboard.details.queries import Parameters, SystemAsk, ask_typed
 
 __all__ = ("ACTIONS", "FEEDS")
+
+_FOUND_MAX: Final = 10
+_CLASSES_MAX: Final = 20  # in which a search looks for a bare key
+_STATE_CHARACTERS_MAX: Final = 100_000
 
 
 async def actors(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
@@ -25,9 +32,49 @@ async def actors(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     }
 
 
+async def actor(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+    """The actor whose `CLASS/KEY` is `name`, with its saved state as text. The request does not start the actor."""
+    name, _, key = parameters["name"].partition("/")
+    info = await ask_typed(ask, ShowActor(name, key))
+    state = "" if info.state is None else _text(info.state)
+    return _row(info, "name") | {
+        "state": state[:_STATE_CHARACTERS_MAX],
+        "is_cut": len(state) > _STATE_CHARACTERS_MAX,
+        "undeclared": _text(info.undeclared)[:_STATE_CHARACTERS_MAX] if info.undeclared else "",
+    }
+
+
+async def actor_search(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+    """The first actors whose `CLASS/KEY` begins with `text`, or whose key does in a running class."""
+    text = parameters["text"]
+    classes = sorted({it["service"] for it in await ask("fdn.node.services") if "actor" in it["capabilities"]})
+    wanted = [(name, text) for name in classes[:_CLASSES_MAX]]
+    name, slash, prefix = text.partition("/")
+    if name and slash:
+        wanted.insert(0, (name, prefix))
+
+    async def listed(name: str, prefix: str) -> list[ActorInfo]:
+        try:
+            return (await ask_typed(ask, ListActors(name, prefix, limit=_FOUND_MAX))).actors
+        except NotFound:
+            return []
+
+    found = [it for each in await asyncio.gather(*(listed(*it) for it in wanted)) for it in each]
+    found.sort(key=lambda it: it.key != text)
+    return {"found": [f"{it.name}/{it.key}" for it in found[:_FOUND_MAX]]}
+
+
+def _text(value: Any) -> str:
+    """Show a value as JSON, or as Python writes it if JSON cannot hold its keys."""
+    try:
+        return json.dumps(value, ensure_ascii=False, indent=2, default=str)
+    except TypeError:
+        return repr(value)
+
+
 def _row(info: msgspec.Struct, without: str) -> dict[str, Any]:
     return {field: value for field, value in msgspec.structs.asdict(info).items() if field != without}
 
 
-FEEDS: Final = {"actors": actors}
+FEEDS: Final = {"actors": actors, "actor": actor, "actor_search": actor_search}
 ACTIONS: Final[dict[str, Any]] = {}

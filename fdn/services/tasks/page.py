@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.errors import BadRequest
+from fdn.errors import BadRequest, NotFound
 from fdn.port import plain
 from fdn.services.dashboard.details.queries import Parameters, SystemAsk, ask_typed, history, selection
 from fdn.services.tasks.face.definition import read_span
@@ -72,6 +72,15 @@ async def task(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     steps = [*map(_step, await ask_typed(ask, ListSteps(info.name, info.id)))]
     details = {"arguments": arguments, "steps": steps, "result": _text(info.result) if is_shown else None}
     return _row(info) | details | {"end": info.finished_at or time.time()}
+
+
+async def task_search(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+    """The task or workflow whose id is `text`, if there is one."""
+    try:
+        info = await ask_typed(ask, GetTask(parameters["text"]))
+    except (BadRequest, NotFound):  # not every text is a valid id
+        return {"found": []}
+    return {"found": [{"task": info.name, "id": info.id, "state": info.state}]}
 
 
 async def task_schedules(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
@@ -224,6 +233,7 @@ FEEDS: Final = {
     "task_names": task_names,
     "tasks": tasks,
     "task": task,
+    "task_search": task_search,
     "task_schedules": task_schedules,
     "task_group": task_group,
     "task_runs": task_runs,

@@ -84,6 +84,13 @@ class Page(Browser):
         self.submit(button, **fields)
         self.wait("!document.querySelector('dialog')")
 
+    def clipped_buttons(self):
+        """Return the buttons that reach beyond an ancestor that hides its overflow."""
+        box = "getBoundingClientRect()"
+        cuts = f"getComputedStyle(up).overflowX !== 'visible' && it.{box}.right > up.{box}.right + 1"
+        is_cut = f"it => {{ for (let up = it; (up = up.parentElement); ) if ({cuts}) return true }}"
+        return self.evaluate(f"[...document.querySelectorAll('main button')].filter({is_cut}).map(it => it.innerText)")
+
     def violations(self):
         """Run axe-core's WCAG 2.1 AA and best-practice rules."""
         if not AXE.exists():
@@ -198,6 +205,37 @@ def test_a_killed_node_is_seen(tab, cluster):
     tab.open("about:blank")
 
 
+def test_the_search_opens_a_task_a_workflow_and_an_actor(tab, cluster):
+    (cluster.folder / "fdn.toml").write_text('[dashboard]\nlisten = "127.0.0.1:0"\n')
+    cluster.start(app="tests.integration.dashboard.work_app:app")
+    with cluster[0].client() as client:
+        client.actor("cart", "user-7").add(MARKUP)
+        mail = client.submit("mail", "ada")
+        with pytest.raises(fdn.Error):
+            client.submit("fulfil", "order-7", id="order-7").result()
+    tab.open(dashboard_url(cluster))
+    tab.wait(DRAWN)
+    actor = "Actor cart/user-7", "n1", "clear", MARKUP, '"password": "[redacted]"'
+    for typed, found, texts in (
+        (mail.id, "mail", ("Arguments", "ada")),
+        ("cart/us", "cart/user-7", actor),
+        ("order-7", "fulfil, failed", ("Retry from here", "the bank has refused")),
+        ("user-7", "cart/user-7", actor),
+    ):
+        tab.press("/", *typed)
+        tab.shows(found, within="dialog [aria-selected]")
+        tab.press("Enter")
+        tab.shows(*texts)
+        for width in (360, 900, 1360):
+            tab.emulate(width)
+            assert tab.clipped_buttons() == [], (typed, width)
+    tab.press("/", *"no/such *")
+    tab.shows("Nothing matches", within="dialog")
+    tab.press("Escape")
+    assert tab.violations() == []
+    tab.open("about:blank")
+
+
 def test_every_page_shows_its_data_is_accessible_and_fits_a_phone(page, shop):
     order(shop, MARKUP, MARKUP, MARKUP)
     menu = page.evaluate("[...document.querySelectorAll('nav a')].map(link => link.hash.slice(1))")
@@ -208,7 +246,9 @@ def test_every_page_shows_its_data_is_accessible_and_fits_a_phone(page, shop):
         page.shows(*texts)
         assert not re.search(r"\[object |undefined|NaN", page.text("body")), fragment
         assert page.violations() == [], fragment
-        page.emulate(360, 740)
+        for width in (1360, 900, 360):
+            page.emulate(width, 740)
+            assert page.clipped_buttons() == [], (fragment, width)
         page.wait("document.documentElement.scrollWidth === 360")
         page.wait("[...document.querySelectorAll('.scroll > table')].every(it => it.scrollWidth <= 336)")
         page.wait("document.querySelector('nav select').checkVisibility()")

@@ -1,6 +1,7 @@
 // The list of pages. Each `draw` takes the address and the overview feed. An `icon` is a path in a 16 by 16 box.
 // A part's module adds pages by exporting `PAGES`. `place` orders a group's menu: 2 by default, smaller first.
 // It adds cards to the overview by exporting `OVERVIEW`: functions that take the overview feed.
+// It adds results to the search by exporting `SEARCH`: for each feed that takes `text`, a function of a `found` entry.
 
 import { channelsPage } from "./channels.js";
 import { locksPage, queuesPage } from "./claims.js";

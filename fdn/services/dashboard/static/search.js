@@ -1,29 +1,48 @@
-// The dialog behind "/": finds a service, a node, a page or a trace.
+// The dialog behind "/": finds a service, a node, a page, a trace, or what a part finds, such as a task.
 
-import { pageUrl } from "./address.js";
+import { pageUrl, spell } from "./address.js";
 import { h, redraw } from "./dom.js";
-import { feed } from "./feeds.js";
+import { feed, request, saved } from "./feeds.js";
 import { MENU } from "./pages.js";
+import { partModules } from "./parts.js";
 import * as ui from "./widgets.js";
 
 const RESULTS_MAX = 10;
+const TYPING_MS = 150; // without a key, after which the parts are asked
+const FINDERS = partModules().flatMap((module) => Object.entries(module.SEARCH ?? {}));
 
 let search = null;
+let timer;
 
 function set(state) {
   search = state;
   redraw();
 }
 
-export const openSearch = () => set({ text: "", index: 0 });
+export const openSearch = () => type("");
 
-function find(text, { services, nodes }) {
+function type(text, overview) {
+  const answers = []; // of this text only, so that a late answer for an earlier text shows nowhere
+  const finders = text && !saved ? FINDERS : [];
+  const ask = ([name, show]) =>
+    request(`api/feed/${spell(name, { text })}`)
+      .then(({ found }) => ({ results: found.map((it) => show(it, overview)) }))
+      .catch((error) => ({ results: [], error }))
+      .then((answer) => answers.push(answer))
+      .then(redraw);
+  clearTimeout(timer);
+  timer = setTimeout(() => finders.forEach(ask), TYPING_MS);
+  set({ text, index: 0, answers, asked: finders.length });
+}
+
+function find({ text, answers }, { services, nodes }) {
   const named = (kind, map) =>
     ui.rowsOf(map, ui.worstFirst).map(({ name, level }) => ({ kind, name, level, url: pageUrl(kind, { name }) }));
   const pages = MENU.map(({ page, title }) => ({ kind: "page", name: title, url: pageUrl(page) }));
   const traces = traceIds(text.toLowerCase()).map((id) => ({ kind: "trace", name: id, url: pageUrl("trace", { id }) }));
+  const ofParts = answers.flatMap(({ results }) => results);
   const closeness = ({ name }) => (name === text) + name.toLowerCase().startsWith(text.toLowerCase());
-  return [...named("service", services), ...named("node", nodes), ...pages, ...traces]
+  return [...named("service", services), ...named("node", nodes), ...pages, ...ofParts, ...traces]
     .filter(({ name }) => ui.contains(name, text))
     .sort((a, b) => closeness(b) - closeness(a))
     .slice(0, RESULTS_MAX);
@@ -36,7 +55,9 @@ function traceIds(text) {
 
 export function searchDialog(overview = {}) {
   if (!search) return null;
-  const results = find(search.text, overview);
+  const results = find(search, overview);
+  const isBusy = search.answers.length < search.asked;
+  const error = search.answers.find((it) => it.error)?.error;
   const go = (event, { url }) => {
     event.target.closest("dialog").close();
     location.hash = url;
@@ -61,7 +82,7 @@ export function searchDialog(overview = {}) {
       result.name,
       ui.quiet(result.kind),
     );
-  const label = "Find a node, service, trace or page";
+  const label = "Find a node, service, task, workflow, actor, trace or page";
   return h(
     "dialog.search",
     { key: "search", "aria-label": "Search", onclose: () => set(null), onclick: ({ target }) => target.close?.() },
@@ -72,10 +93,10 @@ export function searchDialog(overview = {}) {
       "aria-expanded": true,
       "aria-controls": "results",
       "aria-activedescendant": results.length > 0 && `result-${search.index}`,
-      oninput: ({ target }) => set({ text: target.value.trim(), index: 0 }),
+      oninput: ({ target }) => type(target.value.trim(), overview),
       onkeydown,
     }),
     h("ul", { id: "results", role: "listbox", "aria-label": "Results" }, results.map(option)),
-    !results.length && ui.empty("Nothing matches."),
+    !results.length && (error ? ui.problem(error) : ui.empty(isBusy ? "Searching…" : "Nothing matches.")),
   );
 }

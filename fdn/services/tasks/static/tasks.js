@@ -180,16 +180,15 @@ function stepsCard({ task, id, state, steps, end }) {
   const bar = (_, { kind, state, started_at, finished_at }) => {
     const place = between((started_at - start) / span, finished_at ? (finished_at - start) / span : 1);
     const style = `${place};opacity:${["step", "undo"].includes(kind) ? 1 : 0.45}`;
-    return h(".track", { style: "min-width:12em" }, h("span", { class: state === "failed" && "bad", style }));
+    return h(".track", { style: "min-width:8em" }, h("span", { class: state === "failed" && "bad", style }));
   };
   const remarks = (_, row) => [
     stateOf(row),
     row.attempts > 1 && ui.quiet(`, ${number(row.attempts)} attempts`),
     row.state === "waiting" && row.due_at > 0 && ui.quiet(" until ", time(row.due_at)),
-    row.error && h("div", row.error),
   ];
-  const details = (_, { arguments: given, result, result_bytes, key }) =>
-    Object.entries({ Arguments: given, Result: result || (result_bytes > 1 && bytes(result_bytes)), Key: key })
+  const details = (_, { error, arguments: given, result, result_bytes: size, key }) =>
+    Object.entries({ Error: error, Arguments: given, Result: result || (size > 1 && bytes(size)), Key: key })
       .filter(([, text]) => text)
       .map(([title, text]) => h("div", { style: "overflow-wrap:anywhere" }, ui.quiet(title, " "), ui.code(text)));
   const retry = (_, { step, kind, name }) =>
@@ -198,8 +197,10 @@ function stepsCard({ task, id, state, steps, end }) {
     action("Retry from here", "task.retry_from", { task, id, step }, { about: `${task} ${id}`, effect: FROM_STEP });
   const columns = [
     ui.moment("Started", "started_at"),
-    ui.column("Step", "step", (name, { child_id: id }) => (id ? ui.link("task", { name, id }, name) : name)),
-    ui.column("Kind", "kind"),
+    ui.column("Step", "step", (name, { child_id: id, kind }) => [
+      id ? ui.link("task", { name, id }, name) : name,
+      h("p.quiet", kind),
+    ]),
     ui.column("State", "state", remarks),
     ui.prose("Details", null, details),
     ui.column("Time line", null, bar),
@@ -324,6 +325,15 @@ function overviewCard(overview) {
 }
 
 export const OVERVIEW = [overviewCard];
+
+export const SEARCH = {
+  task_search: ({ task, id, state }) => ({
+    kind: `${task}, ${state}`,
+    name: id,
+    level: LEVELS[state],
+    url: pageUrl("task", { name: task, id }),
+  }),
+};
 
 // prettier-ignore
 export const PAGES = [
