@@ -319,7 +319,7 @@ class Tasks(Workload):
             self.world.require(is_spaced, "tasks: stored starts are faster than their rate", (earlier, later))
 
     async def _judge_declarations(self, process: Process) -> None:
-        """Check that the limit of a running node holds (reference/tasks.md, "Mixed versions")."""
+        """Check that the limit of a running node holds (reference/upgrades.md, "Two versions of your tasks")."""
         living = [limit for limit, it in enumerate(self._declarers, 1) if it.is_alive]
         if not living:
             return
