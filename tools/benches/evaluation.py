@@ -4,8 +4,8 @@ Each value passes once, in order. No label and no file name reaches the code und
 The command prints the scores of each set that has labels. `--out` also writes what another scorer reads.
 Without a KIND, it evaluates the sets `cloudmon`, `nab`, `resources` and `precursors` in the folder `--data`.
 
-A family is a subfolder of a set of anomalies. `cross_validated` scores each family with the threshold that is best
-for the other families, at no more than 0.5 false alarms a series and day.
+An episode of anomalies is one alert, at the first departure that `fdn anomalies` would list. It ends after 90 minutes
+without a departure.
 """
 
 import csv
@@ -21,7 +21,7 @@ from typing import Any, Final, TypeVar
 
 from fdn.metrics.forecast import Forecaster
 from fdn.services.alerts.trends import ResourceTrend
-from fdn.services.foresight.detectors import OUTLIER_IQRS, WARM_UP, SeriesDetector
+from fdn.services.foresight.detectors import WARM_UP, SeriesDetector
 from tools.benches import scores
 from tools.runs import SOME, RunParser, Targets, report
 
@@ -29,7 +29,7 @@ __all__ = ("run", "verdict")
 
 _T = TypeVar("_T")
 _SETS: Final = {"cloudmon": "anomaly", "nab": "anomaly", "resources": "forecast", "precursors": "failure"}
-_THRESHOLDS: Final = (1.5, 2.0, 2.5, 3.0, 4.0)  # among which a fold chooses
+_EPISODE_GAP_S: Final = 5400
 
 
 class _Cost:
@@ -77,19 +77,25 @@ def _write(out: Path | None, name: str, header: str, rows: Iterable[Sequence[obj
 def _anomaly(folder: Path, out: Path | None, cost: _Cost) -> dict[str, Any]:
     windows = _labels(folder / "windows.json")
     labelled: dict[str, scores.LabelledSeries] = {}
-    alerts: dict[float, dict[str, list[bool]]] = {it: {} for it in (*_THRESHOLDS, OUTLIER_IQRS)}
+    alerts: dict[str, list[bool]] = {}
     for name, rows in _series(folder):
         times, values = _times(rows), _column(rows, "value")
         gaps = [after - before for before, after in itertools.pairwise(times[:WARM_UP]) if after > before]
         step_s = statistics.median(gaps or [60.0])  # these observations get no verdict
         if (key := name.removesuffix(".gz")) in windows:
             labelled[key] = scores.LabelledSeries(times, windows[key])
-        for threshold in alerts if key in labelled else [OUTLIER_IQRS]:
-            found = cost.measure(SeriesDetector(step_s, outlier_iqrs=threshold).add, times, values)
-            alerts[threshold][key] = [it is not None and it.is_news for it in found]
-        flags = map(int, alerts[OUTLIER_IQRS][key])
+        alerts[key] = list(_episode_starts(times, cost.measure(SeriesDetector(step_s).add, times, values)))
+        flags = map(int, alerts[key])
         _write(out, name, "timestamp alert", zip((row["timestamp"] for row in rows), flags, strict=True))
-    return scores.anomaly_scores(labelled, alerts, OUTLIER_IQRS) if labelled else {}
+    return scores.anomaly_scores(labelled, alerts) if labelled else {}
+
+
+def _episode_starts(times: Iterable[float], departures: Iterable[object]) -> Iterator[bool]:
+    departed_at = -math.inf
+    for at, departure in zip(times, departures, strict=True):
+        yield departure is not None and at - departed_at > _EPISODE_GAP_S
+        if departure is not None:
+            departed_at = at
 
 
 def _forecast(folder: Path, out: Path | None, cost: _Cost) -> dict[str, Any]:

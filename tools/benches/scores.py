@@ -14,7 +14,6 @@ _LEARNING_SHARE: Final = 0.15  # of a series, which is not scored
 _LEARNING_MAX: Final = 750  # observations
 _BLOCK_MIN: Final = 5  # observations
 _EPISODE_GAP_MAX: Final = 10  # observations
-_FALSE_A_DAY_MAX: Final = 0.5
 _NAB_FALSE_COST: Final = 0.11
 _LEAD_MIN_S: Final = 300.0
 _SAME_WARNING_S: Final = 1800.0
@@ -108,27 +107,11 @@ def _nab_worth(place: float) -> float:
     return -1.0 if place > 3 else -math.tanh(2.5 * place)
 
 
-def anomaly_scores(
-    series: Mapping[str, LabelledSeries], alerts: Mapping[float, Mapping[str, Sequence[bool]]], shipped: float
-) -> dict[str, Any]:
-    """Score the alerts of the threshold `shipped`, and cross-validate the choice of the threshold by families."""
+def anomaly_scores(series: Mapping[str, LabelledSeries], alerts: Mapping[str, Sequence[bool]]) -> dict[str, Any]:
+    """Score the alerts of each series together."""
     share = statistics.median([len(window) / it.size for it in series.values() for window in it.windows] or [0.02])
-    tallies = {
-        threshold: {name: it.tally(found[name], share) for name, it in series.items()}
-        for threshold, found in alerts.items()
-    }
-    result: dict[str, Any] = {"series": len(series), **_Tally.total(tallies[shipped].values()).figures()}
-    families = {name: name.partition("/")[0] for name in series}
-
-    def merit(threshold: float, without: str) -> tuple[bool, float]:
-        figures = _Tally.total(it for name, it in tallies[threshold].items() if families[name] != without).figures()
-        return figures["false_alarms_a_day"] <= _FALSE_A_DAY_MAX, figures["balanced_accuracy"]
-
-    if len(set(families.values())) > 1:
-        chosen = {family: max((merit(it, family), it) for it in tallies)[1] for family in set(families.values())}
-        held_out = _Tally.total(tallies[chosen[family]][name] for name, family in families.items())
-        result["cross_validated"] = {"families": len(chosen), **held_out.figures()}
-    return result
+    total = _Tally.total(it.tally(alerts[name], share) for name, it in series.items())
+    return {"series": len(series), **total.figures()}
 
 
 def warning_scores(

@@ -21,7 +21,6 @@ COARSE_S: Final = 1800.0  # the history's step beyond that
 _FUTURE_POINTS: Final = 8
 _PAST_POINTS: Final = 60
 _PAST_HORIZONS: Final = 3
-_RELATIVE_FLOOR: Final = 0.2  # of a series' median
 _LASTING: Final = 3  # steps after an outlier that make it a change of level
 
 
@@ -67,7 +66,7 @@ def outlook_of(track: Track, step_s: float, ahead_s: float, *, peak: bool) -> Ou
 def anomaly_of(track: Track, step_s: float, since: float) -> Anomaly | None:
     """Pass a series through a detector, and return its largest departure after the time `since`."""
     times, values = track.times, track.values
-    detector = SeriesDetector(step_s, max(track.signal.floor, _RELATIVE_FLOOR * statistics.median(values)))
+    detector = SeriesDetector(step_s, track.signal.floor)
     # The middle of a step names its time of day, also while the step lasts.
     departures = (
         detector.add((at - 0.001) // step_s * step_s + step_s / 2, it) for at, it in zip(times, values, strict=True)

@@ -19,9 +19,9 @@ def evaluate(kind, folder, values, out, **described):
     return list(csv.DictReader(path.read_text().splitlines()))
 
 
-def test_each_observation_gets_an_alert_column(tmp_path):
-    rows = evaluate("anomaly", tmp_path, [5, 6] * 30 + ["", 50, 5], "out")
-    assert [row["alert"] for row in rows] == ["0"] * 61 + ["1", "0"]
+def test_an_episode_is_one_alert_however_high_it_rises(tmp_path):
+    rows = evaluate("anomaly", tmp_path, [5, 6] * 30 + ["", 50, 5, 500, 5000] + [5, 6] * 60 + [50_000], "out")
+    assert [at for at, row in enumerate(rows) if row["alert"] == "1"] == [61, 185]
 
 
 def test_each_origin_gets_its_forecasts(tmp_path):
@@ -40,7 +40,7 @@ def test_a_folder_without_series_is_refused(tmp_path):
         run(["anomaly", "--set", str(tmp_path), "--out", str(tmp_path / "out")])
 
 
-def test_the_scores_are_printed_and_each_family_is_held_out(tmp_path, capsys):
+def test_the_scores_are_printed(tmp_path, capsys):
     values = [5, 6, 7, 8] * 50
     for family in "ab":  # both have a spike at minute 100
         (tmp_path / family).mkdir()
@@ -50,5 +50,5 @@ def test_the_scores_are_printed_and_each_family_is_held_out(tmp_path, capsys):
     (tmp_path / "windows.json").write_text(json.dumps(windows))
     assert run(["anomaly", "--set", str(tmp_path), "--json"]) == 0
     found = json.loads(capsys.readouterr().out)[tmp_path.name]
-    assert (found["recall"], found["cross_validated"]["recall"]) == (0.5, 0.5)
+    assert found["recall"] == 0.5
     assert found["false_alarms_a_day"] == pytest.approx(1440 / 338, rel=0.01)

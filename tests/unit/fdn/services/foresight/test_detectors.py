@@ -49,11 +49,17 @@ def test_a_spike_is_no_outlier_in_a_series_with_a_habit_of_such_spikes(every, pe
     assert bool(detector.add(300 * 1500, peak)) == is_found
 
 
-def test_an_episode_is_news_once_and_memory_stays_bounded():
+def test_a_mild_outlier_counts_only_after_a_calm_day_and_a_spike_has_no_echo():
+    detector, peaks = SeriesDetector(300), {1500: 56, 1600: 56, 1700: 90, 2100: 56}
+    values = [peaks.get(step, it) for step, it in enumerate(noisy([50] * 2200))]
+    assert [step for step, it in enumerate(values) if detector.add(300 * step, it)] == [1500, 1700, 2100]
+
+
+def test_a_missing_value_is_no_departure_and_memory_stays_bounded():
     detector = SeriesDetector(10)
     values = [*noisy([50] * 10_000), math.nan, *[90.0] * 50]
     found = [detector.add(10 * step, value) for step, value in enumerate(values)]
-    assert [step for step, it in enumerate(found) if it and it.is_news and step > 9000] == [10_001]
+    assert next(step for step, it in enumerate(found) if it) == 10_001
     assert len(detector._values.ordered) <= 2000
     assert len(detector._profile) <= 1440
 
