@@ -58,7 +58,11 @@ def test_the_page_shows_the_table() -> None:
     said = {(name, capability): "yes" for name in LANGUAGES for capability in CAPABILITIES}
     for name, language in LANGUAGES.items():
         said.update({(name, capability): "no" for capability in language.lacks})
-    assert "\n".join(table.rows(said)) in PAGE.read_text(encoding="utf-8")
+    page = PAGE.read_text(encoding="utf-8").splitlines()
+    header, rule, *rows = table.rows(said)
+    differences = [row for row in rows if "| no " in row]
+    shared = [f"- {row.split('|')[1].strip()}" for row in rows if row not in differences]
+    assert [line for line in (header, rule, *differences, *shared) if line not in page] == []
 
 
 def example(language: str, node: NodeProcess) -> str:
