@@ -377,7 +377,14 @@ PARTS: Final = [
         stores=("config.*",),
         backup="fdn.services.config.backup:ConfigBackup",
         follows_members=True,
-        exports=("fdn.services.config.api", "fdn.services.config.declaring", "fdn.services.config.requests"),
+        exports=(
+            "fdn.services.config.api",
+            "fdn.services.config.comparison",
+            "fdn.services.config.declaring",
+            "fdn.services.config.model",
+            "fdn.services.config.requests",
+            "fdn.services.config.take_back",
+        ),
     ),
     PartOf(
         "dependencies",

@@ -24,7 +24,7 @@ _NAMES: Final = {
     "fdn.services.code.outline": "CodeDefinition",
     "fdn.services.code.requests": "CodeAnswer CodeCaller IndexShare ModuleVersion SourceText",
     "fdn.services.config.model": "MergeConflict ValueChange",
-    "fdn.services.healing.requests": "HealingAction HealingHistory HealingPlan HealingPolicy HealingStep",
+    "fdn.services.healing.requests": "ComparedCalls HealingAction HealingHistory HealingPlan HealingPolicy HealingStep",
     "fdn.services.models.requests": "ModelInfo ReplicaInfo",
     "fdn.services.tuning.requests": "KnownLoad TunedSetting TuningAttempt TuningStatus",
 }

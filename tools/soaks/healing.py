@@ -174,7 +174,8 @@ class _Trials:
             await client.call(f"plant_{victim}", "slow")
             return f"work@{victim}"
         elif kind == "bad_release":
-            release = await insist(lambda: cluster.ask("fdn.config.set", {"values": {"shop.is_broken": True}}))
+            values = {"shop.bug": 1 + turn}  # a repeated value would stay
+            release = await insist(lambda: cluster.ask("fdn.config.set", {"values": values}))
             return f"release {release['number']}"
         elif kind == "drift":
             with (cluster.folder / f"{victim}.toml").open("a") as file:

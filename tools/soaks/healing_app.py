@@ -23,8 +23,8 @@ _Shop = type(
     "Shop",
     (fdn.Config,),
     {
-        "__annotations__": {"is_broken": bool, **dict.fromkeys(_PATHS, int)},
-        "is_broken": False,
+        "__annotations__": {"bug": int, **dict.fromkeys(_PATHS, int)},
+        "bug": 0,
         **dict.fromkeys(_PATHS, 10),
     },
 )
@@ -43,7 +43,7 @@ _planted: set[str] = set()
 @app.service("work")
 async def _work(node: fdn.Node) -> str:
     os.close(os.open(os.devnull, os.O_RDONLY))  # as a connection to a database would
-    if node.config(_Shop).now.is_broken:
+    if node.config(_Shop).now.bug:
         raise ConnectionError("the release is bad")
     if "outage" in _planted:
         raise ConnectionError("the database refuses")

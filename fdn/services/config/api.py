@@ -83,6 +83,7 @@ class ClusterConfig(Handle, Generic[_C]):
         base: int | None = None,
         first: float | None = None,
         watch: Duration | None = None,
+        never_take_back: bool = False,
         **fields: Any,
     ) -> ConfigRelease:
         """Make one release of all given values. Returns when the nodes that answer run it, and have it on disk.
@@ -95,6 +96,7 @@ class ClusterConfig(Handle, Generic[_C]):
             base: The release that the caller has read. A path that has changed since then is refused.
             first: The share of the nodes that try the release first; 0.2 if only `watch` is given.
             watch: The length of the trial; 10 minutes if only `first` is given.
+            never_take_back: Forbid the healer to take this release back, even if it makes calls fail.
             **fields: Values by field name.
 
         Raises:
@@ -106,7 +108,9 @@ class ClusterConfig(Handle, Generic[_C]):
         options = {"why": why, "unset": unset, "node": node, "base": base, "first": first, "watch": watch}
         paths = tuple(map(self._schema.path, [unset] if isinstance(unset, str) else unset))
         written, watch_s = self._written(values, fields, options), to_seconds("watch", watch)
-        return await self._write(SetConfig(written, paths, why=why, node=node, base=base, first=first, watch_s=watch_s))
+        asked = SetConfig(written, paths, why=why, node=node, base=base, first=first, watch_s=watch_s)
+        asked.never_take_back = never_take_back
+        return await self._write(asked)
 
     async def override(
         self,

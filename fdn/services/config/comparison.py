@@ -14,7 +14,7 @@ from fdn.metrics.distribution import Distribution, bound
 from fdn.services.config.settings import ConfigSettings
 from fdn.values.units import format_duration
 
-__all__ = ("CallSample", "GroupComparison", "Samples", "compare", "pooled", "since")
+__all__ = ("CallSample", "GroupComparison", "Samples", "above", "compare", "pooled", "since")
 
 _CALLS_MIN: Final = 20
 _CHANCE_EARLY: Final = 0.0001  # stricter, because a trial is examined many times
@@ -97,13 +97,14 @@ def _is_slower(one: Distribution, other: Distribution, settings: ConfigSettings,
         usual = other.quantile(q) or 0.0
         limit = usual + max(usual * (settings.worse_p99 - 1) * _P99_MARGIN, settings.worse_p99_min_s)
         # A few very slow calls show at the limit. A shift of all calls shows sooner at the other group's quantile.
-        chances = (_fisher(_above(one, it), one.count, _above(other, it), other.count) for it in (limit, usual))
+        chances = (_fisher(above(one, it), one.count, above(other, it), other.count) for it in (limit, usual))
         if (one.quantile(q) or 0.0) >= limit and min(chances) < chance:
             return True
     return False
 
 
-def _above(samples: Distribution, seconds: float) -> int:
+def above(samples: Distribution, seconds: float) -> int:
+    """Return the number of samples that exceed `seconds`."""
     return sum(count for index, count in samples.positive.items() if bound(index - 0.5) > seconds)
 
 

@@ -60,6 +60,7 @@ def option(
     unit: Literal["s", "bytes"] | None = None,
     eventual: Literal["latest", "majority", "structural"] | None = None,
     per_node: bool = False,
+    never_take_back: bool = False,
     **constraints: Any,
 ) -> msgspec.Meta:
     """Describe a `Config` field: `timeout_s: Annotated[float, fdn.option(gt=0, le=60)] = 2.0`.
@@ -68,6 +69,7 @@ def option(
         unit: Accept durations such as "250ms", or sizes such as "8MiB". A name with `_s` or `bytes` implies the unit.
         eventual: Keep the field writable without a majority, and merge concurrent values by this policy.
         per_node: Files and variables may give each node another value, which is not drift.
+        never_take_back: The healer never takes a release of this field back. Use it for a kill switch.
         **constraints: Arguments of `msgspec.Meta`, such as `ge`, `le`, `pattern`, `max_length` and `description`.
 
     Raises:
@@ -77,7 +79,8 @@ def option(
         raise ConfigError(f"unit={unit!r}", hint='expected "s" or "bytes"')
     if eventual not in (None, "latest", "majority", "structural"):
         raise ConfigError(f"eventual={eventual!r}", hint='expected "latest", "majority" or "structural"')
-    return msgspec.Meta(**constraints, extra={"unit": unit, "eventual": eventual, "per_node": per_node})
+    extra = {"unit": unit, "eventual": eventual, "per_node": per_node, "never_take_back": never_take_back}
+    return msgspec.Meta(**constraints, extra=extra)
 
 
 def in_share(share: float, flag: str, user: object) -> bool:

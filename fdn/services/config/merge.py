@@ -64,5 +64,6 @@ def merge_edits(head: ConfigHead, edits: Sequence[EventualEdit]) -> ConfigHead:
         merged[edit.boot] = max(edit.sequence, merged.pop(edit.boot, 0))
     last = edits[-1].by
     by = replace(last, why=f"merge {len(edits)} cut-off edit(s): {last.why}", at=max(last.at, stable.by.at))
+    by = replace(by, never_take_back=any(it.by.never_take_back for it in edits))
     release = StoredRelease(number, stable.number, by, values, changes_between(stable.values, values), tuple(conflicts))
     return replace(head, last=number, stable=release, merged=dict(list(merged.items())[-_BOOTS_MAX:]))

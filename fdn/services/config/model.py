@@ -4,7 +4,7 @@ A key is a path in the cluster layer, or `path@NODE` in the node layer. `UNSET` 
 """
 
 from collections.abc import Iterable, Mapping
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -13,6 +13,8 @@ from msgspec.structs import replace
 from fdn.keys.sealed import is_sealed, seal
 
 __all__ = (
+    "HEALER",
+    "TAKE_BACK",
     "AssignedValue",
     "Authorship",
     "ConfigHead",
@@ -33,14 +35,17 @@ __all__ = (
     "with_trial",
 )
 
+HEALER: Final = "healer"  # the author of the healer's releases
 
-class Authorship(msgspec.Struct, frozen=True):
+
+class Authorship(msgspec.Struct, frozen=True, omit_defaults=True):
     """The author, reason and wall time of a change, and the number of nodes that the author reached."""
 
     author: str = ""
     why: str = ""
     at: float = 0.0
     reached: int = 0
+    never_take_back: bool = False
 
 
 class AssignedValue(msgspec.Struct, frozen=True):
@@ -107,6 +112,10 @@ class Experiment(msgspec.Struct, frozen=True):
     evidence: str = ""
 
 
+# Marks the healer's trial. Earlier versions of fdn let an operator's release displace an experiment too.
+TAKE_BACK: Final = Experiment(HEALER, 0, 0, 0)
+
+
 class ConfigTrial(msgspec.Struct, frozen=True):
     """A release that only `nodes` run. `nodes` maps each name to its boot, and `others` is the control group."""
 
@@ -115,6 +124,11 @@ class ConfigTrial(msgspec.Struct, frozen=True):
     others: tuple[str, ...]
     watch_s: float
     experiment: Experiment | None = None
+
+    @property
+    def is_healers(self) -> bool:
+        """Whether the healer runs this trial, and judges it."""
+        return self.experiment == TAKE_BACK
 
 
 class LearningPlan(msgspec.Struct, frozen=True):

@@ -32,6 +32,7 @@ from fdn.services.config.replica import ConfigReplica
 from fdn.services.config.reports import ConfigReports
 from fdn.services.config.requests import ConfigQuery, ConfigWrite, MemberQuestion
 from fdn.services.config.rollout import RolloutJudge
+from fdn.services.config.take_back import TakeBack
 from fdn.transports.offload import offload
 
 if TYPE_CHECKING:
@@ -63,6 +64,7 @@ class ConfigPart(Part):
         releaser = Releaser(replica)
         self._reports = reports = ConfigReports(replica, releaser)
         self._judge = RolloutJudge(replica, releaser, reports)
+        self.take_back = TakeBack(replica, releaser)
         self._answers: dict[type[Request], Callable[[Any], Awaitable[Any]]] = {
             requests.GetConfig: reports.get,
             requests.ExplainConfig: reports.explain,

@@ -15,6 +15,7 @@ from fdn.keys.sealed import ROWS, is_sealed, unseal
 from fdn.services.config.layers import nearest
 from fdn.services.config.merge import merge_edits
 from fdn.services.config.model import (
+    HEALER,
     Authorship,
     ConfigHead,
     ConfigOverride,
@@ -40,6 +41,7 @@ FIRST: Final = 0.2
 WATCH_S: Final = 600.0
 CUT_OFF: Final = (NoQuorum, DeadlineExceeded, Unreachable)
 _CONTROLS_MAX: Final = 32
+_DISPLACED: Final = "displaced by an operator's change"
 Step: TypeAlias = tuple[ConfigHead, Sequence[StoredRelease]]  # the next head, and the releases to store with it
 
 
@@ -88,7 +90,10 @@ class Releaser:
             await self._check(head, changes, checked, is_staged=is_staged)
             release = next_release(head, checked.changes(changes), self._by(asked, checked))
             if asked.base is not None:
-                _refuse_overlap(await self.stored(asked.base, asked.timeout_s), head.stable, release)
+                current = head.stable
+                if current.by.author == HEALER and current.number > asked.base:  # an operator outranks the healer
+                    current = await self.stored(current.parent, asked.timeout_s)
+                _refuse_overlap(await self.stored(asked.base, asked.timeout_s), current, release)
             self._limit(release.values, head.stable.values, "the release")
             if not is_staged:
                 return replace(head, last=release.number, stable=release), [*ended, release]
@@ -115,15 +120,24 @@ class Releaser:
     async def rollback(self, asked: ConfigWrite) -> dict[str, Any]:
         """Release the values of an earlier release. Without a number, end the trial or undo the last release."""
         checked = _Checked()
-        first_seen: list[tuple[int, bool]] = []
+        first_seen: list[tuple[int, int]] = []
 
         async def step(head: ConfigHead) -> Step:
-            first_seen.append((head.last, head.trial is None))
-            if (asked.release is None and first_seen[0] != first_seen[-1]) or asked.base not in (None, head.last):
+            ended: list[StoredRelease] = []
+            if head.trial is not None and head.trial.is_healers:
+                head, ended = end_trial(head, False, _DISPLACED)
+                if asked.release == head.stable.number:
+                    return head, ended
+            newest = (head.trial.release if head.trial else head.stable).number
+            first_seen.append((head.stable.number, newest))
+            is_overtaken = asked.release is None and first_seen[0] != first_seen[-1]
+            if is_overtaken and head.stable.by.author == HEALER and head.stable.parent == first_seen[0][1]:
+                head = replace(head, stable=await self.stored(head.stable.parent, asked.timeout_s))
+            elif is_overtaken or asked.base not in (None, head.last, newest):
                 raise Conflict("the configuration has just changed", hint="name the release to return to")
             if not head.last:
                 raise NotFound("there is no release to undo")
-            head, ended = replace(head, learning=None), list[StoredRelease]()
+            head = replace(head, learning=None)
             if head.trial is not None:
                 head, ended = end_trial(head, False, f"rolled back by {asked.author}: {asked.why}".removesuffix(": "))
                 if asked.release in (None, head.stable.number):
@@ -246,6 +260,16 @@ class Releaser:
             if found is not None:
                 return found
         raise NotFound(f"there is no release {number}", hint="`fdn config history` lists the releases that are kept")
+
+    async def fitting(self, head: ConfigHead, changes: Mapping[str, Any]) -> dict[str, str]:
+        """Let all members check the values of earlier releases. Returns the boot of each member that has answered.
+
+        Raises:
+            ConfigError: The values do not fit on some member.
+        """
+        checked = _Checked()
+        await self._check(head, changes, checked, is_stored=True)
+        return {name: it["boot"] for name, it in checked.answers.items()}
 
     async def _check(
         self,
@@ -370,7 +394,7 @@ class Releaser:
         state = self._replica.state
         seen = [state.head.stable.by, *(it.by for it in state.edits), *(it.by for it in state.overrides.values())]
         at = max(self._port.wall(), *(it.at + 0.001 for it in seen))
-        return Authorship(asked.author, asked.why, at, len(checked.answers))
+        return Authorship(asked.author, asked.why, at, len(checked.answers), asked.never_take_back)
 
     def _limit(self, data: Any, before: Any, what: str) -> None:
         size, limit = len(_encoded(data)), self._replica.settings.release_bytes_max
@@ -385,6 +409,7 @@ def release_row(release: StoredRelease) -> dict[str, Any]:
     """Return a release as the history shows it."""
     by = release.by
     row = {"number": release.number, "state": release.state, "at": by.at, "author": by.author, "why": by.why}
+    row |= {"never_take_back": True} if by.never_take_back else {}
     return row | {"evidence": release.evidence, "changes": release.changes, "conflicts": release.conflicts}
 
 
@@ -412,11 +437,15 @@ def _at_next_start(keys: Collection[str]) -> list[str]:
 
 
 def _without_learning(head: ConfigHead, keys: Collection[str], is_staged: bool) -> Step:
-    """An operator's change of the learned path stops learning, and an operator's trial displaces an experiment."""
+    """An operator's change of the learned path stops learning, and an operator's trial displaces an experiment.
+
+    Any change displaces the healer's trial.
+    """
     if head.learning is not None and head.learning.path in keys:
         head = replace(head, learning=None)
-    if head.trial is not None and head.trial.experiment is not None and (is_staged or head.learning is None):
-        return end_trial(head, False, "displaced by an operator's change")
+    trial = head.trial
+    if trial is not None and trial.experiment is not None and (is_staged or head.learning is None or trial.is_healers):
+        return end_trial(head, False, _DISPLACED)
     return head, []
 
 

@@ -56,6 +56,7 @@ class ConfigRelease(msgspec.Struct, frozen=True):
         nodes: The nodes that got the change. Empty in the history.
         silent: The members that did not answer. They check the change before they apply it.
         notes: Reasons why the change is not in force, or not on the disk, everywhere.
+        never_take_back: Whether the author has forbidden the healer to take the release back.
     """
 
     number: int
@@ -69,6 +70,7 @@ class ConfigRelease(msgspec.Struct, frozen=True):
     nodes: tuple[str, ...] = ()
     silent: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
+    never_take_back: bool = False
 
 
 class ConfigQuery(Request[A], forbid_unknown_fields=True):
@@ -99,6 +101,7 @@ class ConfigWrite(Request[A], forbid_unknown_fields=True):
     watch_s: _Seconds | None = None
     ttl_s: _Seconds = 3600.0
     timeout_s: _Seconds = 5.0
+    never_take_back: bool = False
 
     def key(self, path: str) -> str:
         """Return the key of a path in the layer that the request addresses."""

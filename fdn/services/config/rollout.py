@@ -141,6 +141,9 @@ class RolloutJudge:
         replica = self._replica
         found, missing = await replica.measure([*trial.nodes, *trial.others, replica.name], trial=trial.release.number)
         progress = max((it.elapsed_s for it in found.values()), default=0.0) / trial.watch_s
+        if trial.is_healers:
+            is_over = progress >= 1 or trial.release.parent != replica.state.head.stable.number
+            return GroupComparison("unknown", "the healer has given no verdict") if is_over else None
         for name, boot in trial.nodes.items():
             if name in found and (found[name].problem or found[name].boot != boot):
                 return GroupComparison("worse", f"{name} {found[name].problem or 'has restarted'}")

@@ -33,6 +33,7 @@ _COMMENT: Final = re.compile(r"""\s#\s[^"'#]*$""")
 # Words in a field's name that decide whether "6M" may mean months.
 _LONG: Final = re.compile(r"keep|retain|retention|expir|history|lifetime|valid|trial|period|(\b|_)(age|ttl)(\b|_)")
 _SHORT: Final = re.compile(r"timeout|deadline|delay|wait|pause|backoff|poll|retry|latency")
+_OPTIONS: Final = ("unit", "eventual", "per_node", "never_take_back", "description")
 _MISFITS: Final = (ValueError, TypeError, OverflowError, RecursionError, msgspec.MsgspecError)
 
 
@@ -58,7 +59,7 @@ class ConfigField:
                 info = next(each for each in info.types if not isinstance(each, msgspec.inspect.NoneType))
                 continue
             given = (info.extra or {}) | (info.extra_json_schema or {})
-            self.facts |= {key: given[key] for key in ("unit", "eventual", "per_node", "description") if given.get(key)}
+            self.facts |= {key: given[key] for key in _OPTIONS if given.get(key)}
             info = info.type
         self.facts["type"] = getattr(info, "cls", type(info)).__name__.removesuffix("Type").removeprefix("Var").lower()
         self.facts |= {key: it for key in ("gt", "ge", "lt", "le") if (it := getattr(info, key, None)) is not None}

@@ -85,6 +85,8 @@ def history(invocation: Invocation, /, limit: int, kinds: tuple[str, ...]) -> No
     for it in found:
         lines += ["", f"{it.number}  {_clock(it.at)}  {it.outcome}  {'' if it.enabled else 'would '}{it.action}"]
         lines += [f"  why:    {it.why}", *[f"  result: {it.result}"] * bool(it.result)]
+        for label, side in (("with", it.with_remedy), ("without", it.without_remedy)):
+            lines += [f"  {label} the remedy: {side} on {', '.join(side.nodes)}"] if side and side.nodes else []
     _write(lines)
 
 

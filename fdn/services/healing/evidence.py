@@ -1,10 +1,6 @@
-"""The harmless explanations that each remedy must rule out, and the effect that a rollback must have. Pure.
+"""The harmless explanations that each remedy must rule out before it acts. Pure."""
 
-"It began after" and "it ended after" are no evidence. A remedy acts only when its cause explains the problem, and
-every harmless explanation has failed.
-"""
-
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from fdn.problems import Problem
@@ -17,19 +13,16 @@ from fdn.values.units import format_duration
 __all__ = (
     "BlockedNode",
     "Explanation",
-    "errors_outlast",
     "hang_explanations",
     "instance_explanations",
     "lasted",
     "leak_explanations",
     "moved_hang",
-    "release_explanations",
 )
 
 _WARM_UP_MEMORY_S: Final = 86_400.0
 _FREEZE_FOLLOWS_S: Final = 20.0  # a frozen process cannot name its work, so only the time connects two freezes
 _SLOWER_MIN: Final = 2.0  # times the siblings' median
-_LOAD_MAX: Final = 3.0  # times the siblings' calls
 
 
 class Explanation(NamedTuple):
@@ -118,8 +111,8 @@ def leak_explanations(problem: Problem, situation: Situation, settings: HealingS
     ]
 
 
-def instance_explanations(problem: Problem, situation: Situation, settings: HealingSettings) -> list[Explanation]:
-    """Explain an `instance_worse` by a common cause, by its calls, or by a spell that is over."""
+def instance_explanations(problem: Problem, situation: Situation) -> list[Explanation]:
+    """Explain an `instance_worse` by a common cause, or by a spell that is over."""
     numbers, service = problem.numbers, problem.service
     is_common = f"service_slow:{service}" in situation.problems
     common = "all instances are slow" if is_common else "its siblings were better in the same span of time"
@@ -130,38 +123,4 @@ def instance_explanations(problem: Problem, situation: Situation, settings: Heal
     elif latest_s := numbers.get("latest_s"):
         is_slow = latest_s > _SLOWER_MIN * numbers["siblings_median_s"]
         found.append(Explanation("a spell that is over", f"its last calls took {format_duration(latest_s)}", is_slow))
-    if load := numbers.get("load_ratio"):
-        fact = f"it gets {load:.1f} times the calls of its siblings"
-        found.append(Explanation("an uneven load", fact, load < _LOAD_MAX))
-    vain = [
-        it
-        for it in situation.taken(settings.relapse_s)
-        if (it.remedy, it.service) == ("eject", service) and it.outcome == "undone" and it.node != problem.node
-    ]
-    if vain:
-        fact = f"it came to {problem.node} when action {vain[-1].number} ejected {vain[-1].target}"
-        found.append(Explanation("a fault that follows the calls", fact, False, is_final=True))
     return found
-
-
-def release_explanations(
-    regression: Problem, situation: Situation, paths: Sequence[str], read: Collection[str]
-) -> list[Explanation]:
-    """Explain a regression by something else than the release of `paths`. The failing service has read `read`."""
-    service = regression.service
-    used = [path for path in paths if path in read or path.startswith("fdn.")]  # fdn's settings apply to every service
-    reads = f"{service} reads {used[0]}" if used else f"{service} has not read {', '.join(paths[:3])}"
-    callee = next((it for it in regression.causes if it in situation.problems), "")
-    inherited = f"{callee} explains it" if callee else f"nothing that {service} calls has a problem"
-    return [
-        Explanation("a failure outside the release", reads, bool(used)),
-        Explanation("a failure that the service passes on", inherited, not callee),
-    ]
-
-
-def errors_outlast(regression: Problem, rollback: HealingAction, situation: Situation) -> bool:
-    """Return whether a regression has gone on after the moment at which the rollback should have ended it."""
-    numbers, due_at = regression.numbers, rollback.at + rollback.within_s
-    if "quiet_s" in numbers and not rollback.numbers.get("mild_share"):
-        return situation.collected_at - numbers["quiet_s"] > due_at
-    return situation.collected_at - numbers.get("window_s", 0.0) > due_at  # single errors say nothing here

@@ -3,6 +3,7 @@
 Every decision is written to the ledger before it takes effect, so a successor continues where this node stopped.
 """
 
+import asyncio
 import contextlib
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -19,6 +20,7 @@ from fdn.services.healing.planning import VERBS, Situation, halt_problem, news_o
 from fdn.services.healing.remedy import AUTHOR, Remedy
 from fdn.services.healing.requests import CarryOut, HealingAction, HealingPlan, HealingPolicy, HealingStep
 from fdn.services.healing.sensors import DriftSensor, config_tree
+from fdn.services.healing.service_remedies import ComparingRemedy, RollbackRemedy
 from fdn.services.healing.settings import HealingSettings
 from fdn.services.healing.store import HealingRows, HealingStore
 
@@ -54,7 +56,7 @@ class HealingLoop:
         self._remedies = remedies
         self._decides = decides
         self._ordered = (0, "")  # the number and the outcome of the last order that this node sent
-        self._carried_out = (0, 0.0)  # the number of the last action that has taken effect, and when
+        self._experiment: asyncio.Task[HealingAction] | None = None  # of that order
         self._halt: tuple[Problem | None, float] = None, 0.0  # with the time at which it was last seen
         self._actions: Sequence[HealingAction] = ()  # as this node has last read or written them
         self.drift = DriftSensor(part.kernel)
@@ -120,6 +122,8 @@ class HealingLoop:
             for action in actions:
                 if action not in rows.actions:
                     self._note(action)
+            if running is None or is_due:
+                await self.end_experiment()
             if running is not None and is_due:
                 await self._order(running, situation, is_repeat=running in rows.actions)
 
@@ -142,7 +146,15 @@ class HealingLoop:
                 self._actions = actions
                 for action in stopped.values():
                     self._note(action)
+                    if action.enabled and isinstance(remedy := self._remedies.get(action.remedy), RollbackRemedy):
+                        await remedy.end_trial(_TURNED_OFF)
                 return
+
+    async def end_experiment(self) -> None:
+        """Cancel the experiment that this node runs."""
+        task, self._experiment = self._experiment, None
+        if task is not None and task.cancel():
+            await asyncio.wait([task])
 
     def _begun(self, plan: HealingPlan, situation: Situation) -> list[HealingAction]:
         """Return the first real step that may run, and the steps of disabled remedies that are not recorded yet."""
@@ -184,18 +196,19 @@ class HealingLoop:
             return ended("undone", action.result) if self._ordered == (action.number, "undoing") else action
         if event := remedy.obsolete(action, situation):
             return ended("stopped", f"{event} after {rough_duration(age_s)}")
-        number, effective_at = self._carried_out
-        verdict = remedy.check(replace(action, at=effective_at) if number == action.number else action, situation)
-        limit_s = max(action.within_s, self._settings.check_s)
-        if verdict and age_s > limit_s + self._settings.interval_s + _EVIDENCE_S:
+        if isinstance(remedy, ComparingRemedy):
+            task = self._experiment
+            if task is None or not task.done() or self._ordered[0] != action.number:
+                return action
+            return replace(task.result(), ended_at=0.0 if task.result().outcome == "undoing" else situation.now)
+        has_helped, limit_s = remedy.check(action, situation), self._settings.check_s
+        if has_helped and age_s > limit_s + self._settings.interval_s + _EVIDENCE_S:
             return ended("stopped", f"no healer looked in time, and the problem was gone after {rough_duration(age_s)}")
-        if verdict:
+        if has_helped:
             return ended("helped", f"{action.expect}, confirmed after {rough_duration(age_s)}")
-        if verdict is None and age_s < limit_s:
+        if age_s < limit_s:
             return action
         result = f"no effect within {rough_duration(age_s)}"
-        if verdict is not None:
-            result = f"the problem went on or got worse, after {rough_duration(age_s)}"
         return replace(action, outcome="undoing", result=result) if action.undo else ended("failed", result)
 
     async def _revised(self, action: HealingAction, situation: Situation) -> HealingAction:
@@ -220,12 +233,14 @@ class HealingLoop:
 
     async def _order(self, action: HealingAction, situation: Situation, *, is_repeat: bool) -> None:
         """Send the order. A refusal of the first order fails the action; after a silence, the check decides."""
-        self._ordered = action.number, action.outcome
-        if not (actors := self._remedies[action.remedy].actors(action, situation)):
+        self._ordered, remedy = (action.number, action.outcome), self._remedies[action.remedy]
+        if isinstance(remedy, ComparingRemedy) and action.outcome == "running":
+            self._experiment = asyncio.create_task(remedy.compare(action, situation), name="fdn-healing")
+            return
+        if not (actors := remedy.actors(action, situation)):
             return
         order = CarryOut(action.number, self._kernel.identity.node, action.outcome == "undoing")
         asked = await self._part.ask_all(order, members=actors, timeout_s=_ORDER_S)
-        self._carried_out = action.number, self._kernel.wall()
         refusal = asked.missing.get(action.node if action.node in actors else actors[0])
         if (
             refusal is None

@@ -81,11 +81,10 @@ class RestartRemedy(Remedy):
         if self._is_own_process(action):
             await self.ask(RestartNode(f"action {action.number}: {action.why}", AUTHOR))
 
-    def check(self, action: HealingAction, situation: Situation) -> bool | None:
+    def check(self, action: HealingAction, situation: Situation) -> bool:
         member = situation.members.get(action.node)
-        if member is None or process_of(member) == action.basis:
-            return None
-        return super().check(action, situation) if member.reachable and member.state is NodeState.SERVING else None
+        is_serving = member is not None and member.reachable and member.state is NodeState.SERVING
+        return is_serving and process_of(member) != action.basis and super().check(action, situation)
 
     async def relapse(self, action: HealingAction, situation: Situation) -> str:
         found = self._candidates(situation)
@@ -190,14 +189,13 @@ class ReplaceRemedy(Remedy):
         member = situation.members.get(action.node)
         return f"{action.node} came back" if member is not None and member.reachable else ""
 
-    def check(self, action: HealingAction, situation: Situation) -> bool | None:
+    def check(self, action: HealingAction, situation: Situation) -> bool:
         has_learner = any(
             it.reachable and it.standing and it.standing.role == "learner" for it in situation.members.values()
         )
-        is_vote_lost = action.problems[0] in situation.problems and action.basis.rpartition("/")[0] in _voters(
-            situation
-        )
-        return None if (is_vote_lost and has_learner) or situation.problems.keys() & action.problems[1:] else True
+        has_vote = action.basis.rpartition("/")[0] in _voters(situation)
+        is_vote_lost = has_vote and has_learner and action.problems[0] in situation.problems
+        return not is_vote_lost and situation.problems.keys().isdisjoint(action.problems[1:])
 
     async def relapse(self, action: HealingAction, situation: Situation) -> str:
         return ""  # the node stays dead, and another shortfall has another cause
@@ -255,9 +253,8 @@ class RepairRemedy(RestartRemedy):
         await super().act(action)
         RESTARTERS[self.kernel.node].after_stop = functools.partial(_set_aside, folder, stem)
 
-    def check(self, action: HealingAction, situation: Situation) -> bool | None:
-        is_whole = not situation.of_kind(*_OUTAGES) and not self._lacks_copy(action)
-        return super().check(action, situation) if is_whole else None
+    def check(self, action: HealingAction, situation: Situation) -> bool:
+        return not situation.of_kind(*_OUTAGES) and not self._lacks_copy(action) and super().check(action, situation)
 
     async def relapse(self, action: HealingAction, situation: Situation) -> str:
         return await Remedy.relapse(self, action, situation)

@@ -27,7 +27,7 @@ from fdn.services.healing.healer import HealingLoop
 from fdn.services.healing.node_remedies import RepairRemedy, ReplaceRemedy, RestartRemedy, note_restart
 from fdn.services.healing.planning import process_of, summary_of
 from fdn.services.healing.requests import HealingHistory, HealingPlan, HealingPolicy
-from fdn.services.healing.sensors import FrozenReports, PathReaders
+from fdn.services.healing.sensors import FrozenReports, PathReaders, callers_of, calls_of, marked_paths
 from fdn.services.healing.service_remedies import DriftRemedy, EjectRemedy, RollbackRemedy
 from fdn.services.healing.settings import REMEDY_KINDS, HealingSettings, remedy_kinds
 from fdn.services.healing.store import HealingRows, HealingStore
@@ -84,6 +84,7 @@ class HealingPart(Part):
         for task in self._tasks.values():
             task.cancel()
         await asyncio.gather(*self._tasks.values(), return_exceptions=True)
+        await self._healer.end_experiment()
         self._readers.stop()
         for remedy in self._remedies.values():
             remedy.on_disabled()
@@ -160,12 +161,20 @@ class HealingPart(Part):
         if action is None or (action.number, action.outcome, holder) != wanted:
             raise Conflict(f"action {order.number} is not in force", hint="`fdn heal history` shows its outcome")
         remedy = self._remedies[action.remedy]
-        await (remedy.undo(action) if order.undo else remedy.act(action))
+        await (remedy.undo(action) if order.undo or order.pause else remedy.act(action))
 
     @answers(requests.GatherEvidence)
     async def _examine(self, asked: requests.GatherEvidence) -> requests.NodeFindings:
         work, may_be_long = self.kernel.control.holder()
-        return requests.NodeFindings(redacted(work), may_be_long, await self._readers.find(asked.paths))
+        return requests.NodeFindings(
+            work=redacted(work),
+            may_be_long=may_be_long,
+            reads=await self._readers.find(asked.paths),
+            marked=marked_paths(self.kernel, asked.paths),
+            callers={it: callers_of(self.kernel, it) for it in asked.services},
+            calls=calls_of(self.kernel, asked.services),
+            process=process_of(self.kernel.control.last_view.members.get(self.kernel.identity.node)),
+        )
 
     @answers(requests.ReportFrozen)
     async def _take_report(self, report: requests.ReportFrozen) -> bool:

@@ -30,8 +30,8 @@ VERBS: Final = {
 }
 _OUTAGES: Final = ("node_gone", "node_frozen", "store_damaged", "store_hanging", "store_full")
 _ILLNESSES: Final = (*_OUTAGES, "node_unwell", "resource_full", "instance_worse")
-# These remedies measure their fault in the node itself. The others compare, which misleads while much looks ill.
-_CERTAIN: Final = ("restart", "repair", "replace")
+# The other remedies take most nodes for healthy, which misleads while much looks ill.
+_CERTAIN: Final = ("restart", "rollback", "repair", "replace")
 _NEWS_S: Final = 300.0  # for which a notifier can fetch a change of an action
 _NEWS_MAX: Final = 40
 _NAMES_MAX: Final = 5

@@ -9,6 +9,7 @@ from fdn.errors import Error
 from fdn.port import A, Request
 from fdn.problems import Problem
 from fdn.runtime.parts.trends import rough_duration
+from fdn.services.config.model import HEALER
 from fdn.services.healing.evidence import Explanation
 from fdn.services.healing.planning import Situation
 from fdn.services.healing.requests import GatherEvidence, HealingAction, HealingStep, NodeFindings
@@ -19,8 +20,9 @@ if TYPE_CHECKING:
 
 __all__ = ("AUTHOR", "Remedy")
 
-AUTHOR: Final = "healer"
+AUTHOR: Final = HEALER
 _ASK_S: Final = 4.0
+_READ_S: Final = 1.5
 _PROBLEMS_MAX: Final = 20
 _EVIDENCE_MAX: Final = 3
 _WHY_MAX: Final = 700
@@ -57,10 +59,9 @@ class Remedy(abc.ABC):
         """Return the event that has ended the action's cause, if any. The action gets no credit for its effect."""
         return ""
 
-    def check(self, action: HealingAction, situation: Situation) -> bool | None:
-        """Return True if the action has helped, False if it does harm, and None while neither is known."""
-        is_unknown = bool(action.node) and action.node in situation.missing
-        return None if is_unknown or any(key in situation.problems for key in action.problems) else True
+    def check(self, action: HealingAction, situation: Situation) -> bool:
+        """Return whether the action has helped."""
+        return action.node not in situation.missing and situation.problems.keys().isdisjoint(action.problems)
 
     async def relapse(self, action: HealingAction, situation: Situation) -> str:
         """Return the problem that shows that the fault is back, after an action that seemed to help."""
@@ -108,13 +109,13 @@ class Remedy(abc.ABC):
             **{"within_s": self.settings.check_s, "numbers": first.numbers, **fields},
         )
 
-    async def examine(self, node: str, paths: Sequence[str] = ()) -> NodeFindings:
+    async def examine(self, node: str, paths: Sequence[str] = (), services: Sequence[str] = ()) -> NodeFindings:
         """Return the findings of the member with the id `node`. A member that cannot answer has none."""
         with contextlib.suppress(Error):
-            return await self.ask(GatherEvidence(tuple(paths)), node)
+            return await self.ask(GatherEvidence(tuple(paths), tuple(services)), node, _READ_S if services else _ASK_S)
         return NodeFindings()
 
-    async def ask(self, request: Request[A], node: str = "") -> A:
+    async def ask(self, request: Request[A], node: str = "", timeout_s: float = _ASK_S) -> A:
         """Send a request to the member with the id `node`, or to this node."""
         control, node = self.kernel.control, node or self.kernel.identity.node
-        return request.read_answer(await control.ask(node, request.NAME, request.to_payload(), _ASK_S))
+        return request.read_answer(await control.ask(node, request.NAME, request.to_payload(), timeout_s))

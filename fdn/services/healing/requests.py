@@ -7,9 +7,11 @@ import msgspec
 
 from fdn.parts import Permission
 from fdn.port import Request, request
+from fdn.services.config.comparison import Samples
 
 __all__ = (
     "CarryOut",
+    "ComparedCalls",
     "DisableHealing",
     "EnableHealing",
     "GatherEvidence",
@@ -28,6 +30,17 @@ _READ: Final = Permission("admin", "heal.read")
 _SET: Final = Permission("admin", "heal.set")
 _ACT: Final = Permission("admin", "heal.act")
 _Text = Annotated[str, msgspec.Meta(max_length=300)]
+
+
+class ComparedCalls(msgspec.Struct, frozen=True):
+    """One side of an experiment: the `calls` that `nodes` measured, and how many were `bad`: failed or slow."""
+
+    nodes: tuple[str, ...] = ()
+    calls: int = 0
+    bad: int = 0
+
+    def __str__(self) -> str:
+        return f"{self.bad} of {self.calls} calls failed or were slow"
 
 
 class HealingStep(msgspec.Struct, frozen=True, kw_only=True):
@@ -54,6 +67,7 @@ class HealingStep(msgspec.Struct, frozen=True, kw_only=True):
         ruled_out: The harmless explanations that have failed, each with its measurement.
         work: The user's code that holds the loop of a hung node, if it is known.
         is_stopped: Whether the obstacle is a limit of the healer, or a cause that only an operator can end.
+        releases: The releases that `rollback` suspects, newest first. After `helped`, those that it has taken back.
     """
 
     remedy: str
@@ -76,6 +90,7 @@ class HealingStep(msgspec.Struct, frozen=True, kw_only=True):
     ruled_out: tuple[str, ...] = ()
     work: str = ""
     is_stopped: bool = False
+    releases: tuple[int, ...] = ()
 
 
 class HealingAction(HealingStep, frozen=True, kw_only=True):
@@ -90,6 +105,8 @@ class HealingAction(HealingStep, frozen=True, kw_only=True):
         result: The evidence for the outcome.
         ended_at: The time of the outcome, in seconds since 1970; 0 before it.
         revised_at: The time at which later evidence has cancelled `helped` or `right`; otherwise 0.
+        with_remedy: The calls that the experiment of `rollback` or `eject` has measured with the remedy.
+        without_remedy: The calls that the experiment has measured without the remedy.
     """
 
     number: int
@@ -99,6 +116,8 @@ class HealingAction(HealingStep, frozen=True, kw_only=True):
     result: str = ""
     ended_at: float = 0.0
     revised_at: float = 0.0
+    with_remedy: ComparedCalls | None = None
+    without_remedy: ComparedCalls | None = None
 
 
 class HealingPolicy(msgspec.Struct, frozen=True):
@@ -170,18 +189,26 @@ class NodeFindings(msgspec.Struct, frozen=True):
         work: The user's code that holds the event loop of a wedged node.
         may_be_long: Whether no caller waits for that work.
         reads: For each service, the asked paths that it has read.
+        marked: The asked paths whose field has `never_take_back`.
+        callers: For each asked service, the member's services that have called it.
+        calls: The totals of the asked services since the start of `process`, by `in SERVICE` and `out SERVICE`.
     """
 
     work: str = ""
     may_be_long: bool = False
     reads: dict[str, list[str]] = {}
+    marked: list[str] = []
+    callers: dict[str, list[str]] = {}
+    calls: Samples = {}
+    process: str = ""
 
 
 @request("fdn.heal.examine", _READ)
 class GatherEvidence(Request[NodeFindings]):
-    """Asks a member what blocks its loop, and which services read `paths`. It then sees all their reads for 10 s."""
+    """Asks a member what blocks its loop, who calls `services`, and who reads `paths`. It watches reads for 10 s."""
 
     paths: Annotated[tuple[_Text, ...], msgspec.Meta(max_length=200)] = ()
+    services: Annotated[tuple[_Text, ...], msgspec.Meta(max_length=200)] = ()
 
 
 @request("fdn.heal.plan", _READ)
@@ -220,11 +247,15 @@ class DisableHealing(Request[HealingPolicy]):
 
 @request("fdn.heal.act", _ACT, audited=True)
 class CarryOut(Request[None]):
-    """The healer's order. The acting node reads the action from the store, and checks that `healer` has the lease."""
+    """The healer's order. The acting node reads the action from the store, and checks that `healer` has the lease.
+
+    `pause` switches the remedy off for a span of its experiment.
+    """
 
     number: int = 0
     healer: str = ""
     undo: bool = False
+    pause: bool = False
 
 
 @request("fdn.heal.frozen", _ACT)

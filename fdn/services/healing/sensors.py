@@ -1,15 +1,18 @@
-"""The healer's own measurements: drift, frozen processes, and the readers of a path."""
+"""The healer's own measurements: calls, drift, frozen processes, and the readers of a path."""
 
 import asyncio
 import contextlib
+import itertools
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import Error
+from fdn.metrics.error_share import is_callers_fault
 from fdn.problems import Problem
 from fdn.runtime.loops.loop_call import run_on
 from fdn.runtime.parts.trends import rough_duration
+from fdn.services.config.comparison import CallSample, Samples, pooled
 from fdn.services.config.requests import ConfigDrift
 from fdn.services.healing.planning import process_of
 from fdn.services.healing.requests import ReportFrozen
@@ -17,7 +20,7 @@ from fdn.services.healing.requests import ReportFrozen
 if TYPE_CHECKING:
     from fdn.kernel import Kernel
 
-__all__ = ("DriftSensor", "FrozenReports", "PathReaders", "config_tree")
+__all__ = ("DriftSensor", "FrozenReports", "PathReaders", "callers_of", "calls_of", "config_tree", "marked_paths")
 
 _DRIFT_EVERY_S: Final = 10.0
 _MEMBERS_PER_S: Final = 10
@@ -31,6 +34,32 @@ _STATS_S: Final = 1.0
 def config_tree(kernel: "Kernel") -> Any:
     """Return this node's `ConfigTree`, or None if it uses no live configuration."""
     return None if kernel.started("config") is None else kernel.node._config_holder().tree
+
+
+def marked_paths(kernel: "Kernel", paths: Sequence[str]) -> list[str]:
+    """Return the paths whose field has `never_take_back`."""
+    rows = tree.describe("") if paths and (tree := config_tree(kernel)) else ()
+    return [it["path"] for it in rows if it.get("never_take_back") and it["path"] in paths]
+
+
+def callers_of(kernel: "Kernel", service: str) -> list[str]:
+    """Return this node's services that have called `service`."""
+    return [name for name, called in kernel.dispatcher.callees().items() if any(_names(it, service) for it in called)]
+
+
+def calls_of(kernel: "Kernel", services: Sequence[str]) -> Samples:
+    """Return this node's totals of the calls and casts of `services`."""
+    found = []
+    for meter, service in itertools.product(kernel.recorder.meters() if services else (), services):
+        kind, _, direction = meter.activity.partition(".")
+        if kind in ("call", "cast") and _names(meter.target, service):
+            errors = sum(count for error, count in meter.errors.copy().items() if not is_callers_fault(error))
+            found.append({f"{direction} {service}": CallSample(errors, meter.read())})
+    return pooled(found)
+
+
+def _names(target: str, service: str) -> bool:
+    return service in (name := target.partition("@")[0], name.rpartition(".")[0])
 
 
 class PathReaders:

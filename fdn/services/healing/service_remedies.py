@@ -1,42 +1,89 @@
 """The remedies for services and their configuration: `eject`, `rollback` and `drift`."""
 
+import abc
 import asyncio
-import contextlib
+import functools
 import math
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from fdn.errors import Error
+from fdn.errors import Conflict, Error
 from fdn.messages.offers import decode_offers
 from fdn.problems import Problem
 from fdn.runtime.parts.trends import rough_duration
-from fdn.services.config.requests import ConfigHistory, ConfigRelease, FixConfig, RollbackConfig
-from fdn.services.healing.evidence import errors_outlast, instance_explanations, lasted, release_explanations
+from fdn.services.config.model import StoredRelease, path_of
+from fdn.services.config.requests import FixConfig, RollbackConfig
+from fdn.services.config.take_back import TakeBack, values_without
+from fdn.services.healing.evidence import Explanation, instance_explanations, lasted
+from fdn.services.healing.experiment import CallGauge, Readings, RemedyExperiment, Unproven
 from fdn.services.healing.planning import Situation
 from fdn.services.healing.remedy import AUTHOR, Remedy
-from fdn.services.healing.requests import HealingAction, HealingStep
+from fdn.services.healing.requests import CarryOut, HealingAction, HealingStep, NodeFindings
 from fdn.services.healing.settings import HealingSettings
 
 if TYPE_CHECKING:
     from fdn.kernel import Kernel
 
-__all__ = ("DriftRemedy", "EjectRemedy", "RollbackRemedy")
+__all__ = ("ComparingRemedy", "DriftRemedy", "EjectRemedy", "RollbackRemedy")
 
 _CONFIRM_S: Final = 5.0
-_WATCH_S: Final = 10.0  # for which the remaining instances must bear the load
 _DOUBLINGS_MAX: Final = 4
-_DATING_S: Final = 7.0  # by which the windows of errors can date a problem too early
-_RISE: Final = 3.0  # of the share of errors, from a mild problem to a new regression
-_COINCIDENT_S: Final = 30.0
-_EXAMINED_MAX: Final = 10  # nodes
-_PATHS_MAX: Final = 200
+_GOSSIP_S: Final = 0.5  # until the callers know of an ejection
+_ROUNDS: Final = 2  # in which the bad calls must return and end again
+_DATING_S: Final = 3.0  # by which the start of a problem is uncertain
+_ASKED_MAX: Final = 200  # paths or services
 _REGRESSIONS: Final = ("error_budget", "service_slow")
-_NODE_FAULTS: Final = ("node_gone", "node_unwell", "node_frozen", "crash_loop", "partition")
 
 
-class EjectRemedy(Remedy):
+class ComparingRemedy(Remedy):
+    """A remedy whose verdict comes from an experiment. A new healer begins the open experiment again."""
+
+    async def compare(self, action: HealingAction, situation: Situation) -> HealingAction:
+        """Return the action with its outcome."""
+        try:
+            return await self._compare(action, situation)
+        except Error as error:
+            return replace(action, outcome="undoing", result=f"the experiment was interrupted: {error.message}")
+
+    @abc.abstractmethod
+    async def _compare(self, action: HealingAction, situation: Situation) -> HealingAction: ...
+
+    async def _run(
+        self,
+        action: HealingAction,
+        gauges: Sequence[CallGauge],
+        switch: Callable[[Sequence[int], Collection[str]], Awaitable[None]],
+        rounds: Mapping[int, int],
+    ) -> HealingAction:
+        async def read() -> Readings:
+            found = await self._examine_all([it.service for it in gauges])
+            return {(name, it.process): it.calls for name, it in found.items()}
+
+        experiment = RemedyExperiment(gauges, read, switch, self.settings, self.kernel.rng)
+        if not await experiment.finds_fault(splits=bool(action.releases)):
+            return replace(action, outcome="stopped", result="the calls were good before anything was changed")
+        try:
+            await experiment.prove(rounds)
+        except Unproven as reason:
+            action = replace(action, outcome="undoing", result=str(reason))
+        else:
+            guilty = tuple(it for it in action.releases if it in experiment.suspects)
+            action = replace(action, outcome="helped", result="the bad calls followed every switch", releases=guilty)
+        with_remedy, without_remedy = experiment.sides()
+        return replace(action, with_remedy=with_remedy, without_remedy=without_remedy)
+
+    async def _examine_all(self, services: Sequence[str], paths: Sequence[str] = ()) -> dict[str, NodeFindings]:
+        members = [it for it in self.kernel.control.last_view.members.values() if it.reachable]
+        found = await asyncio.gather(*(self.examine(it.node, paths[:_ASKED_MAX], services) for it in members))
+        return dict(sorted(zip((it.name for it in members), found, strict=True), key=lambda it: it[0]))
+
+    def _within_s(self, problem: Problem) -> float:
+        return min(self.settings.check_s, self.settings.effect_s + 2 * problem.numbers.get("median_s", 0.0))
+
+
+class EjectRemedy(ComparingRemedy):
     """Takes an instance out of service for all callers. Its own node brings it back when the time is over."""
 
     KIND = "eject"
@@ -49,7 +96,7 @@ class EjectRemedy(Remedy):
         steps = []
         for problem in situation.of_kind("instance_worse"):
             earlier = situation.taken(self.settings.window_s, self.KIND, problem.subject)
-            back_at = max((it.at + it.lasts_s for it in earlier if it.outcome == "helped"), default=0.0)
+            back_at = max((it.ended_at + it.lasts_s for it in earlier if it.outcome == "helped"), default=0.0)
             ready, total = self._instances(problem.service)
             # An instance that is out gets no calls, so its problem outlives the fault.
             age_s = problem.numbers.get("age_s", 0.0)
@@ -61,13 +108,14 @@ class EjectRemedy(Remedy):
                 [problem],
                 situation,
                 _CONFIRM_S,
-                instance_explanations(problem, situation, self.settings),
+                instance_explanations(problem, situation),
                 target=problem.subject,
                 node=problem.node,
                 service=problem.service,
                 lasts_s=lasts_s,
                 action=f"take {problem.subject} out of service for {rough_duration(lasts_s)}, then try it again",
-                expect=f"the other {len(ready) - 1} instances take its calls, and none gets slower or fails",
+                within_s=self._within_s(problem),
+                expect=f"the callers of {problem.service} have fewer failed or slow calls",
                 undo="put the instance back at once",
                 obstacle=f"only {len(ready) - 1} of {total} instances would remain" if is_needed else "",
             )
@@ -79,17 +127,24 @@ class EjectRemedy(Remedy):
             self._set_ejected(action.service, True)
             self._returns[action.service] = self.kernel.host.loop.call_later(action.lasts_s, self._back, action.service)
 
-    def check(self, action: HealingAction, situation: Situation) -> bool | None:
-        of_service = self._troubles(action, situation)
-        if any(it.since > action.at for it in of_service):
-            return False
-        is_out = action.node not in self._instances(action.service)[0]
-        is_failing = any(it.kind != "instance_worse" for it in of_service)
-        return True if is_out and not is_failing and situation.now - action.at >= _WATCH_S else None
+    async def _compare(self, action: HealingAction, situation: Situation) -> HealingAction:
+        if (member := situation.members.get(action.node)) is None:
+            return replace(action, outcome="stopped", result=f"{action.node} has left")
+
+        async def switch(suspects: Sequence[int], nodes: Collection[str]) -> None:
+            await self.ask(CarryOut(action.number, self.kernel.identity.node, pause=not suspects), member.node)
+            await asyncio.sleep(_GOSSIP_S)
+
+        if action.node not in self._instances(action.service)[0]:
+            await switch((), ())
+        gauge = CallGauge(action.service, ("in", "out"), tuple(sorted(situation.members)), _slow_s(action.numbers))
+        return await self._run(action, [gauge], switch, {0: _ROUNDS})
 
     async def relapse(self, action: HealingAction, situation: Situation) -> str:
-        is_out = situation.now < action.at + action.lasts_s
-        return next((it.sentence for it in self._troubles(action, situation) if is_out and it.since > action.at), "")
+        troubles = situation.of_kind(*_REGRESSIONS, "service_gone", "instance_worse", "hot_key")
+        new = (it for it in troubles if it.service == action.service and it.since > action.ended_at)
+        is_out = action.node not in self._instances(action.service)[0]
+        return next((it.sentence for it in new if is_out and it.id not in action.problems), "")
 
     async def undo(self, action: HealingAction) -> None:
         self._back(action.service)
@@ -97,11 +152,6 @@ class EjectRemedy(Remedy):
     def on_disabled(self) -> None:
         for service in list(self._returns):
             self._back(service)
-
-    def _troubles(self, action: HealingAction, situation: Situation) -> list[Problem]:
-        """Return the problems of the service, apart from those of the ejected instance."""
-        troubles = situation.of_kind(*_REGRESSIONS, "service_gone", "instance_worse", "hot_key")
-        return [it for it in troubles if it.service == action.service and it.id not in action.problems]
 
     def _back(self, service: str) -> None:
         if (timer := self._returns.pop(service, None)) is not None:
@@ -125,131 +175,142 @@ class EjectRemedy(Remedy):
 
 
 class _ConfigRemedy(Remedy):
-    """A remedy that the healer's own node carries out, with one release at most. `basis` is the release before it."""
+    """A remedy that the healer's own node carries out. `basis` is the stable release before it."""
 
     def actors(self, action: HealingAction, situation: Situation) -> list[str]:
         return [self.kernel.identity.name]
 
     async def undo(self, action: HealingAction) -> None:
-        last = await self._last_release()
-        if last is not None and last.author == AUTHOR and last.number == int(action.basis) + 1:
-            await self.ask(RollbackConfig(base=last.number, author=AUTHOR, why=f"action {action.number} did not help"))
+        stable = self._config.head.stable
+        if stable.by.author == AUTHOR and stable.parent == int(action.basis):
+            await self.ask(
+                RollbackConfig(base=stable.number, author=AUTHOR, why=f"action {action.number} did not help")
+            )
 
-    async def _last_release(self) -> ConfigRelease | None:
-        if self.kernel.started("config") is None:
-            return None
-        return next(iter(await self.ask(ConfigHistory(limit=1))), None)
+    @property
+    def _config(self) -> TakeBack:
+        if (part := self.kernel.started("config")) is None:
+            raise Conflict("this node has no live configuration")
+        config: TakeBack = part.take_back
+        return config
 
 
-class RollbackRemedy(_ConfigRemedy):
-    """Takes the last release of the configuration back, if a service that reads it fails soon afterwards."""
+class _Blame(NamedTuple):
+    """The suspected releases, newest first, and the gauges of the services that read them or call with them."""
+
+    suspects: list[StoredRelease]
+    gauges: list[CallGauge]
+    marked: set[str]
+
+
+class RollbackRemedy(ComparingRemedy, _ConfigRemedy):
+    """Takes back the recent releases that a regression follows. All changes are one trial until the verdict."""
 
     KIND = "rollback"
 
-    def __init__(self, kernel: "Kernel", settings: HealingSettings) -> None:
-        super().__init__(kernel, settings)
-        self._mild: dict[str, tuple[float, float]] = {}  # by problem: the last look that found it mild, and its share
-        self._node_fault_at = -math.inf  # the last look that found a node's fault
-
     async def precondition(self, situation: Situation) -> list[HealingStep]:
-        regressions, last = [it for it in self._dated(situation) if self._is_unexplained(it, situation)], None
-        if regressions:
-            with contextlib.suppress(Error):
-                last = await self._last_release()
-        # A release on trial has its own judge.
-        if last is None or last.state != "stable" or last.author == AUTHOR or not last.changes:
+        regressions = [it for it in situation.of_kind(*_REGRESSIONS) if _goes_on(it, situation)]
+        try:
+            suspects, gauges, _ = await self._blame(regressions)
+        except Error:
             return []
-        blamed = [it for it in regressions if -_DATING_S <= it.since - last.at <= self.settings.blame_s]
-        if not blamed:
+        if not suspects:
             return []
-        paths = list(dict.fromkeys(it.path.partition("@")[0] for it in last.changes))
-        reads = await self._reads(blamed, paths[:_PATHS_MAX], situation)
-        explained = {it.id: release_explanations(it, situation, paths, reads[it.service]) for it in blamed}
-        blamed = [it for it in blamed if all(each.is_ruled_out for each in explained[it.id])] or blamed
-        first, named = blamed[0], ", ".join(paths[:3]) + (", ..." if paths[3:] else "")
-        calls_s = 2 * max(it.numbers.get("median_s", 0.0) for it in blamed)  # for the calls under way
+        blamed = [it for it in regressions if any(gauge.service == it.service for gauge in gauges)] or regressions
+        fields, trial = _naming(suspects), self._config.head.trial
+        fact = (
+            f"{blamed[0].service} or a caller has read"
+            if gauges
+            else f"no code of {blamed[0].service} or its callers has read"
+        )
         step = self.step(
             blamed,
             situation,
-            _CONFIRM_S + max(0.0, last.at - first.since),
-            explained[first.id],
-            target=f"release {last.number}",
-            service=first.service,
-            basis=str(last.number),
-            numbers=first.numbers | {"mild_share": self._mild.get(first.id, (0.0, 0.0))[1]},
-            within_s=min(self.settings.check_s, self.settings.effect_s + calls_s),
-            action=f"take back release {last.number} by {last.author or 'an unnamed author'} ({named})",
-            expect=f"{', '.join(it.id for it in blamed[:3])} ends",
-            undo=f"release the values of release {last.number} again",
+            _CONFIRM_S + max(0.0, suspects[0].by.at - blamed[0].since),
+            [Explanation("a failure outside the release", f"{fact} {fields['target']}", bool(gauges))],
+            service=blamed[0].service,
+            basis=str(situation.release),
+            within_s=self._within_s(blamed[0]),
+            expect=f"the calls of {blamed[0].service} recover where the release is taken back, and only there",
+            undo="end the trial, so that all nodes run the release again",
+            obstacle=f"release {trial.release.number} is on trial" if trial and not trial.experiment else "",
+            **fields,
         )
         return [step]
 
     async def act(self, action: HealingAction) -> None:
-        why = f"action {action.number}: {action.why}"[:400]
-        await self.ask(RollbackConfig(base=int(action.basis), author=AUTHOR, why=why))
+        """Only confirm that the order is in force. The experiment makes the changes."""
+
+    async def undo(self, action: HealingAction) -> None:
+        # An earlier version of fdn has made a stable release, and has named no suspects.
+        await (self.end_trial(action.result) if action.releases else super().undo(action))
+
+    async def end_trial(self, reason: str) -> None:
+        """Revert the healer's trial, if there is one."""
+        await self._config.end(reason)
 
     def obsolete(self, action: HealingAction, situation: Situation) -> str:
-        if situation.release > int(action.basis) + 1:
-            return f"release {situation.release} came"
-        # The errors that such a fault causes would undo the rollback of a bad release.
-        faults = (it for it in situation.of_kind(*_NODE_FAULTS) if it.level == "critical" and it.since > action.at)
-        return next((f"{it.id} came" for it in faults if not self.check(action, situation)), "")
-
-    def check(self, action: HealingAction, situation: Situation) -> bool | None:
-        """Mild errors may have been there before the release, so they may stay."""
-        left = [it for key in action.problems if (it := situation.problems.get(key)) and _is_serious(it)]
-        if any(errors_outlast(it, action, situation) for it in left):
-            return False
-        return None if left or situation.missing.issuperset(situation.members) else True
+        is_overtaken = situation.release > int(action.basis) and self._config.head.stable.by.author != AUTHOR
+        return f"release {situation.release} came" if is_overtaken else ""
 
     async def relapse(self, action: HealingAction, situation: Situation) -> str:
-        if situation.release != int(action.basis) + 1 or situation.now - action.ended_at > self.settings.check_s:
-            return ""
-        # A problem that never left the list keeps its old date, so the dates cannot show a coincidence here.
-        if any(it.since > action.at for it in situation.of_kind(*_NODE_FAULTS)):
-            self._node_fault_at = situation.now
-        if situation.now - self._node_fault_at < _COINCIDENT_S:
-            return ""
-        back = (it for key in action.problems if (it := situation.problems.get(key)))
-        return next((it.sentence for it in back if self._is_unexplained(it, situation)), "")
+        return ""  # later errors have another cause
 
     def was_done(self, action: HealingAction, situation: Situation) -> bool | None:
         return situation.release != int(action.basis)
 
-    async def _reads(
-        self, regressions: Sequence[Problem], paths: Sequence[str], situation: Situation
-    ) -> dict[str, set[str]]:
-        """Return the paths that each failing service has read, on some of the nodes that run it."""
-        services, hosts = {it.service for it in regressions}, []
-        offers, sources = self.kernel.control.last_view.offers, {name for it in regressions for name in it.sources}
-        for member in sorted(situation.members.values(), key=lambda it: it.name not in sources):
-            if member.reachable and member.node in offers:
-                own = decode_offers(offers[member.node])
-                hosts += [member.node] * any(it.name in services for it in (*own.services, *own.aside))
-        found = await asyncio.gather(*(self.examine(node, paths) for node in hosts[:_EXAMINED_MAX]))
-        return {name: {path for it in found for path in it.reads.get(name, ())} for name in services}
+    async def _compare(self, action: HealingAction, situation: Situation) -> HealingAction:
+        config, base = self._config, int(action.basis)
+        in_force = functools.partial(self.ask, CarryOut(action.number, self.kernel.identity.node))
+        await in_force()
+        await config.end("a new healer begins the experiment again")
+        regressions = [situation.problems[key] for key in action.problems if key in situation.problems]
+        (suspects, gauges, marked), releases = await self._blame(regressions), await config.releases()
+        suspects = [it for it in suspects if it.number in action.releases]
+        if not suspects or not gauges:
+            return replace(action, outcome="stopped", result="its problem or its release is gone")
 
-    def _dated(self, situation: Situation) -> list[Problem]:
-        """Return the regressions. One that grew out of mild errors is dated from its rise."""
-        found, dated = situation.of_kind(*_REGRESSIONS), []
-        self._mild = {it.id: self._mild[it.id] for it in found if it.id in self._mild}
-        for problem in found:
-            share = problem.numbers.get("error_share", 0.0)
-            if not _is_serious(problem):
-                self._mild[problem.id] = situation.now, share
-            at, before = self._mild.get(problem.id, (problem.since, 0.0))
-            dated.append(replace(problem, since=at) if share >= _RISE * before else problem)
-        return dated
+        async def switch(numbers: Sequence[int], nodes: Collection[str]) -> None:
+            await in_force()
+            why, lease_s = f"action {action.number}: {action.why}"[:400], 2 * self.settings.check_s
+            await config.run(values_without(releases, numbers, marked), nodes, base=base, why=why, lease_s=lease_s)
 
-    def _is_unexplained(self, problem: Problem, situation: Situation) -> bool:
-        """Return whether a regression is serious, and neither a node's fault nor an earlier action explains it."""
-        faults = situation.of_kind(*_NODE_FAULTS)
-        return (
-            _is_serious(problem)
-            and problem.since + _DATING_S > situation.settled_at
-            and not any(cause.partition(":")[0] in _NODE_FAULTS for cause in problem.causes)
-            and not any(abs(it.since - problem.since) < _COINCIDENT_S for it in faults)
-        )
+        # Good calls under a release count for it, and so do errors that began before it.
+        rounds = {it.number: _ROUNDS + (abs(action.since - it.by.at) > _DATING_S) for it in suspects}
+        action = await self._run(action, gauges, switch, rounds)
+        if action.outcome != "helped":
+            return action
+        await in_force()
+        await config.keep(base, f"with this release {action.with_remedy}, and without it {action.without_remedy}")
+        return replace(action, **_naming([it for it in suspects if it.number in action.releases]))
+
+    async def _blame(self, regressions: Sequence[Problem]) -> _Blame:
+        """Return the recent releases that the failing services or their callers read, or else all recent releases."""
+        blame_s, now = self.settings.blame_s, self.kernel.wall()
+        releases = await self._config.releases() if regressions else []
+        moments = [now, *(it.since for it in regressions)]
+        recent = [it for it in releases if any(abs(moment - it.by.at) <= blame_s for moment in moments)]
+        numbers = [it.number for it in recent]
+        if not (paths := sorted({path_of(key) for key in values_without(releases, numbers, ())})):
+            return _Blame([], [], set())
+        found = await self._examine_all([it.service for it in regressions[:_ASKED_MAX]], paths)
+        marked = {path for it in found.values() for path in it.marked}
+        gauges, read = [], set[str]()
+        for problem, direction in ((it, direction) for direction in ("in", "out") for it in regressions):
+            reads = {}
+            for node, it in found.items():
+                readers = it.callers.get(problem.service, ()) if direction == "out" else [problem.service]
+                reads[node] = {path for reader in readers for path in it.reads.get(reader, ())} - marked
+            if nodes := tuple(node for node in reads if reads[node]):
+                gauges.append(CallGauge(problem.service, (direction,), nodes, _slow_s(problem.numbers)))
+                read.update(*reads.values())
+
+        def matters(release: StoredRelease) -> bool:
+            others = values_without(releases, {*numbers} - {release.number}, marked)
+            own = values_without(releases, numbers, marked).items()
+            return any(path_of(key) in (read or paths) and (key, value) not in others.items() for key, value in own)
+
+        return _Blame([it for it in recent if matters(it)], gauges, marked)
 
 
 class DriftRemedy(_ConfigRemedy):
@@ -261,12 +322,6 @@ class DriftRemedy(_ConfigRemedy):
         by_path: dict[str, list[Problem]] = {}
         for problem in situation.of_kind("config_drift"):
             by_path.setdefault(problem.subject.rpartition("@")[0], []).append(problem)
-        if not by_path:
-            return []
-        try:
-            last = await self._last_release()
-        except Error:
-            return []
         return [
             self.step(
                 problems,
@@ -275,7 +330,7 @@ class DriftRemedy(_ConfigRemedy):
                 [lasted("a rollout", situation.now - max(it.since for it in problems), self.settings.drift_after_s)],
                 target=path,
                 path=path,
-                basis=str(last.number if last else 0),
+                basis=str(situation.release),
                 action=f"reload {path} on {', '.join(it.node for it in problems[:3])}, and release the value of most "
                 "nodes if it still differs",
                 expect=f"all nodes run the expected value of {path}",
@@ -291,5 +346,26 @@ class DriftRemedy(_ConfigRemedy):
         await self.ask(FixConfig(path=action.path, author=AUTHOR, why=f"action {action.number}: {action.why}"[:400]))
 
 
-def _is_serious(regression: Problem) -> bool:
-    return regression.kind == "service_slow" or regression.level == "critical"
+def _goes_on(regression: Problem, situation: Situation) -> bool:
+    """Return whether a regression is serious, and its evidence is not from a fault that is over."""
+    numbers = regression.numbers
+    if regression.kind == "service_slow":
+        healed_at = max((it.ended_at for it in situation.actions if it.outcome == "helped"), default=0.0)
+        return situation.now - numbers["window_s"] > healed_at
+    gap_s = numbers["window_s"] / max(1.0, numbers["failed_calls"])
+    return regression.level == "critical" and numbers.get("quiet_s", 0.0) <= _DATING_S + 3 * gap_s
+
+
+def _slow_s(numbers: Mapping[str, float]) -> float:
+    """Return the duration that separates the slow calls of a problem from the usual ones."""
+    usual_s = numbers.get("usual_s", numbers.get("siblings_median_s"))
+    return math.inf if usual_s is None else max(math.sqrt(usual_s * numbers["median_s"]), numbers["median_s"] / 4)
+
+
+def _naming(releases: Sequence[StoredRelease]) -> dict[str, Any]:
+    """Return the fields of a step that name its releases."""
+    target = f"release {', '.join(str(it.number) for it in reversed(releases))}"
+    authors = ", ".join(dict.fromkeys(it.by.author or "an unnamed author" for it in releases))
+    paths = list(dict.fromkeys(path_of(change.path) for it in releases for change in it.changes))
+    action = f"take back {target} by {authors} ({', '.join(paths[:3])}{', ...' * bool(paths[3:])})"
+    return {"target": target, "action": action, "releases": tuple(it.number for it in releases)}

@@ -49,11 +49,11 @@ class HealingSettings:
     pause_s: Seconds = duration(30.0, 0.0, 86_400.0)
     # Share of the members above which too much looks ill, and the healer stops. One ill member never stops it.
     ill_share_max: float = within(0.34, 0.0, 1.0)
-    # Seconds within which an action must show its effect. Afterwards it counts as failed, and is undone.
+    # Seconds within which an action must show its effect. In an experiment, the longest span between two switches.
     check_s: Seconds = duration(60.0, 1.0, 86_400.0)
-    # Seconds after `rollback` from which the errors must have ended, beside the time of the calls under way.
+    # Seconds after `rollback` or `eject` from which calls must be good, beside the time of the calls under way.
     effect_s: Seconds = duration(5.0, 1.0, 86_400.0)
-    # Seconds after an action within which a return of its fault cancels "helped". For `rollback`, `check_s` at most.
+    # Seconds after an action within which a return of its fault cancels "helped". It does not apply to `rollback`.
     relapse_s: Seconds = duration(300.0, 0.0, 86_400.0)
     # Seconds for which a problem must outlast a remedy that is not enabled, so that the remedy counts as right.
     right_after_s: Seconds = duration(15.0, 1.0, 86_400.0)
@@ -61,7 +61,7 @@ class HealingSettings:
     eject_s: Seconds = duration(60.0, 15.0, 86_400.0)
     # Seconds for which a node must be dead before `replace` gives its votes and copies to other members.
     replace_after_s: Seconds = duration(10.0, 1.0, 86_400.0)
-    # Seconds after a release within which `rollback` blames a new regression on that release.
+    # Seconds after a release within which `rollback` suspects it of a regression.
     blame_s: Seconds = duration(120.0, 1.0, 86_400.0)
     # Seconds before a leak reaches its limit, from which `restart` acts on the forecast.
     leak_lead_s: Seconds = duration(900.0, 0.0, 86_400.0)

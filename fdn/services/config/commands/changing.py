@@ -55,6 +55,7 @@ _why = click.option("--why", default="", help="The reason, which `explain` and `
 _first = click.option("--first", type=share, help="Try it on this share of the nodes first (0.2 with --watch).")
 _watch = click.option("--watch", "watch_s", type=duration, help="The length of the trial (10m with --first).")
 _base = click.option("--base", type=RELEASE, help="Refuse paths that have changed since this release.")
+_never = click.option("--never-take-back", is_flag=True, help="Forbid the healer to take this release back.")
 _assignments = click.argument("assignments", nargs=-1, required=True, metavar="PATH=VALUE...")
 
 
@@ -72,6 +73,7 @@ _assignments = click.argument("assignments", nargs=-1, required=True, metavar="P
 @_first
 @_watch
 @_base
+@_never
 @click.pass_obj
 def set_values(invocation: Invocation, /, assignments: Sequence[str], **options: Any) -> None:
     """Make one release of all given values. The VALUE - reads standard input, which suits a secret."""
@@ -87,6 +89,7 @@ def set_values(invocation: Invocation, /, assignments: Sequence[str], **options:
 @node_option
 @_first
 @_watch
+@_never
 @click.pass_obj
 def unset(invocation: Invocation, /, paths: Sequence[str], **options: Any) -> None:
     """Make a release without PATHS, so that their lower layers apply."""
@@ -101,6 +104,7 @@ def unset(invocation: Invocation, /, paths: Sequence[str], **options: Any) -> No
 @_why
 @_first
 @_watch
+@_never
 @click.option("--base", "--release", type=RELEASE, help="Edit this release, not the stable one.")
 @click.pass_obj
 def edit(invocation: Invocation, /, path: str, base: int | None, **options: Any) -> None:

@@ -7,7 +7,7 @@ import * as ui from "./widgets.js";
 
 const EFFECTS = {
   restart: "Restarts a hung or leaking node.",
-  rollback: "Takes back the last release after a regression.",
+  rollback: "Takes back a release whose removal ends a regression.",
   repair: "Refills a damaged store from the other copies.",
   replace: "Gives the vote and the copies of a dead node to other members.",
   eject: "Takes a slow or failing instance out of service, and tries it again later.",
@@ -17,6 +17,7 @@ const LEVELS = { helped: "ok", right: "ok", failed: "bad", undone: "bad" };
 const inOrder = (a, b) => a.order - b.order;
 const below = (text, detail) => [text, detail && [h("br"), ui.quiet(detail)]];
 const evidence = (text, { why, ruled_out }) => [below(text, why), ruled_out.map((it) => below("", `Not ${it}`))];
+const side = (label, it) => it && below("", `${label} the remedy: ${it.bad} of ${it.calls} calls failed or were slow`);
 const toggle = (enabled, { name }) =>
   enabled
     ? action("Disable", "healing.disable", { kind: name }, { about: name, effect: "The dry run goes on." })
@@ -39,7 +40,7 @@ const ACTIONS = [
   ui.moment(),
   ui.column("Outcome", "outcome", (outcome) => [ui.mark(LEVELS[outcome] ?? "warn"), outcome]),
   ui.prose("Action and evidence", "action", (text, row) => evidence(row.enabled ? text : `would ${text}`, row)),
-  ui.prose("Result", "result"),
+  ui.prose("Result", "result", (text, row) => [text, side("With", row.with_remedy), side("Without", row.without_remedy)]),
 ];
 
 function draw({ remedies, steps, actions, summary, watching, stopped, budget_left, healer }) {

@@ -1,7 +1,5 @@
 """The remedies' evidence and the shared limits, as tables."""
 
-import asyncio
-
 import pytest
 from msgspec.structs import replace
 
@@ -9,7 +7,6 @@ from fdn.problems import Problem
 from fdn.services.healing.evidence import BlockedNode, hang_explanations, instance_explanations, leak_explanations
 from fdn.services.healing.planning import Situation, halt_problem, plan_of
 from fdn.services.healing.requests import HealingAction, HealingPolicy, HealingStep
-from fdn.services.healing.service_remedies import RollbackRemedy
 from fdn.services.healing.settings import REMEDY_KINDS, HealingSettings
 
 SETTINGS = HealingSettings()
@@ -80,18 +77,16 @@ def test_a_leak_must_grow_and_pass_its_last_restart(resource, share, growing, re
 
 
 @pytest.mark.parametrize(
-    ("numbers", "earlier", "causes"),
+    ("numbers", "causes"),
     [
-        ({"latest_s": 0.4, "load_ratio": 1}, [], []),
-        ({"latest_s": 0.01}, [], ["a spell that is over"]),
-        ({"idle_s": 90}, [], ["a spell that is over"]),
-        ({"load_ratio": 5}, [], ["an uneven load"]),
-        ({}, [done("eject", "pay@n1", 950, service="pay", outcome="undone")], ["a fault that follows the calls"]),
+        ({"latest_s": 0.4}, []),
+        ({"latest_s": 0.01}, ["a spell that is over"]),
+        ({"idle_s": 90}, ["a spell that is over"]),
     ],
 )
-def test_an_instance_must_be_worse_by_its_own_fault(numbers, earlier, causes):
+def test_an_instance_must_still_be_worse(numbers, causes):
     worse = problem("instance_worse", "pay@n2", service="pay", numbers={"siblings_median_s": 0.01, **numbers})
-    assert standing(instance_explanations(worse, replace(NOW, actions=earlier), SETTINGS)) == causes
+    assert standing(instance_explanations(worse, NOW)) == causes
 
 
 @pytest.mark.parametrize(
@@ -102,22 +97,10 @@ def test_an_instance_must_be_worse_by_its_own_fault(numbers, earlier, causes):
         ("resource_full", "restart", True),  # a leak in all nodes
         ("node_gone", "restart", False),
         ("instance_worse", "eject", False),
-        ("resource_full", "rollback", False),
+        ("resource_full", "drift", False),
     ],
 )
 def test_only_outages_of_many_nodes_hold_a_certain_fault_back(kind, remedy, acts):
     situation = replace(NOW, problems={it.id: it for it in (problem(kind, name) for name in NOW.members)})
     plan = plan_of([HealingStep(remedy=remedy, target="n1", **TEXTS)], situation, SETTINGS)
     assert (not plan.steps[0].obstacle, not plan.stopped, halt_problem(plan) is None) == (acts,) * 3
-
-
-@pytest.mark.parametrize(("fault_at", "is_undone"), [(None, True), (500, True), (995, False)])
-def test_the_errors_of_a_nodes_new_fault_undo_no_rollback(fault_at, is_undone):
-    remedy = RollbackRemedy(None, SETTINGS)
-    action = done("rollback", "release 3", 980, basis="3", problems=("error_budget:pay",))
-    errors = replace(problem("error_budget", "pay", level="critical", since=900), sentence="pay fails")
-    faults = [problem("node_unwell", "n3", level="critical", since=fault_at)] if fault_at else []
-    situation = replace(NOW, release=4, problems={it.id: it for it in (errors, *faults)})
-    restarted = replace(situation, now=1010, problems={errors.id: errors})
-    assert [bool(asyncio.run(remedy.relapse(action, it))) for it in (situation, restarted)] == [is_undone] * 2
-    assert bool(remedy.obsolete(action, situation)) != is_undone

@@ -1,0 +1,232 @@
+"""The experiment behind each verdict of `rollback` and `eject`.
+
+It switches the remedy on, off and on again, at random moments. The bad calls must follow every switch, which no outside
+trouble does. Where several nodes fail, only some get the remedy, and the others must go on failing meanwhile.
+"""
+
+import asyncio
+import math
+import random
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from typing import Final, NamedTuple, TypeAlias
+
+from fdn.services.config.comparison import Samples, above, pooled, since
+from fdn.services.healing.requests import ComparedCalls
+from fdn.services.healing.settings import HealingSettings
+
+__all__ = ("CallGauge", "Readings", "RemedyExperiment", "Unproven")
+
+Readings: TypeAlias = Mapping[tuple[str, str], Samples]  # by a member's name and process
+_Span: TypeAlias = Mapping[str, Samples]  # the calls of each member between two readings
+_LOOK_S: Final = 0.5
+_HOLD_S: Final = (2.0, 4.0)  # the bounds of a span with the remedy
+_LAST_HOLD_S: Final = 10.0  # without a control group
+_PATIENCE_S: Final = 10.0
+_BASELINE_BAD: Final = 8
+_CALLS_MIN: Final = 3
+_CONTROL_WORTH: Final = 3  # in rounds without a control group
+
+
+class Unproven(Exception):
+    """The bad calls have not followed the remedy."""
+
+
+class CallGauge(NamedTuple):
+    """The calls of a service that `nodes` have handled (`in`) or made (`out`). A bad call fails or exceeds `slow_s`."""
+
+    service: str
+    directions: tuple[str, ...]
+    nodes: tuple[str, ...]
+    slow_s: float = math.inf
+
+    def count(self, spans: Iterable[_Span], nodes: Collection[str]) -> ComparedCalls:
+        """Count on those of the gauge's nodes that are in `nodes`. The direction with the higher count wins."""
+        found = [(name, span[name]) for span in spans for name in self.nodes if name in nodes and name in span]
+        totals = pooled(samples for _, samples in found)
+        sides = [totals[key] for it in self.directions if (key := f"{it} {self.service}") in totals]
+        return ComparedCalls(
+            nodes=tuple(sorted({name for name, _ in found})),
+            calls=max((it.seconds.count for it in sides), default=0),
+            bad=max((max(it.errors, above(it.seconds, self.slow_s)) for it in sides), default=0),
+        )
+
+
+class RemedyExperiment:
+    """One experiment. `switch` applies the remedy for some suspects on some nodes, or on all nodes if it names none.
+
+    Attributes:
+        suspects: The suspects that are left, the newest first.
+    """
+
+    def __init__(
+        self,
+        gauges: Sequence[CallGauge],
+        read: Callable[[], Awaitable[Readings]],
+        switch: Callable[[Sequence[int], Collection[str]], Awaitable[None]],
+        settings: HealingSettings,
+        rng: random.Random,
+    ) -> None:
+        self._gauges = list(gauges)
+        self._read = read
+        self._switch = switch
+        self._settings = settings
+        self._rng = rng
+        self._now = asyncio.get_running_loop().time
+        self._treated: set[str] = set()
+        self._spans: list[tuple[Sequence[int], _Span]] = []  # each with the suspects that its nodes ran without
+        self._baseline_s = 0.0
+        self._lag_s = 0.0
+        self.suspects: list[int] = []
+
+    def sides(self) -> tuple[ComparedCalls, ComparedCalls]:
+        """Return the calls with the remedy, and those without it."""
+        gauge, wanted = self._gauges[0], set(self.suspects)
+        remedied = [span for taken, span in self._spans if taken and wanted.issubset(taken)]
+        others = [span for taken, span in self._spans if not (taken and wanted.issubset(taken))]
+        return gauge.count(remedied, gauge.nodes), gauge.count(others, gauge.nodes)
+
+    async def finds_fault(self, *, splits: bool) -> bool:
+        """Measure without the remedy, and return whether calls are bad. With `splits`, choose a control group."""
+
+        def is_enough(span: _Span, age_s: float) -> bool:
+            calls, bad = max(((it.calls, it.bad) for it in self._counts(span)), key=lambda it: it[::-1])
+            return bad >= _BASELINE_BAD or (age_s >= _PATIENCE_S and (bad >= _CALLS_MIN or calls >= _BASELINE_BAD))
+
+        span = await self._watch((), _HOLD_S[0], self._settings.check_s, is_enough)
+        failing = [gauge for gauge, it in zip(self._gauges, self._counts(span), strict=True) if it.bad >= _CALLS_MIN]
+        self._gauges = [_on_failing_nodes(it, span) if splits else it for it in failing] or self._gauges
+        for gauge in sorted(self._gauges, key=lambda it: len(it.nodes)):
+            if self._treated.isdisjoint(gauge.nodes):
+                count = max(1, len(gauge.nodes) // 2) if splits else len(gauge.nodes)
+                self._treated.update(self._rng.sample(gauge.nodes, count))
+        return bool(failing)
+
+    async def prove(self, rounds: Mapping[int, int]) -> None:
+        """Leave the remedy on all nodes for the guilty suspects. `rounds` has the proof that each suspect needs.
+
+        Raises:
+            Unproven: No suspect is guilty. The caller must switch the remedy off.
+        """
+        self.suspects = list(rounds)
+        while not (worth := await self._recovers(may_lag=len(self.suspects) == len(rounds))):
+            if len(self.suspects) == 1:
+                raise Unproven(self._failure())
+            self.suspects.pop()  # the oldest release may have mended an earlier fault
+        proof = dict.fromkeys(self.suspects, 0.0)
+        while doubted := [it for it in self.suspects if proof[it] < rounds[it]]:
+            tried = min(doubted, key=proof.__getitem__)
+            rest = [it for it in self.suspects if it != tried]
+            if not await self._fails_again(rest):
+                if not rest:
+                    raise Unproven("the calls were good without the remedy too")
+                self.suspects = rest
+            elif worth := await self._recovers():
+                proof[tried] += min(1.0, worth) if rest else worth  # another suspect may fail the control group
+            else:
+                raise Unproven(self._failure())
+        self._treated.update(self._gauges[0].nodes)
+        if not await self._recovers(everywhere=True, hold_s=0.0 if worth > 1 else _LAST_HOLD_S):
+            raise Unproven(self._failure())
+
+    async def _recovers(self, *, may_lag: bool = False, everywhere: bool = False, hold_s: float = 0.0) -> float:
+        """Apply the remedy, and return the worth of the evidence in rounds. The best gauge remains the only one."""
+
+        def is_decided(span: _Span, age_s: float) -> bool:
+            states = [self._state(it, span, self._treated, "good") for it in self._gauges]
+            return "good" in states or all(states)
+
+        await self._switch(self.suspects, () if everywhere else self._treated)
+        due_at = self._now() + self._settings.effect_s
+        for is_late in (False, True)[: 1 + may_lag]:
+            await asyncio.sleep(self._settle_s() + (max(0.0, due_at - self._now()) if is_late else 0.0))
+            span = await self._watch(self.suspects, hold_s or self._rng.uniform(*_HOLD_S), self._limit_s(), is_decided)
+            best = max(self._gauges, key=lambda it: self._worth(it, span))
+            if worth := self._worth(best, span):
+                self._gauges = [best]
+                self._lag_s = self._settings.effect_s if is_late else self._lag_s
+                return worth
+        return 0.0
+
+    async def _fails_again(self, rest: Sequence[int]) -> bool:
+        """Apply the remedy only for `rest`, and return whether two spans in a row are bad. One may hold a burst."""
+
+        def state(span: _Span, age_s: float = 0.0) -> str:
+            return self._state(self._gauges[0], span, self._treated, "bad")
+
+        await self._switch(rest, self._treated)
+        await asyncio.sleep(self._settle_s())
+        for _ in range(2):
+            if state(await self._watch(rest, self._rng.uniform(_LOOK_S, 3 * _LOOK_S), self._limit_s(), state)) != "bad":
+                return False
+        return True
+
+    async def _watch(
+        self, taken: Sequence[int], min_s: float, max_s: float, is_enough: Callable[[_Span, float], object]
+    ) -> _Span:
+        before, began = await self._read(), self._now()
+        await asyncio.sleep(min_s)
+        while True:
+            span = {key[0]: since(it, before[key]) for key, it in (await self._read()).items() if key in before}
+            if is_enough(span, self._now() - began) or self._now() - began >= max_s:
+                break
+            await asyncio.sleep(_LOOK_S)
+        if not self._spans:
+            self._baseline_s = self._now() - began
+        self._spans.append(((), {name: it for name, it in span.items() if name not in self._treated}))
+        self._spans.append((tuple(taken), {name: it for name, it in span.items() if name in self._treated}))
+        return span
+
+    def _counts(self, span: _Span) -> list[ComparedCalls]:
+        return [it.count([span], it.nodes) for it in self._gauges]
+
+    def _state(self, gauge: CallGauge, span: _Span, nodes: Collection[str], expected: str) -> str:
+        """Return `good`, `bad`, or nothing. The state that is not `expected` needs more calls."""
+        seen, usual = gauge.count([span], nodes), self._usual_share(gauge)
+        if seen.bad >= max(2 if expected == "bad" else 4, seen.calls * usual / 2):
+            return "bad"
+        is_rare = seen.calls >= _CALLS_MIN and seen.bad <= seen.calls * usual / 3
+        return "good" if is_rare and _chance(seen, usual) < (0.02 if expected == "good" else 0.002) else ""
+
+    def _worth(self, gauge: CallGauge, span: _Span) -> float:
+        control = self._state(gauge, span, set(gauge.nodes) - self._treated, "bad")
+        if control == "good" or self._state(gauge, span, self._treated, "good") != "good":
+            return 0.0
+        seen = gauge.count([span], self._treated)
+        is_clean = seen.bad <= seen.calls * self._usual_share(gauge) / 20
+        return (_CONTROL_WORTH if control else 1) * (1.0 if is_clean else 0.5)
+
+    def _usual_share(self, gauge: CallGauge) -> float:
+        usual = gauge.count((span for taken, span in self._spans if not taken), gauge.nodes)
+        return usual.bad / usual.calls
+
+    def _settle_s(self) -> float:
+        """Return the time for a switch to spread, and for the calls under way to end."""
+        totals = pooled(samples for _, span in self._spans for samples in span.values())
+        longest_s = max(it.seconds.quantile(0.99) or 0.0 for it in totals.values())
+        return self._lag_s + _LOOK_S / 2 + min(longest_s, self._settings.check_s / 2)
+
+    def _limit_s(self) -> float:
+        return min(self._settings.check_s, max(_PATIENCE_S, 3 * self._baseline_s))
+
+    def _failure(self) -> str:
+        gauge, span = self._gauges[0], self._spans[-1][1]
+        if gauge.count([span], self._treated).calls < _CALLS_MIN:
+            return "too few calls were measured"
+        if self._state(gauge, span, self._treated, "good") == "good":
+            return "the other nodes recovered too"
+        return "the calls did not recover in time"
+
+
+def _on_failing_nodes(gauge: CallGauge, span: _Span) -> CallGauge:
+    """Leave out the nodes that are idle or healthy, because they cannot recover."""
+    total = gauge.count([span], gauge.nodes)
+    counts = {name: gauge.count([span], [name]) for name in gauge.nodes}
+    failing = (name for name, it in counts.items() if it.bad and 3 * it.bad * total.calls >= it.calls * total.bad)
+    return gauge._replace(nodes=tuple(failing))
+
+
+def _chance(seen: ComparedCalls, share: float) -> float:
+    """Return Chernoff's bound on the chance of so few bad calls, if `share` of all calls are bad."""
+    share, found = min(0.9, share), seen.bad / seen.calls
+    surprise = (seen.calls - seen.bad) * math.log((1 - found) / (1 - share))
+    return math.exp(-surprise - (seen.bad * math.log(found / share) if seen.bad else 0.0))
