@@ -1992,6 +1992,7 @@ class BlockingClusterConfig(Generic[_C_]):
         base: int | None = ...,
         first: float | None = ...,
         watch: Duration | None = ...,
+        never_take_back: bool = ...,
         **fields: Any,
     ) -> ConfigRelease:
         """Make one release of all given values. Returns when the nodes that answer run it, and have it on disk."""
@@ -2157,6 +2158,7 @@ class BlockingLiveConfig(Generic[_C_]):
         base: int | None = ...,
         first: float | None = ...,
         watch: Duration | None = ...,
+        never_take_back: bool = ...,
         **fields: Any,
     ) -> ConfigRelease:
         """Make one release of all given values. Returns when the nodes that answer run it, and have it on disk."""

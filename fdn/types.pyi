@@ -17,7 +17,14 @@ from fdn.services.capacity.requests import CapacityReport, InstanceKnee, Service
 from fdn.services.code.outline import CodeDefinition
 from fdn.services.code.requests import CodeAnswer, CodeCaller, IndexShare, ModuleVersion, SourceText
 from fdn.services.config.model import MergeConflict, ValueChange
-from fdn.services.healing.requests import HealingAction, HealingHistory, HealingPlan, HealingPolicy, HealingStep
+from fdn.services.healing.requests import (
+    ComparedCalls,
+    HealingAction,
+    HealingHistory,
+    HealingPlan,
+    HealingPolicy,
+    HealingStep,
+)
 from fdn.services.models.requests import ModelInfo, ReplicaInfo
 from fdn.services.tuning.requests import KnownLoad, TunedSetting, TuningAttempt, TuningStatus
 
@@ -30,6 +37,7 @@ __all__ = (
     "CodeAnswer",
     "CodeCaller",
     "CodeDefinition",
+    "ComparedCalls",
     "CounterMetric",
     "Distribution",
     "DrainStage",
