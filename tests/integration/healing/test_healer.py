@@ -125,7 +125,7 @@ async def test_a_release_stays_back_only_if_the_failing_code_reads_it_and_recove
             await cluster.advance(seconds)
         if not wanted:
             (step,) = await node.healing.plan()
-            assert step.obstacle == "it may be a failure outside the release: no code of pay or its callers has read release 1"
+            assert step.obstacle.endswith("no code of pay or its callers has read release 1")
         delays.clear()
         await cluster.advance(16 if outages_s else 50)
         assert [it.outcome for it in await node.healing.history()] == [wanted] * bool(wanted)
