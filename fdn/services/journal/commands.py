@@ -13,7 +13,7 @@ from fdn.cli.output import Column, note
 
 __all__ = ("command",)
 
-_KINDS: Final = "member leader deployment service config topology keys federation alert stream healing operator"
+_KINDS: Final = "member leader deployment service config topology keys federation alert stream healing tuning operator"
 _COLUMNS: Final = (
     Column("at", "TIME", show=clock),
     Column("kind"),
