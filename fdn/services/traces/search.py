@@ -1,8 +1,15 @@
-"""Searches this node's ring. Concurrent searches share one pass, so the cost does not grow with the cluster."""
+"""Searches this node's ring. Concurrent searches share one pass, so the cost does not grow with the cluster.
+
+A pass notes the keys of the new entries by block, and reads only the blocks that have a wanted key. So a node reads an
+entry about once, however many searches there are.
+"""
 
 import asyncio
 import collections
+import functools
+import itertools
 import linecache
+import operator
 from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING, Final
 
@@ -21,7 +28,8 @@ if TYPE_CHECKING:
 
 __all__ = ("RingSearch",)
 
-_PAUSE_PER_ENTRY_S: Final = 1e-5  # between passes: about 50 times the cost of a pass
+_PAUSE_PER_ENTRY_S: Final = 1e-5  # between passes: about 50 times the cost of reading the whole ring
+_BLOCK: Final = 64  # entries
 _NO_SCOPE: Final = Scope()
 _DESCRIBED_BY_RECEIVERS: Final = ("cast.out", "event.out")
 _Key = bytes | int | str  # a trace id, a call id, or a header value or subject token
@@ -37,6 +45,8 @@ class RingSearch:
         self._wanted: set[_Key] = set()
         self._found: dict[_Key, list[RingEntry]] = {}
         self._next_at = 0.0
+        self._blocks: list[frozenset[_Key]] = []  # the keys of each block, the oldest first
+        self._last: RingEntry | None = None  # the end of the newest block
         self._code: dict[tuple[str, int], str] = {}
 
     def wall(self, loop_time: float) -> float:
@@ -53,11 +63,29 @@ class RingSearch:
         await asyncio.sleep(self._next_at - loop.time())
         if found is self._found:
             entries = list(self._kernel.recorder.spans.entries)
-            found.update(_matching(entries, self._wanted))
+            found.update(_matching(self._candidates(entries), self._wanted))
             self._wanted, self._found = set(), {}
             self._next_at = loop.time() + min(0.5, len(entries) * _PAUSE_PER_ENTRY_S)
         # Parents end last, so the end of a long trace holds its root.
         return await self.records(entry for key in keys for entry in found.get(key, [])[-self._spans_max :])
+
+    def _candidates(self, entries: list[RingEntry]) -> list[RingEntry]:
+        """Return the entries that may have a wanted key, in their order."""
+        if any(isinstance(key, str) for key in self._wanted):
+            return entries
+        is_new = functools.partial(operator.is_not, self._last)
+        end = len(entries) - len([*itertools.takewhile(is_new, reversed(entries))])
+        blocks = self._blocks
+        del blocks[: max(0, len(blocks) - (end + _BLOCK - 1) // _BLOCK)]
+        while end + _BLOCK <= len(entries):
+            blocks.append(_keys_of(entries[end : end + _BLOCK]))
+            end += _BLOCK
+            self._last = entries[end - 1]
+        found: list[RingEntry] = []
+        for start, keys in zip(itertools.count(end - len(blocks) * _BLOCK, _BLOCK), blocks):
+            if not keys.isdisjoint(self._wanted):
+                found += entries[max(0, start) : start + _BLOCK]
+        return found + entries[end:]
 
     async def records(self, entries: Iterable[RingEntry]) -> list[SpanRecord]:
         """Describe entries for other nodes."""
@@ -87,6 +115,12 @@ def _line(file: str, number: int) -> str:
     if (source := LOADED.at(file)) is None:
         return linecache.getline(file, number)
     return "".join(source.text.split("\n")[number - 1 : number]) if source.is_exact else ""
+
+
+def _keys_of(entries: list[RingEntry]) -> frozenset[_Key]:
+    scopes = [it[3] for it in entries if it[3] is not None]
+    call_ids = [it[5] for it in entries] + [it.call_id for it in scopes]
+    return frozenset(call_ids + [it.trace_id for it in scopes])
 
 
 def _matching(entries: list[RingEntry], wanted: set[_Key]) -> dict[_Key, list[RingEntry]]:
