@@ -97,6 +97,9 @@ class _ModelNode:
     def nodes(self, declared: ActorClass) -> Mapping[str, ActorNode]:
         return {name: ActorNode(name, name) for name in self._world.nodes if name in (*self._world.alive, self.node)}
 
+    def leaders(self) -> list[str]:
+        return []
+
     async def ask_leader(self, actor: str, request: bytes) -> bytes:
         answer: bytes = await self._send(LEADER, lambda: self._world.ledger.answer(self.node, request))
         return answer

@@ -10,7 +10,7 @@ import itertools
 import logging
 import random
 import sys
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Final, Protocol
 
 import msgspec
@@ -46,11 +46,12 @@ from fdn.services.actors.messages import (
     pack,
     valid_key,
 )
-from fdn.services.actors.placement import ActorNode, home_of, overloaded
+from fdn.services.actors.placement import ActorNode, home_near_leader, home_of, overloaded
 from fdn.services.actors.requests import DirectActor, ProbeActors
 from fdn.services.actors.room import ActorRoom
 from fdn.services.actors.saving import CommitBatcher
 from fdn.services.actors.settings import ActorSettings
+from fdn.services.partitions.tenant import partition_of
 
 __all__ = ("ActorHost", "ActorPeers")
 
@@ -93,6 +94,9 @@ class ActorPeers(Protocol):
 
     def nodes(self, declared: ActorClass) -> Mapping[str, ActorNode]:
         """Return the living nodes that have the class, by id."""
+
+    def leaders(self) -> Sequence[str]:
+        """Return the node id of each partition's leader, or nothing while the partitions are unknown."""
 
     async def ask_leader(self, actor: str, request: bytes) -> bytes:
         """Ask the leader of an actor's partition."""
@@ -236,7 +240,10 @@ class ActorHost:
             if declared.together is not None:
                 return home_of(str(declared.together(key)), nodes)
             skipped = overloaded(nodes, self.peers.busy) if self.peers.busy else ()
-            return home_of(f"{declared.name}/{key}", [it for it in nodes if it.node not in skipped] or nodes)
+            actor, nodes = f"{declared.name}/{key}", [it for it in nodes if it.node not in skipped] or nodes
+            if declared.is_saved and (leaders := self.peers.leaders()):
+                return home_near_leader(actor, nodes, leaders, partition_of(actor))
+            return home_of(actor, nodes)
         if version > declared.version:
             message = f"the state of actor {declared.name}/{key} has version {version}, which no ready node has"
             self.note("state_unreadable", f"{declared.name}/{key}", message)

@@ -252,6 +252,11 @@ class ActorsPart(Part):
             self._nodes[declared.name] = index.revision, nodes
         return nodes
 
+    def leaders(self) -> Sequence[str]:
+        """Return the node id of each partition's leader, or nothing while the partitions are unknown."""
+        partitions: PartitionsPart | None = self.kernel.started("partitions")
+        return partitions.leaders if partitions and partitions.is_created else ()
+
     async def ask_leader(self, actor: str, request: bytes) -> bytes:
         """Ask the leader of an actor's partition."""
         return await (await self.kernel.load(PartitionsPart)).ask(partition_of(actor), _TENANT, request)

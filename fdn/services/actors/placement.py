@@ -1,16 +1,17 @@
 """Where an actor starts, and which actors a busy node gives away. Pure.
 
 Placement is weighted rendezvous hashing (Thaler and Ravishankar, 1998), which skips overloaded nodes.
+A saved actor prefers its partition's leader, where a commit needs no request to another node.
 """
 
 import hashlib
 import math
-from collections.abc import Collection, Mapping, MutableMapping
+from collections.abc import Collection, Mapping, MutableMapping, Sequence
 from typing import Final
 
 from fdn._dataclass import dataclass
 
-__all__ = ("BUSY_MIN", "ActorNode", "home_of", "is_above_share", "overloaded", "plan_moves")
+__all__ = ("BUSY_MIN", "ActorNode", "home_near_leader", "home_of", "is_above_share", "overloaded", "plan_moves")
 
 BUSY_MIN: Final = 0.05  # seconds in methods per second, below which the number of actors decides
 _SHED_ABOVE: Final = 1.1  # times the mean
@@ -36,12 +37,32 @@ class ActorNode:
 
 def home_of(name: str, nodes: Collection[ActorNode]) -> str:
     """Return the id of the node that `name` hashes to. A change of one node moves only that node's share."""
+    return max(nodes, key=lambda it: it.weight / -math.log(_drawn(name, it.name))).node
 
-    def rank(node: ActorNode) -> float:
-        digest = hashlib.blake2b(f"{name}\0{node.name}".encode(), digest_size=6).digest()
-        return node.weight / -math.log((int.from_bytes(digest) + 1) / (2**48 + 1))
 
-    return max(nodes, key=rank).node
+def home_near_leader(name: str, nodes: Collection[ActorNode], leaders: Sequence[str], partition: int) -> str:
+    """Return the leader of the actor's partition as often as possible, while each node gets its share by weight.
+
+    A node that leads more than its share passes the excess to the nodes that lead less (a maximal coupling).
+
+    Args:
+        leaders: The node id of each partition's leader, or an empty string.
+    """
+    total = sum(it.weight for it in nodes)
+    leader = leaders[partition]
+    weight = sum(it.weight for it in nodes if it.node == leader)
+    if _drawn(name, "") * leaders.count(leader) * total <= weight * len(leaders):
+        return leader
+    room = (
+        ActorNode(it.node, it.name, weight=it.weight * len(leaders) - leaders.count(it.node) * total) for it in nodes
+    )
+    return home_of(name, [it for it in room if it.weight > 0])
+
+
+def _drawn(name: str, node: str) -> float:
+    """Return a number between 0 and 1 that is equal on all nodes."""
+    digest = hashlib.blake2b(f"{name}\0{node}".encode(), digest_size=6).digest()
+    return (int.from_bytes(digest) + 1) / (2**48 + 1)
 
 
 def overloaded(nodes: Collection[ActorNode], busy: Mapping[str, float]) -> set[str]:

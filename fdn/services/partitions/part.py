@@ -51,7 +51,7 @@ from fdn.services.partitions.settings import PartitionSettings
 from fdn.services.partitions.snapshots import RowPageReceiver
 from fdn.services.partitions.steward import PartitionSteward
 from fdn.services.partitions.store import FILE, PartitionStore, is_volatile
-from fdn.services.partitions.tenant import Table, Tenant
+from fdn.services.partitions.tenant import PARTITIONS, Table, Tenant
 from fdn.transports.wire.envelope import NIL
 
 if TYPE_CHECKING:
@@ -84,6 +84,7 @@ class PartitionsPart(LogsPart[LedPartition]):
         own_settings: The section `partitions`. `settings` is the section `streaming`.
         on_leader: Callbacks that get the number of a partition that has a new leader or epoch.
         is_created: Whether this node knows the row of every partition.
+        leaders: The node id of each partition's leader, or an empty string.
     """
 
     NOUN = "partition"
@@ -95,6 +96,7 @@ class PartitionsPart(LogsPart[LedPartition]):
         self.own_settings: PartitionSettings = kernel.settings.section(declared.name)
         self.on_leader: list[Callable[[int], None]] = []
         self.is_created = False
+        self.leaders = [""] * PARTITIONS
         self._batcher: MessageBatcher[TenantAsk] = MessageBatcher(
             self._loop, lambda node, asks: self._pass(node, TenantAsks(asks))
         )
@@ -307,6 +309,7 @@ class PartitionsPart(LogsPart[LedPartition]):
         if row.name not in NAMES:
             return
         super()._on_row(former, row)
+        self.leaders[int(row.name)] = self.leader_of(row.name)
         self.is_created = all(it.uid for it in self.rows())
         if (row.uid, row.epoch, row.leader) != (former.uid, former.epoch, former.leader):
             self._asks.on_leader(row.name)
