@@ -337,6 +337,8 @@ class TaskLeader:
                 if message.has_arguments:
                     page.packed, page.file = record.packed, record.file
                 return page
+            case messages.RecordRuns():
+                return [self._apply_to_flow(sender, queue, it, now) for it in message.records]
             case messages.RecordSteps():
                 record = queue.ledger.held.get(message.token)
                 if record is None or record.holder != sender:

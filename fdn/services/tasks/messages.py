@@ -36,6 +36,7 @@ __all__ = (
     "NoteWaits",
     "PullAnswer",
     "PullTasks",
+    "RecordRuns",
     "RecordSteps",
     "ReleaseChild",
     "ReportRuns",
@@ -348,6 +349,12 @@ class RecordSteps(_Message, tag="record"):
     timers: dict[str, tuple[int, float]] = {}  # adds to `FlowRow.timers`
 
 
+class RecordRuns(_Message, tag="records"):
+    """The `RecordSteps` of several runs. The answer lists their answers; it is nil for an unknown name."""
+
+    records: list[RecordSteps]
+
+
 class DeliverSignal(_Message, tag="signal"):
     """Stores a signal, and wakes its workflow. Stores `start` first if no workflow has the id.
 
@@ -443,6 +450,7 @@ ToTaskLeader: TypeAlias = (
     | GiveCredits
     | LoadSteps
     | RecordSteps
+    | RecordRuns
     | DeliverSignal
     | AwaitAnswer
     | RewindFlow

@@ -5,7 +5,6 @@ received. Unchanged code has matched every entry by the time that it waits for s
 lets it pass over one.
 """
 
-import collections
 import contextvars
 import itertools
 import math
@@ -49,7 +48,7 @@ class FlowCursor:
         for key, step in self.unmatched.items() if head.origins else ():
             if not key.startswith(BEFORE):
                 self._unclaimed.pop(head.origin_of(step), None)
-        self._first_free: collections.Counter[str] = collections.Counter()
+        self._first_free: dict[str, int] = {}
         # An operator has accepted the older entries, or a retry has removed an outcome that led to them.
         self._excused = max(head.accepted, head.rewound)
         self._own_from = max(self._excused, head.built_from) if head.build == build else math.inf
@@ -64,11 +63,12 @@ class FlowCursor:
     def enter(self, call: Call) -> None:
         """Give a call the key of the first occurrence that no earlier call, other function or other branch has."""
         row, group = call.row, f"{call.stem}{call.digest}:"
-        while f"{group}{self._first_free[group] + 1}" in self.calls:
-            self._first_free[group] += 1
+        first = self._first_free.get(group, 1)
+        while f"{group}{first}" in self.calls:
+            first = self._first_free[group] = first + 1
         self.races.note_branch()
         race = row.races.rpartition("/")[2] if row.kind == "race" else ""
-        for occurrence in itertools.count(self._first_free[group] + 1):
+        for occurrence in itertools.count(first):
             row.key = f"{group}{occurrence}"
             is_free = row.key not in self.calls and _fits(self.steps.get(row.key, row), row)
             if is_free and not (race and self.races.is_foreign(row.key, race, self.calls)):

@@ -117,14 +117,10 @@ class Flow:
                 arguments whose names are those of options.
         """
         self._replay.check()
-        chosen = {key: options.pop(key) for key in _STEP_OPTIONS if key in options}
-        undo_before = _pop_function(options, "undo_before")
-        raises = pop_classes(options, "raises")
-        kwargs = {**options.pop("kwargs", {}), **options}
-        policy: dict[str, Any] = {key: value for key, value in chosen.items() if key not in ("name", "undo")}
+        chosen, policy, kwargs, undo_before, raises = _split(options) if options else _NO_OPTIONS
         step = define_step(function, chosen.get("name", ""), **policy)
         signature = step_signature(step.name, function)
-        for key in chosen.keys() & list(signature.stored.parameters)[len(args) :] - kwargs.keys():
+        for key in chosen and chosen.keys() & list(signature.stored.parameters)[len(args) :] - kwargs.keys():
             hint = f"pass the parameter by position, or as kwargs={{{key!r}: ...}}"
             raise BadRequest(f"{key}= is both an option of flow.step and a parameter of {step.name}", hint=hint)
         values = signature.bind(args, kwargs)
@@ -525,6 +521,17 @@ class Flow:
 
 
 _STEP_OPTIONS: Final = ("retries", "backoff", "backoff_max", "no_retry", "timeout", "processes", "undo", "name")
+_Options = tuple[Mapping[str, Any], Mapping[str, Any], Mapping[str, Any], Any, ErrorClasses]
+_NO_OPTIONS: Final[_Options] = {}, {}, {}, None, ()
+
+
+def _split(options: dict[str, Any]) -> _Options:
+    """Return a step's options, those of them that a task has too, its keyword arguments, `undo_before` and `raises`."""
+    chosen: dict[str, Any] = {key: options.pop(key) for key in _STEP_OPTIONS if key in options}
+    undo_before = _pop_function(options, "undo_before")
+    raises = pop_classes(options, "raises")
+    policy = {key: value for key, value in chosen.items() if key not in ("name", "undo")}
+    return chosen, policy, {**options.pop("kwargs", {}), **options}, undo_before, raises
 
 
 async def _after_decisions() -> None:

@@ -66,7 +66,7 @@ class Pass:
         self._scheduler: Scheduler  # from `_begin` on
         self._futures: dict[asyncio.Future[None], None] = {}  # those that operations wait for
         self._stirred = asyncio.Event()
-        self._rested = asyncio.Event()
+        self._rested: asyncio.Event | None = None
         self._is_undoing = False
         self._stored_until = 0  # the last sequence number of the history as it was loaded
         self._last_turn = 0
@@ -191,8 +191,10 @@ class Pass:
         return [it for it in self._scheduler.tasks if _code_of(it) in functions]
 
     async def _unload(self, *tasks: "asyncio.Task[Any]") -> None:
+        has_code = self._futures or self._scheduler.tasks or not self._scheduler.is_drained
         self._cancel(*tasks)
-        await asyncio.gather(*tasks, return_exceptions=True)
+        if has_code or not all(it.done() and not it.cancelled() and it.exception() is None for it in tasks):
+            await asyncio.gather(*tasks, return_exceptions=True)
         # Without these cycles, the pass needs no garbage collection.
         self.flow = self._body = None
         self.history.races.forget_tasks()
@@ -210,12 +212,14 @@ class Pass:
 
     async def _take_turn(self, place: float, sequence: int) -> None:
         self._queue_turn(place, sequence, future := self._future())
+        self._scheduler.wake()
         await self._until(future)
 
     def _queue_turn(self, place: float, sequence: int, future: "asyncio.Future[None]") -> None:
+        """Add an outcome. The caller must wake the scheduler or call `_settle`, before it waits."""
         self._turns_taken += 1
         heapq.heappush(self._turns, (place, sequence, self._turns_taken, future))
-        self._scheduler.wake()
+        self._scheduler.is_busy = True
 
     def _has_ended(self) -> bool:
         return self._restart is not None or self._body is None or self._body.done()
@@ -233,7 +237,7 @@ class Pass:
             _, self._last_turn, _, turn = heapq.heappop(turns)
             self._highest_turn = max(self._highest_turn, self._last_turn)
             turn.set_result(None)
-        else:
+        elif self._rested is not None:
             self._rested.set()
         return has_turn
 
@@ -245,7 +249,7 @@ class Pass:
         """Return when the code has received all outcomes, and is at rest."""
         self._scheduler.run_now()
         while self._scheduler.is_busy:
-            self._rested.clear()
+            self._rested = asyncio.Event()
             await self._rested.wait()
         self._stirred.clear()
 

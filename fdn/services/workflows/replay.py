@@ -34,6 +34,7 @@ __all__ = ("Replay",)
 _log = logging.getLogger(__name__)
 _POLL_S: Final = 0.25
 _BATCH_MAX: Final = 500
+_ROWS: Final = list[StepRow]
 _AFTER_ALL_KEYS: Final = "\U0010ffff"
 _RESTORE: Final = "start a node with code that fits"
 _OVERRIDE: Final = f"{_RESTORE}; resume(keep=True) takes the stored result, and resume(force=True) runs a new step"
@@ -90,8 +91,9 @@ class Replay(Pass):
 
     async def admit(self, call: Call) -> StepRow | None:
         key = call.row.key
-        self._starts.append((call, future := self._future()))
-        await self._until(future)
+        if not self._is_next():
+            self._starts.append((call, future := self._future()))
+            await self._until(future)
         if key not in self._adopted:
             return None
         known = self.find(call)
@@ -394,7 +396,7 @@ class Replay(Pass):
 
     def _on_rest(self) -> bool:
         """Also start the new calls that need no decision of the driver."""
-        if not self._starts or self._turns or not self._is_plain():
+        if not self._starts or self._turns or not self._is_plain(len(self._starts)):
             return super()._on_rest()
         if self._fire_timer():
             return True
@@ -404,11 +406,18 @@ class Replay(Pass):
                 future.set_result(None)
         return True
 
-    def _is_plain(self) -> bool:
+    def _is_next(self) -> bool:
+        """Whether the body makes a call that `_on_rest` would start before any other code runs."""
+        if self._starts or self._turns or not self._scheduler.is_drained:
+            return False
+        body = self._body
+        return body is not None and body is asyncio.current_task() and not body.cancelling() and self._is_plain(1)
+
+    def _is_plain(self, added: int) -> bool:
         """Whether the code has followed its whole history, goes on, and has nothing to store before its new calls."""
         goes_on = not (self._has_ended() or self._parking or self._must_undo or self._is_undoing or self._is_late)
         is_due = self._writes or self._stopping or self._may_have_news() or self._scheduler.timers.unsent
-        return goes_on and not (is_due or self.history.unmatched or self._is_full(len(self._starts)))
+        return goes_on and not (is_due or self.history.unmatched or self._is_full(added))
 
     def _is_full(self, added: int) -> bool:
         limits = self._settings
@@ -525,7 +534,7 @@ class Replay(Pass):
         message = messages.RecordSteps(self.name, self._token, build=self.build, has_undo=bool(self.undos), **fields)
         if (answer := await self._ask(message)) is None:  # the grant is revoked
             raise RunInterrupted(RunReport(self._token, "stopped"))
-        return msgspec.convert(answer, list[StepRow])
+        return msgspec.convert(answer, _ROWS)
 
 
 async def _replaced_undo() -> None:

@@ -2,7 +2,6 @@
 
 import contextvars
 import weakref
-from collections.abc import Awaitable
 from typing import Any, Final
 
 import msgspec
@@ -11,7 +10,7 @@ from fdn.errors import BadRequest, Denied
 from fdn.runner.runner import Runner
 from fdn.scopes.context import Scope
 from fdn.services.tasks.face.definition import TaskDefinition
-from fdn.services.tasks.messages import TaskGrant, ToTaskLeader
+from fdn.services.tasks.messages import RecordSteps, TaskGrant, ToTaskLeader
 from fdn.services.tasks.values import pack_value, too_large
 from fdn.services.tasks.worker.held_runs import RunInterrupted
 from fdn.services.tasks.worker.runner import HeldRun, RunnerHost, TaskRunner
@@ -19,6 +18,7 @@ from fdn.services.workflows.cache import FlowCache
 from fdn.services.workflows.calls import build_of
 from fdn.services.workflows.flow import Flow
 from fdn.services.workflows.playing import Pass
+from fdn.services.workflows.recording import StepBatcher
 from fdn.services.workflows.replay import Replay
 from fdn.services.workflows.steps import StepWorkers
 
@@ -35,6 +35,7 @@ class WorkflowRunner(TaskRunner):
         super().__init__(definition, host)
         self._build = build_of(definition.function)
         self._steps = StepWorkers(definition, host)
+        self._batcher = StepBatcher(host.ask, self._spawn)
         self._cache = _caches.setdefault(host.runner, FlowCache(host.settings))
 
     async def close(self) -> None:
@@ -69,11 +70,8 @@ class WorkflowRunner(TaskRunner):
                 raise too_large(self._name, len(stored), settings.value_bytes_max)
             return msgspec.Raw(stored)
 
-        def ask(message: ToTaskLeader) -> Awaitable[Any]:
-            return self._insist(message, Denied)
-
         replay = await self._resumed(run)
-        replay = replay or Replay(self._name, run.grant, self._build, settings, ask, self._definition.limit_s)
+        replay = replay or Replay(self._name, run.grant, self._build, settings, self._ask, self._definition.limit_s)
         try:
             return await replay.run(play)
         finally:
@@ -81,6 +79,10 @@ class WorkflowRunner(TaskRunner):
                 self._cache.keep(replay, run)
             elif replay.is_loaded:
                 await replay.unload()
+
+    async def _ask(self, message: ToTaskLeader) -> Any:
+        batched = self._batcher.add(message) if isinstance(message, RecordSteps) and self.held > 1 else None
+        return (batched and await batched) or await self._insist(message, Denied)
 
     async def _resumed(self, run: HeldRun) -> Replay | None:
         """Return the loaded pass of a run's workflow, if that pass can go on."""

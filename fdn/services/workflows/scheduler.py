@@ -60,8 +60,7 @@ class Scheduler:
     def __init__(self, workflow_id: str, history: FlowCursor, on_rest: Callable[[], bool]) -> None:
         self._loop = asyncio.get_running_loop()
         self._on_rest = on_rest
-        self._context = contextvars.copy_context()
-        self._context.run(owner_var.set, None)
+        self._context = contextvars.Context()
         self._numbers = itertools.count(zlib.crc32(workflow_id.encode(errors="replace")))
         self._ready: collections.deque[asyncio.Handle] = collections.deque()
         self._unordered: list[tuple[list[bytes], asyncio.Handle]] = []  # the first steps of `as_completed`
@@ -70,7 +69,7 @@ class Scheduler:
         self._yields = 0
         self._callbacks = 0
         self.timers = TimerTurns(history, self.wake)
-        self.tasks: weakref.WeakSet[asyncio.Task[Any]] = weakref.WeakSet()
+        self.tasks: weakref.WeakSet[asyncio.Task[Any]] | tuple[()] = ()  # most workflows start none
         self.is_busy = False
         self.on_frozen: Callable[[], None] | None = None
         self.router: _Router | None = _Router.join(self._loop)
@@ -79,6 +78,11 @@ class Scheduler:
     def is_spinning(self) -> bool:
         """Whether the code has run for so long that it counts as being at rest."""
         return self._yields > _YIELDS_MAX or self._callbacks > _CALLBACKS_MAX
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether the code comes to rest when the running callback ends."""
+        return not (self._ready or self._unordered or self.timers.has_work)
 
     def spawn(self, work: Coroutine[Any, Any, _T]) -> "asyncio.Task[_T]":
         """Start a task of the workflow."""
@@ -92,9 +96,10 @@ class Scheduler:
         self._plan()
 
     def run_now(self) -> None:
-        """Run the planned callbacks within the calling task, which saves two turns of the loop for each outcome."""
-        if self._planned is not None and (caller := asyncio.current_task()) is not None:
-            self._planned.cancel()
+        """Run the ready callbacks within the calling task, which saves two turns of the loop for each outcome."""
+        if (self.is_busy or self._planned is not None) and (caller := asyncio.current_task(self._loop)) is not None:
+            if self._planned is not None:
+                self._planned.cancel()
             asyncio._leave_task(self._loop, caller)
             try:
                 self._context.run(self._run_slice)
@@ -138,6 +143,7 @@ class Scheduler:
         """Return a new task of the workflow."""
         task = _NumberedTask(coroutine, next(self._numbers), loop=self._loop, **options)
         if self._running is not None:
+            self.tasks = self.tasks or weakref.WeakSet()
             self.tasks.add(task)
         if self._running is not None and (rank := rank_in_as_completed(coroutine)) is not None:
             self._unordered.append((rank, self._ready.pop()))

@@ -31,6 +31,18 @@ def define_step(function: Callable[..., Any], name: str, **options: Any) -> Task
         BadRequest: `function` cannot be called, or has no name.
         ConfigError: An option is invalid.
     """
+    if inspect.isfunction(function) and type(name) is str and not options:
+        return _plain_step(function, name or function.__name__.strip("<>"))
+    return _checked_step(function, name, options)
+
+
+@functools.lru_cache(maxsize=1024)
+def _plain_step(function: Callable[..., Any], name: str) -> TaskDefinition:
+    """Return the definition of a function without options, which each step of each replay needs."""
+    return _checked_step(function, name, {})
+
+
+def _checked_step(function: Callable[..., Any], name: str, options: dict[str, Any]) -> TaskDefinition:
     if not callable(function):
         if inspect.iscoroutine(function):
             function.close()
@@ -38,12 +50,12 @@ def define_step(function: Callable[..., Any], name: str, **options: Any) -> Task
     name = name or getattr(function, "__name__", "").strip("<>")
     if not name:
         raise BadRequest(f"{function!r:.80} has no name", hint="pass name= to flow.step")
-    checked = define_task(lambda: None, name=name, **options) if options or type(name) is not str else _plain_step(name)
+    checked = define_task(lambda: None, name=name, **options) if options or type(name) is not str else _defaults(name)
     return TaskDefinition(**vars(checked) | {"function": function})
 
 
 @functools.lru_cache(maxsize=1024)
-def _plain_step(name: str) -> TaskDefinition:
+def _defaults(name: str) -> TaskDefinition:
     """Return the default options, whose check would otherwise run at each step of each replay."""
     return define_task(lambda: None, name=name)
 

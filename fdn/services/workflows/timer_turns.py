@@ -5,7 +5,6 @@ it at that place, without waiting. Every other timer waits its full time again.
 """
 
 import asyncio
-import collections
 import contextvars
 import dataclasses
 import math
@@ -45,7 +44,7 @@ class TimerTurns:
         self._room = FIRED_TIMERS_MAX - len(self._stored)
         self._counted = (0, 0)
         self._replayed: dict[_Timer, tuple[int, int, float]] = {}
-        self._expired: collections.deque[_Timer] = collections.deque()
+        self._expired: list[_Timer] = []
         self.unsent: dict[str, tuple[int, float]] = {}
 
     @property
@@ -81,7 +80,7 @@ class TimerTurns:
                 del self._replayed[timer]
                 return _fire(timer)
         while self._expired and upcoming == math.inf:
-            if not (timer := self._expired.popleft()).handle.cancelled():
+            if not (timer := self._expired.pop(0)).handle.cancelled():
                 if is_stored and self._room > 0:
                     self._room -= 1
                     self.unsent[timer.key] = last, timer.delay_s
@@ -93,7 +92,7 @@ class TimerTurns:
         self._wake = None
         self._replayed.clear()
         while self._expired:
-            self._on_expired(self._expired.popleft())
+            self._on_expired(self._expired.pop(0))
 
     def _on_expired(self, timer: _Timer) -> None:
         if self._wake is not None:

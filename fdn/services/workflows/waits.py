@@ -30,6 +30,8 @@ class OpenWaits:
 
     def next_keys(self) -> list[str]:
         """Return the keys of the entries that can end next, the oldest first."""
+        if not self._heaps:
+            return []
         for group, heap in [*self._heaps.items()]:
             while heap and (heap[0][-1].done() or heap[0][2] not in self._futures):
                 heapq.heappop(heap)

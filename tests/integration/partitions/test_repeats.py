@@ -31,7 +31,7 @@ TABLE = {
     **dict.fromkeys(["LoadGroup", "LoadSteps", "AwaitAnswer", "NoteWaits", "TraceWaits"], READS),
     **dict.fromkeys(["AddTasksOnce", "StoreTaskChunk", "PullTasks", "ReportRuns", "AskCredits", "GiveCredits"], STATE),
     **dict.fromkeys(["RecordSteps", "DeliverSignal", "AdoptChild", "CancelChild", "EndChild"], STATE),
-    **dict.fromkeys(["AskParent", "ReleaseChild"], STATE),
+    **dict.fromkeys(["AskParent", "ReleaseChild", "RecordRuns"], STATE),
     **dict.fromkeys(["AddTasks", "SteerTasks", "RewindFlow", "SetPause", "ChangeSchedule", "DropQueue"], ORDER),
     # actors
     **dict.fromkeys(["ScanActors", "ScanStates", "InspectActor"], READS),
@@ -93,6 +93,11 @@ async def fulfil(flow: fdn.Flow) -> None:
 
 @app.workflow(keep=1)
 async def wrap(flow: fdn.Flow) -> None:
+    await flow.step(charge)
+
+
+@app.workflow
+async def label(flow: fdn.Flow) -> None:
     await flow.step(charge)
 
 
@@ -186,6 +191,8 @@ async def first_orders(node):
     assert await node.tasks.unschedule("gone", "daily")
     await node.tasks.forget("gone")
     await (await node.submit(pack)).result()
+    for run in await asyncio.gather(*(node.submit(label) for _ in range(8))):
+        await run.result()
     run = await node.submit(fulfil, id="w")
     await run.signal("paid")
     await asyncio.sleep(1)

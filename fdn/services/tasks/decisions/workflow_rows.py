@@ -46,6 +46,8 @@ _ORIGINS_MAX: Final = 100  # each write of a step also writes them
 _AWAITED_MAX: Final = 5
 _RETRYING_FROM_ATTEMPTS: Final = 5
 _RETRYING_MAX: Final = 1000
+_YOUNG_MAX: Final = 1024  # histories
+_YOUNG_STEPS_MAX: Final = 16
 _WARNING_SHARE: Final = 0.8
 _encode = msgspec.msgpack.Encoder().encode
 _decode_head = msgspec.msgpack.Decoder(FlowRow).decode
@@ -71,6 +73,8 @@ class FlowHistories:
         self.outbox: list[messages.ToTaskLeader] = []
         self.changed: dict[str, None] = {}
         self._retrying: dict[tuple[str, str], None] = {}  # by id and key; the next failed attempt tells a new leader
+        # A superset of the keys of each short history that has begun here. It spares each new step a read of the disk.
+        self._young: dict[str, list[str]] = {}
 
     def find(self, task_id: str) -> FlowRow | None:
         """Return a task's row, or None for a plain task."""
@@ -148,7 +152,8 @@ class FlowHistories:
             self._remove(task_id, head, returned)
             self.inbox.post(task_id, head, returned.name, StoredSignal(returned.attempts, now, returned.packed))
         for step in message.steps:
-            known = self._step(task_id, step.key) if head.steps else None
+            is_new = not head.steps or (task_id in self._young and step.key not in self._young[task_id])
+            known = None if is_new else self._step(task_id, step.key)
             if known is None or (known.state == "waiting" and step.attempts > known.attempts):
                 step.started_at = known.started_at if known else now - step.started_at
                 step.due_at = step.until or (step.due_at and now + step.due_at)
@@ -255,6 +260,7 @@ class FlowHistories:
         if head.unread and (unread := self.inbox.counts(task_id, self._reopening(task_id, head))):
             self.unheard.append((task_id, unread))
         self.own(task_id, head, "")
+        self._young.pop(task_id, None)
         head.is_suspended = head.is_cancelling = False
         head.undoing_from = 0
         head.began_at = 0.0  # a retry gets the whole time limit
@@ -360,6 +366,11 @@ class FlowHistories:
         return sorted(filter(None, steps), key=lambda it: it.sequence)
 
     def _put(self, task_id: str, head: FlowRow, step: StepRow, now: float, known: StepRow | None) -> None:
+        keys = self._young.pop(task_id, None if head.steps else [])
+        if keys is not None and len(keys) < _YOUNG_STEPS_MAX:
+            if len(self._young) >= _YOUNG_MAX:
+                self._young.clear()
+            self._young[task_id] = [*keys, step.key]
         head.sequence += 1
         step.sequence, step.finished_at = head.sequence, 0.0 if step.state == "waiting" else now
         head.steps += known is None

@@ -36,6 +36,8 @@ def function_of(definition: TaskDefinition) -> Callable[..., Any]:
 
 def limits_of(kind: str, definition: TaskDefinition, holding: Holding, flag: Callable[[], None]) -> RunLimits:
     """Return the limits of one run. `flag` tells the function of its timeout."""
+    if definition.pool.timeout is None:
+        return RunLimits(holding=holding)
 
     def on_timeout() -> DeadlineExceeded:
         flag()

@@ -1,0 +1,60 @@
+"""Sends the steps that several workflows finish in one turn of the loop to their leader, in one request."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, Final
+
+import msgspec
+
+from fdn.errors import BadRequest, Error
+from fdn.services.tasks.messages import RecordRuns, RecordSteps, ToTaskLeader
+
+__all__ = ("StepBatcher",)
+
+_STEPS_MAX: Final = 128  # in one request
+_RESULT_BYTES_MAX: Final = 4096  # a step with a larger result travels alone
+_ASK_S: Final = 10.0
+_REFUSED_S: Final = 10.0  # without batches, after a leader of an earlier release has refused one
+_Batch = list[tuple[RecordSteps, "asyncio.Future[Any]"]]
+
+
+class StepBatcher:
+    """The batches of one workflow name. A batch is asked once; each step that it leaves undecided must go on alone."""
+
+    def __init__(
+        self,
+        ask: Callable[[ToTaskLeader, float], Awaitable[bytes]],
+        spawn: Callable[[Coroutine[Any, Any, None]], object],
+    ) -> None:
+        self._ask = ask
+        self._spawn = spawn
+        self._loop = asyncio.get_running_loop()
+        self._open: _Batch = []
+        self._resumes_at = 0.0
+
+    def add(self, message: RecordSteps) -> "asyncio.Future[Any] | None":
+        """Return None for a message that must travel alone. The future has the stored rows, or None if undecided."""
+        if len(message.steps) != 1 or message.children or self._loop.time() < self._resumes_at:
+            return None
+        if message.steps[0].has_undo or len(message.steps[0].packed) > _RESULT_BYTES_MAX:
+            return None  # a stopping node still stores a step that owes an undo
+        if not 0 < len(self._open) < _STEPS_MAX:
+            self._open = []
+            self._spawn(self._send(self._open))
+        self._open.append((message, answer := self._loop.create_future()))
+        return answer
+
+    async def _send(self, batch: _Batch) -> None:
+        if self._open is batch:
+            self._open = []
+        answers: list[Any] = [None] * len(batch)
+        try:
+            request = RecordRuns(batch[0][0].name, [message for message, _ in batch])
+            answers = msgspec.msgpack.decode(await self._ask(request, _ASK_S)) or answers
+        except Error as error:
+            if isinstance(error, BadRequest):
+                self._resumes_at = self._loop.time() + _REFUSED_S
+        finally:
+            for (_, future), answer in zip(batch, answers, strict=True):
+                if not future.done():
+                    future.set_result(answer)
