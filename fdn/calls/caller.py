@@ -48,6 +48,7 @@ __all__ = ("Caller", "CallerStats")
 # Plain numbers: looking up an enum member costs as much as making an envelope.
 _CAST: Final = int(Kind.CAST)
 _CALL: Final = int(Kind.CALL)
+_RELAYED_SHARE: Final = 8  # beyond one in this many of `calls.in_flight_max`, clients' calls travel as streams
 _SMALL_BYTES: Final = 2048  # a body that fits into any batch
 
 
@@ -431,6 +432,11 @@ class Caller(PendingCalls):
         if options is None or not options.match:
             return self._directory.route(target)
         return self._directory.route_matching(target, options.match)
+
+    def relays_plainly(self, target: str) -> bool:
+        """Return whether `call` may relay a client's call: it has one answer, and this node's own calls keep room."""
+        route = self._routes.get(target)
+        return route is not None and route.is_actor and len(self._pending) < self._in_flight_max // _RELAYED_SHARE
 
     def deduplicating_services(self, node: str) -> set[str]:
         """Return the services of a node that run a repeated call once, so that their callers repeat lost calls."""

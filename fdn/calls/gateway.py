@@ -2,6 +2,7 @@
 
 A client's CALL or CAST is made again by this node, balanced like its own, with the client's deadline, trace and
 headers. Payloads and the items of streams pass through as they are, each stream within the windows of both sides.
+A call of an actor has one answer, so it goes on as a plain call.
 
 A call belongs to the session that it came in on, and not to the client's id: a client chooses its own id, so two may
 have the same.
@@ -257,6 +258,8 @@ class Gateway:
         try:
             if envelope.to in DATA_REQUESTS:
                 answer = await self._ask_part(forwarded, sender, timeout_s)
+            elif options is self._no_options and self._is_plain(forwarded):
+                answer = await self._caller.call(envelope.to, envelope.body, timeout_s, _raw, None, options)
             else:
                 answer = await self._call(forwarded, sender, timeout_s, options)
         except Error as error:
@@ -265,6 +268,12 @@ class Gateway:
             kind = Kind.REPLY
         if answer is not STREAMED:
             await self._answer(forwarded.origin, Envelope(kind, "", envelope.id, 0, None, answer))
+
+    def _is_plain(self, forwarded: _Forwarded) -> bool:
+        """Whether a call needs neither streams nor the watch over an attempt that has a retry."""
+        meta = forwarded.envelope.meta or {}
+        is_special = forwarded.incoming is not None or MetaKey.WINDOW in meta or meta.get(MetaKey.RETRIES)
+        return not is_special and self._caller.relays_plainly(forwarded.envelope.to)
 
     async def _answer(self, origin: Origin, answer: Envelope) -> None:
         """Waits where another stream keeps the client's queue full."""

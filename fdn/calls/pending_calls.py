@@ -73,7 +73,7 @@ class PendingCalls:
         for call_id in [call_id for call_id, pending in self._pending.items() if pending[0] == node]:
             self._fail(call_id, lost_call(node, reason))
         self._links.pop(node, None)
-        broken = Unreachable(  # a client's plain call travels as a stream
+        broken = Unreachable(  # a client's plain call may travel as a stream
             f"node {node} was lost in the middle of a stream or call: {reason}",
             hint="the call may have been carried out; begin it again where that does no harm",
         )

@@ -38,9 +38,10 @@ class Route:
         next: Returns the node whose turn it is.
         only: The node, if there is but one; else empty.
         watch: Called for each call; None if calls are not watched.
+        is_actor: Whether the target is an actor's method on every node, so that it never answers with a stream.
     """
 
-    __slots__ = ("_balance", "next", "nodes", "only", "to", "watch")
+    __slots__ = ("_balance", "is_actor", "next", "nodes", "only", "to", "watch")
 
     def __init__(self, to: str, nodes: Sequence[str], first: int = 0, balance: Balance | None = None) -> None:
         self.to = to
@@ -48,6 +49,7 @@ class Route:
         self.only = nodes[0] if len(nodes) == 1 else ""
         self.next: Callable[[], str] = itertools.cycle(self.nodes).__next__ if balance is None else balance.next
         self.watch = None if balance is None else balance.watch
+        self.is_actor = False
         self._balance = balance
 
     def of_key(self, key: Key) -> str:

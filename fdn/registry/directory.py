@@ -178,7 +178,9 @@ class RegistryDirectory:
 
     def _make(self, target: str, nodes: list[str]) -> Route:
         # Turns begin elsewhere with each change, so that the first in order is not favoured.
-        return Route(target, nodes, self._changes % len(nodes), self.balance(target, nodes))
+        route = Route(target, nodes, self._changes % len(nodes), self.balance(target, nodes))
+        route.is_actor = all("actor" in it.capabilities for it in self.index.serving(target))
+        return route
 
     def _forget_routes_to(self, member: Member) -> None:
         for known_as in (member.node, member.name):
