@@ -143,7 +143,8 @@ class FlowCursor:
         if not is_admitted and self._has_lost(call.row):  # only a background task outlives its lost branch
             return ""
         for it in self.namesakes(call):
-            if self._has_lost(it) and _digest_of(it) != call.digest:  # a loser stops at an added step
+            is_beside = it.key.startswith(call.stem)  # in one branch with the call, which runs although that has lost
+            if self._has_lost(it) and _digest_of(it) != call.digest and not is_beside:  # a loser stops at an added step
                 continue
             if it.sequence > accepted and (is_inserted or it.sequence > call.position):
                 if it.kind != call.row.kind:

@@ -163,7 +163,13 @@ async def test_a_safe_edit_repeats_nothing_and_parks_nothing(edit, is_confirmed,
         assert effects == expected
 
 
+OUTLIVING = (
+    "async def late(): await flow.step(charge, {}); "
+    "async def slow(): job = asyncio.create_task(late());await flow.sleep(9);await job; "
+    "await flow.race(slow(), flow.sleep(1))"
+)
 MISFITS = {
+    "arguments in the background of a loser": (OUTLIVING.format(1), OUTLIVING.format(2)),
     "pydantic value": ("charge, Cart(items={'a'})", "charge, Cart(items={'b'})"),
     "renamed": ("async def bill(amount): await charge(1); bill, 1", "pay, 1"),
     "arguments": ("charge, 1, undo=refund", "charge, 2, undo=refund"),
