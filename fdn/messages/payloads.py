@@ -297,6 +297,8 @@ def obstacle_of(name: str, required: Mapping[str, Any]) -> ConfigError | None:
 
 def is_async_handler(function: Callable[..., Any]) -> bool:
     """Whether a handler is an `async def`, or has the mark that mocks and adapters set for asyncio."""
+    if inspect.isfunction(function) and function.__code__.co_flags & inspect.CO_COROUTINE:  # asked for each step
+        return True
     return inspect.iscoroutinefunction(function) or type(getattr(function, "_is_coroutine", None)) is object
 
 

@@ -49,6 +49,36 @@ class Pass:
         interrupted: Those of these answers that hold, until the leader has them.
     """
 
+    # CPython reaches all attributes more slowly once an instance's dict has 30.
+    __slots__ = (
+        "_body",
+        "_futures",
+        "_highest_turn",
+        "_hint",
+        "_is_misfit",
+        "_is_undoing",
+        "_is_unloaded",
+        "_last_turn",
+        "_parking",
+        "_restart",
+        "_rested",
+        "_scheduler",
+        "_stirred",
+        "_stored_until",
+        "_turns",
+        "_turns_taken",
+        "build",
+        "flow",
+        "handling",
+        "history",
+        "id",
+        "interrupted",
+        "name",
+        "raised",
+        "shown",
+        "undos",
+    )
+
     def __init__(self, name: str, id: str, build: str, history: FlowCursor) -> None:
         self.name = name
         self.id = id
