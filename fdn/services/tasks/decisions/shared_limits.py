@@ -177,6 +177,8 @@ class SharedLimits:
                     due_at = limit.next_start_at = policy.bounded_start(limit.next_start_at, now)
                     break
                 limit.next_start_at = policy.next_start_at(limit.next_start_at, now)
+            else:
+                limit.next_start_at = now  # a rate that a joining name brings counts from this start
             sharer = min(asking, key=lambda it: it.turn)
             sharer.turn = limit.turn = limit.turn + 1
             sharer.granted += 1
