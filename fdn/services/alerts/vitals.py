@@ -6,6 +6,7 @@ asked, and fills a gap in its samples from its history of metrics.
 
 import collections
 import contextlib
+import math
 import os
 from collections.abc import Collection, Iterable, Mapping
 from typing import Annotated, Final
@@ -47,6 +48,11 @@ HISTORY: Final = (
 _Amount = Annotated[float, msgspec.Meta(ge=-1, le=1e20)]
 _Resources = Mapping[str, tuple[float, float, str]]
 _BATCH_CALLS: Final = 20
+_ONSET_SLOW_CALLS: Final = 4  # in a row
+_ONSET_ERRORS: Final = 4
+_ONSET_FACTOR: Final = 5.0  # times the p90 before the onset
+_ONSET_SLOWER_MIN_S: Final = 0.05
+_ONSET_S: Final = 60.0
 _BATCH_STALE_S: Final = 600.0
 _RECENT_S: Final = 60.0
 _SHORT_S: Final = 10.0
@@ -158,11 +164,46 @@ class Vitals(msgspec.Struct, omit_defaults=True):
     age_s: _Amount = 0.0
 
 
+class _Onset:
+    """The calls of a method since it suddenly began to fail or to be slow. With few calls, a batch shows that late."""
+
+    def __init__(self, began: float) -> None:
+        self._began = self._bad_at = began
+        self._durations, self._errors = Distribution(), 0  # the totals before the onset
+        self._seen = self._durations, 0  # the totals of the last sample
+        self._usual_s = self._slow_s = math.inf
+
+    def add(self, now: float, service: str, totals: Distribution, errors: int, usual: Distribution) -> CallBatch | None:
+        """Take a sample. `usual` are recent calls. Return the calls since the onset, if enough of them are bad."""
+        calls, failed = totals.since(self._durations), errors - self._errors
+        is_slow = (calls.quantile(0.0) or 0.0) > self._slow_s
+        if totals.count > self._seen[0].count and (is_slow or errors > self._seen[1]):
+            self._bad_at = now
+        was_slow = (self._seen[0].since(self._durations).quantile(0.0) or 0.0) > self._slow_s
+        self._seen = totals, errors
+        is_failing = failed > 0 and 4 * failed >= calls.count
+        if not (is_slow or is_failing) or (was_slow and not is_slow) or now - self._bad_at > _ONSET_S:
+            self._began, self._durations, self._errors = now, totals, errors
+            if usual.count >= _BATCH_CALLS // 2:
+                self._usual_s, high_s = max(1e-6, usual.quantile(0.5) or 0.0), usual.quantile(0.9) or 0.0
+                self._slow_s = max(_ONSET_FACTOR * high_s, high_s + _ONSET_SLOWER_MIN_S)
+            return None
+        is_slow = is_slow and calls.count >= _ONSET_SLOW_CALLS
+        if not (is_slow or failed >= _ONSET_ERRORS) or now - self._began > _ONSET_S:
+            return None
+        median_s, usual_s = calls.quantile(0.5) or 0.0, self._usual_s if is_slow else 0.0
+        return CallBatch(
+            service, calls.count, failed, median_s, usual_s, now - self._bad_at, self._bad_at - self._began
+        )
+
+
 class _Method:
     def __init__(self, began: float) -> None:
         self.durations, self.errors = Distribution(), 0  # the totals at the end of the last batch
         self.batch: CallBatch | None = None
         self.batch_at = began
+        self.batch_calls: Distribution | None = None
+        self.onset = _Onset(began)
         self.speed = UsualSpeed()
         self.spells = SpeedSpells(began)
         self.in_spells = Distribution()  # the totals at the end of the last spell
@@ -359,13 +400,22 @@ class VitalsTracker:
             method.spells.add(now, durations.since(method.in_spells).quantile(0.5) or 0.0)
             method.in_spells = durations
         if calls >= _BATCH_CALLS and span_s >= self._batch_min_s:
-            median_s = durations.since(method.durations).quantile(0.5) or 0.0
+            method.batch_calls = durations.since(method.durations)
+            median_s = method.batch_calls.quantile(0.5) or 0.0
             usual_s, failed = method.speed.add(now, median_s), errors - method.errors
             earlier_s = method.batch.median_s if method.batch else 0.0
             method.batch = CallBatch(self._services[target], calls, failed, median_s, usual_s, 0.0, span_s, earlier_s)
             if now - self.sampled_at > GAP_MAX_S:  # its calls may be long past
                 method.batch = None
             method.durations, method.errors, method.batch_at = durations, errors, now
+        onset = method.onset.add(now, self._services[target], durations, errors, method.batch_calls or durations)
+        if (
+            onset
+            and self._batch_min_s <= onset.span_s
+            and now - self.sampled_at <= GAP_MAX_S
+            and not _shows(method.batch, onset)
+        ):
+            return msgspec.structs.replace(onset, spells=method.spells.ages(now))
         age_s = now - method.batch_at
         if method.batch is None or age_s >= _BATCH_STALE_S:
             return None
@@ -473,6 +523,13 @@ def _has_no_descriptor_left() -> bool:
     except OSError:
         return True
     return False
+
+
+def _shows(batch: CallBatch | None, onset: CallBatch) -> bool:
+    """Return whether a full batch shows the fault of an onset."""
+    if batch is None:
+        return False
+    return bool(batch.usual_s) if onset.usual_s else 2 * batch.errors / batch.calls >= onset.errors / onset.calls
 
 
 def _counts(error: str, key: tuple[str, str]) -> bool:

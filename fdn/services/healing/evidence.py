@@ -5,16 +5,14 @@ from typing import Final, NamedTuple
 
 from fdn.problems import Problem
 from fdn.runtime.parts.trends import rough_duration
-from fdn.services.healing.planning import FRESH_S, Situation
+from fdn.services.healing.planning import Situation
 from fdn.services.healing.requests import HealingAction
 from fdn.services.healing.settings import HealingSettings
-from fdn.values.units import format_duration
 
 __all__ = (
     "BlockedNode",
     "Explanation",
     "hang_explanations",
-    "instance_explanations",
     "lasted",
     "leak_explanations",
     "moved_hang",
@@ -22,7 +20,6 @@ __all__ = (
 
 _WARM_UP_MEMORY_S: Final = 86_400.0
 _FREEZE_FOLLOWS_S: Final = 20.0  # a frozen process cannot name its work, so only the time connects two freezes
-_SLOWER_MIN: Final = 2.0  # times the siblings' median
 
 
 class Explanation(NamedTuple):
@@ -109,18 +106,3 @@ def leak_explanations(problem: Problem, situation: Situation, settings: HealingS
         Explanation("a cache or a pool that is full", growth, is_growing or is_exhausted),
         Explanation("a warm-up", level, is_full or share >= needed),
     ]
-
-
-def instance_explanations(problem: Problem, situation: Situation) -> list[Explanation]:
-    """Explain an `instance_worse` by a common cause, or by a spell that is over."""
-    numbers, service = problem.numbers, problem.service
-    is_common = f"service_slow:{service}" in situation.problems
-    common = "all instances are slow" if is_common else "its siblings were better in the same span of time"
-    found = [Explanation("a fault of all instances", common, not is_common)]
-    idle_s = numbers.get("idle_s", 0.0)
-    if idle_s > FRESH_S:
-        found.append(Explanation("a spell that is over", "the instance has had too few calls for a minute", False))
-    elif latest_s := numbers.get("latest_s"):
-        is_slow = latest_s > _SLOWER_MIN * numbers["siblings_median_s"]
-        found.append(Explanation("a spell that is over", f"its last calls took {format_duration(latest_s)}", is_slow))
-    return found

@@ -20,7 +20,7 @@ Readings: TypeAlias = Mapping[tuple[str, str], Samples]  # by a member's name an
 _Span: TypeAlias = Mapping[str, Samples]  # the calls of each member between two readings
 _LOOK_S: Final = 0.5
 _HOLD_S: Final = (2.0, 4.0)  # the bounds of a span with the remedy
-_LAST_HOLD_S: Final = 10.0  # without a control group
+_LAST_HOLD_S: Final = 10.0
 _PATIENCE_S: Final = 10.0
 _BASELINE_BAD: Final = 8
 _CALLS_MIN: Final = 3
@@ -38,8 +38,9 @@ class CallGauge(NamedTuple):
     directions: tuple[str, ...]
     nodes: tuple[str, ...]
     slow_s: float = math.inf
+    known: ComparedCalls = ComparedCalls()  # from before the experiment
 
-    def count(self, spans: Iterable[_Span], nodes: Collection[str]) -> ComparedCalls:
+    def tally(self, spans: Iterable[_Span], nodes: Collection[str]) -> ComparedCalls:
         """Count on those of the gauge's nodes that are in `nodes`. The direction with the higher count wins."""
         found = [(name, span[name]) for span in spans for name in self.nodes if name in nodes and name in span]
         totals = pooled(samples for _, samples in found)
@@ -74,7 +75,8 @@ class RemedyExperiment:
         self._now = asyncio.get_running_loop().time
         self._treated: set[str] = set()
         self._spans: list[tuple[Sequence[int], _Span]] = []  # each with the suspects that its nodes ran without
-        self._baseline_s = 0.0
+        self._limit_s = settings.check_s / 2  # of a span
+        self._usual: dict[CallGauge, float] = {}  # the share of bad calls without the remedy
         self._lag_s = 0.0
         self.suspects: list[int] = []
 
@@ -83,22 +85,29 @@ class RemedyExperiment:
         gauge, wanted = self._gauges[0], set(self.suspects)
         remedied = [span for taken, span in self._spans if taken and wanted.issubset(taken)]
         others = [span for taken, span in self._spans if not (taken and wanted.issubset(taken))]
-        return gauge.count(remedied, gauge.nodes), gauge.count(others, gauge.nodes)
+        return gauge.tally(remedied, gauge.nodes), gauge.tally(others, gauge.nodes)
 
-    async def finds_fault(self, *, splits: bool) -> bool:
-        """Measure without the remedy, and return whether calls are bad. With `splits`, choose a control group."""
+    async def finds_fault(self) -> bool:
+        """Measure without the remedy, and return whether calls are bad. Choose the control group."""
 
         def is_enough(span: _Span, age_s: float) -> bool:
-            calls, bad = max(((it.calls, it.bad) for it in self._counts(span)), key=lambda it: it[::-1])
-            return bad >= _BASELINE_BAD or (age_s >= _PATIENCE_S and (bad >= _CALLS_MIN or calls >= _BASELINE_BAD))
+            bad, calls = max((it.bad, it.calls) for it in self._counts(span))
+            return bad >= _BASELINE_BAD or (
+                age_s >= _PATIENCE_S and (bad >= _CALLS_MIN or (not bad and calls >= _BASELINE_BAD))
+            )
 
+        if self._gauges[0].known.bad:  # the callers may avoid a bad instance, so that new bad calls come rarely
+            self._treated.update(self._gauges[0].nodes)
+            return True
+        began = self._now()
         span = await self._watch((), _HOLD_S[0], self._settings.check_s, is_enough)
+        gap_s = (self._now() - began) / max(1, *(it.bad for it in self._counts(span)))  # between two bad calls
+        self._limit_s = min(self._settings.check_s, max(_PATIENCE_S, 2 * _BASELINE_BAD * gap_s))
         failing = [gauge for gauge, it in zip(self._gauges, self._counts(span), strict=True) if it.bad >= _CALLS_MIN]
-        self._gauges = [_on_failing_nodes(it, span) if splits else it for it in failing] or self._gauges
+        self._gauges = [_on_failing_nodes(it, span) for it in failing] or self._gauges
         for gauge in sorted(self._gauges, key=lambda it: len(it.nodes)):
             if self._treated.isdisjoint(gauge.nodes):
-                count = max(1, len(gauge.nodes) // 2) if splits else len(gauge.nodes)
-                self._treated.update(self._rng.sample(gauge.nodes, count))
+                self._treated.update(self._rng.sample(gauge.nodes, max(1, len(gauge.nodes) // 2)))
         return bool(failing)
 
     async def prove(self, rounds: Mapping[int, int]) -> None:
@@ -112,7 +121,7 @@ class RemedyExperiment:
             if len(self.suspects) == 1:
                 raise Unproven(self._failure())
             self.suspects.pop()  # the oldest release may have mended an earlier fault
-        proof = dict.fromkeys(self.suspects, 0.0)
+        proof = dict.fromkeys(self.suspects, -1.0 if self._lag_s else 0.0)  # a late effect is weak evidence
         while doubted := [it for it in self.suspects if proof[it] < rounds[it]]:
             tried = min(doubted, key=proof.__getitem__)
             rest = [it for it in self.suspects if it != tried]
@@ -120,31 +129,35 @@ class RemedyExperiment:
                 if not rest:
                     raise Unproven("the calls were good without the remedy too")
                 self.suspects = rest
-            elif worth := await self._recovers():
-                proof[tried] += min(1.0, worth) if rest else worth  # another suspect may fail the control group
-            else:
+                continue
+            before, worth = worth, await self._recovers()
+            if not worth:
                 raise Unproven(self._failure())
+            proof[tried] += min(before, worth, 1.0 if rest else math.inf)  # another suspect may fail the control group
         self._treated.update(self._gauges[0].nodes)
-        if not await self._recovers(everywhere=True, hold_s=0.0 if worth > 1 else _LAST_HOLD_S):
-            raise Unproven(self._failure())
+        if await self._recovers(is_last=True) < (1.0 if worth in (1.0, _CONTROL_WORTH) else 0.5):
+            raise Unproven("the bad calls did not end with the remedy on all nodes")
 
-    async def _recovers(self, *, may_lag: bool = False, everywhere: bool = False, hold_s: float = 0.0) -> float:
+    async def _recovers(self, *, may_lag: bool = False, is_last: bool = False) -> float:
         """Apply the remedy, and return the worth of the evidence in rounds. The best gauge remains the only one."""
 
         def is_decided(span: _Span, age_s: float) -> bool:
             states = [self._state(it, span, self._treated, "good") for it in self._gauges]
             return "good" in states or all(states)
 
-        await self._switch(self.suspects, () if everywhere else self._treated)
+        await self._apply(self.suspects, () if is_last else self._treated)
         due_at = self._now() + self._settings.effect_s
+        hold_s = _LAST_HOLD_S if is_last else self._rng.uniform(*_HOLD_S)
         for is_late in (False, True)[: 1 + may_lag]:
             await asyncio.sleep(self._settle_s() + (max(0.0, due_at - self._now()) if is_late else 0.0))
-            span = await self._watch(self.suspects, hold_s or self._rng.uniform(*_HOLD_S), self._limit_s(), is_decided)
-            best = max(self._gauges, key=lambda it: self._worth(it, span))
+            span = await self._watch(self.suspects, hold_s, self._limit_s, is_decided)
+            best = max(self._gauges, key=lambda it: (self._worth(it, span), self._usual[it]))
             if worth := self._worth(best, span):
                 self._gauges = [best]
                 self._lag_s = self._settings.effect_s if is_late else self._lag_s
                 return worth
+            if not is_decided(span, 0.0):
+                break
         return 0.0
 
     async def _fails_again(self, rest: Sequence[int]) -> bool:
@@ -153,10 +166,10 @@ class RemedyExperiment:
         def state(span: _Span, age_s: float = 0.0) -> str:
             return self._state(self._gauges[0], span, self._treated, "bad")
 
-        await self._switch(rest, self._treated)
-        await asyncio.sleep(self._settle_s())
+        await self._apply(rest, self._treated)
+        await asyncio.sleep(self._settle_s() + self._rng.uniform(0.0, self._lag_s))
         for _ in range(2):
-            if state(await self._watch(rest, self._rng.uniform(_LOOK_S, 3 * _LOOK_S), self._limit_s(), state)) != "bad":
+            if state(await self._watch(rest, self._rng.uniform(_LOOK_S, 3 * _LOOK_S), self._limit_s, state)) != "bad":
                 return False
         return True
 
@@ -170,18 +183,16 @@ class RemedyExperiment:
             if is_enough(span, self._now() - began) or self._now() - began >= max_s:
                 break
             await asyncio.sleep(_LOOK_S)
-        if not self._spans:
-            self._baseline_s = self._now() - began
         self._spans.append(((), {name: it for name, it in span.items() if name not in self._treated}))
         self._spans.append((tuple(taken), {name: it for name, it in span.items() if name in self._treated}))
         return span
 
     def _counts(self, span: _Span) -> list[ComparedCalls]:
-        return [it.count([span], it.nodes) for it in self._gauges]
+        return [it.tally([span], it.nodes) for it in self._gauges]
 
     def _state(self, gauge: CallGauge, span: _Span, nodes: Collection[str], expected: str) -> str:
         """Return `good`, `bad`, or nothing. The state that is not `expected` needs more calls."""
-        seen, usual = gauge.count([span], nodes), self._usual_share(gauge)
+        seen, usual = gauge.tally([span], nodes), self._usual[gauge]
         if seen.bad >= max(2 if expected == "bad" else 4, seen.calls * usual / 2):
             return "bad"
         is_rare = seen.calls >= _CALLS_MIN and seen.bad <= seen.calls * usual / 3
@@ -191,26 +202,25 @@ class RemedyExperiment:
         control = self._state(gauge, span, set(gauge.nodes) - self._treated, "bad")
         if control == "good" or self._state(gauge, span, self._treated, "good") != "good":
             return 0.0
-        seen = gauge.count([span], self._treated)
-        is_clean = seen.bad <= seen.calls * self._usual_share(gauge) / 20
+        seen = gauge.tally([span], self._treated)
+        is_clean = seen.bad <= seen.calls * self._usual[gauge] / 20
         return (_CONTROL_WORTH if control else 1) * (1.0 if is_clean else 0.5)
 
-    def _usual_share(self, gauge: CallGauge) -> float:
-        usual = gauge.count((span for taken, span in self._spans if not taken), gauge.nodes)
-        return usual.bad / usual.calls
+    async def _apply(self, suspects: Sequence[int], nodes: Collection[str]) -> None:
+        for gauge in self._gauges:
+            usual = gauge.tally((span for taken, span in self._spans if not taken), gauge.nodes)
+            self._usual[gauge] = (usual.bad + gauge.known.bad) / (usual.calls + gauge.known.calls)
+        await self._switch(suspects, nodes)
 
     def _settle_s(self) -> float:
         """Return the time for a switch to spread, and for the calls under way to end."""
         totals = pooled(samples for _, span in self._spans for samples in span.values())
-        longest_s = max(it.seconds.quantile(0.99) or 0.0 for it in totals.values())
+        longest_s = max(it.seconds.quantile(0.99) or 0.0 for it in totals.values()) if totals else 0.0
         return self._lag_s + _LOOK_S / 2 + min(longest_s, self._settings.check_s / 2)
-
-    def _limit_s(self) -> float:
-        return min(self._settings.check_s, max(_PATIENCE_S, 3 * self._baseline_s))
 
     def _failure(self) -> str:
         gauge, span = self._gauges[0], self._spans[-1][1]
-        if gauge.count([span], self._treated).calls < _CALLS_MIN:
+        if gauge.tally([span], self._treated).calls < _CALLS_MIN:
             return "too few calls were measured"
         if self._state(gauge, span, self._treated, "good") == "good":
             return "the other nodes recovered too"
@@ -219,8 +229,8 @@ class RemedyExperiment:
 
 def _on_failing_nodes(gauge: CallGauge, span: _Span) -> CallGauge:
     """Leave out the nodes that are idle or healthy, because they cannot recover."""
-    total = gauge.count([span], gauge.nodes)
-    counts = {name: gauge.count([span], [name]) for name in gauge.nodes}
+    total = gauge.tally([span], gauge.nodes)
+    counts = {name: gauge.tally([span], [name]) for name in gauge.nodes}
     failing = (name for name, it in counts.items() if it.bad and 3 * it.bad * total.calls >= it.calls * total.bad)
     return gauge._replace(nodes=tuple(failing))
 

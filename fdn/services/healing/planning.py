@@ -14,9 +14,8 @@ from fdn.services.alerts.requests import NEWS
 from fdn.services.healing.requests import HealingAction, HealingPlan, HealingPolicy, HealingStep
 from fdn.services.healing.settings import HealingSettings
 
-__all__ = ("FRESH_S", "VERBS", "Situation", "halt_problem", "news_of", "plan_of", "process_of", "summary_of")
+__all__ = ("VERBS", "Situation", "halt_problem", "news_of", "plan_of", "process_of", "summary_of")
 
-FRESH_S: Final = 60.0  # for which a batch of calls speaks for the present
 VERBS: Final = {
     "running": "begins",
     "undoing": "is being undone",
@@ -29,9 +28,6 @@ VERBS: Final = {
     "needless": "would have been needless",
 }
 _OUTAGES: Final = ("node_gone", "node_frozen", "store_damaged", "store_hanging", "store_full")
-_ILLNESSES: Final = (*_OUTAGES, "node_unwell", "resource_full", "instance_worse")
-# The other remedies take most nodes for healthy, which misleads while much looks ill.
-_CERTAIN: Final = ("restart", "rollback", "repair", "replace")
 _NEWS_S: Final = 300.0  # for which a notifier can fetch a change of an action
 _NEWS_MAX: Final = 40
 _NAMES_MAX: Final = 5
@@ -89,8 +85,7 @@ def process_of(member: Member | None) -> str:
 def plan_of(steps: Iterable[HealingStep], situation: Situation, settings: HealingSettings) -> HealingPlan:
     """Apply the shared limits to the steps that the remedies propose."""
     running = situation.running
-    halt = _halt(situation, settings, _ILLNESSES)
-    outage = _halt(situation, settings, _OUTAGES)
+    halt = _halt(situation, settings)
     left = max(0, settings.actions_max - len(situation.taken(settings.window_s)))
     spent = f"the budget of {settings.actions_max} actions in {rough_duration(settings.window_s)} is spent"
     busy = f"action {running.number} runs, and the healer does one thing at a time" if running else ""
@@ -100,12 +95,10 @@ def plan_of(steps: Iterable[HealingStep], situation: Situation, settings: Healin
             continue
         enabled = step.remedy in situation.policy.enabled
         own = step.obstacle or _silence(step, situation) or _pause(step, situation, settings)
-        limit = outage if step.remedy in _CERTAIN else halt
-        obstacle = (own if step.is_stopped else limit or own) or ((busy or spent * (not left)) if enabled else "")
-        is_stopped = step.is_stopped or obstacle == spent or bool(limit and not own)
+        obstacle = (own if step.is_stopped else halt or own) or ((busy or spent * (not left)) if enabled else "")
+        is_stopped = step.is_stopped or obstacle == spent or bool(halt and not own)
         planned.append(replace(step, enabled=enabled, obstacle=obstacle, is_stopped=is_stopped))
-    is_halted = outage or not planned or any(it.remedy not in _CERTAIN for it in planned)
-    return HealingPlan(planned, situation.policy, running, (halt if is_halted else "") or spent * (not left), left)
+    return HealingPlan(planned, situation.policy, running, halt or spent * (not left), left)
 
 
 def halt_problem(plan: HealingPlan) -> Problem | None:
@@ -161,11 +154,10 @@ def summary_of(actions: Sequence[HealingAction]) -> str:
     return "; ".join(sentences) or "has not acted, and would not have"
 
 
-def _halt(situation: Situation, settings: HealingSettings, kinds: Sequence[str]) -> str:
+def _halt(situation: Situation, settings: HealingSettings) -> str:
     if not situation.has_majority or "consensus:majority" in situation.problems:
         return "consensus has no majority"
-    present = (it for it in situation.of_kind(*kinds) if it.numbers.get("idle_s", 0.0) < FRESH_S)
-    ill = sorted({it.node for it in present if not it.silenced}.intersection(situation.members))
+    ill = sorted({it.node for it in situation.of_kind(*_OUTAGES) if not it.silenced}.intersection(situation.members))
     if len(ill) > max(1, settings.ill_share_max * len(situation.members)):
         names = ", ".join(ill[:_NAMES_MAX]) + (", ..." if ill[_NAMES_MAX:] else "")
         return f"too much looks ill: {len(ill)} of {len(situation.members)} members ({names})"
@@ -180,7 +172,10 @@ def _silence(step: HealingStep, situation: Situation) -> str:
 def _pause(step: HealingStep, situation: Situation, settings: HealingSettings) -> str:
     if not (earlier := situation.taken(settings.window_s, step.remedy, step.target)):
         return ""
-    left_s = earlier[-1].ended_at + settings.pause_s * 2 ** min(len(earlier) - 1, 20) - situation.now
+    repeats = min(len(earlier) - 1, 20)
+    # An outage can hide a release's guilt, so the first repeats of that experiment come sooner.
+    factor = 3**repeats / 6 if step.remedy == "rollback" else 2**repeats
+    left_s = earlier[-1].ended_at + settings.pause_s * factor - situation.now
     return f"action {earlier[-1].number} did the same; the pause ends in {rough_duration(left_s)}" if left_s > 0 else ""
 
 

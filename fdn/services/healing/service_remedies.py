@@ -3,6 +3,7 @@
 import abc
 import asyncio
 import functools
+import itertools
 import math
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -16,11 +17,11 @@ from fdn.runtime.parts.trends import rough_duration
 from fdn.services.config.model import StoredRelease, path_of
 from fdn.services.config.requests import FixConfig, RollbackConfig
 from fdn.services.config.take_back import TakeBack, values_without
-from fdn.services.healing.evidence import Explanation, instance_explanations, lasted
+from fdn.services.healing.evidence import Explanation, lasted
 from fdn.services.healing.experiment import CallGauge, Readings, RemedyExperiment, Unproven
 from fdn.services.healing.planning import Situation
 from fdn.services.healing.remedy import AUTHOR, Remedy
-from fdn.services.healing.requests import CarryOut, HealingAction, HealingStep, NodeFindings
+from fdn.services.healing.requests import CarryOut, ComparedCalls, HealingAction, HealingStep, NodeFindings
 from fdn.services.healing.settings import HealingSettings
 
 if TYPE_CHECKING:
@@ -33,6 +34,7 @@ _DOUBLINGS_MAX: Final = 4
 _GOSSIP_S: Final = 0.5  # until the callers know of an ejection
 _ROUNDS: Final = 2  # in which the bad calls must return and end again
 _DATING_S: Final = 3.0  # by which the start of a problem is uncertain
+_ONE_INSTANCE_SHARE: Final = 0.55  # of a service's calls
 _ASKED_MAX: Final = 200  # paths or services
 _REGRESSIONS: Final = ("error_budget", "service_slow")
 
@@ -44,8 +46,10 @@ class ComparingRemedy(Remedy):
         """Return the action with its outcome."""
         try:
             return await self._compare(action, situation)
-        except Error as error:
-            return replace(action, outcome="undoing", result=f"the experiment was interrupted: {error.message}")
+        except Exception as error:
+            if not isinstance(error, Error):
+                self.kernel.host.loop.call_exception_handler({"message": "the healer failed", "exception": error})
+            return replace(action, outcome="undoing", result=f"the experiment was interrupted: {error}"[:300])
 
     @abc.abstractmethod
     async def _compare(self, action: HealingAction, situation: Situation) -> HealingAction: ...
@@ -62,7 +66,7 @@ class ComparingRemedy(Remedy):
             return {(name, it.process): it.calls for name, it in found.items()}
 
         experiment = RemedyExperiment(gauges, read, switch, self.settings, self.kernel.rng)
-        if not await experiment.finds_fault(splits=bool(action.releases)):
+        if not await experiment.finds_fault():
             return replace(action, outcome="stopped", result="the calls were good before anything was changed")
         try:
             await experiment.prove(rounds)
@@ -94,13 +98,10 @@ class EjectRemedy(ComparingRemedy):
 
     async def precondition(self, situation: Situation) -> list[HealingStep]:
         steps = []
-        for problem in situation.of_kind("instance_worse"):
+        for problem in sorted(situation.of_kind("instance_worse"), key=lambda it: len(it.causes)):  # callees first
             earlier = situation.taken(self.settings.window_s, self.KIND, problem.subject)
-            back_at = max((it.ended_at + it.lasts_s for it in earlier if it.outcome == "helped"), default=0.0)
             ready, total = self._instances(problem.service)
-            # An instance that is out gets no calls, so its problem outlives the fault.
-            age_s = problem.numbers.get("age_s", 0.0)
-            if problem.node not in ready or situation.now - age_s < max(back_at, situation.settled_at):
+            if problem.node not in ready or not _goes_on(problem, situation):
                 continue
             lasts_s = self.settings.eject_s * 2 ** min(len(earlier), _DOUBLINGS_MAX)
             is_needed = 2 * (len(ready) - 1) < total
@@ -108,7 +109,7 @@ class EjectRemedy(ComparingRemedy):
                 [problem],
                 situation,
                 _CONFIRM_S,
-                instance_explanations(problem, situation),
+                [],
                 target=problem.subject,
                 node=problem.node,
                 service=problem.service,
@@ -133,18 +134,22 @@ class EjectRemedy(ComparingRemedy):
 
         async def switch(suspects: Sequence[int], nodes: Collection[str]) -> None:
             await self.ask(CarryOut(action.number, self.kernel.identity.node, pause=not suspects), member.node)
-            await asyncio.sleep(_GOSSIP_S)
+            await asyncio.sleep(_GOSSIP_S + numbers.get("median_s", 0.0))
 
-        if action.node not in self._instances(action.service)[0]:
-            await switch((), ())
-        gauge = CallGauge(action.service, ("in", "out"), tuple(sorted(situation.members)), _slow_s(action.numbers))
-        return await self._run(action, [gauge], switch, {0: _ROUNDS})
+        # The share of the whole service is a low estimate, because load balancing sends a bad instance fewer calls.
+        numbers, instances = action.numbers, self._instances(action.service)[1]
+        calls = round(numbers["total_calls"])
+        known = ComparedCalls(calls=2 * calls * instances, bad=round(calls * numbers.get("error_share", 1.0)))
+        gauge = CallGauge(action.service, ("in", "out"), tuple(sorted(situation.members)), _slow_s(numbers), known)
+        return await self._run(action, [gauge], switch, {0: 1})  # its siblings are the control group
 
     async def relapse(self, action: HealingAction, situation: Situation) -> str:
         troubles = situation.of_kind(*_REGRESSIONS, "service_gone", "instance_worse", "hot_key")
-        new = (it for it in troubles if it.service == action.service and it.since > action.ended_at)
-        is_out = action.node not in self._instances(action.service)[0]
-        return next((it.sentence for it in new if is_out and it.id not in action.problems), "")
+        for it in troubles if action.node not in self._instances(action.service)[0] else ():
+            at = situation.now - it.evidence_age_s if it.id in action.problems else it.since
+            if it.service == action.service and at > action.ended_at:
+                return it.sentence
+        return ""
 
     async def undo(self, action: HealingAction) -> None:
         self._back(action.service)
@@ -223,17 +228,23 @@ class RollbackRemedy(ComparingRemedy, _ConfigRemedy):
             if gauges
             else f"no code of {blamed[0].service} or its callers has read"
         )
+        obstacle = f"release {trial.release.number} is on trial" if trial and not trial.experiment else ""
+        is_general = not any("@" in change.path for it in suspects for change in it.changes)
+        for worse in situation.of_kind("instance_worse") if is_general and "eject" in situation.policy.enabled else ():
+            if situation.now - worse.since < 2 * _CONFIRM_S:
+                obstacle = f"the siblings of {worse.subject} run the release too, so `eject` comes first"
+        may_be_one_instance = blamed[0].numbers.get("error_share", 1.0) < _ONE_INSTANCE_SHARE  # which shows later
         step = self.step(
             blamed,
             situation,
-            _CONFIRM_S + max(0.0, suspects[0].by.at - blamed[0].since),
+            _CONFIRM_S * (1 + may_be_one_instance) + max(0.0, suspects[0].by.at - blamed[0].since),
             [Explanation("a failure outside the release", f"{fact} {fields['target']}", bool(gauges))],
             service=blamed[0].service,
             basis=str(situation.release),
             within_s=self._within_s(blamed[0]),
             expect=f"the calls of {blamed[0].service} recover where the release is taken back, and only there",
             undo="end the trial, so that all nodes run the release again",
-            obstacle=f"release {trial.release.number} is on trial" if trial and not trial.experiment else "",
+            obstacle=obstacle,
             **fields,
         )
         return [step]
@@ -250,8 +261,11 @@ class RollbackRemedy(ComparingRemedy, _ConfigRemedy):
         await self._config.end(reason)
 
     def obsolete(self, action: HealingAction, situation: Situation) -> str:
-        is_overtaken = situation.release > int(action.basis) and self._config.head.stable.by.author != AUTHOR
-        return f"release {situation.release} came" if is_overtaken else ""
+        head = self._config.head
+        newest = head.trial.release if head.trial and not head.trial.experiment else head.stable
+        return (
+            f"release {newest.number} came" if newest.number > int(action.basis) and newest.by.author != AUTHOR else ""
+        )
 
     async def relapse(self, action: HealingAction, situation: Situation) -> str:
         return ""  # later errors have another cause
@@ -296,13 +310,16 @@ class RollbackRemedy(ComparingRemedy, _ConfigRemedy):
         found = await self._examine_all([it.service for it in regressions[:_ASKED_MAX]], paths)
         marked = {path for it in found.values() for path in it.marked}
         gauges, read = [], set[str]()
-        for problem, direction in ((it, direction) for direction in ("in", "out") for it in regressions):
+        slow_s = {
+            it.service: _slow_s(it.numbers) for it in sorted(regressions, key=lambda it: it.kind == "service_slow")
+        }
+        for direction, service in itertools.product(("in", "out"), slow_s):
             reads = {}
             for node, it in found.items():
-                readers = it.callers.get(problem.service, ()) if direction == "out" else [problem.service]
+                readers = it.callers.get(service, ()) if direction == "out" else [service]
                 reads[node] = {path for reader in readers for path in it.reads.get(reader, ())} - marked
             if nodes := tuple(node for node in reads if reads[node]):
-                gauges.append(CallGauge(problem.service, (direction,), nodes, _slow_s(problem.numbers)))
+                gauges.append(CallGauge(service, (direction,), nodes, slow_s[service]))
                 read.update(*reads.values())
 
         def matters(release: StoredRelease) -> bool:
@@ -346,14 +363,10 @@ class DriftRemedy(_ConfigRemedy):
         await self.ask(FixConfig(path=action.path, author=AUTHOR, why=f"action {action.number}: {action.why}"[:400]))
 
 
-def _goes_on(regression: Problem, situation: Situation) -> bool:
-    """Return whether a regression is serious, and its evidence is not from a fault that is over."""
-    numbers = regression.numbers
-    if regression.kind == "service_slow":
-        healed_at = max((it.ended_at for it in situation.actions if it.outcome == "helped"), default=0.0)
-        return situation.now - numbers["window_s"] > healed_at
-    gap_s = numbers["window_s"] / max(1.0, numbers["failed_calls"])
-    return regression.level == "critical" and numbers.get("quiet_s", 0.0) <= _DATING_S + 3 * gap_s
+def _goes_on(problem: Problem, situation: Situation) -> bool:
+    """Return whether a problem is serious, and has had a bad call lately, after the last action."""
+    is_serious = problem.kind != "error_budget" or problem.level == "critical"
+    return is_serious and problem.evidence_age_s <= min(_CONFIRM_S, situation.now - situation.settled_at)
 
 
 def _slow_s(numbers: Mapping[str, float]) -> float:

@@ -45,9 +45,9 @@ class HealingSettings:
     window_s: Seconds = duration(3600.0, 1.0, 7 * 86_400.0)
     # Number of past actions that the history keeps, and half as many of disabled remedies. Those of `window_s` stay.
     history_max: int = within(200, 2, 200)
-    # Seconds before a remedy is repeated on the same target. Each repeat within `window_s` doubles the pause.
+    # Seconds before a remedy is repeated on the same target. Each repeat within `window_s` multiplies the pause.
     pause_s: Seconds = duration(30.0, 0.0, 86_400.0)
-    # Share of the members above which too much looks ill, and the healer stops. One ill member never stops it.
+    # Share of the members that may be dead or hung before the healer stops. One ill member never stops it.
     ill_share_max: float = within(0.34, 0.0, 1.0)
     # Seconds within which an action must show its effect. In an experiment, the longest span between two switches.
     check_s: Seconds = duration(60.0, 1.0, 86_400.0)

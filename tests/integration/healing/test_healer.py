@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+from typing import Annotated
 from unittest.mock import AsyncMock
 
 import pytest
@@ -18,6 +19,7 @@ class Shop(fdn.Config):
     is_broken: bool = False
     batch: int = 16
     banner: str = ""
+    is_on: Annotated[bool, fdn.option(never_take_back=True)] = True
 
 
 def make_app(delays: dict[str, float], served: list[str]) -> fdn.App:
@@ -27,7 +29,8 @@ def make_app(delays: dict[str, float], served: list[str]) -> fdn.App:
     async def pay(node: fdn.Node) -> None:
         served.append(node.name)
         await asyncio.sleep(delays.get(node.name, 0.002))
-        if node.config(Shop).now.is_broken or delays.get("database") or ("flaky" in delays and len(served) % 35 == 0):
+        now = node.config(Shop).now
+        if now.is_broken or not now.is_on or delays.get("database") or ("flaky" in delays and len(served) % 35 == 0):
             raise OSError("broken")
 
     @app.service("front")
@@ -76,13 +79,13 @@ async def test_a_slow_instance_is_first_only_planned_then_ejected_and_tried_agai
         await outcome(cluster, "right")
         (step,) = await healing.plan()
         assert (step.remedy, step.target, step.enabled, step.obstacle) == ("eject", "pay@n2", False, "")
-        assert "a fault of all instances: its siblings were better in the same span of time" in step.ruled_out
         assert (await healing.history()).summary == "would have acted once, rightly once"
         assert "n2" in served[-5:]
 
         await healing.enable(" Eject,")
         action = await outcome(cluster, "helped")
         assert "n2" not in served[-50:]
+        assert action.with_remedy.bad == 0 < action.without_remedy.bad
         journal = [it for node in cluster.nodes for it in node._journal.recent(("healing",), 0)]
         assert any(it.cause == action.why and "begins" in it.text for it in journal)
         delays.clear()
@@ -108,8 +111,7 @@ async def test_the_switch_ends_the_action_and_brings_an_ejected_instance_back():
     ("values", "outages_s", "wanted"),
     [
         ({"is_broken": True}, (), "helped"),
-        ({"is_broken": False}, (25,), "undone"),  # the errors end later than the rollback predicts
-        ({"is_broken": False}, (9, 14, 10), "undone"),  # they end in time by chance, and return
+        ({"is_broken": False}, (10,), "undone"),  # the errors end in time by chance
         ({"banner": "sale"}, (16,), ""),  # only another service reads that path
     ],
 )
@@ -134,6 +136,66 @@ async def test_a_release_stays_back_only_if_the_failing_code_reads_it_and_recove
         told = [it["alert"]["subject"] for it in events if it["told"]]
         assert told[:1] + told[-1:] == ["1/begun", f"1/{wanted}"] * bool(wanted)
         assert not await node.problems.ls()
+
+
+async def trial(cluster: Cluster) -> None:
+    """Release a bad value, and return when the healer has taken it back on some nodes only."""
+    await cluster[0].healing.enable("rollback")
+    await cluster[0].config(Shop).set(is_broken=True)
+    async with asyncio.timeout(30):
+        while len(set(broken(cluster))) < 2:  # noqa: ASYNC110 - in virtual time
+            await cluster.advance(0.5)
+
+
+def broken(cluster: Cluster) -> list[bool]:
+    return [node.config(Shop).now.is_broken for node in cluster.nodes]
+
+
+@pytest.mark.parametrize(
+    ("order", "stays"),
+    [
+        (lambda node: node.config(Shop).set(is_broken=True, base=1), True),
+        (lambda node: node.config(Shop).set(batch=1, first=0.5), True),
+        (lambda node: node.config(Shop).rollback(), False),
+        (lambda node: node.healing.disable(), True),
+    ],
+)
+@virtual
+async def test_an_operator_ends_the_healers_trial_at_once(order, stays):
+    async with shop(2) as (cluster, _, _):
+        await trial(cluster)
+        await order(cluster[1])
+        for _ in range(12):
+            await cluster.advance(1)
+            assert broken(cluster) == [stays] * 2
+        assert [it.outcome for it in await cluster[0].healing.history()] == ["stopped"]
+
+
+@pytest.mark.parametrize("values", [{"is_on": False}, {"is_broken": True, "never_take_back": True}])
+@virtual
+async def test_a_marked_field_or_release_is_never_touched(values):
+    async with shop(1, parts={"healing": {"enable": ["all"]}}) as (cluster, _, _):
+        await cluster[0].config(Shop).set(**values)
+        await cluster.advance(20)
+        assert [it.id for it in await cluster[0].problems.ls()] == ["error_budget:pay"]
+        assert not await cluster[0].healing.history()
+
+
+@virtual
+async def test_a_new_healer_begins_the_experiment_again():
+    async with shop(3) as (cluster, _, _):
+        await trial(cluster)
+        former = (await cluster[0].healing.plan()).healer
+        others = [it.name for it in cluster.nodes if it.name != former]
+        cluster.partition([former], others)
+        await cluster.advance(6)
+        cluster.heal()
+        action = await outcome(cluster, "helped")
+        assert (action.releases, broken(cluster)) == ((1,), [False] * 3)
+        assert (await cluster[0].healing.plan()).healer != former
+        await cluster[0].config(Shop).set(is_broken=True, base=1)
+        await cluster.advance(14)
+        assert broken(cluster) == [True] * 3
 
 
 @virtual
@@ -249,17 +311,13 @@ async def test_replace_needs_a_spare_that_stores_and_takes_no_credit_for_a_retur
         assert all(it.action == f"give the {given} of n3 to other members" for it in actions)
 
 
-@pytest.mark.parametrize(
-    ("healing", "slow", "obstacle"),
-    [({"actions_max": 0}, ["n2"], "the budget of 0 actions"), ({}, ["n2", "n3"], "too much looks ill: 2 of 5")],
-)
 @virtual
-async def test_the_healer_stops_at_its_limits_and_says_so(healing, slow, obstacle):
-    async with shop(5, parts={"healing": {"enable": ["all"], **healing}}) as (cluster, delays, _):
-        delays.update(dict.fromkeys(slow, 0.1))
-        await cluster.advance(35)
+async def test_the_healer_stops_at_its_budget_and_says_so():
+    async with shop(parts={"healing": {"enable": ["all"], "actions_max": 0}}) as (cluster, delays, _):
+        delays["n2"] = 0.1
+        await cluster.advance(25)
         plan = await cluster[0].healing.plan()
-        assert [it.obstacle[: len(obstacle)] for it in plan] == [obstacle] * len(slow)
+        assert [it.obstacle[:23] for it in plan] == ["the budget of 0 actions"]
         assert "healing_stopped" in [it.id for it in await cluster[0].problems.ls()]
         assert not await cluster[0].healing.history()
 

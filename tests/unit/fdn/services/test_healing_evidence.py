@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from fdn.problems import Problem
-from fdn.services.healing.evidence import BlockedNode, hang_explanations, instance_explanations, leak_explanations
+from fdn.services.healing.evidence import BlockedNode, hang_explanations, leak_explanations
 from fdn.services.healing.planning import Situation, halt_problem, plan_of
 from fdn.services.healing.requests import HealingAction, HealingPolicy, HealingStep
 from fdn.services.healing.settings import REMEDY_KINDS, HealingSettings
@@ -77,30 +77,9 @@ def test_a_leak_must_grow_and_pass_its_last_restart(resource, share, growing, re
 
 
 @pytest.mark.parametrize(
-    ("numbers", "causes"),
-    [
-        ({"latest_s": 0.4}, []),
-        ({"latest_s": 0.01}, ["a spell that is over"]),
-        ({"idle_s": 90}, ["a spell that is over"]),
-    ],
+    ("kind", "acts"), [("instance_worse", True), ("resource_full", True), ("node_gone", False), ("store_full", False)]
 )
-def test_an_instance_must_still_be_worse(numbers, causes):
-    worse = problem("instance_worse", "pay@n2", service="pay", numbers={"siblings_median_s": 0.01, **numbers})
-    assert standing(instance_explanations(worse, NOW)) == causes
-
-
-@pytest.mark.parametrize(
-    ("kind", "remedy", "acts"),
-    [
-        ("instance_worse", "restart", True),
-        ("node_unwell", "repair", True),
-        ("resource_full", "restart", True),  # a leak in all nodes
-        ("node_gone", "restart", False),
-        ("instance_worse", "eject", False),
-        ("resource_full", "drift", False),
-    ],
-)
-def test_only_outages_of_many_nodes_hold_a_certain_fault_back(kind, remedy, acts):
+def test_only_outages_of_many_nodes_stop_the_healer(kind, acts):
     situation = replace(NOW, problems={it.id: it for it in (problem(kind, name) for name in NOW.members)})
-    plan = plan_of([HealingStep(remedy=remedy, target="n1", **TEXTS)], situation, SETTINGS)
+    plan = plan_of([HealingStep(remedy="restart", target="n1", **TEXTS)], situation, SETTINGS)
     assert (not plan.steps[0].obstacle, not plan.stopped, halt_problem(plan) is None) == (acts,) * 3
