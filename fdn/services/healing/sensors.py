@@ -43,11 +43,8 @@ def marked_paths(kernel: "Kernel", paths: Sequence[str]) -> list[str]:
 
 
 def callers_of(kernel: "Kernel", service: str) -> list[str]:
-    """Return this node's services that have called `service`. Code outside any service, named "", may have too."""
-    called = kernel.dispatcher.callees() | {
-        "": [it.target for it in kernel.recorder.meters() if it.activity == "call.out"]
-    }
-    return [name for name, targets in called.items() if any(_names(it, service) for it in targets)]
+    """Return this node's services that have called `service`."""
+    return [name for name, called in kernel.dispatcher.callees().items() if any(_names(it, service) for it in called)]
 
 
 def calls_of(kernel: "Kernel", services: Sequence[str]) -> Samples:
@@ -85,7 +82,7 @@ class PathReaders:
         if in_workers:
             with contextlib.suppress(TimeoutError, RuntimeError, Error):  # the loop is blocked, or has ended
                 pools = (await run_on(kernel.loop, kernel.node.stats, _STATS_S)).parts.get("workers", {})
-        found = {"": [path for path, it in readers.items() if id(None) in it]}
+        found = {}
         for service in filter(None, map(kernel.dispatcher.service, kernel.dispatcher.callees())):
             found[service.name] = [path for path, it in readers.items() if id(service.callees) in it]
             found[service.name] += in_workers if service.name in pools else ()
