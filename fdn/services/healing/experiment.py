@@ -24,6 +24,7 @@ _LAST_HOLD_S: Final = 10.0
 _PATIENCE_S: Final = 10.0
 _BASELINE_BAD: Final = 8
 _CALLS_MIN: Final = 3
+_MORE_ERRORS: Final = 0.05
 _CONTROL_WORTH: Final = 3  # in rounds without a control group
 
 
@@ -32,12 +33,15 @@ class Unproven(Exception):
 
 
 class CallGauge(NamedTuple):
-    """The calls of a service that `nodes` have handled (`in`) or made (`out`). A bad call fails or exceeds `slow_s`."""
+    """The calls of a service that `nodes` have handled (`in`) or made (`out`).
+
+    A call is bad if it exceeds `slow_s`. Without that limit, a call is bad if it fails.
+    """
 
     service: str
     directions: tuple[str, ...]
     nodes: tuple[str, ...]
-    slow_s: float = math.inf
+    slow_s: float = 0.0
     known: ComparedCalls = ComparedCalls()  # from before the experiment
 
     def tally(self, spans: Iterable[_Span], nodes: Collection[str]) -> ComparedCalls:
@@ -48,7 +52,7 @@ class CallGauge(NamedTuple):
         return ComparedCalls(
             nodes=tuple(sorted({name for name, _ in found})),
             calls=max((it.seconds.count for it in sides), default=0),
-            bad=max((max(it.errors, above(it.seconds, self.slow_s)) for it in sides), default=0),
+            bad=max(((above(it.seconds, self.slow_s) if self.slow_s else it.errors) for it in sides), default=0),
         )
 
 
@@ -80,9 +84,9 @@ class RemedyExperiment:
         self._lag_s = 0.0
         self.suspects: list[int] = []
 
-    def sides(self) -> tuple[ComparedCalls, ComparedCalls]:
+    def sides(self, gauge: CallGauge | None = None) -> tuple[ComparedCalls, ComparedCalls]:
         """Return the calls with the remedy, and those without it."""
-        gauge, wanted = self._gauges[0], set(self.suspects)
+        gauge, wanted = gauge or self._gauges[0], set(self.suspects)
         remedied = [span for taken, span in self._spans if taken and wanted.issubset(taken)]
         others = [span for taken, span in self._spans if not (taken and wanted.issubset(taken))]
         return gauge.tally(remedied, gauge.nodes), gauge.tally(others, gauge.nodes)
@@ -121,6 +125,11 @@ class RemedyExperiment:
             if len(self.suspects) == 1:
                 raise Unproven(self._failure())
             self.suspects.pop()  # the oldest release may have mended an earlier fault
+        if self._lag_s:  # either the program takes changes late, or an outage has just ended
+            self._lag_s = 0.0
+            self._lag_s = 0.0 if await self._fails_again(()) else self._settings.effect_s
+            if not (worth := await self._recovers(may_lag=not self._lag_s)):
+                raise Unproven(self._failure())
         proof = dict.fromkeys(self.suspects, -1.0 if self._lag_s else 0.0)  # a late effect is weak evidence
         while doubted := [it for it in self.suspects if proof[it] < rounds[it]]:
             tried = min(doubted, key=proof.__getitem__)
@@ -137,6 +146,9 @@ class RemedyExperiment:
         self._treated.update(self._gauges[0].nodes)
         if await self._recovers(is_last=True) < (1.0 if worth in (1.0, _CONTROL_WORTH) else 0.5):
             raise Unproven("the bad calls did not end with the remedy on all nodes")
+        after, before_it = self.sides(self._gauges[0]._replace(slow_s=0.0))
+        if self._gauges[0].slow_s and after.bad / after.calls > 2 * before_it.bad / before_it.calls + _MORE_ERRORS:
+            raise Unproven("the calls were faster, and more of them failed")
 
     async def _recovers(self, *, may_lag: bool = False, is_last: bool = False) -> float:
         """Apply the remedy, and return the worth of the evidence in rounds. The best gauge remains the only one."""
@@ -195,7 +207,7 @@ class RemedyExperiment:
         seen, usual = gauge.tally([span], nodes), self._usual[gauge]
         if seen.bad >= max(2 if expected == "bad" else 4, seen.calls * usual / 2):
             return "bad"
-        is_rare = seen.calls >= _CALLS_MIN and seen.bad <= seen.calls * usual / 3
+        is_rare = seen.calls >= _CALLS_MIN * (1 if expected == "good" else 2) and seen.bad <= seen.calls * usual / 3
         return "good" if is_rare and _chance(seen, usual) < (0.02 if expected == "good" else 0.002) else ""
 
     def _worth(self, gauge: CallGauge, span: _Span) -> float:

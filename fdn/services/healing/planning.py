@@ -173,8 +173,8 @@ def _pause(step: HealingStep, situation: Situation, settings: HealingSettings) -
     if not (earlier := situation.taken(settings.window_s, step.remedy, step.target)):
         return ""
     repeats = min(len(earlier) - 1, 20)
-    # An outage can hide a release's guilt, so the first repeats of that experiment come sooner.
-    factor = 3**repeats / 6 if step.remedy == "rollback" else 2**repeats
+    is_unproven = step.remedy in ("rollback", "eject") and earlier[-1].outcome != "helped"
+    factor = 3**repeats / 6 if is_unproven else 2**repeats  # an outage may have spoilt the experiment
     left_s = earlier[-1].ended_at + settings.pause_s * factor - situation.now
     return f"action {earlier[-1].number} did the same; the pause ends in {rough_duration(left_s)}" if left_s > 0 else ""
 

@@ -31,10 +31,10 @@ __all__ = ("ComparingRemedy", "DriftRemedy", "EjectRemedy", "RollbackRemedy")
 
 _CONFIRM_S: Final = 5.0
 _DOUBLINGS_MAX: Final = 4
-_GOSSIP_S: Final = 0.5  # until the callers know of an ejection
+_SPREAD_S: Final = 0.5  # until all nodes know of a release or an ejection
 _ROUNDS: Final = 2  # in which the bad calls must return and end again
 _DATING_S: Final = 3.0  # by which the start of a problem is uncertain
-_ONE_INSTANCE_SHARE: Final = 0.55  # of a service's calls
+_MARGIN: Final = 1.4  # on the calls of a service, because load balancing learns to avoid a bad instance
 _ASKED_MAX: Final = 200  # paths or services
 _REGRESSIONS: Final = ("error_budget", "service_slow")
 
@@ -134,12 +134,11 @@ class EjectRemedy(ComparingRemedy):
 
         async def switch(suspects: Sequence[int], nodes: Collection[str]) -> None:
             await self.ask(CarryOut(action.number, self.kernel.identity.node, pause=not suspects), member.node)
-            await asyncio.sleep(_GOSSIP_S + numbers.get("median_s", 0.0))
+            await asyncio.sleep(_SPREAD_S + numbers.get("median_s", 0.0))
 
-        # The share of the whole service is a low estimate, because load balancing sends a bad instance fewer calls.
-        numbers, instances = action.numbers, self._instances(action.service)[1]
-        calls = round(numbers["total_calls"])
-        known = ComparedCalls(calls=2 * calls * instances, bad=round(calls * numbers.get("error_share", 1.0)))
+        numbers, siblings = action.numbers, self._instances(action.service)[1] - 1
+        calls = numbers["total_calls"] * _MARGIN * (1 + siblings / (numbers.get("load_ratio") or 1.0))
+        known = ComparedCalls(calls=round(calls), bad=round(numbers["total_calls"] * numbers.get("error_share", 1.0)))
         gauge = CallGauge(action.service, ("in", "out"), tuple(sorted(situation.members)), _slow_s(numbers), known)
         return await self._run(action, [gauge], switch, {0: 1})  # its siblings are the control group
 
@@ -228,18 +227,20 @@ class RollbackRemedy(ComparingRemedy, _ConfigRemedy):
             if gauges
             else f"no code of {blamed[0].service} or its callers has read"
         )
-        obstacle = f"release {trial.release.number} is on trial" if trial and not trial.experiment else ""
-        is_general = not any("@" in change.path for it in suspects for change in it.changes)
-        for worse in situation.of_kind("instance_worse") if is_general and "eject" in situation.policy.enabled else ():
-            if situation.now - worse.since < 2 * _CONFIRM_S:
-                obstacle = f"the siblings of {worse.subject} run the release too, so `eject` comes first"
-        may_be_one_instance = blamed[0].numbers.get("error_share", 1.0) < _ONE_INSTANCE_SHARE  # which shows later
+        of_one_node = next((change.path for it in suspects for change in it.changes if "@" in change.path), "")
+        obstacle = "" if of_one_node else _ejection_first(situation)
+        if trial is not None and trial.experiment is None:
+            obstacle = f"release {trial.release.number} is on trial"
+        elif situation.now - min(it.evidence_age_s for it in blamed) < suspects[0].by.at + _SPREAD_S:
+            obstacle = f"release {suspects[0].number} may have mended it"
         step = self.step(
             blamed,
             situation,
-            _CONFIRM_S * (1 + may_be_one_instance) + max(0.0, suspects[0].by.at - blamed[0].since),
+            _CONFIRM_S,
             [Explanation("a failure outside the release", f"{fact} {fields['target']}", bool(gauges))],
             service=blamed[0].service,
+            path=of_one_node,
+            numbers=blamed[0].numbers | {"last_release": self._config.head.last},
             basis=str(situation.release),
             within_s=self._within_s(blamed[0]),
             expect=f"the calls of {blamed[0].service} recover where the release is taken back, and only there",
@@ -263,9 +264,9 @@ class RollbackRemedy(ComparingRemedy, _ConfigRemedy):
     def obsolete(self, action: HealingAction, situation: Situation) -> str:
         head = self._config.head
         newest = head.trial.release if head.trial and not head.trial.experiment else head.stable
-        return (
-            f"release {newest.number} came" if newest.number > int(action.basis) and newest.by.author != AUTHOR else ""
-        )
+        if newest.number > int(action.basis) and newest.by.author != AUTHOR:
+            return f"release {newest.number} came"
+        return "" if head.last > action.numbers.get("last_release", -1) or action.path else _ejection_first(situation)
 
     async def relapse(self, action: HealingAction, situation: Situation) -> str:
         return ""  # later errors have another cause
@@ -310,16 +311,14 @@ class RollbackRemedy(ComparingRemedy, _ConfigRemedy):
         found = await self._examine_all([it.service for it in regressions[:_ASKED_MAX]], paths)
         marked = {path for it in found.values() for path in it.marked}
         gauges, read = [], set[str]()
-        slow_s = {
-            it.service: _slow_s(it.numbers) for it in sorted(regressions, key=lambda it: it.kind == "service_slow")
-        }
-        for direction, service in itertools.product(("in", "out"), slow_s):
+        for direction, problem in itertools.product(("in", "out"), regressions):
+            service = problem.service
             reads = {}
             for node, it in found.items():
                 readers = it.callers.get(service, ()) if direction == "out" else [service]
                 reads[node] = {path for reader in readers for path in it.reads.get(reader, ())} - marked
             if nodes := tuple(node for node in reads if reads[node]):
-                gauges.append(CallGauge(service, (direction,), nodes, slow_s[service]))
+                gauges.append(CallGauge(service, (direction,), nodes, _slow_s(problem.numbers)))
                 read.update(*reads.values())
 
         def matters(release: StoredRelease) -> bool:
@@ -369,10 +368,17 @@ def _goes_on(problem: Problem, situation: Situation) -> bool:
     return is_serious and problem.evidence_age_s <= min(_CONFIRM_S, situation.now - situation.settled_at)
 
 
+def _ejection_first(situation: Situation) -> str:
+    """Return an obstacle while an instance is newly worse than its siblings, which run the same releases."""
+    worse = situation.of_kind("instance_worse") if "eject" in situation.policy.enabled else ()
+    new = (it for it in worse if situation.now - it.since < 2 * _CONFIRM_S)
+    return next((f"{it.subject} was worse than siblings with the same releases" for it in new), "")
+
+
 def _slow_s(numbers: Mapping[str, float]) -> float:
-    """Return the duration that separates the slow calls of a problem from the usual ones."""
+    """Return the duration that separates the slow calls of a problem from the usual ones; 0 for a problem of errors."""
     usual_s = numbers.get("usual_s", numbers.get("siblings_median_s"))
-    return math.inf if usual_s is None else max(math.sqrt(usual_s * numbers["median_s"]), numbers["median_s"] / 4)
+    return 0.0 if usual_s is None else max(math.sqrt(usual_s * numbers["median_s"]), numbers["median_s"] / 4)
 
 
 def _naming(releases: Sequence[StoredRelease]) -> dict[str, Any]:

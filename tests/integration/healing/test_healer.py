@@ -143,7 +143,7 @@ async def trial(cluster: Cluster) -> None:
     await cluster[0].healing.enable("rollback")
     await cluster[0].config(Shop).set(is_broken=True)
     async with asyncio.timeout(30):
-        while len(set(broken(cluster))) < 2:  # noqa: ASYNC110 - in virtual time
+        while len(set(broken(cluster))) < 2:
             await cluster.advance(0.5)
 
 

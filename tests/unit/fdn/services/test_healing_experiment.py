@@ -14,7 +14,7 @@ from fdn.testing import virtual
 
 
 async def convicted(seed, nodes, fails, suspects=(1,), per_s=3.0):
-    """Return the suspects that stay back. `fails` takes the time, a node, the suspects that it runs, and the switches."""
+    """Return the suspects that stay back. `fails` takes the time, a node, its releases, and the switches so far."""
     rng, clock = random.Random(seed), asyncio.get_running_loop().time
     began, names = clock(), tuple(f"n{it}" for it in range(nodes))
     totals = {name: CallSample() for name in names}
