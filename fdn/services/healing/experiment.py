@@ -115,16 +115,18 @@ class RemedyExperiment:
         return bool(failing)
 
     async def prove(self, rounds: Mapping[int, int]) -> None:
-        """Leave the remedy on all nodes for the guilty suspects. `rounds` has the proof that each suspect needs.
+        """Leave the remedy on all nodes for the guilty suspects.
+
+        `rounds` has the proof that each suspect needs. Its first suspect is tried alone, and then all together.
 
         Raises:
             Unproven: No suspect is guilty. The caller must switch the remedy off.
         """
-        self.suspects = list(rounds)
-        while not (worth := await self._recovers(may_lag=len(self.suspects) == len(rounds))):
-            if len(self.suspects) == 1:
+        self.suspects = list(rounds)[:1]
+        if len(rounds) == 1 or not (worth := await self._recovers()):
+            self.suspects = sorted(rounds, reverse=True)
+            if not (worth := await self._recovers(may_lag=True)):
                 raise Unproven(self._failure())
-            self.suspects.pop()  # the oldest release may have mended an earlier fault
         if self._lag_s:  # either the program takes changes late, or an outage has just ended
             self._lag_s = 0.0
             self._lag_s = 0.0 if await self._fails_again(()) else self._settings.effect_s
@@ -146,8 +148,9 @@ class RemedyExperiment:
         self._treated.update(self._gauges[0].nodes)
         if await self._recovers(is_last=True) < (1.0 if worth in (1.0, _CONTROL_WORTH) else 0.5):
             raise Unproven("the bad calls did not end with the remedy on all nodes")
-        after, before_it = self.sides(self._gauges[0]._replace(slow_s=0.0))
-        if self._gauges[0].slow_s and after.bad / after.calls > 2 * before_it.bad / before_it.calls + _MORE_ERRORS:
+        errors = self._gauges[0]._replace(slow_s=0.0)
+        last, usual = errors.tally([self._spans[-1][1]], errors.nodes), self.sides(errors)[1]
+        if self._gauges[0].slow_s and last.bad / last.calls > 2 * usual.bad / usual.calls + _MORE_ERRORS:
             raise Unproven("the calls were faster, and more of them failed")
 
     async def _recovers(self, *, may_lag: bool = False, is_last: bool = False) -> float:

@@ -291,7 +291,8 @@ class RollbackRemedy(ComparingRemedy, _ConfigRemedy):
             await config.run(values_without(releases, numbers, marked), nodes, base=base, why=why, lease_s=lease_s)
 
         # Good calls under a release count for it, and so do errors that began before it.
-        rounds = {it.number: _ROUNDS + (abs(action.since - it.by.at) > _DATING_S) for it in suspects}
+        gaps_s = sorted((abs(action.since - it.by.at), it.number) for it in suspects)
+        rounds = {number: _ROUNDS + (gap_s > _DATING_S) for gap_s, number in gaps_s}
         action = await self._run(action, gauges, switch, rounds)
         if action.outcome != "helped":
             return action
