@@ -31,7 +31,7 @@ __all__ = ("ComparingRemedy", "DriftRemedy", "EjectRemedy", "RollbackRemedy")
 
 _CONFIRM_S: Final = 5.0
 _DOUBLINGS_MAX: Final = 4
-_SPREAD_S: Final = 0.5  # until all nodes know of a release or an ejection
+_SPREAD_S: Final = 0.5  # until the callers know of an ejection
 _ROUNDS: Final = 2  # in which the bad calls must return and end again
 _DATING_S: Final = 3.0  # by which the start of a problem is uncertain
 _MARGIN: Final = 1.4  # on the calls of a service, because load balancing learns to avoid a bad instance
@@ -231,7 +231,7 @@ class RollbackRemedy(ComparingRemedy, _ConfigRemedy):
         obstacle = "" if of_one_node else _ejection_first(situation)
         if trial is not None and trial.experiment is None:
             obstacle = f"release {trial.release.number} is on trial"
-        elif situation.now - min(it.evidence_age_s for it in blamed) < suspects[0].by.at + _SPREAD_S:
+        elif situation.now - min(it.evidence_age_s for it in blamed) < suspects[0].by.at + _DATING_S:
             obstacle = f"release {suspects[0].number} may have mended it"
         step = self.step(
             blamed,
