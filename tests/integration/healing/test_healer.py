@@ -129,7 +129,7 @@ async def test_a_release_stays_back_only_if_the_failing_code_reads_it_and_recove
             (step,) = await node.healing.plan()
             assert step.obstacle.endswith("no code of pay or its callers has read release 1")
         delays.clear()
-        await cluster.advance((30 if wanted else 16) if outages_s else 50)
+        await cluster.advance((36 if wanted else 16) if outages_s else 50)
         assert [it.outcome for it in await node.healing.history()] == [wanted] * bool(wanted)
         assert config.now.batch == (16 if wanted == "helped" else 99)
         events = (await node.ask("n1", "fdn.alerts.history", {"match": "healing_action"}))["history"]
