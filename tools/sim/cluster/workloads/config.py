@@ -20,6 +20,7 @@ _EVENTUAL = ("banner", "notes")
 _DEFAULTS: dict[str, Any] = {**dict.fromkeys(_PLAIN, 0), "banner": 0, "notes": {}}
 _HISTORY_MAX = 1000
 _OVERRIDE_S = 4.0
+_RESUME_S = 0.01
 _GRACE_S = 1.5
 _SPLITS = ("partition", "one_way_cut")
 # These faults may take from a node what it has confirmed.
@@ -129,6 +130,8 @@ class Config(Workload):
         if process.is_alive:
             self._snapshots[process].append((self.world.now, snapshot))
             is_over = self.world.now > self._override_ends.get(snapshot.limit, self.world.now)
+            # reference/live-configuration.md: a paused process ends it a moment after it resumes.
+            is_over &= not was_hit(self.world, process, ("pause",), self.world.now - _RESUME_S)
             self.world.require(not is_over, "config: an override outlasted its time", f"{process.id}: {snapshot}")
         return snapshot
 

@@ -25,6 +25,7 @@ from tools.sim.cluster.workloads._runs import (
     may_be_cut_off,
     may_be_disowned,
 )
+from tools.sim.cluster.workloads._traffic import was_hit
 from tools.sim.cluster.world import Process, Workload, World
 from tools.sim.history import Outcome
 
@@ -268,7 +269,9 @@ class Tasks(Workload):
         if not job.may_be_cancelled and not may_be_cut_off(world, job.asked_at, ended_at):
             ends = [it for it in world.processes if it.kind != "client" and job.asked_at - 15 <= (it.ended_at or -1e9)]
             deaths = sum((it.ended_at or 0) <= ended_at for it in ends)
-            is_true = sum(not run.end for run in runs) <= info.crashes <= deaths
+            # reference/tasks.md: a node that returns with an older copy of its directory may seem to have paused.
+            crashed = [it for it in runs if not it.end and not was_hit(world, it.process, ("older_copy",), it.began_at)]
+            is_true = len(crashed) <= info.crashes <= deaths
             world.require(is_true, "tasks: the count of crashes is untrue", (job, info.crashes, runs))
 
     def _was_ending(self, run: Run, at: float) -> bool:
