@@ -95,6 +95,18 @@ async def test_a_slow_instance_is_first_only_planned_then_ejected_and_tried_agai
 
 
 @virtual
+async def test_a_sudden_slowness_is_listed_before_a_batch_of_rare_calls_is_full():
+    delays = {}
+    async with Cluster(2, app=make_app(delays, []), services=ROUND_ROBIN) as cluster:
+        for number in range(44):
+            delays["n2"] = 0.002 if number < 26 else 0.2
+            await cluster[0].call("pay")
+            await cluster.advance(0.5)
+            listed = await cluster[0].problems.ls()
+        assert [it.id for it in listed] == ["instance_worse:pay@n2"]
+
+
+@virtual
 async def test_the_switch_ends_the_action_and_brings_an_ejected_instance_back():
     async with shop(parts={"healing": {"enable": "all"}}) as (cluster, delays, served):
         delays["n3"] = 0.1
