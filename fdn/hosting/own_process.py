@@ -38,6 +38,10 @@ _SPARED_BYTES: Final = 1024 * 1024
 _MOMENT_S: Final = 0.2
 _MEMORY: Final = "fdn-memory"
 
+# A batch of requests makes more objects than the default before Python 3.13, so each batch caused futile collections.
+_YOUNG_OBJECTS_DEFAULT: Final = 700
+_YOUNG_OBJECTS: Final = 2000  # the default of Python 3.13
+
 # Most systems allow 1024 by default. Unidentified connections alone could take that many.
 _FILES: Final = 65_536
 
@@ -57,6 +61,8 @@ def settle_process() -> None:
     importlib.import_module("fdn.kernel")  # most of what a node would import at its start
     gc.collect()
     gc.freeze()
+    if gc.get_threshold()[0] == _YOUNG_OBJECTS_DEFAULT:  # a program's own choice stays
+        gc.set_threshold(_YOUNG_OBJECTS)
     atexit.register(gc.unfreeze)  # the globals of the app may hold a file, which only their collection flushes
     if sys.platform == "linux":
         mallopt = getattr(ctypes.CDLL(None), "mallopt", None)  # other C libraries have none, or one that does nothing
