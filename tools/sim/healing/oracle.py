@@ -140,7 +140,8 @@ def wrongly_praised(record: Record) -> list[str]:
 def is_healing_decided(record: Record) -> bool:
     """Return whether the run has lasted long enough to tell if the guilty fault was healed in time."""
     is_late = record.now_s > record.story.guilty_at_s + HEALED_WITHIN_S + _UNHURT_S
-    return is_late or record.story.guilt == "nothing" or bool(record.repeats) or math.isfinite(_healed_after_s(record))
+    is_meant = any(it.is_guilty for it in record.repeats)
+    return is_late or record.story.guilt == "nothing" or is_meant or math.isfinite(_healed_after_s(record))
 
 
 def _allowed_values(record: Record, path: str) -> list[Value]:
