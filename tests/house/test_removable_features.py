@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-BUILT_ON = {"config": ("tuning",), "tasks": ("workflows",)}
+BUILT_ON = {"config": ("tuning", "healing"), "tasks": ("workflows",)}
 DECORATORS = {"tasks": "task", "workflows": "workflow", "actors": "actor", "models": "model"}
 PROGRAM = """
 import asyncio, contextlib, fdn, hello

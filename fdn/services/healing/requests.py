@@ -33,7 +33,13 @@ _Text = Annotated[str, msgspec.Meta(max_length=300)]
 
 
 class ComparedCalls(msgspec.Struct, frozen=True):
-    """One side of an experiment: the `calls` that `nodes` measured, and how many were `bad`: failed or slow."""
+    """One side of an experiment.
+
+    Attributes:
+        nodes: The names of the nodes that measured the calls.
+        calls: The number of calls.
+        bad: The number of calls that failed or were slow.
+    """
 
     nodes: tuple[str, ...] = ()
     calls: int = 0
