@@ -17,10 +17,10 @@ import fdn
 from fdn.testing.nemesis import Injected
 from tools.sim.history import History, Outcome
 
-__all__ = ("PASSING", "Answer", "Injected", "Process", "Workload", "World")
+__all__ = ("PASSING", "STOPS", "Answer", "Injected", "Process", "Workload", "World")
 
 _T = TypeVar("_T")
-_STOPS: Final = ("restart", "retire", "crash_stopping")
+STOPS: Final = ("restart", "retire", "crash_stopping")
 # Any request may raise these errors while faults last.
 PASSING: Final = (fdn.DeadlineExceeded, fdn.Unreachable, fdn.NoQuorum, fdn.NotLeader, fdn.Overloaded)
 
@@ -182,7 +182,7 @@ class World:
 
     def _met_a_stop(self, error: fdn.Error, began_at: float) -> bool:
         """reference/api.md, `Node.drain`: a stop cancels the handler of a call that has come after the drain."""
-        stops = [it for it in self.faults if it.kind in _STOPS and it.began_at <= began_at]
+        stops = [it for it in self.faults if it.kind in STOPS and it.began_at <= began_at]
         names = [name for it in stops if it.ended_at is None or it.ended_at >= began_at for name in it.names]
         return isinstance(error, fdn.Cancelled) and error.message.endswith(tuple(f" on {name}" for name in names))
 

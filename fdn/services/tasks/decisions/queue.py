@@ -160,7 +160,7 @@ class TaskQueue:
         """Return whether a cancellation would skip a workflow's undos, because it finds no node with the code."""
         if self.ledger.runners or (record := self.ledger.get(task_id)) is None or record.state in ENDED:
             return False
-        return self.ledger.flows.head(task_id).is_cancelling
+        return not record.holder and self.ledger.flows.head(task_id).is_cancelling
 
     def pause(self, is_paused: bool, now: float) -> bool:
         """Stop or resume the grants, and return whether that has changed anything."""
@@ -384,7 +384,7 @@ class TaskQueue:
         if is_parked and may_skip and not self._misfits.is_untried(record.id, pulls):
             return False
         if head.is_cancelling:
-            return bool(self.ledger.runners) or not may_skip
+            return bool(self.ledger.runners or record.holder) or not may_skip
         head.is_cancelling = True
         flows.stop_children(record.id, head)
         flows.save(record.id, head)

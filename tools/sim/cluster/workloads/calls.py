@@ -18,6 +18,7 @@ _EXPECTED = (fdn.NotFound,)
 # A client waits this much longer than its timeout for the node's own error.
 _GRACE_S = 1.0
 _DIAL_S = 0.1  # a cast that took longer may have waited for a connection
+_GONE_S = 1.0  # in which the members learn that a node has ended
 _ITEMS = 6
 
 
@@ -93,8 +94,14 @@ class Calls(Workload):
             # A cast whose instance is unreachable goes to another one, later (docs/explanation/delivery.md).
             sent = self._requests[number].answer
             is_in_order |= sent is not None and bool(self.world.faults) and self.world.now - sent.ended_at > _DIAL_S
+            is_in_order |= sent is not None and self._had_gone_node(sent.began_at)  # which refuses at once
             self.world.require(is_in_order, "calls: casts of one task overtook each other", f"{number} {process.id}")
             self._last_casts[process, first] = number
+
+    def _had_gone_node(self, at: float) -> bool:
+        """Return whether a node had ended so recently that others may still have sent casts to it."""
+        ends = (it.ended_at for it in self.world.processes if it.kind != "client" and it.ended_at is not None)
+        return any(at - _GONE_S < ended_at for ended_at in ends)
 
     def _begin(self, process: Process, number: int) -> None:
         if process.is_alive:

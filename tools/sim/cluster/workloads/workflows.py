@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import fdn
 from tools.sim.cluster.workloads._runs import Planned, Run, Runs, insist, may_be_cut_off, paced
-from tools.sim.cluster.world import Process, Workload, World
+from tools.sim.cluster.world import STOPS, Process, Workload, World
 from tools.sim.history import Outcome
 
 __all__ = ("Workflows",)
@@ -332,10 +332,13 @@ class Workflows(Workload):
 
     def _may_skip_undos(self, story: _Story, info: fdn.TaskInfo) -> bool:
         """reference/workflows.md: a second cancellation skips the undos while no node has the code."""
-        if story.cancels < 2 or not self._needs_workers:
-            return False
         world = self.world
         at = world.now - (world.wall() - (info.finished_at or 0))
+        acting = [it for it in world.faults if it.began_at <= at <= (it.ended_at or math.inf)]
+        draining = {name for it in acting if it.kind in STOPS for name in it.names}
+        living = {it.name for it in world.processes if it.kind != "client" and at <= (it.ended_at or math.inf)}
+        if story.cancels < 2 or not (self._needs_workers or living <= draining):
+            return False
         hits = [(name, it.ended_at or math.inf) for it in world.faults if it.began_at <= at for name in it.names]
         unharmed = (
             run

@@ -523,3 +523,23 @@ async def test_a_timer_around_a_wait_is_named_on_any_loop(line, is_named, hides_
         run = await cluster[0].submit("order")
         await cluster.advance(2)
         assert ("timer of asyncio" in (await run.info()).error) == is_named
+
+
+async def slow_refund(payment: str) -> None:
+    await asyncio.sleep(3)
+    await refund(payment)
+
+
+@virtual
+async def test_a_second_cancellation_skips_no_undo_that_a_draining_node_runs():
+    async with Cluster(1) as cluster:
+        node = await cluster.start("old", app_of("charge, 1, undo=slow_refund"), stateless=True)
+        run = await cluster[0].submit("order")
+        await cluster.advance(5)
+        await run.cancel()
+        await cluster.advance(0.5)
+        stopping = asyncio.ensure_future(node.stop())
+        await cluster.advance(0.5)
+        await run.cancel()
+        await stopping
+        assert effects == ["charge", "refund payment"]
