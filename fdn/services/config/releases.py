@@ -158,7 +158,7 @@ class Releaser:
         """Give the release on trial to all nodes."""
 
         async def step(head: ConfigHead) -> Step:
-            if head.trial is None:
+            if head.trial is None or head.trial.is_healers:  # only its verdict may keep the healer's trial
                 raise NotFound("no release is on trial", hint="`fdn config history` shows how the last trial ended")
             return end_trial(head, True, f"promoted by {asked.author}: {asked.why}".removesuffix(": "))
 

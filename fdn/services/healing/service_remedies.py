@@ -292,6 +292,7 @@ class RollbackRemedy(ComparingRemedy, _ConfigRemedy):
 
         # Good calls under a release count for it, and so do errors that began before it.
         gaps_s = sorted((abs(action.since - it.by.at), it.number) for it in suspects)
+        gaps_s.sort(key=lambda it: not values_without(releases, [it[1]], marked))  # a later release has replaced it
         rounds = {number: _ROUNDS + (gap_s > _DATING_S) for gap_s, number in gaps_s}
         action = await self._run(action, gauges, switch, rounds)
         if action.outcome != "helped":
