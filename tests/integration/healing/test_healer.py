@@ -347,3 +347,23 @@ async def test_a_minority_plans_and_does_nothing():
         assert not await cluster[0].healing.history()
         with pytest.raises(fdn.BadRequest, match='did you mean "restart"'):
             await cluster[0].healing.enable("restrat")
+
+
+@virtual
+async def test_an_operator_cannot_promote_the_healers_trial():
+    async with shop(3) as (cluster, _, _):
+        await trial(cluster)
+        with pytest.raises(fdn.NotFound, match="no release is on trial"):
+            await cluster[0].config(Shop).promote()
+
+
+@virtual
+async def test_a_bad_release_is_tried_alone_although_an_earlier_suspect_has_set_its_field():
+    async with shop(1, parts={"healing": {"enable": ["rollback"]}}) as (cluster, _, _):
+        config = cluster[0].config(Shop)
+        await config.set(is_broken=True, never_take_back=True)
+        await cluster.advance(0.3)
+        await config.set(is_broken=False)
+        await cluster.advance(1)
+        await config.set(is_broken=True)
+        assert (await outcome(cluster, "helped")).releases == (3,)
