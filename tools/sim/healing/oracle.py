@@ -44,7 +44,7 @@ RARE: Final = (
 
 @dataclasses.dataclass(slots=True, kw_only=True)
 class Record:
-    """What a run has seen until `now_s`. Times are seconds from the first call.
+    """The observations of a run until `now_s`. Times are seconds from the first call.
 
     Attributes:
         began_at: The time of the first call, in seconds since 1970.

@@ -1,4 +1,4 @@
-"""What one seed of `sim healing` draws: services, releases, at most one guilty fault, and independent troubles.
+"""The story of one seed of `sim healing`: services, releases, at most one guilty fault, and independent troubles.
 
 A story is fixed before the nodes start, so no trouble depends on the healer. Times are seconds from the first call.
 """
