@@ -90,7 +90,7 @@ class Shop:
         began_s = self.now()
         try:
             await node.call("web", "ordinary", timeout=_CALL_TIMEOUT_S)
-        except Exception:
+        except fdn.Error:
             self.calls.append((began_s, False))
         else:
             self.calls.append((began_s, True))
