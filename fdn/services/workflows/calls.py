@@ -44,6 +44,7 @@ class Call:
         digest: The digest of `arguments` in the key.
         position: The sequence number of the last stored outcome that the code had received before the call.
         returns_nothing: Whether a rehearsal knows the outcome without running the operation.
+        is_trying: Whether the code waits for a step's attempts.
         site: In a rehearsal, the task and the line in each frame of the code that makes the call.
     """
 
@@ -54,6 +55,7 @@ class Call:
     function: Callable[..., Any] | None = None
     position: int = 0
     returns_nothing: bool = False
+    is_trying: bool = False
     site: object = None
 
 

@@ -432,16 +432,20 @@ class Flow:
             await self._replay.turn(known)
             return known
         values = own_copies(values)  # another branch may change them before the step starts
-        while known is None or known.state == "waiting":
-            if known is not None and (known := await self._wait(call)) is not None and known.state != "waiting":
-                break
-            if (stored := await self._admit(call)) is not None:
-                known = stored
-                continue
-            attempt = msgspec.structs.replace(call.row, attempts=1 + (known.attempts if known else 0))
-            attempt.arguments = shown_arguments(values)
-            work = functools.partial(self._attempt, attempt, step, values, self._replay.undos.get(call), raises)
-            known = await self._replay.perform(attempt, work)
+        call.is_trying = True
+        try:
+            while known is None or known.state == "waiting":
+                if known is not None and (known := await self._wait(call)) is not None and known.state != "waiting":
+                    break
+                if (stored := await self._admit(call)) is not None:
+                    known = stored
+                    continue
+                attempt = msgspec.structs.replace(call.row, attempts=1 + (known.attempts if known else 0))
+                attempt.arguments = shown_arguments(values)
+                work = functools.partial(self._attempt, attempt, step, values, self._replay.undos.get(call), raises)
+                known = await self._replay.perform(attempt, work)
+        finally:
+            call.is_trying = False
         return known
 
     async def _attempt(

@@ -103,6 +103,8 @@ class Replay(Pass):
 
     async def write(self, step: StepRow, child: NewTask | None = None) -> StepRow | None:
         self._writes.append((step, child, future := self._future()))
+        if step.kind == "race":
+            self._keep_attempts(step.key)
         await self._until(future)
         return self.history.steps.get(step.key)
 
@@ -488,6 +490,14 @@ class Replay(Pass):
                 self._drop_losers(step.key)
         for (_, _, future), row in zip(batch, stored, strict=True):
             self._queue_turn(row.sequence, row.sequence, future)
+
+    def _keep_attempts(self, race: str) -> None:
+        """Store the retrying steps that outlive their branch again, because the decision of a race removes them."""
+        steps, calls = self.history.steps | {it.key: it for it, _, _ in self._writes}, self.history.calls
+        for step in steps.values():
+            if step.is_lost_with(race) and step.key in calls and calls[step.key].is_trying:
+                (unawaited := self._future()).cancel()
+                self._writes.append((msgspec.structs.replace(step, started_at=0.0, due_at=1e-6), None, unawaited))
 
     def _drop_losers(self, race: str) -> None:
         """Forget the waits that the leader removes with the decision of a race."""

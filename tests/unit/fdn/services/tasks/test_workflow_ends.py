@@ -230,3 +230,28 @@ async def test_the_clock_is_stored_and_a_line_is_logged_once():
         run = await cluster[0].submit(remind)
         await cluster.skip("3h")
         assert (round(await run.result(10)), effects) == (7200, [1, 2, -1])
+
+
+@pytest.mark.parametrize("attempt_s", [0, 0.8])
+@virtual
+async def test_a_step_that_outlives_its_lost_branch_keeps_its_count_of_attempts(attempt_s):
+    app = fdn.App()
+
+    async def refuse(context: fdn.TaskContext) -> None:
+        await do(context.attempt, attempt_s)
+        raise OSError("refused")
+
+    @app.workflow
+    async def order(flow: fdn.Flow) -> None:
+        background = []
+
+        async def loser() -> None:
+            background.append(asyncio.create_task(flow.step(refuse, retries=3, backoff=0.6)))
+            await flow.signal("never")
+
+        await flow.race(loser(), flow.sleep(2))
+        await asyncio.gather(*background, return_exceptions=True)
+
+    async with Cluster(1, app=app) as cluster:
+        await (await cluster[0].submit(order)).result()
+    assert effects == [1, 2, 3, 4]
