@@ -2,7 +2,8 @@
 
 The search is Wing and Gong's (1993) with Lowe's memory (2017): try to take an operation that nothing still untaken
 must precede, go on from the state it leaves, and step back when stuck; a set of operations taken and the state reached
-are never tried twice. Keys are checked one by one (locality: Herlihy and Wing, 1990), which keeps each search short.
+are never tried twice, nor with further unanswered operations. Keys are checked one by one (locality: Herlihy and Wing,
+1990), which keeps each search short.
 
 An operation without an answer may be taken at any time after its call, or never.
 
@@ -155,24 +156,21 @@ def _search(
     ]
     needed = sum(1 << place for place in range(count) if returns[place] is not None)
     stack: list[tuple[int, State]] = [(0, state) for state in states]
-    seen: set[tuple[int, State]] = set()
-    while stack:
+    spent = {start: [0] for start in stack}  # the sets of taken operations, by their answered part and the state
+    for steps in range(1, steps_max + 1):
+        if not stack:
+            return False, steps - 1
         taken, state = stack.pop()
-        if (taken, state) in seen:
-            continue
-        seen.add((taken, state))
-        if len(seen) > steps_max:
-            raise _TooManyError
         if taken & needed == needed:
-            return True, len(seen)
-        candidates = _minimal(taken, calls, returns)
-        for place in reversed(candidates):
-            stack.extend(
-                (taken | 1 << place, after)
-                for after in model.step(state, operations[place])
-                if after != state or returns[place] is not None  # else it may as well not be taken
-            )
-    return False, len(seen)
+            return True, steps
+        for place in sorted(_minimal(taken, calls, returns), key=lambda it: (returns[it] is not None, -it)):
+            more = taken | 1 << place
+            for after in model.step(state, operations[place]):
+                known = spent.setdefault((more & needed, after), [])
+                if not any(it & more == it for it in known):  # fewer taken operations leave more choices
+                    known.append(more)
+                    stack.append((more, after))
+    raise _TooManyError
 
 
 def _minimal(taken: int, calls: Sequence[int], returns: Sequence[int | None]) -> list[int]:

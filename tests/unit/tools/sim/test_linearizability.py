@@ -156,6 +156,12 @@ def test_long_histories_of_many_clients_take_few_steps():
     assert verdict.steps < 100_000
 
 
+def test_many_unanswered_operations_take_few_steps():
+    unanswered = [put(number, number, 0) for number in range(40)]
+    assert check([*unanswered, get(40, 39, 1, 2), get(40, 0, 3, 4)], steps_max=10_000).linearizable
+    assert check([*unanswered, get(40, 99, 1, 2)], steps_max=10_000).linearizable is False
+
+
 def test_what_cannot_be_decided_is_said():
     operations = [put(number, number, 0, 100) for number in range(12)] + [get(20, 99, 200, 201)]
     verdict = check(operations, steps_max=1000)
