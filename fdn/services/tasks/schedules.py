@@ -6,9 +6,9 @@ from typing import Final
 from fdn.runtime.clocks.schedule import Interval, Schedule
 from fdn.services.tasks.records import QueuePolicy
 
-__all__ = ("bounded_due", "first_due", "next_due", "run_id")
+__all__ = ("AHEAD_S", "bounded_due", "first_due", "next_due", "run_id")
 
-_AHEAD_S: Final = 5.0  # a smaller step back of the clock is waited out
+AHEAD_S: Final = 5.0  # from which a stored time counts as wrong; a smaller step back of the clock is waited out
 
 
 def first_due(policy: QueuePolicy, now: float) -> float:
@@ -28,7 +28,7 @@ def next_due(policy: QueuePolicy, due_at: float, now: float) -> float:
 def bounded_due(policy: QueuePolicy, due_at: float, now: float) -> float:
     """Return a stored due time. If it lies beyond the first due time after `now`, return that one."""
     first = first_due(policy, now)
-    return first if due_at > first + _AHEAD_S else due_at
+    return first if due_at > first + AHEAD_S else due_at
 
 
 def run_id(name: str, due_at: float) -> str:

@@ -6,10 +6,10 @@ import msgspec
 
 from fdn.errors import BadRequest, Cancelled, from_wire, to_wire
 from fdn.services.tasks import messages
-from fdn.services.tasks.decisions.future_times import AHEAD_S
 from fdn.services.tasks.decisions.ledger import TaskLedger
 from fdn.services.tasks.records import FlowRow, ParentLink, TaskRecord, stamp_of
 from fdn.services.tasks.requests import ENDED, STEP_BYTES_MAX
+from fdn.services.tasks.schedules import AHEAD_S
 
 __all__ = ("may_be_retried", "release_child", "stays_for_parent", "tell_parent")
 

@@ -11,10 +11,10 @@ from fdn.services.tasks.decisions.ledger import KEY_TIMER, SCHEDULE_TIMER, TaskL
 from fdn.services.tasks.decisions.timetable import Timetable
 from fdn.services.tasks.records import STAMP_DIGITS, TaskRecord, position_of, stamp_of
 from fdn.services.tasks.requests import ENDED
+from fdn.services.tasks.schedules import AHEAD_S
 
-__all__ = ("AHEAD_S", "FutureTimes")
+__all__ = ("FutureTimes",)
 
-AHEAD_S: Final = 5.0  # from which a stored time counts as wrong
 _PAGE: Final = 32
 
 

@@ -14,7 +14,7 @@ from fdn.services.tasks import messages
 from fdn.services.tasks.arguments import arguments_digest, conflicting_id, has_arguments
 from fdn.services.tasks.decisions.child_ends import stays_for_parent, tell_parent
 from fdn.services.tasks.decisions.crashes import SUSPECT_FROM_STRIKES, acquit, count_death, grant_of
-from fdn.services.tasks.decisions.future_times import AHEAD_S, FutureTimes
+from fdn.services.tasks.decisions.future_times import FutureTimes
 from fdn.services.tasks.decisions.granting import STEP_MAX, Granter, Puller
 from fdn.services.tasks.decisions.ledger import EXPIRY_TIMER, KEY_TIMER, TaskLedger
 from fdn.services.tasks.decisions.misfits import is_misfit, parking
@@ -25,6 +25,7 @@ from fdn.services.tasks.decisions.unique import UniqueKeys, debounced_until, exp
 from fdn.services.tasks.messages import PullAnswer, PullTasks, RunReport
 from fdn.services.tasks.records import NEVER, FlowRow, QueuePolicy, TaskRecord, stamp_of
 from fdn.services.tasks.requests import ENDED, INLINE_BYTES_MAX, NewTask, TaskState
+from fdn.services.tasks.schedules import AHEAD_S
 from fdn.services.tasks.settings import TaskSettings
 from fdn.services.tasks.values import outline_of
 
@@ -647,7 +648,7 @@ class TaskQueue:
                 self._end_flow(record, head)
         self._put_in(record)
         if (record.unique or record.schedule) and state in ENDED and not record.holder:
-            self.timetable.on_end(record)
+            self.timetable.on_end(record, now)
             if record.unique and (follower := self.unique.leave(record)) is not None:
                 self._requeue(follower, now, follower.due_at)
 

@@ -14,7 +14,7 @@ from fdn.services.tasks.arguments import NO_ARGUMENTS
 from fdn.services.tasks.decisions.ledger import SCHEDULE_TIMER, TaskLedger
 from fdn.services.tasks.records import QueuePolicy, TaskRecord, stamp_of
 from fdn.services.tasks.requests import ENDED, NewSchedule, NewTask
-from fdn.services.tasks.schedules import bounded_due, first_due, next_due, run_id
+from fdn.services.tasks.schedules import AHEAD_S, bounded_due, first_due, next_due, run_id
 from fdn.services.tasks.settings import TaskSettings
 
 __all__ = ("StoredSchedule", "Timetable", "timing_of")
@@ -143,14 +143,15 @@ class Timetable:
             schedule.due_at = next_due(timing_of(schedule.given), schedule.due_at, now)
         self._index(schedule, True)
 
-    def on_end(self, record: TaskRecord) -> None:
+    def on_end(self, record: TaskRecord, now: float) -> None:
         """Let the schedule go on that waits for a task."""
         if self._ledger.get_row(_LAST, record.schedule) == record.id.encode():
             self._ledger.put_row(_LAST, record.schedule, None)
         if (schedule := self.get(record.schedule)) is not None and schedule.is_held_up:
             self._index(schedule, False)
             schedule.is_held_up = False
-            schedule.due_at = min(schedule.due_at, record.finished_at)  # it was due, whatever the clock said then
+            if schedule.due_at > now + AHEAD_S:  # it was due, whatever the clock said then
+                schedule.due_at = now
             self._index(schedule, True)
 
     def _index(self, schedule: StoredSchedule, is_set: bool) -> None:

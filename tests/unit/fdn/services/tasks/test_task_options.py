@@ -352,6 +352,26 @@ async def test_schedules_are_added_and_removed_at_run_time():
 
 
 @virtual
+async def test_a_schedule_keeps_its_due_time_when_an_ended_run_stops_late():
+    app, ids = fdn.App(), list[str]()
+
+    @app.task
+    async def report(task: fdn.TaskContext) -> None:
+        ids.append(task.id)
+        try:
+            await asyncio.sleep(5)
+        except asyncio.CancelledError:
+            await asyncio.sleep(11)
+
+    async with Cluster(1, app=app) as cluster:
+        await cluster[0].tasks.schedule(report, id="a", cron="*/10 * * * * *")
+        await until(lambda: ids, 15)
+        await cluster[0].tasks.cancel_all()
+        await until(lambda: ids[1:], 15)
+        assert ids == ["a@2026-01-01T00:00:10Z", "a@2026-01-01T00:00:20Z"]
+
+
+@virtual
 async def test_the_new_options_wait_for_the_confirmed_upgrade(monkeypatch: pytest.MonkeyPatch):
     app = fdn.App()
     plain = app.task(name="plain")(lambda: 1)
