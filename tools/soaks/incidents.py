@@ -358,7 +358,7 @@ def run(arguments: Sequence[str]) -> int:
     parser = RunParser("soak incidents", __doc__)
     names = [*FAULTS, *_QUIET]
     parser.add_argument("--only", action="append", choices=names, metavar="FAULT", help=f"one of {', '.join(names)}")
-    parser.option("--clusters", 3, "for each of the two apps; each takes a quarter of a core", least=1)
+    parser.option("--clusters", 2, "for each of the two apps; each takes a third of a core", least=1)
     parser.option("--days", 30.0, "of simulated quiet", least=0.01)
     options = parser.parse_args(arguments)
     chosen, began = [name for name in names if name in (options.only or names)], time.monotonic()

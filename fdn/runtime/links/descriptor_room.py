@@ -32,4 +32,12 @@ def problems_of_shortage(node: str) -> "Iterator[Problem]":
         from fdn.problems import Problem
 
         sentence = f"{node} refuses new clients"
-        yield Problem(kind="node_full", subject=node, sentence=sentence, reason=why, look=f"fdn logs {node}", node=node)
+        yield Problem(
+            kind="node_full",
+            subject=node,
+            sentence=sentence,
+            reason=why,
+            look=f"fdn logs {node}",
+            node=node,
+            causes=(f"resource_full:descriptors@{node}",),
+        )
