@@ -226,7 +226,8 @@ class _Run:
                 left = [
                     f"{it.id}: {it.sentence}" for it in problems if it.kind not in expected and it.id not in unheard
                 ]
-                left += [f"missing: {name} gives no answer" for name in problems.missing]
+                silent = [name for name in problems.missing if f"node_gone:{name}" not in unheard]
+                left += [f"missing: {name} gives no answer" for name in silent]
             except PASSING as error:
                 left = [f"unanswered: {error}"]
             if not left or self.world.now > ends_at:
