@@ -22,6 +22,7 @@ _NODES_MAX: Final = 7
 _GROWTH_MAX: Final = 2
 _STATE_NODES: Final = {1: 2, 2: 1.5, 3: 13, 4: 1.5, 5: 1.5, 6: 0.2, 7: 0.3}  # with the weight of each
 _PROMOTION_S: Final = 10.0  # after which a new node votes
+_GOODBYE_S: Final = 1.0  # in which a goodbye arrives, or is lost
 _RETIRE_S: Final = 15.0
 _SLOW_TIMERS: Final[Mapping[str, Any]] = {"heartbeat_interval_s": 0.25, "election_timeout_s": 0.75}
 
@@ -228,6 +229,7 @@ class ShapeNemesis(Nemesis):
         if is_retired and any(it != name and int(it[1:]) <= self.cluster.shape.state_nodes for it in self._stores()):
             self.cluster.world.reach("cluster: a node was retired")
             self.cluster.nodes.remove(self.cluster[name])
+            await asyncio.sleep(_GOODBYE_S)
             self._witnesses[name] = [it for it in self.cluster.processes.values() if _saw_leave(it, name)]
         else:
             await self.revive(name)
@@ -258,10 +260,9 @@ class ShapeNemesis(Nemesis):
 
 
 def _saw_leave(process: Process, name: str) -> bool:
-    """A node that holds it as alive may still hear the goodbye, and counts."""
     if not process.is_alive or process.name == name or not isinstance(node := process.api, fdn.Node):
         return False
-    return any(it.name == name and it.status != "dead" for it in node.members())
+    return any(it.name == name and it.status == "left" for it in node.members())
 
 
 def _merged(tables: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
