@@ -25,13 +25,12 @@ from fdn.testing.nemesis import PlannedFault, draw_faults
 from fdn.testing.trials import repeatable
 from tools.sim.cluster import workloads
 from tools.sim.cluster.shapes import ShapeNemesis, SimCluster, draw_shape
-from tools.sim.cluster.world import PASSING, Process, Workload, World
+from tools.sim.cluster.world import FINISH_S, PASSING, Process, Workload, World
 
 __all__ = ("RARE", "WORKLOADS", "Played", "Recipe", "play")
 
 _FAULTS_S: Final = (6.0, 6.0, 12.0, 12.0, 12.0, 20.0, 35.0)
 _POLL_S: Final = 0.5
-_FINISH_S: Final = 180.0  # for the work that is left after the healing
 _JUDGE_S: Final = 600.0
 _PROBLEMS_S: Final = 150.0  # for the repair of copies, and for the problems that tell of the last minute
 _REMEMBERED_S: Final = 16 * 60.0  # the longest window of a problem is 15 minutes
@@ -197,7 +196,7 @@ class _Run:
             world.require(False, "liveness: the members do not see each other", error)
             return
         judge = cluster.start_client("judge", drives=False)
-        ends_at = world.now + _FINISH_S
+        ends_at = world.now + FINISH_S
         for workload in cluster.workloads:
             while (left := await workload.unfinished(judge)) and world.now < ends_at:
                 await nemesis.replace_damaged()

@@ -17,9 +17,10 @@ import fdn
 from fdn.testing.nemesis import Injected
 from tools.sim.history import History, Outcome
 
-__all__ = ("PASSING", "STOPS", "Answer", "Injected", "Process", "Workload", "World")
+__all__ = ("FINISH_S", "PASSING", "STOPS", "Answer", "Injected", "Process", "Workload", "World")
 
 _T = TypeVar("_T")
+FINISH_S: Final = 180.0  # for the work that is left after the healing, such as suspects that begin one at a time
 STOPS: Final = ("restart", "retire", "crash_stopping")
 # Any request may raise these errors while faults last.
 PASSING: Final = (fdn.DeadlineExceeded, fdn.Unreachable, fdn.NoQuorum, fdn.NotLeader, fdn.Overloaded)

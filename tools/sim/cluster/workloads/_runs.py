@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Final, Literal, TypeVar
 
 from fdn.testing.clock import STARTS_AT
-from tools.sim.cluster.world import Answer, Injected, Process, World
+from tools.sim.cluster.world import FINISH_S, Answer, Injected, Process, World
 from tools.sim.history import Outcome
 
 __all__ = (
@@ -201,13 +201,13 @@ async def insist(
     expected: tuple[type[Exception], ...] = (),
 ) -> Answer[_T]:
     """Repeat an idempotent request until it returns or raises an `expected` error. A healed cluster must answer."""
-    gives_up_at = math.inf
+    gives_up_at, patience_s = math.inf, FINISH_S if ".result" in what else _PATIENCE_S
     while True:
         answer = await world.ask(process, what, request(), expected)
         if answer.outcome is Outcome.OK or isinstance(answer.error, expected):
             return answer
         if not world.is_busy:
-            gives_up_at = min(gives_up_at, world.now + _PATIENCE_S)
+            gives_up_at = min(gives_up_at, world.now + patience_s)
         if world.now > gives_up_at:
             world.require(False, f"liveness: {what.split()[0]} fails in the healed cluster", f"{what}: {answer.error}")
             return answer
