@@ -301,7 +301,8 @@ class AlertLedger(msgspec.Struct):
 
         # In a circle of dependencies, the oldest alert is visited last and stays on top.
         for alert in sorted(self.alerts.values(), key=lambda it: (it.since, it.id), reverse=True):
-            for key in found[alert.id].causes if alert.id in found else ():
+            ended = [alert.under] * (alert.under not in found)  # a finding names no node that has recovered
+            for key in (*found[alert.id].causes, *ended) if alert.id in found else ():
                 if key in self.alerts and explains(self.alerts[key], alert) and root_of(key) != alert.id:
                     parents[alert.id] = key
                     break

@@ -42,6 +42,13 @@ def test_an_alert_that_outlasts_its_silence_or_its_cause_is_told_then():
     assert due(update(ledger, 270, below)) == ["firing a", "resolved a", "firing b"]
 
 
+def test_an_alert_that_stops_naming_its_recovered_cause_gets_time_to_recover_too():
+    ledger = firing(found("a"), found("b", causes=["node_gone:a"]))
+    for now in (110, 120):
+        assert due(update(ledger, now, found("b"))) == ["firing a"]
+    assert due(update(ledger, 135, found("b"))) == ["firing a", "firing b"]
+
+
 @pytest.mark.parametrize("state", ["silenced", "acknowledged", "over", "far from firing"])
 def test_a_cause_that_reaches_nobody_hides_no_new_outage(state):
     cause = found("a", hold_s=1800 * (state == "far from firing"))
