@@ -4,6 +4,8 @@ A frequent sender appends to the run directly, which is cheaper than going throu
 whole cast is a third of a microsecond.
 """
 
+import itertools
+from collections.abc import Iterator
 from typing import Any, Final
 
 __all__ = ("BODY_HEADER_BYTES", "CLOSED_RUN", "OpenRun")
@@ -40,6 +42,14 @@ class OpenRun:
         self.room = room
         self.bodies.append(body)
         return True
+
+    def fill(self, bodies: Iterator[bytes], longest: int) -> None:
+        """Take as many bodies as surely fit, if none has more than `longest` bytes."""
+        count = min(self.messages_max - len(self.bodies), (self.room - 1) // (longest + BODY_HEADER_BYTES))
+        if count > 0:
+            taken = [*itertools.islice(bodies, count)]
+            self.room -= sum(map(len, taken)) + len(taken) * BODY_HEADER_BYTES
+            self.bodies += taken
 
     def close(self) -> int:
         """Take no more. Returns the estimated bytes of what it holds."""

@@ -192,13 +192,18 @@ class Caller(PendingCalls):
         self, target: str, payloads: Iterable[Any], cast: Callable[[str, Any], Awaitable[None]]
     ) -> None:
         """Add payloads to the open run of `target`. A payload that does not fit takes the whole way, through `cast`."""
-        run = CLOSED_RUN
-        for payload in payloads:
+        run, longest = CLOSED_RUN, None
+        if type(payloads) in (list, tuple) and {*map(type, payloads := tuple(payloads))} == {bytes}:
+            longest = max(map(len, payloads))
+        rest = iter(payloads)
+        for payload in rest:
             if run.room and run is self._run and run.add(payload if type(payload) is bytes else encode(payload)):
                 continue
             await cast(target, payload)
             is_ours = self._run_route is self._routes.get(target) and get_scope() is None
             run = self._run if is_ours else CLOSED_RUN
+            if longest is not None:
+                run.fill(rest, longest)
 
     def _count_run(self) -> None:
         if self._run_route is not None and (joined := len(self._run.bodies) - self._run_counted):

@@ -89,3 +89,21 @@ async def test_cast_many_sends_what_a_loop_over_cast_sends(interceptors):
     assert len(expected) >= 3000
     assert got == [*expected, (1, "acme"), (2, "acme"), (3, None), (4, None)]
     assert all(it.targets.count("take") == 2 * len(payloads) + 5 for it in interceptors)
+
+
+@pytest.mark.parametrize("longest", [0, 100, 300_000])
+@virtual
+async def test_cast_many_keeps_the_order_of_a_list_of_bytes(longest):
+    payloads, got = [bytes(number % 50) + b"%d" % number for number in range(3000)], []
+    payloads.insert(1500, bytes(longest))
+
+    def take(value: bytes) -> None:
+        got.append(value)
+
+    async with World() as world:
+        (await world.start("n1")).serve("take", take)
+        sender = await world.start("n2")
+        await asyncio.sleep(2)
+        await sender.cast_many("take", payloads)
+        await asyncio.sleep(1)
+    assert got == payloads
