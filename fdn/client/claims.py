@@ -17,6 +17,7 @@ from fdn.values.durations import TTL_S_MAX, to_seconds
 __all__ = ("ClaimSteps",)
 
 _RENEWALS: Final = 3  # within a session's time
+_FRESH_SHARE: Final = 0.1  # of the pause between renewals, in which a lease needs none
 _LOOK_S: Final = 5.0  # of one question that waits; then it is asked again
 _PAUSE_S: Final = 0.1  # after an error that may pass
 
@@ -166,9 +167,10 @@ class ClaimSteps:
         while self._is_kept():
             sent_at = self._clock()
             try:
-                if not (yield from self._ask("fdn.session.renew", pause_s, session=self._session)):
-                    break
-                self._lease = self._lease.renewed(sent_at, self._clock())
+                if sent_at - self._lease.sent_at >= _FRESH_SHARE * pause_s:
+                    if not (yield from self._ask("fdn.session.renew", pause_s, session=self._session)):
+                        break
+                    self._lease = self._lease.renewed(sent_at, self._clock())
                 if not self.token:
                     yield from self._verbs.sleep(pause_s, self._got)
                 elif not self._is_kept() or (yield from self._wait("gone", pause_s)) is None:

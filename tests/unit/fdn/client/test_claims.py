@@ -47,8 +47,10 @@ def test_it_waits_renews_and_gives_back(world: World):
     steps = holding(world)
     assert (steps.token, steps.state) == (8, "safe")
     keeping = world.run(steps.keep())
-    answer(world, keeping, "fdn.session.renew", True)
+    keeping.go()  # a new lease needs no renewal
+    world.pass_time(3.0)
     answer(world, keeping, "fdn.line.wait", {"claim": 8, "token": 8, "value": b""})
+    answer(world, keeping, "fdn.session.renew", True)
     assert keeping.waits
     world.run(steps.leave(True, None))
     assert steps.state == "expired"
@@ -74,7 +76,6 @@ def test_what_was_taken_away_is_lost(world: World):
     steps = holding(world)
     keeping = world.run(steps.keep())
     noticing = world.run(steps.wait_lost(None))
-    answer(world, keeping, "fdn.session.renew", True)
     assert noticing.waits
     answer(world, keeping, "fdn.line.wait", None)
     assert not keeping.waits
