@@ -22,6 +22,8 @@ MODULES: Final = (
     *("fdn.node", "fdn.assembly", "fdn.kernel", "fdn.transports.zmq.transport", "fdn.calls.gateway"),
     *("fdn.events.gateway", "fdn.events.delivery.courier", "fdn.registry.announcer", "fdn.registry.balancing.service"),
     *("fdn.registry.resilience.service", "fdn.registry.system.introspection", "fdn.services.blackbox.part"),
+    *("fdn.registry.system.diagnostics", "fdn.registry.answers", "fdn.calls.client_services", "fdn.problems"),
+    "fdn.workers.site",
 )
 _DESCRIPTORS_MAX: Final = 8
 
@@ -30,6 +32,7 @@ def _fork_spares(sockets: list[socket.socket]) -> socket.socket:
     """Send each spare's process id on its socket. Only a spare returns, with its socket."""
     for name in MODULES:
         importlib.import_module(name)
+    importlib.import_module("fdn.settings").Settings()  # compiles the methods and checks of every section
     gc.freeze()  # a node's collector would write to the shared pages
     while sockets:
         own = sockets.pop()

@@ -6,7 +6,7 @@ import os
 import sys
 import time
 import zlib
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -148,7 +148,8 @@ class LoadedCode:
         return next((self._source(*each, self._started_at) for each in chosen), None)
 
     def _application(self, packages: Collection[str]) -> list[tuple[str, dict[str, Any]]]:
-        return [each for each in _modules() if each[0].partition(".")[0] in packages or _is_own(*each)]
+        modules = _modules(lambda name: str(name).partition(".")[0] != "fdn" or "fdn" in packages)
+        return [each for each in modules if each[0].partition(".")[0] in packages or _is_own(*each)]
 
     def _source(self, name: str, module: dict[str, Any], unchanged_since: float) -> ModuleSource | None:
         path, spec = module["__file__"], module.get("__spec__")
@@ -168,11 +169,14 @@ def module_name(name: str) -> str:
     return str(getattr(getattr(main, "__spec__", None), "name", stem))
 
 
-def _modules() -> list[tuple[str, dict[str, Any]]]:
-    """Return the name and the globals of each module with a source file, without waking a lazy module."""
+def _modules(is_wanted: Callable[[str], bool] = bool) -> list[tuple[str, dict[str, Any]]]:
+    """Return the name and the globals of each module with a source file, without waking a lazy module.
+
+    A look at a module costs a forked process a copy of its pages, so `is_wanted` judges the name first.
+    """
     found = {}
-    for name, module in sys.modules.copy().items():
-        if issubclass(type(module), type(sys)):
+    for name in filter(is_wanted, [*sys.modules]):
+        if issubclass(type(module := sys.modules.get(name)), type(sys)):
             names = object.__getattribute__(module, "__dict__")
             if type(path := names.get("__file__")) is str and path.endswith(".py") and names.get("__name__") == name:
                 found[module_name(name)] = names
