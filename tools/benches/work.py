@@ -1,8 +1,8 @@
 """`bench work`: tasks, workflows and actors beside their peers, worker processes, and large backlogs.
 
-Each system syncs its work before it confirms it. `fdn` keeps three copies; `fdn_1` and each peer keep one. Celery and
-taskiq run on Redis, and DBOS on PostgreSQL. The workflow has three steps. The systems take turns, and each figure is
-the median of the rounds.
+Each system syncs its work before it confirms it. `fdn` keeps three copies, and `fdn_keys` also encrypts. `fdn_1` and
+each peer keep one. Celery and taskiq run on Redis, and DBOS on PostgreSQL. The workflow has three steps. The systems
+take turns, and each figure is the median of the rounds.
 """
 
 import asyncio
@@ -31,11 +31,12 @@ from tools.benches.peers.work_load import measure_async
 from tools.benches.work_app import Counter, add_one, three_steps
 from tools.progress import StepFailedError
 from tools.runs import NONE, SOME, RunParser, Targets, report
+from tools.soaks.everything.keyed import OPERATOR_KEY, KeyedCluster
 
 __all__ = ("run", "verdict")
 
 _ROOT: Final = Path(__file__).parents[2]
-_COPIES: Final = {"fdn": 3, "fdn_1": 1}
+_COPIES: Final = {"fdn": 3, "fdn_keys": 3, "fdn_1": 1}
 _ISOLATED: Final = ("taskiq", "restate")  # each runs with its server in a network namespace
 _PEERS: Final = (*_ISOLATED, "celery", "dbos")
 _SYSTEMS: Final = (*_COPIES, *_PEERS)
@@ -95,7 +96,7 @@ def run(arguments: Sequence[str]) -> int:
 
 def _system(name: str, python: Path | None, seconds: float) -> dict[str, Any]:
     if name in _COPIES:
-        return _fdn(_COPIES[name], seconds)
+        return _fdn(_COPIES[name], seconds, has_keys=name == "fdn_keys")
     assert python is not None
     program = environment.server_program(_ROOT, name)
     command = [str(python), "-m", f"tools.benches.peers.work_{name}"]
@@ -110,16 +111,18 @@ def _system(name: str, python: Path | None, seconds: float) -> dict[str, Any]:
     return {"version": version, "copies": 1, **json.loads(printed.splitlines()[-1])}
 
 
-def _fdn(copies: int, seconds: float) -> dict[str, Any]:
-    with ProcessCluster() as cluster:
-        app = "tools.benches.work_app:app"
+def _fdn(copies: int, seconds: float, *, has_keys: bool) -> dict[str, Any]:
+    with KeyedCluster() if has_keys else ProcessCluster() as cluster:
+        app, key_file = "tools.benches.work_app:app", str(cluster.folder / OPERATOR_KEY) * has_keys
+        if isinstance(cluster, KeyedCluster):
+            cluster.issue_keys([f"n{number}" for number in range(1, copies + 1)])
         nodes = [cluster(1, "--data-dir", f"n{number}.data", app=app)[0] for number in range(1, copies + 1)]
         with nodes[0].client() as client:
             client.kv.put("founded", "yes", timeout=60)
             eventually("each node votes", lambda: _voters(client) == copies, 60)
             client.submit(add_one, 0).result(timeout=60)
             eventually("each node has each partition", lambda: _copies(client) == copies, 60)
-        return {"copies": copies, **asyncio.run(_load(nodes[0].endpoint, cluster.name, seconds))}
+        return {"copies": copies, **asyncio.run(_load(nodes[0].endpoint, cluster.name, key_file, seconds))}
 
 
 def _voters(client: Any) -> int:
@@ -133,8 +136,8 @@ def _copies(client: Any) -> int:
     return min(len(row["holders"]) if row["storage"] == "disk" else 0 for row in rows)
 
 
-async def _load(endpoint: str, cluster: str, seconds: float) -> dict[str, Any]:
-    async with fdn.Client(endpoint, cluster=cluster, timeout=60) as client:
+async def _load(endpoint: str, cluster: str, key_file: str, seconds: float) -> dict[str, Any]:
+    async with fdn.Client(endpoint, cluster=cluster, timeout=60, key_file=key_file) as client:
 
         async def run(function: Callable[..., Any], value: int) -> object:
             return await (await client.submit(function, value)).result()

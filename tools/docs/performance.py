@@ -33,7 +33,13 @@ RESULTS: Final = Path("docs", "explanation", "results")
 _BLOCK: Final = re.compile(r"<!-- figures: ([a-z-]+) -->\n.*?<!-- end -->", re.DOTALL)
 _KIB: Final = 1024
 _MIB: Final = 1024 * _KIB
-_SYSTEMS: Final = {"fdn": "fdn, 3 copies", "fdn_1": "fdn, 1 copy", "taskiq": "taskiq on Redis", "restate": "Restate"}
+_SYSTEMS: Final = {
+    "fdn": "fdn, 3 copies",
+    "fdn_keys": "with keys",
+    "fdn_1": "fdn, 1 copy",
+    "taskiq": "taskiq on Redis",
+    "restate": "Restate",
+}
 _WORK: Final = {
     "tasks a second": ("loaded", "per_s"),
     "lone task, ms": ("lone", "p50_ms"),
