@@ -53,7 +53,7 @@ class Deaths:
         return is_swamped and claim.status is Status.SUSPECT and claim.reason.startswith(REFUSED)
 
     def recent(self, now: float) -> tuple[MemberClaim, ...]:
-        """Return the proven deaths that a new neighbour may have missed while it had no link to this node."""
+        """Return the proven deaths that a new neighbour, or a member with another list, may have missed."""
         since = now - _RECENT_INTERVALS * self._interval_s
         self._proven = {subject: it for subject, it in self._proven.items() if it[0] > since}
         return tuple(claim for _, claim in self._proven.values())

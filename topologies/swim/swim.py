@@ -515,8 +515,7 @@ class Swim:
         for peer in live:
             if peers is None or peer in peers:
                 self._prober.watch(peer, now)
-                if peers is not None and (missed := self._deaths.recent(now)):
-                    self._send(peer, Gossip(missed[-self._settings.push_pull_claims_max :]))
+                self._tell_proven_deaths(peer, now)
             else:
                 self._prober.leave_out(peer)
                 if self.is_patient(now):  # its answer would need two new connections, and a seed has hundreds to give
@@ -810,8 +809,13 @@ class Swim:
             return
         if peer in self.waiting:
             self._admission.on_ready(peer)
-        else:
-            self._out += self._exchange.answer(peer, now, reply=reply)
+        elif answer := self._exchange.answer(peer, now, reply=reply):
+            self._tell_proven_deaths(peer, now)  # in the list, a verdict only begins a suspicion
+            self._out += answer
+
+    def _tell_proven_deaths(self, peer: NodeId, now: float) -> None:
+        if self._neighbours is not None and (missed := self._deaths.recent(now)):
+            self._send(peer, Gossip(missed[-self._settings.push_pull_claims_max :]))
 
     def _send(self, peer: NodeId, message: Message) -> None:
         self._out.append(Send(peer, message))

@@ -222,6 +222,15 @@ def test_a_new_neighbour_hears_of_recent_deaths_that_a_refusal_has_proven(after_
     ][:told]
 
 
+def test_a_member_whose_list_differs_hears_of_proven_deaths_as_verdicts():
+    informed, behind = large_overlay(), large_overlay()
+    informed.handle(Received("n0", accused(Status.DEAD, "n10")), 100.0)
+    informed.handle(Received("n0", accused(Status.DEAD, "n12", reason="no answer")), 100.0)
+    for effect in informed.handle(Received("n1", Compare(b"other")), 100.5):
+        behind.handle(Received("n1", effect.message), 100.5)
+    assert [behind.held(it).status for it in ("n10", "n12")] == [Status.DEAD, Status.SUSPECT]
+
+
 def test_a_starved_member_dials_a_lost_neighbour_again_until_it_is_refused():
     swim = large_overlay()
     swim.handle(Starved(), 100.0)
