@@ -6,9 +6,9 @@ from fdn.errors import BadRequest, Conflict, Error, NoQuorum, NotLeader, Overloa
 __all__ = ("ended", "error_of", "stopped_meanwhile", "unknown")
 
 
-def ended() -> Error:
+def ended(kind: type[Error] = Error) -> Error:
     """This node takes no part any more."""
-    return Error("this node's part in consensus has ended", hint="see the node's log, then restart the node")
+    return kind("this node's part in consensus has ended", hint="see the node's log, then restart the node")
 
 
 def stopped_meanwhile() -> Error:
