@@ -191,7 +191,8 @@ class Nemesis:
             if name in self._nodes() and self.cluster.is_up(name):
                 return  # the test has started it
             try:
-                await self.cluster.start(name, **self.restart_settings(name) | settings)
+                again = self.restart_settings(name)  # the first seeds may retire while the start fails
+                await self.cluster.start(name, **settings | again if attempt else again | settings)
             except Error as error:
                 if name == self._flipped and isinstance(error, ConfigError | Corrupt):
                     self._flipped = ""
