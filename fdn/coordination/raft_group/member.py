@@ -62,6 +62,7 @@ from fdn.coordination.requests.voter_probes import VoterProbes
 from fdn.errors import BadRequest, Error, NotLeader, VersionMismatch, to_wire
 from fdn.keys.rules import beginning
 from fdn.messages.reporting import FailureLog
+from fdn.runtime.control.control_links import UNDELIVERED
 from fdn.runtime.diagnostics.facts import LeaderChanged
 from fdn.runtime.loops.plane_thread import PlaneLoop
 from fdn.runtime.loops.storage_thread import StorageThread
@@ -337,6 +338,9 @@ class ConsensusMember:
 
     def on_lost(self, node: str, detail: str) -> None:
         """The connection to a member ended, or it is held dead."""
+        if detail == UNDELIVERED:  # Raft and the commands have timers of their own
+            self.requester.ask_again(node)
+            return
         if self.group is not None and self._rollback is not None:
             if node in self.group.configuration.members:
                 self._rollback.share()

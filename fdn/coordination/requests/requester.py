@@ -333,6 +333,10 @@ class Requester:
         if node == self.addressee:
             self.addressee = ""
             self._take_over()
+        self.ask_again(node)
+
+    def ask_again(self, node: str) -> None:
+        """Repeat the questions that were sent to a node. A lost watch would otherwise wait for its deadline."""
         for asked in self._asked.values():
             if asked.sent_to == node:
                 asked.sent_to = ""

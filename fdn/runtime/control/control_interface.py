@@ -60,7 +60,7 @@ class ControlLayer(Protocol):
         """A member has sent a core message that this plane does not know. False: nor does the layer."""
 
     def on_lost(self, node: str, detail: str) -> None:
-        """An open connection to a member ended, or the member is held dead."""
+        """An open connection to a member ended, the member is held dead, or messages to it stayed `UNDELIVERED`."""
 
     def on_view(self, view: View) -> None:
         """The cluster looks like this now."""

@@ -31,7 +31,15 @@ from fdn.transports.transport import (
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.handshake import Hello, Identity, Refused, RefusedCode, Welcome
 
-__all__ = ("CONTROL_CHANNELS", "DIRECT_FEATURE", "DIRECT_LANE", "NEWCOMER_FEATURE", "ControlLinks", "LinksOwner")
+__all__ = (
+    "CONTROL_CHANNELS",
+    "DIRECT_FEATURE",
+    "DIRECT_LANE",
+    "NEWCOMER_FEATURE",
+    "UNDELIVERED",
+    "ControlLinks",
+    "LinksOwner",
+)
 
 CONTROL_CHANNELS = (Channel.COORDINATION, Channel.GOSSIP)
 DIRECT_FEATURE = "direct"  # a member's user loop may dial `coordination` too, and is answered on that connection
@@ -41,6 +49,7 @@ NEWCOMER_FEATURE = "newcomer"  # in HELLO: the node has no member list yet, and 
 _CORE = int(Kind.CORE)
 _ASIDES_MAX = 64
 _SILENT_MAX = 1024  # silent addresses for which the reason is remembered
+UNDELIVERED = "the dial got no answer"
 _PASSING_MAX = 1024  # links to members that are no neighbours, for a request or a probe
 _PASSING_S = 2.5  # without a message, after which such a link is closed
 
@@ -70,7 +79,7 @@ class LinksOwner(Protocol):
         """Our link to `node` was lost, or could not be made."""
 
     def on_link_lost(self, node: str, why: str) -> None:
-        """Our link to `node`, which was open, was lost."""
+        """Our link to `node`, which was open, was lost. Or the messages that waited for it stayed `UNDELIVERED`."""
 
     def on_links_changed(self) -> None:
         """A link opened or was lost, so the set of reachable members may have changed."""
@@ -523,6 +532,8 @@ class ControlLinks:
             self._publish(LinkDown(self._loop.time(), link.peer, link.channel.value, link.endpoint, reason, dropped))
             self._owner.on_links_changed()
             self._owner.on_link_lost(link.peer, reason)
+        elif dropped and link.channel is Channel.COORDINATION and event.kind is EventKind.UNREACHABLE:
+            self._owner.on_link_lost(link.peer, UNDELIVERED)
         if link.kept:
             if event.kind is EventKind.REFUSED and len(self._wanted) >= LARGE_MEMBERS:
                 link.redial_late()  # every member of a large mesh dials this address, and one refusal is proof enough
