@@ -68,8 +68,8 @@ from fdn.consensus.raft.messages import (
 from fdn.consensus.storage import Opened, StorageError
 from fdn.coordination.locks.claim_ages import ClaimAges
 from fdn.coordination.raft_group.storage_driver import GroupStorage, StorageDriver, state_of
-from fdn.coordination.requests.errors import ended, error_of, unknown
-from fdn.errors import DeadlineExceeded, Error, NoQuorum, NotLeader, Unreachable
+from fdn.coordination.requests.errors import closed, error_of, unknown
+from fdn.errors import DeadlineExceeded, Error, NoQuorum, NotLeader
 
 __all__ = ("Group", "GroupStorage", "state_of")
 
@@ -178,7 +178,7 @@ class Group:
             self._tell(request, unknown("this node stopped"))
         for known in self._elections:
             if not known.done():
-                known.set_exception(ended(Unreachable))
+                known.set_exception(closed())
 
     # -- what others tell
 
@@ -302,7 +302,7 @@ class Group:
             NoQuorum: No leader was elected in time.
         """
         if self._closed:
-            raise ended(Unreachable)
+            raise closed()
         if self._raft.leader is not None:
             return self._raft.leader
         known = self._loop.create_future()
@@ -420,7 +420,7 @@ class Group:
 
     def _ask(self, done: Callable[[Any], None]) -> int:
         if self._closed:
-            raise ended(Unreachable)
+            raise closed()
         self._requests += 1
         self._waiting[self._requests] = done
         return self._requests

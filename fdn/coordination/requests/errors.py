@@ -1,14 +1,19 @@
 """Converts the outcome of a Raft request into the error for its caller."""
 
 from fdn.consensus.raft import Refusal, RequestOutcome, RequestResult
-from fdn.errors import BadRequest, Conflict, Error, NoQuorum, NotLeader, Overloaded
+from fdn.errors import BadRequest, Conflict, Error, NoQuorum, NotLeader, Overloaded, Unreachable
 
-__all__ = ("ended", "error_of", "stopped_meanwhile", "unknown")
+__all__ = ("closed", "ended", "error_of", "stopped_meanwhile", "unknown")
 
 
-def ended(kind: type[Error] = Error) -> Error:
+def closed() -> Error:
+    """Return the error for a request that reaches this node during its stop."""
+    return Unreachable("this node stops, and its part in consensus has ended", hint="ask another node")
+
+
+def ended() -> Error:
     """This node takes no part any more."""
-    return kind("this node's part in consensus has ended", hint="see the node's log, then restart the node")
+    return Error("this node's part in consensus has ended", hint="see the node's log, then restart the node")
 
 
 def stopped_meanwhile() -> Error:
