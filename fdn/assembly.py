@@ -631,6 +631,8 @@ class Assembly:
         if view.offers.get(self.id) != self._announcer.encoded:  # ours are known here before the control plane has them
             view = msgspec.structs.replace(view, offers={**view.offers, self.id: self._announcer.encoded})
         self._view = view
+        if self._identity is not None and (me := view.members.get(self.id)) is not None:
+            self._identity.catch_up(me.incarnation[0])
         self._balancing.on_view(view)
         self._on_instances(self._directory.on_view(view))
         self._resilience.on_view(view)

@@ -121,6 +121,13 @@ class NodeIdentity:
             with contextlib.suppress(OSError):  # the members still refuse such a copy
                 self.keep()
 
+    def catch_up(self, generation: int) -> None:
+        """Store the generation that the members know, if this directory is an older copy. The next boot exceeds it."""
+        if generation > self.generation:
+            self.generation = generation
+            with contextlib.suppress(OSError):  # the next boot asks the members again
+                self.keep()
+
     def keep(self) -> None:
         """Write it to the data directory, if there is one.
 

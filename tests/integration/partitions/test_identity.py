@@ -1,6 +1,7 @@
 """A node's id outlives its process. No process takes the answers, or the numbers, of another."""
 
 import asyncio
+import json
 import shutil
 
 import pytest
@@ -15,6 +16,11 @@ seen = []
 @app.task
 async def double(number: int) -> int:
     return 2 * number
+
+
+@app.task
+async def linger() -> None:
+    await asyncio.sleep(10)
 
 
 @app.child("tail")
@@ -78,3 +84,31 @@ async def test_a_worker_with_an_older_copy_of_its_directory_works_on(lost_boots,
         await node.publish("orders.new", 7)
         await cluster.advance(8)
         assert seen == ["child", 7]
+
+
+@pytest.mark.parametrize("is_remembered", [False, True])
+@virtual
+async def test_a_task_runs_again_whose_holder_returns_with_an_older_generation(is_remembered, tmp_path):
+    async with Cluster(1, expect=1) as cluster:
+        leader, folder = cluster[0].name, tmp_path / "worker"
+        await cluster.start("worker", app, stateless=True, data_dir=str(folder))
+        shutil.copytree(folder, tmp_path / "copy")
+        for _ in range(4):
+            cluster.kill("worker")
+            await cluster.start("worker")
+        await cluster.settle()
+        task = (await cluster[0].submit(linger)).id
+        await cluster.advance(1)
+        cluster.kill("worker")
+        shutil.rmtree(folder)
+        (tmp_path / "copy").rename(folder)
+        if is_remembered:
+            await cluster.start("worker")
+            await cluster.advance(1)
+            cluster.kill("worker")
+        cluster.kill(leader)
+        node = await cluster.start(leader)
+        await cluster.start("worker", join=[node.endpoint])
+        await cluster.advance(60)
+        assert (await node.tasks.get(task)).state == "succeeded"
+        assert json.loads((folder / "identity.json").read_text())["generation"] == (6 if is_remembered else 2)

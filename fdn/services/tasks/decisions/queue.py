@@ -191,7 +191,8 @@ class TaskQueue:
     def pull(self, node: str, pull: PullTasks, now: float) -> bool:
         """Open a node's pull in place of its former one. Return False for a pull that is out of date."""
         held = list(self.ledger.held_by.get(node, {}).values())
-        seen = [(record.generation, record.pull) for record in held]
+        # A stored generation may exceed the present one, if the node runs on an older copy of its directory.
+        seen = [(record.generation, record.pull) for record in held if record.generation == pull.generation]
         if (former := self.pullers.get(node)) is not None:
             seen.append((former.pull.generation, former.pull.number))
         if (pull.generation, pull.number) < max(seen, default=(0, 0)):
