@@ -335,9 +335,10 @@ class Workflows(Workload):
         world = self.world
         at = world.now - (world.wall() - (info.finished_at or 0))
         acting = [it for it in world.faults if it.began_at <= at <= (it.ended_at or math.inf)]
-        draining = {name for it in acting if it.kind in STOPS for name in it.names}
+        kinds = (*STOPS, "crash", "full_disk", "failing_disk")  # the operator restarts a node with a broken disk
+        absent = {name for it in acting if it.kind.startswith(kinds) for name in it.names}
         living = {it.name for it in world.processes if it.kind != "client" and at <= (it.ended_at or math.inf)}
-        if story.cancels < 2 or not (self._needs_workers or living <= draining):
+        if story.cancels < 2 or not (self._needs_workers or living <= absent):
             return False
         hits = [(name, it.ended_at or math.inf) for it in world.faults if it.began_at <= at for name in it.names]
         unharmed = (
