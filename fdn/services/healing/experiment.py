@@ -35,7 +35,8 @@ class Unproven(Exception):
 class CallGauge(NamedTuple):
     """The calls of a service that `nodes` have handled (`in`) or made (`out`).
 
-    A call is bad if it exceeds `slow_s`. Without that limit, a call is bad if it fails.
+    A call is bad if it exceeds `slow_s`. A quick failure then does not count. Without that limit, a call is bad if it
+    fails.
     """
 
     service: str
@@ -49,11 +50,9 @@ class CallGauge(NamedTuple):
         found = [(name, span[name]) for span in spans for name in self.nodes if name in nodes and name in span]
         totals = pooled(samples for _, samples in found)
         sides = [totals[key] for it in self.directions if (key := f"{it} {self.service}") in totals]
-        return ComparedCalls(
-            nodes=tuple(sorted({name for name, _ in found})),
-            calls=max((it.seconds.count for it in sides), default=0),
-            bad=max(((above(it.seconds, self.slow_s) if self.slow_s else it.errors) for it in sides), default=0),
-        )
+        bad = max(((above(it.seconds, self.slow_s) if self.slow_s else it.errors) for it in sides), default=0)
+        calls = max((it.seconds.count - it.errors * bool(self.slow_s) for it in sides), default=0)
+        return ComparedCalls(nodes=tuple(sorted({name for name, _ in found})), calls=max(bad, calls), bad=bad)
 
 
 class RemedyExperiment:

@@ -34,6 +34,7 @@ _DOUBLINGS_MAX: Final = 4
 _SPREAD_S: Final = 0.5  # until the callers know of an ejection
 _ROUNDS: Final = 2  # in which the bad calls must return and end again
 _DATING_S: Final = 3.0  # by which the start of a problem is uncertain
+_SLOW_SHARE: Final = 2 / 3  # of its window, when `service_slow` appears
 _MARGIN: Final = 1.4  # on the calls of a service, because load balancing learns to avoid a bad instance
 _ASKED_MAX: Final = 200  # paths or services
 _REGRESSIONS: Final = ("error_budget", "service_slow")
@@ -291,7 +292,9 @@ class RollbackRemedy(ComparingRemedy, _ConfigRemedy):
             await config.run(values_without(releases, numbers, marked), nodes, base=base, why=why, lease_s=lease_s)
 
         # Good calls under a release count for it, and so do errors that began before it.
-        gaps_s = sorted((abs(action.since - it.by.at), it.number) for it in suspects)
+        tries = [it for it in situation.taken(self.settings.blame_s) if it.service == action.service]
+        began_at = min(_onset(it) for it in (action, *tries) if it.remedy == self.KIND and it.outcome != "helped")
+        gaps_s = sorted((abs(began_at - it.by.at), it.number) for it in suspects)
         gaps_s.sort(key=lambda it: not values_without(releases, [it[1]], marked))  # a later release has replaced it
         rounds = {number: _ROUNDS + (gap_s > _DATING_S) for gap_s, number in gaps_s}
         action = await self._run(action, gauges, switch, rounds)
@@ -371,10 +374,17 @@ def _goes_on(problem: Problem, situation: Situation) -> bool:
 
 
 def _ejection_first(situation: Situation) -> str:
-    """Return an obstacle while an instance is newly worse than its siblings, which run the same releases."""
-    worse = situation.of_kind("instance_worse") if "eject" in situation.policy.enabled else ()
-    new = (it for it in worse if situation.now - it.since < 2 * _CONFIRM_S)
-    return next((f"{it.subject} was worse than siblings with the same releases" for it in new), "")
+    """Return an obstacle until `eject` has had its turn on an instance that is worse than its siblings."""
+    for it in situation.of_kind("instance_worse") if "eject" in situation.policy.enabled else ():
+        is_tried = situation.taken(situation.now - it.since, "eject", it.subject)
+        if not is_tried and situation.now - max(it.since, situation.settled_at) < 2 * _CONFIRM_S:
+            return f"{it.subject} was worse than siblings with the same releases"
+    return ""
+
+
+def _onset(action: HealingAction) -> float:
+    """Return when the bad calls began. A median rises only when the slow calls fill most of its window."""
+    return action.since - _SLOW_SHARE * action.numbers.get("window_s", 0.0) * ("usual_s" in action.numbers)
 
 
 def _slow_s(numbers: Mapping[str, float]) -> float:

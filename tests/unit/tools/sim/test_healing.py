@@ -23,6 +23,18 @@ def test_a_slow_instance_is_healed_and_its_seed_replays(slow_instance):
 
 
 @pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(30061, id="an outage fails the slow calls quickly"),
+        pytest.param(30137, id="a broken instance waits behind another experiment"),
+        pytest.param(30155, id="a harmless release comes just before the slowness shows"),
+    ],
+)
+def test_a_fault_is_healed_in_time_although(seed):
+    assert misses(summarize([play(seed)])) == []
+
+
+@pytest.mark.parametrize(
     "change",
     [
         {"lasting_wrong_actions": 1},
