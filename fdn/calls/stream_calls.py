@@ -160,6 +160,7 @@ class OpenCall:
             first.set_result(None)
         else:
             first.set_exception(error)
+            first.exception()  # the stream raises it, and the watcher may have lost interest
 
     def late(self, timeout_s: float) -> DeadlineExceeded:
         """Close the call because nothing came, and return the error to raise."""
