@@ -15,6 +15,7 @@ pytestmark = pytest.mark.slow
 HERE = Path(__file__).parent
 SECOND = HERE / "2b81f31b"
 THIRD = HERE / "453d22a0"
+FOURTH = HERE / "7d94a01a"
 
 
 def assert_passes(*script):
@@ -46,7 +47,13 @@ def test_stored_work_and_backups_open_whole_and_go_on(part):
     assert_passes(THIRD / "open_stored.py", part)
 
 
-@pytest.mark.parametrize("kit", [HERE, SECOND, THIRD], ids=["30fc6cd", "2b81f31b", "453d22a0"])
+@pytest.mark.long(keep_one_in=4)
+@pytest.mark.parametrize("part", ["killed", "stopped", "backup", "histories", "outbox", "settings"])
+def test_workflows_in_mid_run_histories_and_the_outbox_open_whole(part):
+    assert_passes(FOURTH / "open_stored.py", part)
+
+
+@pytest.mark.parametrize("kit", [HERE, SECOND, THIRD, FOURTH], ids=["30fc6cd", "2b81f31b", "453d22a0", "7d94a01a"])
 def test_released_program_runs(kit):
     assert_passes(kit / "api_program.py")
 
@@ -68,3 +75,8 @@ def test_no_name_request_route_or_metric_of_453d22a0_changed(tmp_path):
         assert len(lines) == 3880
     (tmp_path / "api.txt").write_text("\n".join(lines))
     assert_passes(THIRD / "make_api.py", "--compare", tmp_path / "api.txt")
+
+
+def test_no_name_request_route_or_problem_of_7d94a01a_changed():
+    assert len((FOURTH / "api.txt").read_text().splitlines()) == 710
+    assert_passes(FOURTH / "make_api.py", "--compare", FOURTH / "api.txt")
