@@ -17,6 +17,7 @@ from fdn.errors import (
     NotLeader,
     Overloaded,
     Unreachable,
+    may_have_run,
 )
 from fdn.port import Port, Request
 from fdn.services.tasks.face.submission import new_task_id
@@ -78,9 +79,21 @@ class TaskSender:
             request.order = new_task_id() if now >= self._has_old_node_until else ""
         ends_at = now + (timeout_s or self._port.timeout_s)
         self._port.declare_repeated(request.NAME)
-        for tries in itertools.count(1):
+        was_begun = False
+
+        async def ask_once() -> _A:
+            nonlocal was_begun
             try:
                 return await self._port.ask(request, timeout_s)
+            except Error as error:
+                if was_begun:
+                    may_have_run(error)
+                was_begun |= isinstance(error, DeadlineExceeded | Unreachable) and not error.retryable
+                raise
+
+        for tries in itertools.count(1):
+            try:
+                return await ask_once()
             except DeadlineExceeded:
                 if (timeout_s := ends_at - self._port.steady()) < _REPEAT_S_MIN:
                     raise

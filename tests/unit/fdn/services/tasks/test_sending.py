@@ -1,0 +1,31 @@
+"""A repeated request denies its effect only if no try may have had one."""
+
+import types
+
+import pytest
+
+from fdn.errors import DeadlineExceeded, Unreachable, may_have_run
+from fdn.services.tasks.face.sending import TaskSender
+from fdn.services.tasks.requests import DeleteSchedule
+from fdn.testing import virtual
+
+
+@pytest.mark.parametrize(
+    ("first", "is_retryable"),
+    [(Unreachable("not sent"), True), (may_have_run(Unreachable("lost")), False), (DeadlineExceeded("late"), False)],
+    ids=str,
+)
+@virtual
+async def test_the_last_error_tells_of_the_earlier_tries(first, is_retryable):
+    errors = [first]
+
+    async def ask(request, timeout_s):
+        raise errors.pop() if errors else Unreachable("no node answers")
+
+    async def sleep(seconds):
+        pass
+
+    port = types.SimpleNamespace(ask=ask, sleep=sleep, steady=float, timeout_s=10.0, declare_repeated=str)
+    with pytest.raises(Unreachable) as raised:
+        await TaskSender(port).ask(DeleteSchedule("work", "daily"))
+    assert raised.value.retryable == is_retryable
