@@ -25,7 +25,7 @@ from fdn.calls.caller import Caller
 from fdn.calls.frame_router import FrameRouter, by_channel
 from fdn.calls.retry import Retry
 from fdn.calls.stream_calls import StreamCaller
-from fdn.errors import Error
+from fdn.errors import Error, Unreachable
 from fdn.events.delivery.frames import HANDLED
 from fdn.handlers.dispatch import Dispatcher
 from fdn.messages.interceptors import Interceptor, sees_messages
@@ -60,6 +60,7 @@ from fdn.runtime.membership.identity import NodeIdentity
 from fdn.runtime.membership.machine_load import is_overloaded
 from fdn.runtime.membership.view import EMPTY_VIEW, View
 from fdn.runtime.parts.part_host import PartHost
+from fdn.scopes.context import get_scope
 from fdn.settings import Settings
 from fdn.settings.journal import JournalSettings
 from fdn.transports.channel import Channel
@@ -682,6 +683,8 @@ class Assembly:
     def _misuse_error(self) -> Error:
         """What to raise in another thread than that of our loop: sockets must not be touched from two."""
         self._guard.check()
+        if self._state == "stopping" and get_scope() is not None:  # a handler that is about to be cancelled
+            return Unreachable(f"this node is stopping{call_site()}", hint="call another node")
         if self._state != "running":
             return Error(
                 f"this node is {self._state}{call_site()}",
