@@ -6,6 +6,7 @@ sent leaves on its `links`. It learns of the cluster only from the control plane
 
 import asyncio
 import logging
+import math
 import random
 from collections.abc import Callable, Mapping
 from typing import Protocol
@@ -56,6 +57,9 @@ _OVERDREW_S = 1.0  # between two facts about a peer that sends without credit
 _SENT = int(Kind.SENT)
 _AGED_S = 0.02  # on the way, beyond the shortest: until then nothing is looked at
 _ANSWER_S = 0.005  # an answer takes so long, too
+_TRANSIT_SHARE = 1 / 32  # of a message's transit, as a margin: a long wait is measured less precisely
+_OVERLOAD_SHARE = 1 / 8  # the same margin after a late message: the answers of a busy node are slow too
+_OVERLOAD_S = 1.0
 DATA_FEATURES = (ATTACHMENTS, CHUNKS, ZLIB, SENT, RUNS, DRAINS, DETOURS, WIDE_STRIPES)  # optional in the protocol
 _credit_decoder = msgspec.msgpack.Decoder(tuple[int, int, int])
 _encode = msgspec.msgpack.Encoder().encode
@@ -161,18 +165,19 @@ class DataPlaneStats:
 class _Late:
     """Decides which messages are still useful after a long transit."""
 
-    __slots__ = ("_age_s", "_began", "_now")
+    __slots__ = ("_age_s", "_began", "_now", "_share")
 
-    def __init__(self, age_s: float, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, age_s: float, loop: asyncio.AbstractEventLoop, missed_at: float) -> None:
         self._age_s = age_s
         self._now = loop.time
         self._began = loop.time()
+        self._share = _OVERLOAD_SHARE if self._began - missed_at < _OVERLOAD_S else _TRANSIT_SHARE
 
     def judge(self, envelope: Envelope) -> bool:
         """Take the time that it was on its way from what it has left; True if that is too little to be answered in."""
         gone_s = self._age_s + self._now() - self._began  # those before it in the batch took their time, too
         left_s = envelope.deadline_ms / 1000 - gone_s
-        if left_s <= _ANSWER_S + gone_s / 32:  # a long wait is measured less precisely
+        if left_s <= _ANSWER_S + gone_s * self._share:
             return True
         envelope.deadline_ms = int(left_s * 1000) or 1
         return False
@@ -212,6 +217,7 @@ class DataPlane:
         self._listeners: dict[Channel, Listener] = {}
         self._unknown_kinds = self._malformed = self._handler_faults = self._overdrawn = 0
         self._expired = 0
+        self._missed_at = -math.inf
         self._leaving: dict[str, tuple[asyncio.TimerHandle, str]] = {}
         self._overdrawing: dict[Session, int] = {}  # messages that are not in a fact yet
         self._overdraft_max = settings.data.credit_bytes
@@ -378,10 +384,12 @@ class DataPlane:
         if envelopes and envelopes[0].kind == _SENT:
             session.transit.on_clock(envelopes[0].id / 1000, self._loop.time())
             envelopes = envelopes[1:]
-        late = _Late(session.transit.age_s, self._loop) if session.transit.age_s > _AGED_S else None
+        age_s = session.transit.age_s
+        late = _Late(age_s, self._loop, self._missed_at) if age_s > _AGED_S else None
         for envelope in envelopes:
             if late is not None and envelope.deadline_ms and late.judge(envelope):
                 self._expired += 1
+                self._missed_at = self._loop.time()
                 continue
             handler = handlers.get(envelope.kind)
             if handler is None:

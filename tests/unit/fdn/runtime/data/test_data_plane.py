@@ -429,4 +429,10 @@ async def test_what_was_so_long_on_its_way_that_nobody_waits_any_more_is_dropped
     calls(0.0, 100)
     await until(lambda: len(rig.handled) == 5)
     assert rig.handled[4][1].deadline_ms == 100, "the queue is gone"
+    await asyncio.sleep(1.0)
+    calls(0.8, 860, 100)
+    await until(lambda: len(rig.handled) == 6)
+    calls(0.8, 860, 950)
+    await until(lambda: len(rig.handled) == 7)
+    assert [it.id for _, it, _ in rig.handled[5:]] == [1, 2], "after a miss, a call needs more time for its answer"
     await rig.plane.close()
