@@ -333,8 +333,9 @@ class Records:
                 elif (own := self.published()) is not None:
                     self._out.append(RecordSend(peer, own))
             case PeerDown(peer):
-                self._peers.pop(peer, None)
-                self._choose_partners()
+                if peer in self._peers:  # the end of a full mesh reports every member
+                    del self._peers[peer]
+                    self._choose_partners()
             case PeerGone(peer):
                 self._on_peer_gone(peer)
             case Broadcasts(on):

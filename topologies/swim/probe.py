@@ -164,19 +164,18 @@ class Prober:
         self.forget(peer)
         self._patience_s.pop(peer, None)
 
-    def leave_out(self, peer: NodeId) -> None:
-        """Probe it no more in turn; a probe under way goes on. Idempotent."""
-        if peer not in self._watched:
+    def leave_out(self, *peers: NodeId) -> None:
+        """Probe them no more in turn; a probe under way goes on. Idempotent."""
+        if not (gone := {peer for peer in peers if peer in self._watched}):
             return
-        del self._watched[peer]
-        place = self._round.index(peer)
-        del self._round[place]
-        self._linked.pop(peer, None)
-        self._least_s.pop(peer, None)
-        if self._shared_at is not None:
-            del self._shared_at[peer]
-        if place < self._position:
-            self._position -= 1
+        self._position -= len(gone.intersection(self._round[: self._position]))
+        self._round = [peer for peer in self._round if peer not in gone]
+        for peer in gone:
+            del self._watched[peer]
+            self._linked.pop(peer, None)
+            self._least_s.pop(peer, None)
+            if self._shared_at is not None:
+                del self._shared_at[peer]
 
     def excuse(self, peer: NodeId) -> None:
         """Forget a probe, unless it has asked helpers or follows a lost link."""

@@ -512,14 +512,13 @@ class Swim:
         if peers is not None:
             changed = peers.symmetric_difference(self._prober.watched)
             live = [peer for peer in live if peer in changed]
+        self._prober.leave_out(*(peer for peer in live if peers is not None and peer not in peers))
         for peer in live:
             if peers is None or peer in peers:
                 self._prober.watch(peer, now)
                 self._tell_proven_deaths(peer, now)
-            else:
-                self._prober.leave_out(peer)
-                if self.is_patient(now):  # its answer would need two new connections, and a seed has hundreds to give
-                    self._prober.excuse(peer)
+            elif self.is_patient(now):  # its answer would need two new connections, and a seed has hundreds to give
+                self._prober.excuse(peer)
         if peers is not None:
             self._teller.news.follow(self._prober.watched)
 

@@ -160,6 +160,7 @@ class ControlPlane:
         self.next_view = self._views.next_view
         self._view = EMPTY_VIEW
         self._changed: dict[NodeId, None] | None = None  # the members that differ from that view; None: any
+        self._linked: set[str] | None = None  # the members with a link in that view, if no neighbour had one
         self._cut_off = CutOffNotices(lambda: self.links.send_clients(Envelope(Kind.CORE, "fdn.cut_off")))
         self._malformed = self._unknown_kinds = 0
         self._load_due_at = loop.time()
@@ -465,7 +466,6 @@ class ControlPlane:
     def on_links_changed(self) -> None:
         was_in_touch, self._is_in_touch = self._is_in_touch, any(map(self.links.leads_to, self._neighbours or ()))
         if not (was_in_touch and self._is_in_touch):  # with a linked neighbour, no other link shows in a view
-            self._changed = None
             self._views.request()
         self._tell_routes_soon()
 
@@ -791,6 +791,12 @@ class ControlPlane:
     def _make_view(self) -> View:
         assert self._swim is not None
         changed, self._changed = self._changed, dict.fromkeys(sorted(self._neighbours or ()))  # their round trips vary
+        is_alone = self._neighbours is not None and not any(map(self.links.leads_to, self._neighbours))
+        former, self._linked = self._linked, self.links.led_to() if is_alone else None
+        if self._neighbours is None or (former is None) != (self._linked is None):
+            changed = None
+        elif changed is not None and former is not None and self._linked is not None:
+            changed.update(dict.fromkeys(map(NodeId, sorted(former ^ self._linked))))
         self._view = make_view(
             self._swim.me,
             self._claims.values(),

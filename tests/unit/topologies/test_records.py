@@ -394,3 +394,12 @@ def test_with_few_links_only_every_sixth_round_may_dial_a_non_neighbour():
         node.handle(input, 0.0)
     partners = [node.handle(Tick(), node.next_deadline())[0].peer for _ in range(120)]
     assert {number % 6 for number, partner in enumerate(partners) if partner == C} == {5}
+
+
+def test_the_end_of_a_full_mesh_chooses_no_partners_for_members_without_a_link(monkeypatch):
+    node, choices = make(), []
+    node.handle(PeerUp(B), 0.0)
+    monkeypatch.setattr(Records, "_choose_partners", lambda self: choices.append(self))
+    for peer in (B, *map(str, range(100))):
+        node.handle(PeerDown(peer), 0.0)
+    assert len(choices) == 1
