@@ -245,7 +245,7 @@ async def test_a_data_directory_restored_from_an_old_copy_comes_back_at_another_
             await until(lambda: names_by_status(first)["n2"] == "dead")
         file.write_bytes(copy)
         again = await world.start("n2", bind="memory://d", data_dir=str(tmp_path))
-        assert again._identity.generation == 2  # type: ignore[union-attr]
+        assert again._identity.generation == 3, "it has stored the generation that the members know"
         for node in (first, again):
             await until(lambda node=node: len(node.reachable()) == 2)  # type: ignore[misc]
         assert len(first.members()) == 2
