@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import fdn
 from tools.sim.cluster.workloads._runs import Planned, Run, Runs, insist, may_be_cut_off, paced
-from tools.sim.cluster.world import STOPS, Process, Workload, World
+from tools.sim.cluster.world import RESTARTS, Process, Workload, World
 from tools.sim.history import Outcome
 
 __all__ = ("Workflows",)
@@ -335,8 +335,7 @@ class Workflows(Workload):
         world = self.world
         at = world.now - (world.wall() - (info.finished_at or 0))
         acting = [it for it in world.faults if it.began_at <= at <= (it.ended_at or math.inf)]
-        kinds = (*STOPS, "crash", "full_disk", "failing_disk")  # the operator restarts a node with a broken disk
-        absent = {name for it in acting if it.kind.startswith(kinds) for name in it.names}
+        absent = {name for it in acting if it.kind.startswith((*RESTARTS, "crash")) for name in it.names}
         living = {it.name for it in world.processes if it.kind != "client" and at <= (it.ended_at or math.inf)}
         if story.cancels < 2 or not (self._needs_workers or living <= absent):
             return False
