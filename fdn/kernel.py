@@ -144,7 +144,7 @@ class Kernel(msgspec.Struct, frozen=True, kw_only=True):
     def generation(self) -> int:
         """Return the boot generation that the members know, on the user's loop.
 
-        It exceeds `identity.generation` if the node runs on an older copy of its data directory.
+        On an older copy of the data directory, it exceeds the generation with which the node has started.
         """
         me = self.view().members.get(self.identity.node)
         return self.identity.generation if me is None else me.incarnation[0]

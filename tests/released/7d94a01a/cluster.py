@@ -46,7 +46,7 @@ def environment(home: Path) -> dict[str, str]:
 
 
 def run(folder: Path, *arguments: str, code: int = 0, given: str = "", **settings: str) -> str:
-    """What an fdn command prints."""
+    """Return the output of an fdn command."""
     done = subprocess.run(
         [*FDN, *arguments],
         cwd=folder,

@@ -1,4 +1,4 @@
-"""What of fdn others may rely on, a line for each thing: make_api.py --without OLDER_API_TXT... (once for each) > api.txt
+"""Lists the public interface of fdn, one thing a line: make_api.py --without OLDER_API_TXT... (once for each) > api.txt
 
 With `--compare api.txt` it prints the lines of that file that are true no more, and ends with 1 if there are any: names that
 are gone, parameters that changed their place, kind or default, commands and flags, settings and their defaults, numbers
@@ -180,7 +180,7 @@ def pages(docs: Path) -> Iterator[str]:
         )
 
 
-# What the docs of 7d94a01a name beyond 453d22a0. A line comes out only if the running node knows it.
+# The names that the docs of 7d94a01a add to those of 453d22a0. A line comes out only if the running node knows it.
 REQUESTS = {
     "task": "enqueue put ls counts pause forget update query",
     "actors": "show",
