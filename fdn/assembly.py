@@ -199,7 +199,7 @@ class Assembly:
 
         def make_control() -> ControlPlane:
             control = ControlPlane(
-                transport=self._make_transport(self._host.loop, control_limits(limits), keys),
+                transport=self._make_transport(self._host.loop, control_limits(limits, settings), keys),
                 settings=settings,
                 identity=identity,
                 greeter=Greeter(

@@ -283,6 +283,10 @@ class Records:
         """The record of a node that is not gone, or our own."""
         return self._held.get(owner)
 
+    def peers(self) -> list[NodeId]:
+        """Return the members that are up."""
+        return list(self._peers)
+
     def published(self) -> Message | None:
         """Our record, as it is broadcast; None before there is one."""
         own = self._replica.get(self._me.encode())
@@ -333,7 +337,7 @@ class Records:
                 elif (own := self.published()) is not None:
                     self._out.append(RecordSend(peer, own))
             case PeerDown(peer):
-                if peer in self._peers:  # the end of a full mesh reports every member
+                if peer in self._peers:
                     del self._peers[peer]
                     self._choose_partners()
             case PeerGone(peer):

@@ -105,7 +105,8 @@ class MemberVerbs(Assembly):
         """Return all remembered members, including dead and departed members, sorted by name."""
         view, (sorted_view, members) = self._view, self._sorted
         if view is not sorted_view:
-            members = TableTuple(sorted(view.members.values(), key=operator.attrgetter("name", "node")))
+            by_id = map(view.members.__getitem__, sorted(view.members))  # two sorts of strings beat one of pairs
+            members = TableTuple(sorted(by_id, key=operator.attrgetter("name")))
             self._sorted = view, members
         return members
 

@@ -2,14 +2,14 @@
 
 import asyncio
 import collections
-import contextlib
 import json
 import logging
-import resource
+import os
 import sys
 from typing import Any, Final
 
 import fdn
+from fdn.hosting.own_process import settle_process
 
 __all__ = ("TASK_NAMES", "Crowd", "app", "level", "square")
 
@@ -55,7 +55,7 @@ class _Changes(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         if status := getattr(record, "status", ""):
-            self.counts[status] += 1
+            self.counts[status] += getattr(record, "count", 1)
             if not self.happened.is_set():
                 self._loop.call_soon_threadsafe(self.happened.set)
 
@@ -63,8 +63,11 @@ class _Changes(logging.Handler):
 async def _serve(plan: dict[str, Any]) -> None:
     changes = _Changes()
     logging.getLogger("fdn").addHandler(changes)
+    settle_process()
     if len(plan["nodes"]) > 1:
         sys.setswitchinterval(_SWITCH_S)
+        if sys.platform == "linux":  # a thread that wakes would displace the one that holds the interpreter lock
+            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     nodes = [fdn.Node(*[app] * plan["features"], **settings) for settings in plan["nodes"]]
     await asyncio.gather(*(node.start() for node in nodes))
     known: list[tuple[fdn.Member, ...]] = [()] * len(nodes)
@@ -87,6 +90,4 @@ async def _serve(plan: dict[str, Any]) -> None:
 
 if __name__ == "__main__":
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s %(message)s")
-    with contextlib.suppress(ValueError, OSError):
-        resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     asyncio.run(_serve(json.loads(sys.argv[1])))

@@ -29,6 +29,8 @@ _STRAGGLER_S: Final = 1.0  # without a new joiner, once the load has fallen
 _UNREADY_S: Final = 5.0  # after an overloaded moment, while a joiner must redial: a second batch would wait far longer
 _STARVED_HOLD_S: Final = 120.0
 _READING_LOOK_S: Final = 0.5
+_READERS: Final = 20  # that get their preview at one look
+_READERS_OVERLOADED: Final = 4
 _CALM_LOOKS: Final = 3  # in a row that must find free processors
 _READING_S_MAX: Final = 150.0
 PREVIEW_S_MAX: Final = _READING_S_MAX + 30  # after which a joiner with a preview asks another member for its list
@@ -88,7 +90,7 @@ class Admission:
     Attributes:
         claims: The waiting joiners, the earliest first.
         starved_at: When this machine last lacked processors.
-        previewed: The joiners that have the claims of their batch.
+        previewed: The joiners that get the claims of their batch, a few at a time.
     """
 
     def __init__(self, settings: SwimSettings) -> None:
@@ -100,6 +102,7 @@ class Admission:
         self._ready: set[NodeId] = set()
         self._row = self._calm_looks = 0
         self.previewed: tuple[NodeId, ...] = ()
+        self._unserved: tuple[NodeId, ...] = ()
         self._look_at = self._read_by = math.inf
         self._first_at = self._last_at = self.starved_at = -math.inf
 
@@ -141,13 +144,16 @@ class Admission:
         self.claims.pop(peer, None)
         self._ready.discard(peer)
 
-    def preview(self, now: float) -> tuple[MemberClaim, ...]:
-        """Return the batch if it needs a preview now."""
-        if self.previewed or len(self.claims) <= HUGE_MEMBERS or self.starved_at <= self._first_at:
-            return ()
-        self.previewed, self._calm_looks = tuple(self.claims), 0
-        self._look_at, self._read_by = now + _READING_LOOK_S, now + _READING_S_MAX
-        return tuple(self.claims.values())
+    def preview(self, now: float, *, is_overloaded: bool) -> tuple[NodeId, ...]:
+        """Return the joiners whose turn it is to get the preview. If all read at once, their links would time out."""
+        if not self.previewed and len(self.claims) > HUGE_MEMBERS and self.starved_at > self._first_at:
+            self.previewed = self._unserved = tuple(self.claims)
+            self._read_by = now + _READING_S_MAX
+        count = _READERS_OVERLOADED if is_overloaded else _READERS
+        readers, self._unserved = self._unserved[:count], self._unserved[count:]
+        if readers:
+            self._calm_looks, self._look_at = 0, now + _READING_LOOK_S
+        return readers
 
     def is_reading(self, now: float, *, is_overloaded: bool) -> bool:
         """Look at the load, and return whether the joiners are still busy with their preview."""

@@ -142,9 +142,10 @@ class Admitted(msgspec.Struct, frozen=True):
 
 
 class Previewed(msgspec.Struct, frozen=True):
-    """These waiting joiners are sent each other's claims next. The driver sends them each other's records."""
+    """The `readers` are sent the claims of these waiting joiners next. The driver sends them the joiners' records."""
 
     joiners: tuple[NodeId, ...]
+    readers: tuple[NodeId, ...]
 
 
 Effect = Send | MemberChanged | Refuted | Admitted | Previewed

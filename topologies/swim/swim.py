@@ -508,10 +508,10 @@ class Swim:
             self._prober.share(False, now)
         self._strangers.on_neighbours(peers, now)
         self._teller.on_overlay(has_few_links=peers is not None)
-        live = self._membership.live()
-        if peers is not None:
-            changed = peers.symmetric_difference(self._prober.watched)
-            live = [peer for peer in live if peer in changed]
+        if peers is None:
+            live = self._membership.live()
+        else:
+            live = sorted(filter(self._is_live, peers.symmetric_difference(self._prober.watched)))
         self._prober.leave_out(*(peer for peer in live if peers is not None and peer not in peers))
         for peer in live:
             if peers is None or peer in peers:
@@ -555,14 +555,14 @@ class Swim:
 
     def _admit(self, now: float) -> None:
         admission, size = self._admission, self._settings.push_pull_claims_max
-        if claims := admission.preview(now):
+        is_overloaded = self._is_overloaded()
+        if readers := admission.preview(now, is_overloaded=is_overloaded):
+            claims = tuple(filter(None, map(admission.claims.get, admission.previewed)))
             parts = [Gossip(claims[at : at + size], is_told=True) for at in range(0, len(claims), size)]
-            self._out.append(Previewed(admission.previewed))
-            self._out += [Send(peer, part) for part in parts for peer in admission.previewed]
+            self._out.append(Previewed(admission.previewed, readers))
+            self._out += [Send(peer, part) for part in parts for peer in readers]
             return
-        if (has_preview := bool(admission.previewed)) and admission.is_reading(
-            now, is_overloaded=self._is_overloaded()
-        ):
+        if (has_preview := bool(admission.previewed)) and admission.is_reading(now, is_overloaded=is_overloaded):
             return
         batch, earlier, self._out = admission.take(now), self._out, []
         rest = self._exchange.push(*(it.subject for it in batch), now=now, reply=False) if has_preview else None

@@ -301,10 +301,6 @@ class ControlLinks:
         """Whether our link to that node is open, or still waits for its first turn."""
         return node in self._pacer or self.is_open(node, self._kept_channels(node)[0])
 
-    def led_to(self) -> set[str]:
-        """Return the nodes for which `leads_to` holds."""
-        return set(filter(self.leads_to, {*self._wanted, *(node for node, _ in self._links)}))
-
     def was_paced(self, node: str) -> bool:
         """Whether the links to that node were wanted while a crowd arrived, and have not been lost since."""
         return node in self._paced

@@ -5,6 +5,7 @@ one core's effects are another's inputs. It publishes immutable views of the clu
 """
 
 import asyncio
+import contextlib
 import functools
 import logging
 import math
@@ -70,6 +71,7 @@ _EVIDENCE = {
 _RECORDS_SLACK_S = 1.0  # for which an anti-entropy round waits for the timer of a probe
 _CHORES_WAIT_S = 2.0  # after a death on a starved machine, until anti-entropy and dials to the dead go on
 _ROUTES_PAUSE_S = 0.5
+_FIRST_NEIGHBOUR_S = 60.0  # for which the first view of a huge cluster waits for a link to a neighbour
 _READ_S_MAX = 0.1  # to read what arrived during a stall of this loop, before any peer is accused
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -140,8 +142,9 @@ class ControlPlane:
         self._neighbours: frozenset[NodeId] | None = None  # None: all members
         self._swim: swim.Swim | None = None
         self._claims: dict[NodeId, swim.MemberClaim] = {}  # what we believe of the others
-        self._reports = MemberReports(self._claims)
+        self._reports = MemberReports(self._claims, self._is_huge_and_starved)
         self._has_news = False
+        self._published = b""  # our record
         self._records: records.Records | None = None
         self._decoded = DecodedRecords(lambda node: None if self._records is None else self._records.get(node))
         self._driven: dict[str, Driven[Any]] = {}
@@ -155,15 +158,14 @@ class ControlPlane:
             identity.node, settings, self._claims, self._pump, self.links.dial, self.record_version, self._is_seed_slow
         )
         self.routes = RouteDriver(self._claims, self._pump, self.send_core, self._on_route_changed)
-        self.join, self.found, self.wait_settled = self._joiner.join, self._joiner.found, self._joiner.wait_settled
+        self.join, self.found = self._joiner.join, self._joiner.found
         self.seeds = self._joiner.seeds
         self.next_view = self._views.next_view
         self._view = EMPTY_VIEW
         self._changed: dict[NodeId, None] | None = None  # the members that differ from that view; None: any
-        self._linked: set[str] | None = None  # the members with a link in that view, if no neighbour had one
         self._cut_off = CutOffNotices(lambda: self.links.send_clients(Envelope(Kind.CORE, "fdn.cut_off")))
         self._malformed = self._unknown_kinds = 0
-        self._load_due_at = loop.time()
+        self._load_due_at = self._views_wait_until = loop.time()
         self._closed = self._is_in_touch = self._is_newcomer = self._was_overloaded = self._tells_routes = False
 
     # -- life cycle
@@ -205,6 +207,13 @@ class ControlPlane:
         self._own.offer(offers, draining=False)
         self._on_wake()
 
+    async def wait_settled(self, timeout_s: float) -> None:
+        """Wait for the members' records, up to `timeout_s`. In a huge cluster, also wait for the first neighbour."""
+        await self._joiner.wait_settled(timeout_s)
+        if self._lacks_first_neighbour():
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self.next_view(), self._views_wait_until - self._loop.time())
+
     def offer(self, offers: bytes, draining: bool) -> None:
         """Tell the cluster what this node serves from now on."""
         self._own.offer(offers, draining)
@@ -240,6 +249,9 @@ class ControlPlane:
 
     def _is_swamped(self) -> bool:
         return len(self._claims) > HUGE_MEMBERS and self.is_crowded()
+
+    def _is_huge_and_starved(self) -> bool:
+        return len(self._claims) > HUGE_MEMBERS and self.is_starved()
 
     def _saves_work(self) -> bool:
         return self.is_starved() or self._is_swamped()
@@ -279,6 +291,7 @@ class ControlPlane:
         self._closed = True
         self._own.close()
         self._views.release_facts()
+        self._reports.flush()
         self._pump.close()
         self._joiner.close()
         await self.requests.close()
@@ -466,6 +479,7 @@ class ControlPlane:
     def on_links_changed(self) -> None:
         was_in_touch, self._is_in_touch = self._is_in_touch, any(map(self.links.leads_to, self._neighbours or ()))
         if not (was_in_touch and self._is_in_touch):  # with a linked neighbour, no other link shows in a view
+            self._changed = None
             self._views.request()
         self._tell_routes_soon()
 
@@ -562,17 +576,26 @@ class ControlPlane:
         if self._joiner.is_newcomer != self._is_newcomer:
             self._is_newcomer = not self._is_newcomer
             self._greeter.set_feature(NEWCOMER_FEATURE, self._is_newcomer)
+            self._views_wait_until = self._loop.time() + _FIRST_NEIGHBOUR_S * (len(self._claims) > HUGE_MEMBERS)
         if self._swim is not None and self._swim.is_joining:
             self._end_joining()
         if self._has_news and self.advising is not None:
             self._has_news = False
-            self._reports.flush()
+            if not self._is_huge_and_starved():
+                self._reports.flush()
             self.advising.on_news()
-        if not (self._is_newcomer and len(self._claims) > HUGE_MEMBERS):  # each part of a preview would cost a view
+        has_preview = self._is_newcomer and len(self._claims) > HUGE_MEMBERS  # each of its parts would cost a view
+        if not (has_preview or self._lacks_first_neighbour()):
             self._views.publish_if_due(len(self._claims))
         self._joiner.check_settled()
 
+    def _lacks_first_neighbour(self) -> bool:
+        """Whether a view would show a huge cluster as unreachable, so that the next one would change every member."""
+        is_early = not self._is_in_touch and self._loop.time() < self._views_wait_until
+        return is_early and self.overlays is not None and self.overlays.shape is switching.Shape.HYPARVIEW
+
     def _publish_view(self) -> None:
+        self._reports.flush()
         if self.overlays is not None:
             self.overlays.grow(self._decoded.adapts)
         view = self._make_view()
@@ -602,8 +625,8 @@ class ControlPlane:
                     self._encoded = message, swim.encode(message)
                 is_joiner = peer not in self._claims or self._admitting.is_recent(peer, self._loop.time())
                 self.send_core(peer, SWIM, self._encoded[1], is_whole=is_joiner)
-            case swim.Previewed(joiners):
-                self._admitting.preview(joiners)
+            case swim.Previewed(joiners, readers):
+                self._admitting.preview(joiners, readers)
             case swim.Admitted():
                 self._on_admitted(effect)
             case swim.MemberChanged():
@@ -716,6 +739,9 @@ class ControlPlane:
                 self._changed.update(dict.fromkeys(moved))
             self._feed(SWIM, swim.Neighbours(self._neighbours))
             self._feed(RECORDS, records.Broadcasts(self._neighbours is not None))
+            if former is None:  # only the peers of the full mesh have anything to lose
+                assert self._records is not None
+                moved = self._records.peers()
             for node in self._claims if moved is None else filter(self._claims.__contains__, moved):
                 was, is_one = (peers is None or node in peers for peers in (former, self._neighbours))
                 if was and not is_one:
@@ -785,18 +811,14 @@ class ControlPlane:
 
     def _publish_record(self, record: NodeRecord) -> None:
         if self._records is not None:
-            self._feed(RECORDS, records.Publish(_encode(record)))
-            self._views.request()
+            self._feed(RECORDS, records.Publish(payload := _encode(record)))
+            if payload != self._published:
+                self._published = payload
+                self._views.request()
 
     def _make_view(self) -> View:
         assert self._swim is not None
         changed, self._changed = self._changed, dict.fromkeys(sorted(self._neighbours or ()))  # their round trips vary
-        is_alone = self._neighbours is not None and not any(map(self.links.leads_to, self._neighbours))
-        former, self._linked = self._linked, self.links.led_to() if is_alone else None
-        if self._neighbours is None or (former is None) != (self._linked is None):
-            changed = None
-        elif changed is not None and former is not None and self._linked is not None:
-            changed.update(dict.fromkeys(map(NodeId, sorted(former ^ self._linked))))
         self._view = make_view(
             self._swim.me,
             self._claims.values(),

@@ -33,6 +33,8 @@ _BUSY_S: Final = 0.05  # between two looks while any link is in use
 _IDLE_S: Final = 0.5
 _RESTING_S: Final = 2.0
 _RESTS_AFTER_S: Final = 10.0  # without a new or busy link
+_FEW_LINKS: Final = 32  # up to which each look visits the quiet links too
+_QUIET_LINK_S: Final = 0.005  # for each link, between two looks at all of many
 _LITTLE: Final = 32  # messages between two looks that make no link busy
 _LITTLE_BYTES: Final = 64 * 1024
 _MESSAGES_MIN: Final = 64  # what a link may always have under way, if the peer lets it
@@ -69,6 +71,7 @@ class _Flow:
         "before",
         "epoch",
         "held_back",
+        "looked_at",
         "mark",
         "message_bytes",
         "number",
@@ -85,7 +88,7 @@ class _Flow:
         self.epoch = link.epoch
         self.pace = SendPace(backlog_s)
         self.pace.on_sample(PaceSample(now, True, 0, False, 0, link.handshake_s or None, 0))
-        self.before = stats
+        self.before, self.looked_at = stats, now
         self.number = 0
         self.message_bytes = 1  # the mean of the last sample that had messages
         self.probed_at: float | None = None  # of the probe that is not answered
@@ -130,7 +133,8 @@ class Governor:
         self._publish = publish
         self._flows: dict[Link, _Flow] = {}
         self._tuners: dict[Link, Tuner] = {}  # by lane 0
-        self._looked_at = 0.0
+        self._busy: dict[Link, None] = {}  # lane 0 of the links in use
+        self._looks_at_all_at = 0.0
         self._is_closed = False
         self._rests_at = 0.0
         self._timer: asyncio.TimerHandle | None = None
@@ -140,9 +144,7 @@ class Governor:
         now = self._loop.time()
         was_resting, self._rests_at = now >= self._rests_at, now + _RESTS_AFTER_S
         if (self._timer is None or was_resting) and not self._is_closed:
-            if self._timer is None:
-                self._looked_at = now
-            else:
+            if self._timer is not None:
                 self._timer.cancel()
             self._timer = self._loop.call_later(_IDLE_S / 2, self._look)
 
@@ -257,11 +259,12 @@ class Governor:
 
     def _look(self) -> None:
         now = self._loop.time()
-        seconds, self._looked_at = max(1e-3, now - self._looked_at), now
-        busy = False
+        is_whole = len(self._flows) <= _FEW_LINKS or now >= self._looks_at_all_at
+        links = self._links() if is_whole else [it for first in self._busy for it in (first, *first.siblings)]
+        busy = self._busy = {}
         seen: set[Link] = set()
-        totals: dict[Link, tuple[int, bool, bool]] = {}  # by lane 0: bytes, held up, something waits
-        for link in self._links():
+        totals: dict[Link, TunerSample] = {}  # by lane 0
+        for link in links:
             connection = link.connection
             if connection is None:
                 continue
@@ -272,37 +275,38 @@ class Governor:
                 flow = self._flows[link] = _Flow(link, self._backlog_s, now, stats)
                 continue
             before, flow.before = flow.before, stats
+            seconds, flow.looked_at = max(1e-3, now - flow.looked_at), now
             messages = stats.messages_sent - before.messages_sent
             size = stats.bytes_sent - before.bytes_sent
             if messages > _LITTLE or size > _LITTLE_BYTES or stats.queued_messages:
                 flow.used_at = now
+            first = link.first or link
             if now - flow.used_at < _PAUSE_S:
-                busy = True
+                busy[first] = None
             was_congested = flow.pace.congested
             self._sample(link, flow, stats, before, messages, seconds)
             if flow.used_at == now:
                 self._probe(link, connection, flow, stats.queued_messages)
             self._apply(link, connection, flow)
             self._tell(link, flow, was_congested, now)
-            held_up = stats.hwm_hits > before.hwm_hits
-            first = link.first or link
-            sums = totals.get(first, (0, False, False))
-            totals[first] = (sums[0] + size, sums[1] or held_up, sums[2] or stats.queued_messages > 0)
-        for gone in self._flows.keys() - seen:
-            del self._flows[gone]
-        for gone in self._tuners.keys() - totals.keys():
-            del self._tuners[gone]
-        if self._acts:
-            for first, (size, held_up, waits) in totals.items():
-                self._tune(first, TunerSample(seconds, size, held_up, waits))
+            held_up, waits = stats.hwm_hits > before.hwm_hits, stats.queued_messages > 0
+            if (sums := totals.get(first)) is not None:
+                size, held_up, waits = size + sums.bytes, held_up or sums.held_up, waits or sums.busy
+            totals[first] = TunerSample(seconds, size, held_up, waits)
+        if is_whole:
+            self._looks_at_all_at = now + max(_IDLE_S, _QUIET_LINK_S * len(seen))
+            self._flows = {link: flow for link, flow in self._flows.items() if link in seen}
+            self._tuners = {first: tuner for first, tuner in self._tuners.items() if first in totals}
+        for first, sample in totals.items() if self._acts else ():
+            self._tune(first, sample)
         self._rests_at = now + _RESTS_AFTER_S if busy else self._rests_at
         pause_s = _BUSY_S if busy else _IDLE_S if now < self._rests_at else _RESTING_S
-        self._timer = self._loop.call_later(pause_s, self._look) if seen else None
+        self._timer = self._loop.call_later(pause_s, self._look) if self._flows else None
 
     def _sample(
         self, link: Link, flow: _Flow, stats: ConnectionStats, before: ConnectionStats, messages: int, seconds: float
     ) -> None:
-        now = self._looked_at
+        now = flow.looked_at
         if flow.rtt_s is None and flow.probed_at is not None and now - flow.probed_at > _LATE_S:
             flow.rtt_s = now - flow.probed_at  # at least so long
         window, window_bytes = link.credit

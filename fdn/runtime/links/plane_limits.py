@@ -3,6 +3,7 @@
 import dataclasses
 import math
 
+from fdn.runtime.links.link import CROWD_PATIENCE
 from fdn.settings import Settings
 from fdn.transports.limits import FRAME_SLACK_BYTES, Limits
 
@@ -31,6 +32,15 @@ def data_limits(settings: Settings) -> Limits:
     )
 
 
-def control_limits(limits: Limits) -> Limits:
-    """Derive the limits of the control plane, which has no credit and little traffic."""
-    return dataclasses.replace(limits, unread_bytes_max=limits.unread_bytes_max // 4)
+def control_limits(limits: Limits, settings: Settings) -> Limits:
+    """Derive the limits of the control plane, which has no credit and little traffic.
+
+    A link times its own dial, and waits longer in a crowd. The transport must not give up before it.
+    """
+    dial_s = CROWD_PATIENCE * settings.links.handshake_timeout_s
+    return dataclasses.replace(
+        limits,
+        unread_bytes_max=limits.unread_bytes_max // 4,
+        connect_timeout_s=max(dial_s, limits.connect_timeout_s),
+        handshake_timeout_s=max(dial_s, limits.handshake_timeout_s),
+    )

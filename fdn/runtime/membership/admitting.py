@@ -59,11 +59,11 @@ class Admitting:
         """Whether this member has just joined in one of this node's batches."""
         return node in self._recent and now - self._recent[node] < _RECENT_S
 
-    def preview(self, joiners: Sequence[NodeId]) -> None:
-        """Send waiting joiners each other's records."""
+    def preview(self, joiners: Sequence[NodeId], readers: Sequence[NodeId]) -> None:
+        """Send some waiting joiners the records of their batch."""
         entries = [self._waiting[node].entries[0] for node in joiners if node in self._waiting]
-        self._previewed = {entry.key for entry in entries}
-        self._send_records(joiners, records.in_messages(entries, _BODY_BYTES_MAX))
+        self._previewed = self._previewed or {entry.key for entry in entries}  # the first readers get the fewest
+        self._send_records(readers, records.in_messages(entries, _BODY_BYTES_MAX))
 
     def _send_records(self, joiners: Sequence[NodeId], messages: Sequence[Message]) -> None:
         for body in map(records.encode, messages):

@@ -71,14 +71,14 @@ def make_view(
         routes: Relays to those that are not talked to directly.
         former: The view before: members and offers that are as they were stay the same objects, so that a reader of
             both can see by identity what has changed.
-        changed: The claims of all members that may differ from `former`. None if any may differ.
+        changed: The claims of all members that may differ from `former`. It counts while a neighbour is linked.
     """
     members: dict[str, Member] = {}
     offers: dict[str, bytes] = {}
     parts: dict[str, Mapping[str, bytes]] = {}
     # Where links are few, that there is none says nothing of a member; that we have none at all says it of all.
     in_touch = neighbours is not None and any(map(is_linked, neighbours))
-    if changed is not None:
+    if in_touch and changed is not None:
         members, offers, parts, others = _copied(former.members), _copied(former.offers), dict(former.parts), changed
     for claim in (me, *others):
         node, is_me, is_live = claim.subject, claim is me, claim.status in _LIVE

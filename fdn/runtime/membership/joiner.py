@@ -21,6 +21,8 @@ __all__ = ("Joiner",)
 
 _log = logging.getLogger("fdn.runtime.control_plane")
 _SLOW_SEED_S_MAX = 300.0  # longer than a starved seed holds a batch
+_BACKOFF_S_MIN = 1.0
+_BACKOFF_S_MAX = 12.0
 
 
 class Joiner:
@@ -56,6 +58,7 @@ class Joiner:
         self._record_version = record_version
         self._settled: asyncio.Future[None] | None = None
         self._feed: Callable[[Any], None] = lambda message: None
+        self._backoff_s = 0.0
         self._joinings: list[Joining] = []
         self._told: set[NodeId] = set()  # live members that have sent their member list
         self._found: tuple[str, ...] | None = None if settings.discovery.looks else ()
@@ -71,8 +74,16 @@ class Joiner:
     def start(self, rng: random.Random) -> None:
         """Start the healer."""
         healer = Healer(self._node, (), Channel.COORDINATION.value, HealerSettings(), rng)
-        self.driven = self._pump.drive(healer, lambda dial: self._dial(dial.endpoint))
+        self.driven = self._pump.drive(healer, lambda dial: self._on_dial(dial.endpoint, rng))
         self._feed = self.driven.feed
+
+    def _on_dial(self, endpoint: str, rng: random.Random) -> None:
+        """Dial a slow seed ever more rarely. A crowd's dials take the processors that the seed needs to answer."""
+        self._dial(endpoint)
+        if self.is_newcomer and self._is_seed_slow():
+            longest_s = min(_BACKOFF_S_MAX, self._settings.join_timeout_s / 4)
+            self._backoff_s = min(max(_BACKOFF_S_MIN, 2 * self._backoff_s), longest_s)
+            self.driven.waits_until = self._loop.time() + self._backoff_s * rng.uniform(0.5, 1.5)
 
     def close(self) -> None:
         """Fail the attempts that are under way."""

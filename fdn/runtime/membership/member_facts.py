@@ -1,7 +1,7 @@
-"""Reports each change of a member's status as one log line and one fact. The arrivals of a crowd share one line."""
+"""Reports each change of a member's status as one log line and one fact. The changes of a crowd share lines."""
 
 import logging
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Final, assert_never
 
 from fdn.runtime.diagnostics import facts
@@ -20,12 +20,14 @@ class MemberReports:
 
     Args:
         claims: The control plane's live table of the other members.
+        is_swamped: Returns whether a line for each accusation costs too much. The accuser still logs its own.
     """
 
-    def __init__(self, claims: Mapping[NodeId, MemberClaim]) -> None:
+    def __init__(self, claims: Mapping[NodeId, MemberClaim], is_swamped: Callable[[], bool] = bool) -> None:
         self._claims = claims
+        self._is_swamped = is_swamped
         self._named: dict[str, tuple[NodeId, ...]] = {}
-        self._arrivals: list[str] = []
+        self._unlogged: dict[Status, list[MemberClaim]] = {}
 
     def facts_of(self, change: MemberChanged, me: MemberClaim) -> list[facts.Fact]:
         """Return the facts in a change that the table already shows. `flush` completes the log."""
@@ -40,20 +42,29 @@ class MemberReports:
             self._named[after.name] = (*self._named.get(after.name, ()), after.subject)
         if before is not None and before.status is after.status:
             return []
-        if before is None and after.status is Status.ALIVE and len(self._claims) > _LOGGED_MAX:
-            self._arrivals.append(after.name)
+        is_hearsay = after.status in (Status.SUSPECT, Status.DEAD) and after.by != me.subject
+        if (before is None and after.status is Status.ALIVE) or (is_hearsay and self._is_swamped()):
+            self._unlogged.setdefault(after.status, []).append(after)
         else:
+            if not self._is_swamped():
+                self.flush()
             _log_change(after)
         fact = _fact_of(before, after, change.at)
         is_contested = len(self._named[after.name]) > 1 or after.name == me.name
         return [*self._clashes(after, me, change.at), fact] if is_contested and after.status is Status.ALIVE else [fact]
 
     def flush(self) -> None:
-        """Log the members that a large cluster has gained since the last call."""
-        if self._arrivals:
-            names, self._arrivals = self._arrivals, []
-            more = f" and {len(names) - _NAMED_MAX} more" * (len(names) > _NAMED_MAX)
-            _log.info("new members: %s%s", ", ".join(names[:_NAMED_MAX]), more, extra={"status": Status.ALIVE.value})
+        """Log the changes that wait for their line."""
+        unlogged, self._unlogged = self._unlogged, {}
+        for status, claims in unlogged.items():
+            if len(self._claims) <= _LOGGED_MAX:
+                for claim in claims:
+                    _log_change(claim)
+                continue
+            names = ", ".join(claim.name for claim in claims[:_NAMED_MAX])
+            more = f" and {len(claims) - _NAMED_MAX} more" * (len(claims) > _NAMED_MAX)
+            kind = "new" if status is Status.ALIVE else status.value
+            _log.info("%s members: %s%s", kind, names, more, extra={"status": status.value, "count": len(claims)})
 
     def _clashes(self, claim: MemberClaim, me: MemberClaim, at: float) -> Iterator[facts.Fact]:
         for other in (me, *map(self._claims.__getitem__, self._named[claim.name])):

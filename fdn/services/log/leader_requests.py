@@ -24,6 +24,7 @@ __all__ = ("LeaderRequests",)
 
 _SILENT_S: Final = 1.0  # before the first repetition of an unanswered request
 _SILENT_S_MAX: Final = 8.0
+_STARVED_S: Final = 12.0  # longer than a renewal takes to confirm a standing request
 _REFUSED_S: Final = 0.005  # before the first repetition to a node that does not lead yet
 _REFUSED_S_MAX: Final = 1.0
 _SLOW_REQUEST_BYTES_PER_S: Final = 1024 * 1024
@@ -70,6 +71,9 @@ class LeaderRequests:
         late: Returns the error for a log that has not answered in time.
         renew: Sends a renewal to a node id.
         window_bytes: The size of one log's unanswered requests, above which further requests wait.
+
+    Attributes:
+        is_starved: Returns whether the machine lacks processors. Early repetitions would slow the leader further.
     """
 
     def __init__(
@@ -83,6 +87,7 @@ class LeaderRequests:
         renew: Callable[[str, LeaderRequest], None],
         window_bytes: float = math.inf,
     ) -> None:
+        self.is_starved: Callable[[], bool] = bool
         self._loop = loop
         self._leader_of = leader_of
         self._send = send
@@ -218,7 +223,7 @@ class LeaderRequests:
                 self._on_unanswered(entry.node, entry.log)
             self._send(entry.node, entry.message, entry.size)
             on_the_way_s = max(entry.size / _SLOW_REQUEST_BYTES_PER_S, window.admitted_bytes / _SLOW_WINDOW_BYTES_PER_S)
-            self._repeat_after(entry, entry.silent_s + on_the_way_s)
+            self._repeat_after(entry, (_STARVED_S if self.is_starved() else entry.silent_s) + on_the_way_s)
             entry.sends += 1
             entry.silent_s = min(2 * entry.silent_s, _SILENT_S_MAX)
 

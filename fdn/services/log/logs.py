@@ -117,6 +117,7 @@ class LogsPart(Part, Generic[Led]):
             self._late,
             self._send,
         )
+        self.watch.is_starved = self._requests.is_starved = kernel.control.is_starved
         self._standing = StandingRequests(self._loop)
         self._gossiped = 0  # the serial in this node's record
         self._boot = random_bits(53)
@@ -470,6 +471,7 @@ class LogsPart(Part, Generic[Led]):
         if (holder := self._holder) is None:
             return
         pace = holder.disk.pace
+        pace.has_many_readers = len(self.kernel.view().members) > _MANY
         if self._loop.time() >= pace.written_at + _SLOW_KEPT_S:
             pace.forget()
         if self._slow_timer is not None:

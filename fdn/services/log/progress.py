@@ -17,6 +17,7 @@ __all__ = ("DOUBT", "ProgressWatch")
 DOUBT: Final = "doubt"  # asks a copy to check the stream's leader
 _PING: Final = LeaderRequest("", 0, "ping", NIL)
 _TICK_S: Final = 0.5
+_STARVED_TICK_S: Final = 5.0
 _TELL_AFTER_S: Final = 1.0
 
 
@@ -27,6 +28,7 @@ class ProgressWatch:
         silent: The nodes that have answered no ping for `silent_after_s`.
         shunned: The silent nodes during whose silence another node has answered. A node whose own port is blocked
             hears no answer at all, and therefore deposes no leader.
+        is_starved: Returns whether the machine lacks processors. The ticks are then rarer.
     """
 
     def __init__(
@@ -44,6 +46,7 @@ class ProgressWatch:
         self._row_of = row_of
         self._send = send
         self._on_change = on_change
+        self.is_starved: Callable[[], bool] = bool
         self.silent: set[str] = set()
         self.shunned: set[str] = set()
         self._witnessed: set[str] = set()
@@ -91,7 +94,8 @@ class ProgressWatch:
             self._loop.call_soon(self._on_change)
 
     def _tick(self) -> None:
-        self._timer = self._loop.call_later(_TICK_S, self._tick) if self._waited_s else None
+        pause_s = _STARVED_TICK_S if self.is_starved() else _TICK_S
+        self._timer = self._loop.call_later(pause_s, self._tick) if self._waited_s else None
         for node, waited_s in list(self._waited_s.items()):
             self._waited_s[node] = waited_s + _TICK_S
             self._send(node, _PING)

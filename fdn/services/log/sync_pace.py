@@ -13,6 +13,7 @@ _FAR: Final = 4.0  # times as long
 _STREAK_WRITES_MIN: Final = 2
 _STREAK_S_MIN: Final = 4.0  # in which the other copies have written the same batches, and gossiped their times
 _PEAK_S: Final = 10.0  # for which the longest write stands
+_LONG_PEAK_S: Final = 120.0
 _PEAK_MAX: Final = 64
 _LOGS_MAX: Final = 16
 
@@ -24,11 +25,13 @@ class SyncPace:
         peak: The longest recent write took up to `2 ** peak` ms; 0 if it was short. The node gossips this one byte.
         slow_s: The latest write, while an unbroken row of slow writes has lasted long enough; otherwise 0.
         written_at: The end of the latest write.
+        has_many_readers: Whether the cluster is large. `peak` then falls rarely: each change reaches all.
     """
 
     def __init__(self, slow_after_s: float) -> None:
         self._slow_after_s = slow_after_s
         self.peak = 0
+        self.has_many_readers = False
         self.slow_s = self.written_at = 0.0
         self._peak_at = self._streak_s = 0.0
         self._streak = 0
@@ -39,7 +42,7 @@ class SyncPace:
         before = self.peak, bool(self.slow_s)
         self.written_at = now
         peak = math.ceil(math.log2(seconds * 1000)) if seconds >= self._slow_after_s / _FAR else 0
-        if peak >= self.peak or now > self._peak_at + _PEAK_S:
+        if peak >= self.peak or now > self._peak_at + (_LONG_PEAK_S if self.has_many_readers else _PEAK_S):
             self.peak, self._peak_at = peak, now
         if seconds >= self._slow_after_s:
             self._streak += 1

@@ -24,6 +24,8 @@ _log = logging.getLogger(__name__)
 _ROWS: Final = "fdn.partitions/>"
 _ASK_S: Final = 3.0
 _RETRY_S: Final = 0.25
+_CROWD_RETRY_S_MAX: Final = 8.0
+_MANY: Final = 32  # members
 _STEP_S: Final = 0.5  # between two looks at the leaders, while they are uneven
 _HOLD_S: Final = 1.0  # the longest pause of a partition's writes during a hand-over
 _POLL_S: Final = 0.01
@@ -43,27 +45,34 @@ class PartitionSteward:
         self._catalog = part.catalog
         self._loop = part.kernel.loop
         self._fit_since: dict[str, float] = {}
+        self._turn = asyncio.Lock()  # of the attempts to create
         self.obstacle = "consensus has not answered"
         self.changed = asyncio.Event()
 
     async def create(self, is_wanted: Callable[[], bool]) -> None:
         """Try to create the partitions, as long as they are missing and wanted."""
+        pause_s = _RETRY_S
         while not self._part.is_created and is_wanted():
             try:
                 try:
-                    await self.create_once()
+                    await self.create_once(may_delegate=True)
                 except Denied:
                     await self._delegate()
-                    await asyncio.sleep(_RETRY_S)
             except Error as error:
                 self.obstacle = str(error)
-                await asyncio.sleep(_RETRY_S)
+            if not self._part.is_created:
+                await asyncio.sleep(pause_s)
+                pause_s = min(2 * pause_s, _CROWD_RETRY_S_MAX) if self._is_crowd() else _RETRY_S
 
-    async def create_once(self) -> None:
+    async def create_once(self, *, may_delegate: bool = False) -> None:
         """Create the partitions, unless they exist."""
-        await self._catalog.read_all()
-        if not self._part.is_created:
-            await self._create()
+        async with self._turn:
+            if not self._part.is_created:
+                await self._catalog.read_all()
+            if self._part.is_created:
+                return
+            if not (may_delegate and self._is_crowd() and await self._delegate()):
+                await self._create()
 
     async def recover(self, may_empty: bool, is_meant: Callable[[StreamRow], bool] = lambda row: True) -> None:
         """Let the partitions without a majority go on with their running copies. `may_empty` renews those with none."""
@@ -91,18 +100,25 @@ class PartitionSteward:
             await asyncio.sleep(_STEP_S)
             self.changed.set()
 
-    async def _delegate(self) -> None:
-        """Let the leader of consensus create the partitions, because this node's key may not."""
+    def _is_crowd(self) -> bool:
+        """Whether so many workers may want the partitions that only one of them should ask the members."""
+        return len(self._part.kernel.view().members) > _MANY
+
+    async def _delegate(self) -> bool:
+        """Let the leader of consensus create the partitions. Returns False if no other member leads."""
         kernel = self._part.kernel
         for node, member in kernel.view().members.items():
-            if member.status == "alive" and member.standing and member.standing.role == "leader":
+            if member.status == "alive" and not member.me and member.standing and member.standing.role == "leader":
                 await kernel.host.run(kernel.control.ask(node, CreatePartitions.NAME, {}, 2 * _ASK_S))
+                return True
+        return False
 
     async def _create(self) -> None:
         part, copies = self._part, self._part.own_settings.copies
         if (allows := part.kernel.allows) is not None and not allows(part.kernel.identity.node, "write", _ROWS):
             raise Denied(f"this node may not write {_ROWS}")
-        asked = await part.ask_all(AwaitPartitions(self._catalog.serial), timeout_s=_ASK_S)
+        members = (lambda it: not it.is_stateless) if self._is_crowd() else None
+        asked = await part.ask_all(AwaitPartitions(self._catalog.serial), members=members, timeout_s=_ASK_S)
         stores = [copy for copy in asked.answers.values() if copy and isinstance(copy, str)]
         if part.has_disks() or not all(map(is_volatile, stores)):
             stores = [copy for copy in stores if not is_volatile(copy)]

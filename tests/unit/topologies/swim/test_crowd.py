@@ -93,14 +93,16 @@ def test_a_huge_batch_on_a_starved_machine_reads_its_preview_in_silence():
         load[0] = now < 40
         for effect in seed.handle(Tick(), now):
             if isinstance(effect, Previewed | Admitted):
-                steps.append(type(effect))
+                steps.append(effect)
             elif isinstance(effect, Send) and effect.peer == "n200":
                 joiner.handle(Received("seed", effect.message), now)
                 joined_at = now if isinstance(effect.message, PushPull) else joined_at
         if joined_at:
             break
         asked |= {it.peer for it in joiner.handle(Tick(), now) if isinstance(it, Send)}
-    assert (steps, joined_at) == ([Previewed, Admitted], 41.0)
+    assert [type(it) for it in steps] == [Previewed] * (len(steps) - 1) + [Admitted]
+    assert [peer for it in steps[:-1] for peer in it.readers] == [*steps[-1].joiners]
+    assert (max(len(it.readers) for it in steps[:-1]), joined_at) == (4, 41.0)
     assert asked <= {"seed"}
     assert joiner.members().keys() == seed.members().keys()
 

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 import fdn
-from fdn.runtime.data.governor import PROBE, FlowStats
+from fdn.runtime.data.governor import PROBE, FlowStats, Governor
 from fdn.runtime.data.send_options import SendOptions
 from fdn.runtime.diagnostics.facts import Fact, LinkCongested, LinkRelieved, PeerOverdrew
 from fdn.transports.channel import Channel
@@ -299,3 +299,22 @@ async def test_a_window_of_few_large_messages_is_no_backlog():
         for _ in range(800):
             await sender.cast("put", bytes(300_000))
         assert flow(sender).share == 1.0
+
+
+@virtual
+async def test_a_busy_link_does_not_make_the_governor_visit_many_quiet_ones(monkeypatch):
+    monkeypatch.setattr("fdn.runtime.data.governor._FEW_LINKS", 2)
+    async with World() as world:
+        await world.start("n1", app(Work()))
+        quiet = [await world.start(f"q{number}", fdn.App()) for number in range(3)]
+        sender = await world.start("n2")
+        await world.settle()
+        links = [sender._data.links.link(node.id, Channel.DATA) for node in quiet]
+        for link in links:
+            link.open()
+        visited, sample = [], Governor._sample
+        monkeypatch.setattr(Governor, "_sample", lambda self, it, *rest: visited.append(it) or sample(self, it, *rest))
+        await load(sender, 5, 0.01)
+        busy = sender._data.links.link(world.nodes[0].id, Channel.DATA)
+        assert sender._data._governor.flow(busy).congested
+        assert 0 < max(map(visited.count, links)) < visited.count(busy) / 5

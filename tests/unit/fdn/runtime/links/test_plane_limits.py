@@ -8,4 +8,4 @@ from fdn.settings import DataSettings, Settings
 def test_a_frame_holds_a_chunk_and_a_protocol_message_at_any_body_limit(body_bytes_max):
     limits = data_limits(Settings(data=DataSettings(body_bytes_max=body_bytes_max)))
     assert limits.transfer_bytes_max == body_bytes_max
-    assert control_limits(limits).frame_bytes_max > max(65536, limits.chunk_bytes)
+    assert control_limits(limits, Settings()).frame_bytes_max > max(65536, limits.chunk_bytes)

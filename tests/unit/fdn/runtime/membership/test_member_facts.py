@@ -45,3 +45,21 @@ def test_a_name_belongs_to_one_living_node():
     reports, me = MemberReports({it.subject: it for it in others}), claim(Status.ALIVE, NodeId("me-1"), "me")
     found = [fact for it in others for fact in reports.facts_of(MemberChanged(it.subject, None, it, 5.0), me)]
     assert [it for it in found if isinstance(it, facts.NameClash)] == [facts.NameClash(5.0, "a", (A, B))]
+
+
+def test_a_swamped_node_logs_its_own_verdicts_at_once_and_the_others_together(caplog):
+    caplog.set_level("INFO")
+    table = {NodeId(f"m{it}-1"): claim(Status.ALIVE, NodeId(f"m{it}-1"), f"m{it}") for it in range(40)}
+    reports, me = MemberReports(table, lambda: True), claim(Status.ALIVE, A)
+    for node, alive in table.items():
+        reports.facts_of(MemberChanged(node, None, alive, 0.0), me)
+    reports.flush()
+    for alive, accuser in zip(table.values(), (B, A, B), strict=False):
+        dead = MemberClaim(alive.subject, (1, 2), Status.DEAD, alive.name, by=accuser, reason="why")
+        assert len(reports.facts_of(MemberChanged(alive.subject, alive, dead, 1.0), me)) == 1
+    reports.flush()
+    assert caplog.messages == [
+        "new members: m0, m1, m2, m3, m4, m5, m6, m7, m8, m9 and 30 more",
+        "member m1 dead (incarnation 1.2, why)",
+        "dead members: m0, m2",
+    ]

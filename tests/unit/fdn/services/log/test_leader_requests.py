@@ -118,3 +118,16 @@ async def test_a_leader_drops_the_standing_requests_of_a_silent_member():
     leader.requests.close(lambda: DeadlineExceeded("closed"))
     await asyncio.sleep(3 * RENEW_S)
     assert work.cancelled()
+
+
+@pytest.mark.parametrize(("is_starved", "sends"), [(False, 4), (True, 1)])
+@virtual
+async def test_a_starved_machine_gets_no_early_repetitions(is_starved, sends):
+    sent = []
+    requests = requests_to({"s": "a"}, sent)
+    requests.is_starved = lambda: is_starved
+    requests.begin("s", requests.request("s", "", None), 0, print)
+    await asyncio.sleep(10)
+    assert len(sent) == sends
+    await asyncio.sleep(10)
+    assert len(sent) == sends + 1

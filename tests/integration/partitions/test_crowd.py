@@ -1,0 +1,42 @@
+"""Many workers that start at once. The sizes from which a cluster counts as large are lowered."""
+
+import asyncio
+
+import fdn
+from fdn.runtime.control.control_plane import ControlPlane
+from fdn.services.partitions.part import PartitionsPart
+from fdn.testing import Cluster, virtual
+
+app = fdn.App("shop")
+
+
+@app.task
+async def double(number: int) -> int:
+    return 2 * number
+
+
+@virtual
+async def test_only_the_leader_of_consensus_asks_for_stores_and_only_state_nodes(monkeypatch):
+    monkeypatch.setattr("fdn.services.partitions.steward._MANY", 2)
+    asked, answer = [], PartitionsPart._await_serial
+    monkeypatch.setattr(
+        PartitionsPart, "_await_serial", lambda self, it: asked.append(self.kernel.identity.name) or answer(self, it)
+    )
+    async with Cluster(3, expect=3) as cluster:
+        await cluster[0].kv.put("founded", b"")
+        workers = await asyncio.gather(*(cluster.start(f"w{it}", app, stateless=True) for it in range(6)))
+        run = await workers[0].tasks.submit("double", (4,))
+        assert await run.result() == 8
+    assert sorted(asked) == ["n1", "n2", "n3"]
+
+
+@virtual
+async def test_a_joiner_shows_a_huge_cluster_only_once_it_is_reachable(monkeypatch):
+    monkeypatch.setattr("fdn.runtime.control.control_plane.HUGE_MEMBERS", 3)
+    views, publish = [], ControlPlane._publish_view
+    async with Cluster(6, topology="hyparview") as cluster:
+        monkeypatch.setattr(ControlPlane, "_publish_view", lambda self: publish(self) or views.append(self.last_view))
+        late = await cluster.start("late")
+        assert len(late.reachable()) == 7
+        own = [it.members.values() for it in views if late.id in it.members and it.members[late.id].me]
+        assert {all(it.reachable for it in members) for members in own if len(members) > 4} == {True}
