@@ -4,6 +4,7 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from fdn.errors import NotFound, Overloaded
+from fdn.runtime.membership.view import rank
 from fdn.runtime.parts.hand_over import PendingMove, StopSafety
 
 if TYPE_CHECKING:
@@ -125,6 +126,13 @@ class Part:
         if not isinstance(request, str):
             payload, request = request.to_payload(), request.NAME
         return await AskAll(kernel.control, kernel.host, kernel.settings.calls, request, payload, **options).run()
+
+    def may_use(self, version: str) -> bool:
+        """Whether no leader can be older than `version`. A new cluster or node knows no confirmed version yet."""
+        if self.kernel.identity.confirmed:
+            return self.kernel.identity.may_write(version)
+        members = self.kernel.view().members.values()
+        return all(it.me or rank(it.version) >= rank(version) for it in members if it.version)
 
     def signed(self, claimed: str, *, is_forwarded: bool = False) -> str:
         """While answering, put the name of the requester's key before the name that the requester claims.

@@ -46,6 +46,7 @@ _SLICE_S: Final = 0.005  # of methods that do not wait, before the event loop ge
 _QUICK_S: Final = 0.002
 _ORDER_S: Final = 60.0  # for which a node may repeat an operator's order
 _REVIEW_S: Final = 10.0  # between two looks at the replies that last while their tasks live
+_NO_ALARM: Final = "\0"
 _UNLOADED: Final = CallAdmission()  # stands for each method whose calls have never waited
 _Answer = CallOutcome | ActorRedirect
 
@@ -163,10 +164,16 @@ class Activation:
         """Run the alarms that are due, the earliest first."""
         assert self.record is not None
         alarms, now = self.record.alarms, self._host.peers.wall()
-        for name in sorted((name for name in alarms if alarms[name].at <= now), key=lambda name: alarms[name].at):
+        due = sorted((name for name in alarms if alarms[name].at <= now), key=lambda name: alarms[name].at)
+        for name in due:
             if isinstance(answer := await self._enqueue(self._own_turn(name)), ActorRedirect):
                 return answer
-        return None
+        return None if due else await self.confirm()
+
+    async def confirm(self) -> ActorRedirect | None:
+        """Commit an empty turn, and return None if this node still holds the actor. A former holder is not told."""
+        answer = await self._enqueue(self._own_turn(_NO_ALARM))
+        return answer if isinstance(answer, ActorRedirect) else None
 
     def leave(self, successor: str = "", *, pins: bool = False, deletes: bool = False, order: str = "") -> None:
         """Finish the running call, commit, and release the actor. Waiting calls follow it. `task` then ends.

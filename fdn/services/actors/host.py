@@ -314,11 +314,13 @@ class ActorHost:
             activation.leave(deletes=deletes, order=request.order if deletes else "")
             await asyncio.wait([activation.task])
             await activation.started()  # raises what has refused the release
-            return CallOutcome("", b"") if activation.is_released or not deletes else ActorRedirect()
+            return CallOutcome("", b"") if activation.is_released else ActorRedirect()
         elif (holder := self._target(key, request.to, activation.record.version)) != self.peers.node:
             await self.hand_over(activation, holder, pins=True, order=request.order)
             if not activation.is_released:
                 return ActorRedirect()
+        elif (redirect := await activation.confirm()) is not None:
+            return redirect
         else:
             activation.record.is_pinned = True
         return CallOutcome(holder, b"")

@@ -79,12 +79,15 @@ class SupervisionPart(Part):
         return TreeLedger(table, self._settings, self.kernel.wall, self._candidates)
 
     async def respond(self, request: Request[A], timeout_s: float | None, function: str = "") -> A:
-        if isinstance(request, ChangeTree | ScaleTree) and not self.kernel.identity.may_write("0.3.0"):
-            hint = "finish the upgrade, and confirm it; see `fdn upgrade`"
-            raise VersionMismatch("a tree can be changed only when version 0.3.0 is confirmed", hint=hint)
         if isinstance(request, SpawnTree | ChangeTree):
             self._check(request.tree, depth=0)
         partitions = await self.kernel.load(PartitionsPart)
+        if isinstance(request, ChangeTree | ScaleTree):
+            if not self.kernel.identity.confirmed:
+                await partitions.exists()  # a node that has just started waits for its cluster
+            if not self.may_use("0.3.0"):
+                hint = "finish the upgrade, and confirm it; see `fdn upgrade`"
+                raise VersionMismatch("a tree can be changed only when version 0.3.0 is confirmed", hint=hint)
         if not isinstance(request, SpawnTree | ChangeTree) and not await partitions.exists():
             if name := getattr(request, "name", ""):
                 raise NotFound(f"no supervision tree is named {name!r}", hint="`fdn actor tree` lists them")

@@ -16,7 +16,7 @@ from fdn.parts import PartOf
 from fdn.problems import Problem
 from fdn.runtime.control.responding import answers
 from fdn.runtime.diagnostics.journal import ORDERED_TO_RESTART
-from fdn.runtime.membership.view import View, rank
+from fdn.runtime.membership.view import View
 from fdn.runtime.parts.part import Part
 from fdn.scopes.context import HEADERS_BYTES_MAX, unpack_headers
 from fdn.services.partitions.part import PartitionsPart
@@ -438,12 +438,7 @@ class TasksPart(Part):
         return self.kernel.identity.may_write("0.3.0")
 
     def _takes_new_options(self) -> bool:
-        """Whether no leader can have version 0.2.0. A new cluster has no confirmed version before its log exists."""
-        if self.kernel.identity.confirmed:
-            return self._is_upgraded()
-        return all(
-            it.me or rank(it.version) >= rank("0.3.0") for it in self.kernel.view().members.values() if it.version
-        )
+        return self.may_use("0.3.0")
 
     async def _may_have_schedules(self, name: str) -> bool:
         if not self._takes_new_options():  # a node that reaches no leader may have missed the confirmation

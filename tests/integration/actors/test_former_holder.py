@@ -1,0 +1,41 @@
+"""A node that was cut off keeps an actor in memory that has moved on. It must not answer for that actor."""
+
+import contextlib
+
+import pytest
+
+import fdn
+from fdn.services.actors.messages import ActorRedirect
+from fdn.services.actors.requests import DirectActor
+from fdn.testing import Cluster, virtual
+
+app = fdn.App("shop")
+
+
+@app.actor("counter")
+class Counter:
+    state: int = 0
+
+    def add(self) -> None:
+        self.state += 1
+
+
+@pytest.mark.parametrize("act", ["ring", "stop", "move"])
+@virtual
+async def test_a_former_holder_redirects_an_order(act):
+    async with Cluster(3, app=app, expect=3) as cluster:
+        former = await cluster.start("former", stateless=True)
+        await cluster[0].actor(Counter, "a").add()
+        await cluster[0].actors.move(Counter, "a", "former")
+        cluster.partition(former)
+        await cluster.advance(2)
+        with contextlib.suppress(fdn.DeadlineExceeded):
+            await cluster[0].actor(Counter, "a").add()
+        await cluster[0].actor(Counter, "a").add()
+        cluster.heal()
+        await cluster.settle()
+        host = (await former._parts.load("actors")).hosts["counter"]
+        assert "a" in host.active
+        answer = await host.direct(DirectActor("counter", "a", act, to="former", is_forwarded=True), 5)
+        assert isinstance(answer, ActorRedirect)
+        assert "a" not in host.active
