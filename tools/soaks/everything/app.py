@@ -5,6 +5,7 @@ import os
 from typing import Final
 
 import fdn
+from tools.soaks.everything import census
 from tools.soaks.streams_app import record
 
 __all__ = ("SLOW", "Endurance", "Tally", "app", "chain", "echo", "stamp")
@@ -14,6 +15,7 @@ _SLOW_S: Final = 0.25
 _KEEP: Final = "5m"  # short, so that the stores stop growing during the warm-up
 
 app = fdn.App("endurance")
+app.service("census")(census.take)
 app.stream("orders", ["orders.>"], keep=_KEEP, dedup_window="2m")
 
 

@@ -6,6 +6,9 @@ The slopes come from one point for each lap after the warm-up, which is the firs
 The run fails if anything is lost or doubled, if copies diverge, if fewer than 99.9 % of the client's first attempts
 succeed, or if a slope's 95 % interval lies wholly above zero.
 A run with fewer than three laps after the warm-up has no slopes, and fails too.
+
+With `--operations`, the traffic is eight times as fast, and two censuses replace the slopes and the availability. From
+the half to the end, no kind of object may grow by 2 % and 1,000 instances, and no node's memory by 3 %.
 """
 
 import contextlib
@@ -17,24 +20,26 @@ from typing import Final
 
 from tools.runs import NONE, SOME, RunParser, Targets, at_least, at_most, report
 from tools.soaks.everything.real import run_real
+from tools.soaks.everything.traffic import RATES
 from tools.soaks.everything.virtual import run_virtual
 
-__all__ = ("run", "verdict")
+__all__ = ("census_verdict", "run", "verdict")
 
 _VIRTUAL_SCALE: Final = 0.01
+_FULL_SCALE: Final = 8.0  # as much as two cores carry
+_MEMORY_GROWTH_MAX: Final = 0.03
+_CORRECT: Final = {
+    "operations": SOME,
+    "faults": SOME,
+    "lost": NONE,
+    "doubled": NONE,
+    "errors": NONE,
+    "diverged": NONE,
+}
 
-
-verdict: Final = Targets(
-    {
-        "operations": SOME,
-        "faults": SOME,
-        "lost": NONE,
-        "doubled": NONE,
-        "errors": NONE,
-        "diverged": NONE,
-        "availability": at_least(0.999),
-        "slopes.*.low": at_most(0),
-    }
+verdict: Final = Targets(_CORRECT | {"availability": at_least(0.999), "slopes.*.low": at_most(0)})
+census_verdict: Final = Targets(
+    _CORRECT | {"census.nodes.*.grown": NONE, "census.nodes.*.memory_growth": at_most(_MEMORY_GROWTH_MAX)}
 )
 
 
@@ -42,6 +47,7 @@ def run(arguments: Sequence[str]) -> int:
     """Run the soak and print its figures. Returns 1 if a target was missed."""
     parser = RunParser("soak everything", __doc__)
     parser.option("--minutes", 30.0, "of real traffic, rounded up to whole laps")
+    parser.option("--operations", 0, "run at least so many operations instead, at a high rate", least=0)
     parser.add_argument("--virtual-hours", type=float, help="play this many hours in virtual time instead")
     parser.add_argument("--scale", type=float, help=f"the factor for all rates (1, or {_VIRTUAL_SCALE} if virtual)")
     parser.add_argument("--seed", type=int, default=random.randrange(10**6), help="selects the victims")
@@ -55,7 +61,8 @@ def run(arguments: Sequence[str]) -> int:
         if hours := options.virtual_hours:
             result = run_virtual(hours, options.scale or _VIRTUAL_SCALE, hours / 2, options.seed)
         else:
-            minutes, has_keys = options.minutes, not options.no_keys
-            result = run_real(minutes, options.scale or 1.0, minutes / 60 / 2, options.seed, has_keys=has_keys)
+            scale = options.scale or (_FULL_SCALE if options.operations else 1.0)
+            minutes = options.operations / (60 * scale * sum(RATES.values())) or options.minutes
+            result = run_real(minutes, scale, minutes / 60 / 2, options.seed, has_keys=not options.no_keys)
     result["seed"] = options.seed
-    return report(options.json, result, verdict(result))
+    return report(options.json, result, (census_verdict if options.operations else verdict)(result))

@@ -3,15 +3,16 @@
 import asyncio
 import collections
 import contextlib
+import json
 import os
 import random
 import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import psutil
 
@@ -20,6 +21,7 @@ import fdn.sync
 from fdn.cli.connection import ask
 from fdn.services.partitions.requests import ListPartitions
 from fdn.testing import NodeProcess, ProcessCluster, eventually
+from tools.soaks.everything import census
 from tools.soaks.everything.app import SLOW
 from tools.soaks.everything.hardware import Hardware
 from tools.soaks.everything.keyed import OPERATOR_KEY, KeyedCluster
@@ -44,6 +46,12 @@ notify = "always"
 """
 
 
+class _Census(NamedTuple):
+    operations: int
+    memory_mb: dict[str, float]
+    objects: dict[str, dict[str, int]]
+
+
 class _ClusterFaults:
     """The faults. The first node of each kind is never restarted, so that a leak in it shows."""
 
@@ -52,7 +60,7 @@ class _ClusterFaults:
     ) -> None:
         self._cluster, self._rng, self._small_disk = cluster, rng, small_disk
         self._hardware = hardware
-        self.stores = cluster.start(3, "--expect", "3", names=_STORES)
+        self.stores = cluster.start(3, "--expect", "3", app=f"{census.__name__}:app", names=_STORES)
         self.workers = cluster.start(3, "--config", "worker.toml", app="tools.soaks.everything.app:app", names=_WORKERS)
 
     def lap(self) -> Iterator[tuple[str, Callable[[], None]]]:
@@ -152,6 +160,7 @@ class _ClusterFaults:
 
 def run_real(minutes: float, scale: float, warm_up_h: float, seed: int, *, has_keys: bool = True) -> dict[str, Any]:
     """Cause faults for whole laps until `minutes` have passed. The working directory gets logs, records and data."""
+    censuses: list[_Census] = []
     Path("fdn.toml").write_text(_SETTINGS)
     Path("worker.toml").write_text(f"stateless = true{_SETTINGS}")
     record, caused, errors = LapRecord(), collections.Counter[str](), list[str]()
@@ -185,9 +194,34 @@ def run_real(minutes: float, scale: float, warm_up_h: float, seed: int, *, has_k
                     record.note_actions(client.healing.history(limit=300))
                 record.end_lap((time.monotonic() - began) / 3600, traffic)
                 print(f"soak: {record.laps[-1]}", file=sys.stderr)
+                censuses.append(_take_census(faults.stores[0], cluster.nodes, traffic.tried.total()))
         time.sleep(_CALM_S)  # for the handlers of the last events
-    found = {"faults": dict(caused), "errors": errors, "keys": has_keys}
+    found = {"faults": dict(caused), "errors": errors, "keys": has_keys, "census": _compared(censuses)}
     return summarize(traffic, scale, record, warm_up_h) | found
+
+
+def _take_census(seed: NodeProcess, nodes: Sequence[NodeProcess], operations: int) -> _Census:
+    memory = {node.name: memory_mb(psutil.Process(node.pid)) for node in nodes}
+    with seed.client(_MEND_S) as client:
+        return _Census(operations, memory, {node.name: client.call(f"census@{node.name}") for node in nodes})
+
+
+def _compared(censuses: Sequence[_Census]) -> dict[str, Any] | None:
+    """Compare the last lap with the lap that ended nearest to half of the operations."""
+    Path("censuses.json").write_text(json.dumps([it._asdict() for it in censuses]))
+    *earlier, end = censuses
+    if not earlier:
+        return None
+    half = min(earlier, key=lambda it: abs(it.operations - end.operations / 2))
+    nodes = {
+        name: {
+            "memory_mb": (round(half.memory_mb[name], 1), round(memory, 1)),
+            "memory_growth": round(memory / half.memory_mb[name] - 1, 4),
+            "grown": census.grown(half.objects[name], end.objects[name]),
+        }
+        for name, memory in end.memory_mb.items()
+    }
+    return {"operations": (half.operations, end.operations), "nodes": nodes}
 
 
 def _lacks_copies(client: fdn.sync.Client) -> bool:

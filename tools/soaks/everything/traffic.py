@@ -24,7 +24,7 @@ RATES: Final = {"call": 12.0, "event": 4.0, "actor": 4.0, "key": 2.0, "task": 2.
 TIMEOUT_S: Final = 15.0
 _PROMPT_S: Final = 1.0
 _GIVE_UP_S: Final = 240.0  # below the time for which tasks and ids are kept
-_KEYS: Final = 100
+_KEYS: Final = 100  # at the scale 1
 _ANY: Final = "*"
 _T = TypeVar("_T")
 
@@ -52,7 +52,7 @@ class ClientTraffic:
         self._counts = collections.Counter[int]()
         self._free_actors, self._free_keys = asyncio.Queue[int](), asyncio.Queue[int]()
         self._releasing = asyncio.Lock()
-        for key in range(_KEYS):
+        for key in range(round(_KEYS * max(1.0, scale))):
             self._free_actors.put_nowait(key)
             self._free_keys.put_nowait(key)
 
