@@ -35,7 +35,7 @@ _OVER: Final = {
 
 
 class Alert(msgspec.Struct, frozen=True):
-    """One alert. `docs/reference/alert-requests.md` describes the fields."""
+    """One alert. `docs/reference/system-requests.md` describes the fields."""
 
     id: str
     name: str = ""

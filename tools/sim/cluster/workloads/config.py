@@ -158,7 +158,7 @@ class Config(Workload):
         return change
 
     def _check_disks(self, release: fdn.ConfigRelease, began_at: float) -> None:
-        """Require that each confirming node has the release in its file (docs/reference/config-requests.md)."""
+        """Require that each confirming node has the release in its file (docs/reference/system-requests.md)."""
         if release.state != "stable" or release.notes:
             return
         for node in living_nodes(self.world):
