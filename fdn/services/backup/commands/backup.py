@@ -74,7 +74,7 @@ def create(invocation: Invocation, /, file: str, passphrase_file: str | None, fo
         try:
             id = ask(client, BeginBackup(), timeout=reading.STEP_S)
         except NotFound:
-            hint = "stop one voter, copy its data_dir, and start it again; docs/how-to/upgrade.md has the steps"
+            hint = "stop one voter, copy its data_dir, and start it again; docs/reference/upgrades.md has the steps"
             raise VersionMismatch(f"node {client.node['name']} is too old for backups", hint=hint) from None
         end = EndBackup(id)
         try:
