@@ -1,6 +1,7 @@
 """Walks through the due rows of one partition, and gives each actor class its share of the running alarms.
 
 One cursor passes each row once. A class that has no free slot, or no node, keeps a cursor of its own behind it.
+A congestion window bounds the alarms that have just begun, since a call waits behind all their work on the loop.
 """
 
 import asyncio
@@ -19,8 +20,9 @@ _FIRST: Final = "d/"
 _PAGE: Final = 256  # rows that one look reads with one cursor
 _SLOTS: Final = 256  # which the busy classes share
 _SLOTS_MIN: Final = 16  # of one class
-_BURST_MAX: Final = 64  # rows that one look handles
-_BURST_MIN: Final = 2
+_WINDOW_MAX: Final = 64  # fresh alarms, which the busy classes share
+_WINDOW_MIN: Final = 2
+_FRESH_S: Final = 0.25  # an alarm that runs for longer waits for something, and leaves the window
 _LATE_S: Final = 0.005  # of a look, from which the loop counts as busy
 _SLEEP_S_MAX: Final = 60.0  # the wall clock may be set
 
@@ -40,6 +42,7 @@ class _Lane:
     """One class that has running or overdue rows. Its times are the loop's."""
 
     running: int = 0
+    fresh: dict[str, float] = dataclasses.field(default_factory=dict)  # when each running row leaves the window
     cursor: str = ""  # the first row that was passed over
     retry_from: str = ""  # the first row that is due after its handling
     retry_at: float = math.inf
@@ -63,7 +66,8 @@ class DueRows:
         self._loop = asyncio.get_running_loop()
         self._cursor = _FIRST
         self._lanes: dict[str, _Lane] = {}
-        self._burst = self._left = _BURST_MAX
+        self._window = _WINDOW_MIN
+        self._left = 0  # rows that the running look may still handle with one cursor
         self._timer: asyncio.TimerHandle | None = None
         self._is_closed = False
         self.due_at = math.inf
@@ -94,12 +98,15 @@ class DueRows:
 
     def begin(self, row: str) -> None:
         """Take a slot of a row's class."""
-        self._lane(row).running += 1
+        lane = self._lane(row)
+        lane.running += 1
+        lane.fresh[row] = self._loop.time() + _FRESH_S
 
     def end(self, row: str, *, is_served: bool | None = None) -> None:
         """Free a slot. `is_served` says whether some node runs the class's alarms, if the work has shown that."""
         lane = self._lane(row)
         lane.running -= 1
+        lane.fresh.pop(row, None)
         if is_served is not None:
             lane.probe_at = None if is_served else self._loop.time() + RETRY_S
         if lane.cursor or not lane.running:
@@ -116,15 +123,14 @@ class DueRows:
 
     def _look(self, planned_at: float) -> None:
         now, self.due_at = self._wall(), math.inf
-        is_busy = self._loop.time() > planned_at + _LATE_S  # alarms then leave most of the loop to the calls
-        self._burst = max(_BURST_MIN, self._burst // 2) if is_busy else min(_BURST_MAX, self._burst + 1)
+        self._adapt_window(is_late=self._loop.time() > planned_at + _LATE_S)
         end = f"d/{int(now * 1000) + 1:012x}"
         if end < self._cursor:  # the clock was set back
             self._cursor = _FIRST
             self._lanes = {kind: _Lane(it.running) for kind, it in self._lanes.items()}
         for kind, lane in list(self._lanes.items()):
             self._catch_up(kind, lane, now)
-        self._left, rows = self._burst, self._table.scan(self._cursor, end, _PAGE)
+        self._left, rows = self._window, self._table.scan(self._cursor, end, _PAGE)
         self._cursor = rows[-1][0] + "\0" if len(rows) == _PAGE else end
         for row, _ in rows:
             if not (lane := self._lane(row)).cursor and not self._take(lane, row, now):
@@ -137,13 +143,26 @@ class DueRows:
         for row, _ in self._table.scan(self._cursor, "d0", 1):
             self.look_at(int(row.split("/")[1], 16) / 1000)
 
+    def _adapt_window(self, *, is_late: bool) -> None:
+        """Halve the window while the loop is late. Otherwise widen it by one, and by each alarm that waits."""
+        now, waiting = self._loop.time(), 0
+        for lane in self._lanes.values():
+            for row in [row for row, until in lane.fresh.items() if until < now + _LATE_S]:
+                del lane.fresh[row]
+                waiting += 1
+        if is_late or not any(lane.cursor for lane in self._lanes.values()):
+            self._window = max(_WINDOW_MIN, self._window // 2)
+        else:
+            self._window = min(_WINDOW_MAX, self._window + 1 + waiting)
+
     def _catch_up(self, kind: str, lane: _Lane, now: float) -> None:
         if not lane.cursor and lane.retry_at <= self._loop.time():
             lane.cursor, lane.retry_from, lane.retry_at = lane.retry_from, "", math.inf
-        self._left = self._burst
+        self._left = self._window
         if not lane.cursor or not self._has_room(lane):
             return
-        limit = _PAGE if lane.probe_at is None else _SLOTS_MIN
+        passes_others = lane.probe_at is None and len(self._lanes) > 1
+        limit = _PAGE if passes_others else max(_SLOTS_MIN, self._window)
         rows = self._table.scan(lane.cursor, self._cursor, limit)
         lane.cursor = rows[-1][0] + "\0" if len(rows) == limit else ""
         for row, _ in rows:
@@ -161,7 +180,8 @@ class DueRows:
     def _has_room(self, lane: _Lane) -> bool:
         if lane.probe_at is not None:
             return not lane.running and lane.probe_at <= self._loop.time()
-        return lane.running < max(_SLOTS_MIN, _SLOTS // len(self._lanes))
+        is_in_window = len(lane.fresh) < self._window / len(self._lanes)
+        return is_in_window and lane.running < max(_SLOTS_MIN, _SLOTS // len(self._lanes))
 
     def _plan(self, lane: _Lane, now: float) -> None:
         """Plan the next look for a class with overdue rows. The end of running work plans one too."""
@@ -169,6 +189,8 @@ class DueRows:
             self.look_at(now + lane.retry_at - self._loop.time())
         elif self._has_room(lane):
             self.look_at(now)
+        elif lane.fresh:
+            self.look_at(now + min(lane.fresh.values()) - self._loop.time())
         else:
             self.look_at(
                 now + (RETRY_S if lane.running or lane.probe_at is None else lane.probe_at - self._loop.time())

@@ -169,7 +169,8 @@ class ActorHost:
 
         async def at(node: str) -> _Answer:
             if node == self.peers.node:
-                with self.peers.room.ringing() if request.act == "ring" else contextlib.nullcontext():
+                is_alarm = request.act == "ring"
+                with self.peers.room.ringing(self.declared.name) if is_alarm else contextlib.nullcontext():
                     return await self._act(key, request)
             return await self.peers.ask_node(node, msgspec.structs.replace(request, is_forwarded=True))
 

@@ -1,5 +1,6 @@
 """Keeps a node's actors within `actors.active_max`: idle saved actors make room, and alarms get only a share."""
 
+import collections
 import contextlib
 import itertools
 from collections.abc import Iterator, Mapping
@@ -26,7 +27,7 @@ class ActorRoom:
         self._hosts = hosts
         self._active_max = active_max
         self._leaving = 0
-        self._ringing = 0
+        self._ringing = collections.Counter[str]()
 
     def make(self) -> bool:
         """Return whether one more actor may start. At the limit, an idle actor leaves for it."""
@@ -40,19 +41,20 @@ class ActorRoom:
         return True
 
     @contextlib.contextmanager
-    def ringing(self) -> Iterator[None]:
-        """Hold a share of the limit while an actor's alarms run.
+    def ringing(self, kind: str) -> Iterator[None]:
+        """Hold a share of the limit while an actor's alarms run. Each saved class has an equal share.
 
         Raises:
-            Overloaded: Alarms have their whole share. The partition's leader tries again.
+            Overloaded: The class's alarms have their whole share. The partition's leader tries again.
         """
-        if self._ringing >= max(1, _RINGING_SHARE * self._active_max):
-            raise Overloaded(f"running alarms take half of actors.active_max={self._active_max}")
-        self._ringing += 1
+        classes = max(1, sum(host.declared.is_saved for host in self._hosts.values()))
+        if self._ringing[kind] >= max(1, _RINGING_SHARE * self._active_max / classes):
+            raise Overloaded(f"running alarms of {kind} take their share of actors.active_max={self._active_max}")
+        self._ringing[kind] += 1
         try:
             yield
         finally:
-            self._ringing -= 1
+            self._ringing[kind] -= 1
 
     def _on_left(self, task: object) -> None:
         self._leaving -= 1

@@ -23,6 +23,7 @@ from fdn.services.tasks.decisions.views import counts_of, end_of_task, info_of, 
 from fdn.services.tasks.messages import PULL_WAIT_S, PullAnswer
 from fdn.services.tasks.records import HEADER, NEVER, SEPARATOR, end_of, record_key
 from fdn.services.tasks.requests import ENDED, PAGE_MAX, GroupPage, TaskEnd
+from fdn.services.tasks.rests import ChoreRests
 from fdn.services.tasks.settings import TaskSettings
 from fdn.services.tasks.values import too_large
 from fdn.services.tasks.worker.deadlocks import trace_waits
@@ -36,7 +37,6 @@ _log = logging.getLogger(__name__)
 _WRITE_BYTES_MAX: Final = 1024 * 1024
 _ANSWER_BYTES_MAX: Final = 512 * 1024
 _RECHECK_S: Final = 30.0  # the wall clock may be set while a timer waits
-_REST_S_MAX: Final = 0.05
 _FINAL_S: Final = 1.0  # after a task's success, in which no other leader can have given its id to a new task
 _GREETING_S: Final = 2.0  # in which a node that has started during a failover sends its first pull
 _DROP_MAX: Final = 1000
@@ -56,6 +56,7 @@ class TaskLeader:
         is_upgraded: Returns whether the upgrade to version 0.3.0 is confirmed.
         stopped_at: Returns when a member last said goodbye or was ordered to restart, or minus infinity.
         node: The id of this node.
+        rests: Shared by the leaders of this node.
 
     Attributes:
         queues: The queue of each name.
@@ -72,8 +73,10 @@ class TaskLeader:
         is_upgraded: Callable[[], bool] = lambda: True,
         stopped_at: Callable[[str], float] = lambda node: -math.inf,
         node: str = "",
+        rests: ChoreRests | None = None,
     ) -> None:
         self._node = node
+        self._rests = rests or ChoreRests()
         self._is_upgraded = is_upgraded
         self._stopped_at = stopped_at
         self._table, self._settings, self._wall = table, settings, wall
@@ -87,6 +90,7 @@ class TaskLeader:
         self._boots = self._known_boots()
         self._touched = dict.fromkeys(names)  # the names that the next turn steps
         self._step_at: dict[str, float] = {}
+        self._behind: dict[str, None] = {}  # the names whose last step has left chores; the timer steps one at a time
         self._replies: list[tuple[_Reply, bytes | Error]] = []
         # Replies that hold under every later leader. They follow the latest write, and need no commit of their own.
         self._lasting: list[tuple[_Reply, bytes | Error]] = []
@@ -181,7 +185,8 @@ class TaskLeader:
         if self._timer is not None:
             self._timer.cancel()
         self._timer, self._timer_at, now = None, math.inf, self._wall()
-        self._touched.update((name, None) for name, at in self._step_at.items() if at <= now)
+        resting = self._behind.keys() - {next(iter(self._behind), "")}
+        self._touched.update((name, None) for name, at in self._step_at.items() if at <= now and name not in resting)
         self._wake()
 
     # -- requests
@@ -495,7 +500,7 @@ class TaskLeader:
         receipts = f"receipt/{ledger.name}{SEPARATOR}"
         for key in (f"n/{ledger.name}", *self._rows.scan(receipts, end_of(receipts), 2**31)):
             self._rows.put(key, None)
-        for by_name in (self.queues, self._touched, self._step_at):
+        for by_name in (self.queues, self._touched, self._step_at, self._behind):
             by_name.pop(ledger.name, None)
         return True
 
@@ -513,14 +518,19 @@ class TaskLeader:
             self.began_at = min(self.began_at, now)
         self._turned_at = now
         began, is_chore = self._loop.time(), True
+        sharers = sum(self._step_at.get(name, now) <= now for name in self._touched)
         try:
             for name in list(self._touched):
                 queue = self.queues[name]
-                queue.step(now)
-                is_chore &= not queue.granter.news
+                queue.step(now, max(1, sharers))
+                has_news = bool(queue.granter.news)
+                is_chore &= not has_news
                 self._answer_waits(name, queue)
                 self._warn_of_headers(name, queue)
                 self._step_at[name] = queue.next_step_at()
+                self._behind.pop(name, None)
+                if self._step_at[name] <= now and not has_news:
+                    self._behind[name] = None
                 self._checkpoint()
             if self._limits.step_at <= now:
                 self._limits.step(now)
@@ -531,9 +541,10 @@ class TaskLeader:
         if (at := self._next_step_at()) < self._timer_at and not self._is_closed:
             if self._timer is not None:
                 self._timer.cancel()
-            # Work that goes on rests as long as it has run, so that it leaves half of the loop to other requests.
-            rest_s = min(self._loop.time() - began, _REST_S_MAX) if is_chore else 0.0
-            pause_s = rest_s if at <= now else min(at - now + 1e-5, _RECHECK_S)
+            if at > now:
+                pause_s = min(at - now + 1e-5, _RECHECK_S)
+            else:
+                pause_s = self._rests.rest_s(began, self._loop.time()) if is_chore else 0.0
             self._timer, self._timer_at = self._loop.call_later(pause_s, self.on_clock, context=self._context), at
 
     def _warn_of_headers(self, name: str, queue: TaskQueue) -> None:

@@ -31,6 +31,7 @@ from fdn.services.tasks.messages import TENANT
 from fdn.services.tasks.problems import deadlock_problem, queue_problems, refusal_problem
 from fdn.services.tasks.records import UPDATE
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, STATES, NewTask, TaskCounts, TaskEnd, TaskInfo, TaskPage
+from fdn.services.tasks.rests import ChoreRests
 from fdn.services.tasks.settings import TaskSettings
 from fdn.services.tasks.values import chunks_of, file_of, outline_of, pack_arguments, too_large
 from fdn.services.tasks.worker.held_runs import RunnerHost, unconfirmed
@@ -93,6 +94,7 @@ class TasksPart(Part):
         )
         self._definitions: dict[str, TaskDefinition] = {}
         self._runners: dict[str, TaskRunner] = {}
+        self._rests = ChoreRests()
         self._has_warned = False
         self._is_ready = False
 
@@ -159,6 +161,7 @@ class TasksPart(Part):
             self._is_upgraded,
             self._stopped_at,
             kernel.identity.node,
+            self._rests,
         )
 
     # -- self-tuning

@@ -168,6 +168,7 @@ class ShareRow(msgspec.Struct, array_like=True):
         granted: The credits that have arrived.
         used: The credits that the name has spent or returned.
         told: The state that the limit was last told.
+        wasted: The value of `used` after the last start whose function was not called.
     """
 
     limit: str
@@ -175,6 +176,7 @@ class ShareRow(msgspec.Struct, array_like=True):
     granted: int = 0
     used: int = 0
     told: tuple[float, ...] = ()
+    wasted: int = 0
 
     @property
     def credits(self) -> int:

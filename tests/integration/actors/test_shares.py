@@ -81,3 +81,27 @@ async def test_slow_alarms_of_one_class_leave_slots_to_another(monkeypatch):
         await cluster.advance((later - cluster.now).total_seconds() + 2)
         assert rung == ["auction"] * 8
         await until(lambda: len(rung) == 88, "all alarms ring", 400)
+
+
+@virtual
+async def test_slow_alarms_of_one_class_leave_a_share_of_a_small_node_to_another():
+    app, cart, auction = shop(rung := [], slow_s=30)
+    async with Cluster(1, app=app, parts={"actors": {"active_max": 16}}) as cluster:
+        due = cluster.now + datetime.timedelta(seconds=10)
+        for key in range(10):
+            await cluster[0].actor(cart, key).set(due + datetime.timedelta(seconds=key / 10))
+        await cluster[0].actor(auction, 1).set(due + datetime.timedelta(seconds=3))
+        await cluster.advance((due - cluster.now).total_seconds() + 4)
+        assert rung == ["auction"]
+
+
+@virtual
+async def test_mass_alarms_begin_a_few_at_a_time_and_fill_their_slots_if_they_wait():
+    app, cart, _ = shop(rung := [], slow_s=5)
+    async with Cluster(1, app=app) as cluster:
+        due = cluster.now + datetime.timedelta(seconds=10)
+        await asyncio.gather(*(cluster[0].actor(cart, key).set(due) for key in range(200)))
+        await cluster.advance((due - cluster.now).total_seconds() + 5.1)
+        assert 0 < len(rung) <= 32
+        await cluster.advance(1)
+        assert len(rung) == 200

@@ -75,6 +75,7 @@ class Granter:
         self._routes_first = False
         self._gathered_at = 0.0
         self._sorted_at = 0.0
+        self._granted_at = math.nan
         self._review_at = math.inf
         self.misfits = Misfits(ledger, self.pulls)
         self.keys = KeyLimits(ledger)
@@ -118,6 +119,20 @@ class Granter:
         """Count the end of a grant."""
         self.keys.on_stop(record)
         self._offer(record.holder)
+
+    def return_start(self, record: TaskRecord) -> None:
+        """Give a grant back to `rate` and `key_rate`, because the function was not called.
+
+        After a later start, `rate` gets nothing back: the next start would follow that one too closely.
+        """
+        row = self._ledger.row
+        self.keys.end_rest(record.key)
+        if record.started_at == self._granted_at and row.policy.rate:
+            if row.share is not None:
+                row.share.wasted = row.share.used
+            else:
+                row.next_start_at -= row.policy.gap_s
+            self._ledger.is_changed = True
 
     def revoke(self, record: TaskRecord) -> None:
         """Tell a task's holder to stop the run. A holder without an open pull learns that from its next pull."""
@@ -309,6 +324,7 @@ class Granter:
             row.share.used += 1
         elif row.policy.rate_starts:
             row.next_start_at = row.policy.next_start_at(row.next_start_at, now)
+        self._granted_at = now
         grant = grant_of(record, self._settings)
         grant.is_fresh = ledger.flows.find(record.id) is None
         grant.has_bare_keys = record.has_bare_keys

@@ -31,7 +31,7 @@ from fdn.services.tasks.values import outline_of
 
 __all__ = ("TaskQueue",)
 
-_CHORES_MAX: Final = 64  # timers, and deletions of one state, in one step
+_CHORES_MAX: Final = 64  # timers, and deletions of one state, in one turn of a leader
 _EXPIRY_BATCH_S: Final = 0.25
 _EXPIRY_LEAD_MAX: Final = 20
 _TIES_S: Final = 0.0005
@@ -365,7 +365,7 @@ class TaskQueue:
         flows.save(record.id, flows.head(record.id))
         flows.mark("p", record.id, True)
         self._keys.keep(record)
-        self._keys.end_rest(record.key)  # the function was not called
+        self.granter.return_start(record)
         self._release(record, "waiting", now, NEVER)
         return True
 
@@ -444,8 +444,8 @@ class TaskQueue:
 
     # -- time
 
-    def step(self, now: float) -> None:
-        """Do a bounded share of what is due, and add grants to the open pulls."""
+    def step(self, now: float, sharers: int = 1) -> None:
+        """Do a bounded share of what is due, and add grants to the open pulls. `sharers` names have work due."""
         ledger = self.ledger
         self._future.step(now)
         if self._reopening:
@@ -462,15 +462,16 @@ class TaskQueue:
             ledger.earliest["scheduled"] = now + _TIES_S
         if any(it.start_at for it in due):
             ledger.forget_ties(now, STEP_MAX)
+        chores = max(1, _CHORES_MAX // sharers, len(self.ended))  # deletions keep up with the tasks that end
         for state in ENDED:
-            for record in ledger.due(state, now - self.policy.keep_s, _CHORES_MAX):
+            for record in ledger.due(state, now - self.policy.keep_s, chores):
                 if not self._future.restores(record, now) and not stays_for_parent(ledger, record, now):
                     ledger.delete(record)
                 self._checkpoint()
         if ledger.files.sweep_at <= now:
             ledger.files.sweep(now)
         if ledger.timers.earliest <= now:
-            self._run_timers(now)
+            self._run_timers(now, chores)
         if not self._awaits_ties:
             self.granter.step(now)
 
@@ -489,8 +490,8 @@ class TaskQueue:
             self.timetable.declared_at(),
         )
 
-    def _run_timers(self, now: float) -> None:
-        for _, subject in self.ledger.timers.due(now, _CHORES_MAX):
+    def _run_timers(self, now: float, most: int) -> None:
+        for _, subject in self.ledger.timers.due(now, most):
             kind, key = subject[0], subject[1:]
             if kind == EXPIRY_TIMER:
                 error = Cancelled(f"task {self.ledger.name} {key} has expired", hint="retry() runs it", expired=True)

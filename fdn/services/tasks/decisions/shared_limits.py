@@ -139,6 +139,8 @@ class SharedLimits:
         sharer.granted = share.granted if is_reset else max(sharer.granted, share.granted)
         sharer.asked = message
         limit.next_start_at += limit.policy.gap_s - gap_s  # a changed rate counts from the last start
+        if former.share.wasted < share.wasted == sharer.granted and sharer.turn == limit.turn:
+            limit.next_start_at -= limit.policy.gap_s  # the last credit has started nothing
         self._save(message.name)
         self._due_at[message.name] = self.step_at = 0.0
 
