@@ -212,6 +212,7 @@ class Activation:
                 self._end = granted
                 return
             self._adopt(granted)
+            del granted  # its replies would outlive their expiry
             self._instance = self._host.instance_of(self.key)
             await self._serve()
             assert self._leaving is not None

@@ -38,7 +38,7 @@ async def take(node: fdn.Node) -> dict[str, int]:
 
 def count_objects() -> dict[str, int]:
     """Return the number of objects of each class, and of the entries in each container attribute of fdn's classes."""
-    counts, seen = collections.Counter[str](), set[int]()
+    counts, seen, counted = collections.Counter[str](), set[int](), set[int]()
     waiting = gc.get_objects()
     while waiting:
         if id(each := waiting.pop()) in seen or each is waiting or each is seen or each is counts:
@@ -46,7 +46,8 @@ def count_objects() -> dict[str, int]:
         seen.add(id(each))
         counts[kind := f"{type(each).__module__}.{type(each).__qualname__}"] += 1
         for name, value in _attributes(each) if kind.startswith("fdn.") else ():
-            if isinstance(value, _CONTAINERS):
+            if isinstance(value, _CONTAINERS) and id(value) not in counted:
+                counted.add(id(value))
                 counts[f"entries of {kind}.{name}"] += len(value)
         waiting += (it for it in gc.get_referents(each) if not gc.is_tracked(it))
         if isinstance(each, dict):  # the collector skips keys that are strings
