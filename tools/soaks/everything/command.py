@@ -7,7 +7,7 @@ The run fails if anything is lost or doubled, if copies diverge, if fewer than 9
 succeed, or if a slope's 95 % interval lies wholly above zero.
 A run with fewer than three laps after the warm-up has no slopes, and fails too.
 
-With `--operations`, the traffic is eight times as fast, and two censuses replace the slopes and the availability. From
+With `--operations`, the traffic is five times as fast, and two censuses replace the slopes and the availability. From
 the half to the end, no kind of object may grow by 2 % and 1,000 instances, and no node's memory by 3 %.
 """
 
@@ -26,7 +26,7 @@ from tools.soaks.everything.virtual import run_virtual
 __all__ = ("census_verdict", "run", "verdict")
 
 _VIRTUAL_SCALE: Final = 0.01
-_FULL_SCALE: Final = 8.0  # as much as two cores carry
+_FULL_SCALE: Final = 5.0  # the scale 3 takes one core
 _MEMORY_GROWTH_MAX: Final = 0.03
 _CORRECT: Final = {
     "operations": SOME,
