@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from tests.hosts.network import ROOT, Network, missing
 from tools.testing.components import program
+from tools.testing.hosts import ROOT, Network, missing
 
 SENDER = """
 import socket, subprocess, sys, time

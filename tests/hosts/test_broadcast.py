@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.hosts.network import Network, missing
+from tools.testing.hosts import Network, missing
 
 MEMBERS = """
 import asyncio, random

@@ -10,7 +10,7 @@ import pytest
 
 from fdn.testing import eventually
 from tests.docs.snippets import ROOT, blocks, commands
-from tests.hosts.network import Network, missing
+from tools.testing.hosts import Network, missing
 
 pytestmark = pytest.mark.slow
 

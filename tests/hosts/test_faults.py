@@ -12,8 +12,8 @@ import pytest
 
 from tests.hosts.cluster import Hosts
 from tests.hosts.host import NAMES, TIMEOUT_S
-from tests.hosts.network import Network, missing
 from tests.hosts.safety import violations
+from tools.testing.hosts import Network, missing
 
 pytestmark = pytest.mark.slow
 WRITES = ("put", "cas", "number")

@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from fdn.deployment import kubernetes
-from tests.hosts.network import Network, missing
+from tools.testing.hosts import Network, missing
 
 POD = """
 import asyncio, errno, socket, sys, fdn

@@ -186,6 +186,17 @@ RUNS = {
         {"tasks_per_s": {"fdn": {"loaded": 9}}, "to_bullmq": {"fdn": {"loaded": 1}}},
         {"tasks_per_s.fdn.loaded": 0, "to_bullmq": {}},
     ),
+    "benches.roadmap.command": (
+        {
+            "dashboard": {"kill": {"longest_s": 1}},
+            "demand": {"saved_at_equal_p99": 0.2},
+            "erlang": {"to_fdn": {"6": {"outage": 10, "idle_bytes": 2}}},
+            "memory": {"large": {"peak_ratio": 0.5, "after_ratio": 0.5}},
+            "race": {"skewed": ones("lost_updates pairs_in_order")},
+            "routing": {"1": {"saved": 0.5, "lost": 0}},
+        },
+        {"erlang": {}, "erlang.to_fdn.6.idle_bytes": 1, "race.skewed.lost_updates": 0, "routing.1.lost": 1},
+    ),
     "benches.work": ({"measured": ["fdn"], "failed": {}}, {"measured": [], "failed": {"actors": "an error"}}),
     "benches.peers.events": ({"rows": [{"events_per_s": 9}]}, {"rows.0.events_per_s": 0}),
     "benches.peers.grid": ({"cells": [{"per_s": 9}]}, {"cells.0.per_s": 0}),

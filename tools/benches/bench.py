@@ -27,6 +27,7 @@ BENCHES: Final = {
     "model": "model_bench",
     "parts": "part_costs",
     "polyglot": "polyglot",
+    "roadmap": "roadmap.command",
     "work": "work",
 }
 _KINDS: Final = ("cast", "call", "stream", "events")

@@ -2,7 +2,7 @@
 
 Each value passes once, in order. No label and no file name reaches the code under test.
 The command prints the scores of each set that has labels. `--out` also writes what another scorer reads.
-Without a KIND, it evaluates the sets `cloudmon`, `nab`, `resources` and `precursors` in the folder `--data`.
+Without a KIND, it evaluates the sets `cloudmon`, `nab`, `resources`, `precursors` and `sessions` in `--data`.
 
 An episode of anomalies is one alert, at the first departure that `fdn anomalies` would list. It ends after 90 minutes
 without a departure.
@@ -22,13 +22,19 @@ from typing import Any, Final, TypeVar
 from fdn.metrics.forecast import Forecaster
 from fdn.services.alerts.trends import ResourceTrend
 from fdn.services.foresight.detectors import WARM_UP, SeriesDetector
-from tools.benches import scores
+from tools.benches import scores, session_patterns
 from tools.runs import SOME, RunParser, Targets, report
 
 __all__ = ("run", "verdict")
 
 _T = TypeVar("_T")
-_SETS: Final = {"cloudmon": "anomaly", "nab": "anomaly", "resources": "forecast", "precursors": "failure"}
+_SETS: Final = {
+    "cloudmon": "anomaly",
+    "nab": "anomaly",
+    "resources": "forecast",
+    "precursors": "failure",
+    "sessions": "patterns",
+}
 _EPISODE_GAP_S: Final = 5400
 
 
@@ -133,7 +139,25 @@ def _failure(folder: Path, out: Path | None, cost: _Cost) -> dict[str, Any]:
     return scores.warning_scores(truth, [it[:3] for it in found]) if truth else {}
 
 
-_KINDS: Final = {"anomaly": _anomaly, "forecast": _forecast, "failure": _failure}
+def _patterns(folder: Path, out: Path | None, cost: _Cost) -> dict[str, Any]:
+    tables = {name.partition(".")[0]: rows for name, rows in _series(folder)}
+    normal, test = ({it["session"]: it["events"].split() for it in tables[name]} for name in ("train_normal", "test"))
+    began = time.thread_time()
+    alarms = session_patterns.alarms(session_patterns.derive(list(normal.values())), test)
+    cost.seconds += time.thread_time() - began
+    cost.observations += sum(map(len, test.values()))
+    failed = {it["session"] for it in tables["test_labels"] if it["abnormal"] == "1"}
+    _write(out, "", "session alarm_at", ((name, len(test[name])) for name in sorted(alarms["all"])))
+    return {
+        form: {
+            "precision": round(len(it & failed) / max(1, len(it)), 3),
+            "recall": round(len(it & failed) / len(failed), 3),
+        }
+        for form, it in alarms.items()
+    }
+
+
+_KINDS: Final = {"anomaly": _anomaly, "forecast": _forecast, "failure": _failure, "patterns": _patterns}
 
 
 verdict: Final = Targets({"observations": SOME, "observation_us": SOME})
@@ -144,7 +168,7 @@ def run(arguments: Sequence[str]) -> int:
     parser = RunParser("eval", __doc__)
     parser.add_argument("kind", choices=_KINDS, nargs="?")
     parser.add_argument("--set", type=Path, metavar="FOLDER", help="the series of the KIND, as CSV files")
-    parser.add_argument("--out", type=Path, metavar="PATH", help="a folder; for `failure`, a CSV file")
+    parser.add_argument("--out", type=Path, metavar="PATH", help="a folder; for `failure` and `patterns`, a CSV file")
     parser.option("--data", Path("../shared/data"), "the folder with all sets")
     options, cost = parser.parse_args(arguments), _Cost()
     if bool(options.kind) != bool(options.set) or (options.out and not options.kind):

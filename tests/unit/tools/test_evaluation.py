@@ -52,3 +52,22 @@ def test_the_scores_are_printed(tmp_path, capsys):
     found = json.loads(capsys.readouterr().out)[tmp_path.name]
     assert found["recall"] == 0.5
     assert found["false_alarms_a_day"] == pytest.approx(1440 / 338, rel=0.01)
+
+
+def test_patterns_from_normal_sessions_find_each_kind_of_departure(tmp_path, capsys):
+    sessions = {"normal": "1 2 3", "unknown": "1 2 3 9", "twice": "1 1 2 3", "swapped": "2 1 3", "short": "1 2"}
+    tables = {
+        "train_normal": ["session,events", *(f"n{number},1 2 3" for number in range(20))],
+        "test": ["session,events", *map(",".join, sessions.items())],
+        "test_labels": ["session,abnormal", *(f"{name},{int(name not in ('normal', 'short'))}" for name in sessions)],
+    }
+    for name, lines in tables.items():
+        (tmp_path / f"{name}.csv").write_text("\n".join(lines))
+    assert run(["patterns", "--set", str(tmp_path), "--json"]) == 0
+    found = json.loads(capsys.readouterr().out)[tmp_path.name]
+    assert {form: (it["precision"], it["recall"]) for form, it in found.items()} == {
+        "count": (1, 0.667),
+        "sequence": (1, 0.333),
+        "absence": (0.5, 0.333),
+        "all": (0.75, 1),
+    }

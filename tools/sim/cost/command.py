@@ -8,6 +8,7 @@ import logging
 import os
 import sys
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any, Final
 
 from fdn.scopes.context import clock_var
@@ -16,7 +17,7 @@ from fdn.testing.clock import VirtualLoop
 from tools.sim.cost.dimensions import DIMENSIONS, Dimension
 from tools.sim.cost.meter import Work, WorkMeter
 
-__all__ = ("SUMMARY", "compare", "main")
+__all__ = ("SUMMARY", "compare", "main", "mark_regressions")
 
 SUMMARY: Final = "the work of an idle minute, an operation and a failover, beside N and 10 N idle things"
 _TIMES: Final = 10
@@ -24,6 +25,7 @@ _CONSTANT: Final = 3  # times its work at N that a function may do at 10 N
 _LINEAR: Final = 2 * _TIMES
 _IDLE_LINES: Final = 1000  # by which a function's idle minute differs by chance
 _SHARE: Final = 0.02  # of the total, by which a function's other work differs by chance
+_REGRESSION: Final = 1.1  # times the earlier work
 _OPERATIONS: Final = 5
 _STATE_NODES: Final = 3
 _CALM_S: Final = 45.0  # in which the work of the filling ends
@@ -34,20 +36,27 @@ PHASES: Final = ("idle", "operation", "failover")
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Measure, and return 1 if some work grows faster than it may."""
+    """Measure, and return 1 if some work grows faster than it may, or has grown since an earlier run."""
     parser = argparse.ArgumentParser(prog="python3 -m tools sim cost", description=f"Counts {SUMMARY}.")
     parser.add_argument("names", nargs="*", metavar="DIMENSION", help=f"only these, of {', '.join(DIMENSIONS)}")
     parser.add_argument("--phases", nargs="+", choices=PHASES, default=PHASES, help="only these measurements")
     parser.add_argument("--json", action="store_true", help="a summary for programs instead of the table")
+    parser.add_argument("--against", type=Path, metavar="FILE", help="an earlier --json; 10 %% more work fails")
     options = parser.parse_args(arguments)
     if unknown := [name for name in options.names if name not in DIMENSIONS]:
         parser.error(f"no dimension is named {unknown[0]!r}")
     names, rows = options.names or list(DIMENSIONS), []
+    try:
+        earlier = json.loads(options.against.read_text(encoding="utf-8"))["rows"] if options.against else []
+    except (OSError, ValueError, KeyError, TypeError) as error:
+        parser.error(f"{options.against} is no output of `sim cost --json`: {error!r}")
     with concurrent.futures.ProcessPoolExecutor(os.cpu_count()) as pool:
         for found in pool.map(compare, names, [options.phases] * len(names)):
+            mark_regressions(found, earlier)
             rows += found
             print("\n".join(map(_line, found)), file=sys.stderr if options.json else sys.stdout, flush=True)
-    totals = {kind: sum(row["verdict"] == kind for row in rows) for kind in ("superlinear", "idle_growing")}
+    kinds = ("superlinear", "idle_growing", "regressed")
+    totals = {kind: sum(row["verdict"] == kind for row in rows) for kind in kinds}
     if options.json:
         print(json.dumps({"scenario": "cost", "simulated": True, **totals, "rows": rows}, indent=2))
     else:
@@ -77,6 +86,15 @@ def compare(name: str, phases: Sequence[str] = PHASES, size: int = 0) -> list[di
             }
         )
     return rows
+
+
+def mark_regressions(rows: Sequence[dict[str, Any]], earlier: Sequence[dict[str, Any]]) -> None:
+    """Give the verdict `regressed` to each row whose work at N exceeds that of its earlier row by a tenth."""
+    before = {(row["dimension"], row["phase"], row["n"]): row["at_n"] for row in earlier}
+    for row in rows:
+        lines = before.get((row["dimension"], row["phase"], row["n"]))
+        if lines is not None and row["at_n"] >= _REGRESSION * lines:
+            row["verdict"] = row["verdict"] or "regressed"
 
 
 def _grown(dimension: Dimension, phase: str, small: Work, large: Work) -> Work:

@@ -1,16 +1,36 @@
-"""A small `sim cost`: idle things cost nothing, and a planted scan shows."""
+"""A small `sim cost`: idle things cost nothing, no work has grown by a tenth, and a planted scan shows."""
+
+import concurrent.futures
+import multiprocessing
+import sys
 
 import pytest
 
 from fdn.services.streams.consumers import tail
-from tools.sim.cost.command import compare
+from tools.sim.cost.command import compare, mark_regressions
+
+# The executed lines on Python 3.11. Raise a figure only for work that is meant.
+RECORDED = [
+    {"dimension": "task-names", "phase": "idle", "n": 10, "at_n": 2_691_567},
+    {"dimension": "task-names", "phase": "operation", "n": 10, "at_n": 34_165},
+    {"dimension": "groups", "phase": "operation", "n": 8, "at_n": 35_176},
+]
 
 
-@pytest.mark.parametrize(("dimension", "phase", "size"), [("task-names", "idle", 10), ("groups", "operation", 8)])
-def test_ten_times_the_idle_things_cost_no_more(dimension, phase, size):
-    [row] = compare(dimension, [phase], size)
-    assert (row["verdict"], row["grown"]) == ("", {})
-    assert row["at_n"] > 1000
+def test_no_work_grows_with_idle_things_or_since_its_record():
+    # A new process, because other tests import libraries, such as OpenTelemetry, that give a node more work.
+    with concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as fresh:
+        rows = fresh.submit(compare, "task-names", ["idle", "operation"], 10).result()
+        rows += fresh.submit(compare, "groups", ["operation"], 8).result()
+    mark_regressions(rows, RECORDED if sys.version_info < (3, 12) else [])
+    assert [row for row in rows if row["verdict"] or row["at_n"] < 1000] == []
+
+
+@pytest.mark.parametrize(("times", "verdict"), [(0.5, ""), (1.09, ""), (1.11, "regressed")])
+def test_a_tenth_more_work_is_a_regression(times, verdict):
+    rows = [row | {"at_n": times * row["at_n"], "verdict": ""} for row in RECORDED]
+    mark_regressions(rows, RECORDED)
+    assert {row["verdict"] for row in rows} == {verdict}
 
 
 def test_an_event_that_wakes_every_group_is_found(monkeypatch):

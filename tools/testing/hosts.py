@@ -8,15 +8,19 @@ import contextlib
 import os
 import subprocess
 import sys
+from collections.abc import Sequence
 from pathlib import Path
+from typing import Any, Final
 
 from tools.testing import components
 
-ROOT = Path(__file__).parents[2]
-_SWITCH = "switch"
+__all__ = ("ROOT", "Network", "missing")
+
+ROOT: Final = Path(__file__).parents[2]
+_SWITCH: Final = "switch"
 
 
-def missing():
+def missing() -> str:
     """Why this machine cannot make hosts; empty if it can."""
     if sys.platform != "linux" or os.geteuid() != 0:
         return "network namespaces need root on Linux"
@@ -33,15 +37,16 @@ def missing():
 class Network:
     """One namespace per host name. `addresses` maps each name to the address of its interface."""
 
-    def __init__(self, names):
+    def __init__(self, names: Sequence[str]) -> None:
         self.addresses = {name: f"10.77.0.{number}" for number, name in enumerate(names, 1)}
-        self._pids = {}
+        self._pids: dict[str, int] = {}
         with contextlib.ExitStack() as holders:
             for name in (_SWITCH, *names):
                 command = ["unshare", "--net", "sh", "-c", "echo made; exec cat"]
-                pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+                pipes: Any = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
                 holder = holders.enter_context(subprocess.Popen(command, text=True, **pipes))
                 holders.callback(holder.kill)
+                assert holder.stdout is not None
                 if (said := holder.stdout.readline().strip()) != "made":
                     raise OSError(said)
                 self._pids[name] = holder.pid
@@ -53,40 +58,44 @@ class Network:
                 self._nft(name, "add table ip faults", "add chain ip faults in { type filter hook input priority 0; }")
             self.close = holders.pop_all().close
 
-    def on(self, host, *command):
+    def on(self, host: str, *command: object) -> list[str]:
         """The command line that runs `command` on a host."""
         return ["nsenter", f"--net=/proc/{self._pids[host]}/ns/net", *map(str, command)]
 
-    def drop(self, senders, receivers, percent=100):
+    def drop(self, senders: Sequence[str], receivers: Sequence[str], percent: int = 100) -> None:
         """Drop packets in one direction. The receiver drops them, so the sender's kernel gets no error."""
         sources = ", ".join(self.addresses[sender] for sender in senders)
         share = f"numgen random mod 100 < {percent}" if percent < 100 else ""
         for receiver in receivers:
             self._nft(receiver, f"add rule ip faults in iifname eth0 ip saddr {{ {sources} }} {share} drop")
 
-    def cut(self, one_side, other_side):
+    def cut(self, one_side: Sequence[str], other_side: Sequence[str]) -> None:
+        """Drop all packets between two groups of hosts."""
         self.drop(one_side, other_side)
         self.drop(other_side, one_side)
 
-    def take_down(self, host):
+    def take_down(self, host: str) -> None:
+        """Turn a host's interface off."""
         self._ip(host, "link set eth0 down")
 
-    def readdress(self, host, address):
+    def readdress(self, host: str, address: str) -> None:
+        """Replace a host's address."""
         self._ip(host, "address flush dev eth0", f"address add {address}/24 dev eth0")
         self.addresses[host] = address
 
-    def heal(self):
+    def heal(self) -> None:
+        """Turn all interfaces on, and drop no packet."""
         for host in self.addresses:
             self._ip(host, "link set eth0 up")
             self._nft(host, "flush chain ip faults in")
 
-    def _ip(self, host, *lines):
+    def _ip(self, host: str, *lines: str) -> None:
         self._run(host, "ip", "-batch", lines)
 
-    def _nft(self, host, *lines):
+    def _nft(self, host: str, *lines: str) -> None:
         self._run(host, "nft", "--file", lines)
 
-    def _run(self, host, program, option, lines):
+    def _run(self, host: str, program: str, option: str, lines: Sequence[str]) -> None:
         command = self.on(host, components.program(program, ROOT), option, "-")
         script = "\n".join(lines) + "\n"
         done = subprocess.run(command, input=script, capture_output=True, text=True, timeout=60, check=False)

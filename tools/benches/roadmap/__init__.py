@@ -1,0 +1,3 @@
+"""`bench roadmap`: the roadmap's criteria that no other benchmark measures. Each module has `measure()`."""
+
+__all__ = ()
