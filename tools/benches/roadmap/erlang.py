@@ -54,7 +54,8 @@ def measure() -> dict[str, Any]:
     if reason := erlang.missing() or hosts.missing():
         say(reason)
         return {}
-    rows, ratios = {}, {}
+    rows: dict[str, Any] = {}
+    ratios = {}
     for count in _SIZES:
         say(f"erlang: {count} nodes")
         with concurrent.futures.ThreadPoolExecutor(3) as pool:
@@ -67,24 +68,24 @@ def measure() -> dict[str, Any]:
                 "outage": round((theirs["detect_s"] + theirs["rejoin_s"]) / (ours["detect_s"] + ours["rejoin_s"]), 2),
                 "idle_bytes": round(theirs["idle_bytes_per_s"] / ours["idle_bytes_per_s"], 3),
             }
-    simulated: dict[str, list[float]] = {"unreachable_s": [], "dead_s": []}
-    for seed in range(_ROUNDS):
-        _simulate(seed, simulated)
-    return {"clusters": rows, "to_fdn": ratios, "simulated_fdn": simulated}
+    simulated: dict[int, dict[str, float]] = {}
+    for count in _SIZES:
+        _simulate(count, simulated.setdefault(count, {}))
+    return {"rounds": _ROUNDS, "clusters": rows, "to_fdn": ratios, "simulated_fdn": simulated}
 
 
 @virtual
-async def _simulate(seed: int, found: dict[str, list[float]]) -> None:
-    """Cut the smaller cluster in virtual time. On a busy machine, real nodes of fdn extend their timeouts."""
-    half, loop = _SIZES[0] // 2, asyncio.get_running_loop()
-    async with Cluster(2 * half, preset="lan", seed=seed) as cluster:
-        await cluster.advance(_CALM_S)
-        cluster.partition(range(half), range(half, 2 * half))
+async def _simulate(count: int, row: dict[str, float]) -> None:
+    """Cut a cluster in virtual time. On a busy machine, real nodes of fdn extend their timeouts."""
+    half, loop = count // 2, asyncio.get_running_loop()
+    async with Cluster(count, preset="lan") as cluster:
+        await cluster.advance(_IDLE_S)
+        cluster.partition(range(half), range(half, count))
         began = loop.time()
-        await until(lambda: all(len(node.reachable()) == half for node in cluster.nodes))
-        found["unreachable_s"].append(round(loop.time() - began, 1))
-        await until(lambda: all(len(_living(node)) == half for node in cluster.nodes))
-        found["dead_s"].append(round(loop.time() - began, 1))
+        await until(lambda: all(len(node.reachable()) == half for node in cluster.nodes), timeout_s=_GIVES_UP_S)
+        row["unreachable_s"] = round(loop.time() - began, 1)
+        await until(lambda: all(len(_living(node)) == half for node in cluster.nodes), timeout_s=_GIVES_UP_S)
+        row["dead_s"] = round(loop.time() - began, 1)
         cluster.heal()
 
 
