@@ -161,8 +161,10 @@ class DueRows:
         self._left = self._window
         if not lane.cursor or not self._has_room(lane):
             return
-        passes_others = lane.probe_at is None and len(self._lanes) > 1
-        limit = _PAGE if passes_others else max(_SLOTS_MIN, self._window)
+        if lane.probe_at is not None:
+            limit = _SLOTS_MIN
+        else:
+            limit = _PAGE if len(self._lanes) > 1 else max(_SLOTS_MIN, self._window)  # a page passes other classes
         rows = self._table.scan(lane.cursor, self._cursor, limit)
         lane.cursor = rows[-1][0] + "\0" if len(rows) == limit else ""
         for row, _ in rows:
