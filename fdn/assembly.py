@@ -631,7 +631,7 @@ class Assembly:
             return
         if view.offers.get(self.id) != self._announcer.encoded:  # ours are known here before the control plane has them
             view = msgspec.structs.replace(view, offers={**view.offers, self.id: self._announcer.encoded})
-        self._view = view
+        self._view = view = view.after(self._view)
         if self._identity is not None and (me := view.members.get(self.id)) is not None:
             self._identity.catch_up(me.incarnation[0])
         self._balancing.on_view(view)

@@ -102,7 +102,7 @@ class Interests:
         """The cluster has changed."""
         former, self._view = self._view, view
         wants = dict(self._wants)
-        for node in (*view.changed_since(former), *former.members.keys() - view.members.keys()):
+        for node in view.changed_since(former):
             member, encoded = view.members.get(node), view.offers.get(node)
             wants.pop(node, None)
             if member and encoded and node != self._me and _takes_events(member) and (wish := sections(encoded)[1]):

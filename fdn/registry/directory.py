@@ -55,16 +55,16 @@ class RegistryDirectory:
         changes: list[Change] = []
         for node in view.changed_since(former):
             if (member := view.members.get(node)) is None:
-                continue  # this node's offers are known before its first view
+                if node in former.members:  # otherwise it is this node, whose offers are known before its first view
+                    self._known.pop(node, None)
+                    self._forget_routes_to(former.members[node])
+                    changes += self.index.put(node, ())
+                continue
             before, encoded, told = former.members.get(node), view.offers.get(node), former.offers.get(node)
             stands_the_same = before is not None and _standing(before) == _standing(member)
             if not stands_the_same or (encoded and sections(encoded)[0]) != (told and sections(told)[0]):
                 self._forget_routes_to(member)
                 changes += self.index.put(node, self._instances(member, encoded, stands_the_same))
-        for node in sorted(former.members.keys() - view.members.keys()):
-            self._known.pop(node, None)
-            self._forget_routes_to(former.members[node])
-            changes += self.index.put(node, ())
         return self._spread(changes)
 
     def put_unpublished(self, node: str, service: str, offer: Offer | None) -> list[Change]:

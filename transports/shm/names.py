@@ -13,7 +13,7 @@ import stat
 import time
 from typing import Final
 
-__all__ = ("FOLDER", "create", "is_name", "new_name", "open_shared", "remove_unused", "sweep")
+__all__ = ("FOLDER", "create", "is_name", "is_resting", "new_name", "open_shared", "remove_unused", "sweep")
 
 FOLDER: Final = "/dev/shm"  # Linux; other systems have none, and share no memory
 _PREFIX: Final = "fdn-"
@@ -103,7 +103,7 @@ def sweep(folder: str) -> int:
     Each node of a machine has a file, and each would open all of them. So a process rests after a long sweep.
     """
     removed = looked_at = 0
-    if time.monotonic() < _rests_until.get(folder, 0.0):
+    if is_resting(folder):
         return 0
     try:
         entries = os.scandir(folder)
@@ -120,6 +120,11 @@ def sweep(folder: str) -> int:
     if looked_at - removed > _FEW_FILES:
         _rests_until[folder] = time.monotonic() + _REST_S * (looked_at - removed)
     return removed
+
+
+def is_resting(folder: str) -> bool:
+    """Return whether `sweep` would do nothing, because this process has just finished a long sweep."""
+    return time.monotonic() < _rests_until.get(folder, 0.0)
 
 
 def _sweep_one(folder: str, name: str) -> bool:

@@ -22,7 +22,7 @@ from typing import Final
 
 from fdn.transports.errors import SegmentUnavailable
 from fdn.transports.shm.mappings import Mappings
-from fdn.transports.shm.names import FOLDER, is_name, open_shared, sweep
+from fdn.transports.shm.names import FOLDER, is_name, is_resting, open_shared, sweep
 from fdn.transports.shm.segment import Segment, make_segment, release_segment, rename_unused
 
 __all__ = ("Loan", "PoolStats", "SegmentPool")
@@ -164,6 +164,11 @@ class SegmentPool:
         self._mappings.end_resting(only_removed=True)
 
     # -- housekeeping
+
+    @property
+    def is_resting(self) -> bool:
+        """Whether a sweep would do nothing just now."""
+        return is_resting(self._folder)
 
     def sweep(self) -> int:
         """Remove what killed processes left behind. From any thread; blocks for a moment. Returns how many files."""

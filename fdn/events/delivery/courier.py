@@ -51,7 +51,7 @@ from fdn.runtime.data.send_options import node_of_key
 from fdn.runtime.diagnostics.facts import Fact
 from fdn.runtime.links.sessions import Session
 from fdn.runtime.loops.pausing import pause
-from fdn.runtime.membership.view import View
+from fdn.runtime.membership.view import EMPTY_VIEW, View
 from fdn.scopes.context import inherited_meta, scope_var
 from fdn.settings import Settings
 from fdn.transports.channel import Channel
@@ -136,6 +136,7 @@ class Courier:
         self._past_max = bounds.causal_past_max
         self._past = CausalPast(node, bounds.causal_labels_max, bounds.causal_past_max)
         self._living: dict[str, int] = {}  # boot generations, by node
+        self._view = EMPTY_VIEW
         self._sequence = rng.getrandbits(_SEQUENCE_BITS)
         self._clock: asyncio.TimerHandle | None = None
         self._redelivery = Redelivery(
@@ -294,9 +295,16 @@ class Courier:
 
     def on_view(self, view: View) -> None:
         """The cluster has changed."""
-        former = self._living
-        self._living = {node: each.incarnation[0] for node, each in view.members.items() if each.status in _LIVING}
-        for node, generation in () if former == self._living else sorted(former.items() - self._living.items()):
+        former, self._view, ended = self._view, view, []
+        for node in view.changed_since(former):
+            member, generation = view.members.get(node), self._living.get(node)
+            if member is not None and member.status in _LIVING:
+                self._living[node] = member.incarnation[0]
+            else:
+                self._living.pop(node, None)
+            if generation is not None and generation != self._living.get(node):
+                ended.append((node, generation))
+        for node, generation in sorted(ended):
             self._ledger.on_gone(node, generation)
             if node in self._living:
                 self._redelivery.on_restart(node, self._living[node])

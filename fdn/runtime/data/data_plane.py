@@ -285,8 +285,12 @@ class DataPlane:
     def on_view(self, view: View) -> None:
         """Take over a new view: calls to members that died fail now, links to them close."""
         former, self.links.view = self.links.view, view
-        for member in filter(None, map(view.members.get, view.changed_since(former))):
-            was = former.members.get(node := member.node)
+        for node in view.changed_since(former):
+            was = former.members.get(node)
+            if (member := view.members.get(node)) is None:
+                if was is not None:
+                    self._forget(node, "it is forgotten")
+                continue
             if member.status in ("dead", "left") and (was is None or was.status not in ("dead", "left")):
                 # The news that it left may overtake its last messages, and its goodbye follows those. Keep listening.
                 self._forget(node, f"{member.name} is {member.status}: {member.reason}", listen=member.status == "left")
@@ -298,8 +302,6 @@ class DataPlane:
                 self.links.choose_way(node, member.via)
             if member.reachable and was is not None and not was.reachable:
                 self.links.on_reachable(node)
-        for node in sorted(former.members.keys() - view.members.keys()):
-            self._forget(node, "it is forgotten")
 
     def give_up(self, session: Session, reason: str) -> None:
         """End the session of a client that cannot be reached."""

@@ -176,7 +176,8 @@ class Sharing:
         self._sweep = self._loop.call_later(self._settings.sweep_interval_s, self._begin_sweep)
         self.checked_probe()
         self._pool.tidy()
-        self._sweeping = offload(self._pool.sweep)
+        if not self._pool.is_resting:
+            self._sweeping = offload(self._pool.sweep)
 
     def _tell(self, what: SegmentUnavailable) -> None:
         now = self._loop.time()

@@ -9,7 +9,7 @@ import itertools
 import operator
 import sys
 import types
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -177,6 +177,7 @@ class View(msgspec.Struct, frozen=True):
         broadcast_peers: Node ids of those that pass broadcasts on to us, and ours on to others.
         parts: The bytes that parts gossip on living members, by node id and part name.
         direct_max: The largest number of nodes that a publisher or a new subscriber contacts directly.
+        compared: The members and offers of a former view, and the ids that have changed since. See `after`.
     """
 
     members: Mapping[str, Member]
@@ -185,6 +186,7 @@ class View(msgspec.Struct, frozen=True):
     broadcast_peers: frozenset[str] = frozenset()
     parts: Mapping[str, Mapping[str, bytes]] = {}
     direct_max: int = sys.maxsize
+    compared: tuple[object, object, Sequence[str]] = (None, None, ())
 
     @property
     def is_founded(self) -> bool:
@@ -196,12 +198,23 @@ class View(msgspec.Struct, frozen=True):
         """Whether a living member leads consensus. Without one, this node may have missed any decision."""
         return any(it.standing.role == "leader" and it.status in _LIVING for it in self.members.values() if it.standing)
 
-    def changed_since(self, former: "View") -> list[str]:
-        """Return the ids of the members that are new, or whose `Member` or offers are other objects than in `former`.
+    def changed_since(self, former: "View") -> Sequence[str]:
+        """Return the ids of the members whose `Member` or offers are other objects than in `former`.
 
-        The comparison runs in C. A loop over a thousand members would cost each reader of each view far more.
+        The new members are among them, and the forgotten members come last. The comparison runs in C.
         """
-        return list(dict.fromkeys((*_replaced(self.members, former.members), *_replaced(self.offers, former.offers))))
+        members, offers, ids = self.compared
+        if members is former.members and offers is former.offers:
+            return ids
+        changed = dict.fromkeys((*_replaced(self.members, former.members), *_replaced(self.offers, former.offers)))
+        added = sum(node in self.members and node not in former.members for node in changed)
+        if len(former.members) + added != len(self.members):
+            changed |= dict.fromkeys(sorted(former.members.keys() - self.members.keys()))
+        return list(changed)
+
+    def after(self, former: "View") -> "View":
+        """Return this view with its comparison to `former`, which all its readers then share."""
+        return msgspec.structs.replace(self, compared=(former.members, former.offers, self.changed_since(former)))
 
     def standings(self) -> list[Standing]:
         """Return the standing of each member that is alive or suspect, and has told it."""
