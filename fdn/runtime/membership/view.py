@@ -204,17 +204,18 @@ class View(msgspec.Struct, frozen=True):
         The new members are among them, and the forgotten members come last. The comparison runs in C.
         """
         members, offers, ids = self.compared
-        if members is former.members and offers is former.offers:
-            return ids
+        return ids if members is former.members and offers is former.offers else self._compare(former)
+
+    def after(self, former: "View") -> "View":
+        """Return this view with its comparison to `former`, which all its readers then share."""
+        return msgspec.structs.replace(self, compared=(former.members, former.offers, self._compare(former)))
+
+    def _compare(self, former: "View") -> list[str]:
         changed = dict.fromkeys((*_replaced(self.members, former.members), *_replaced(self.offers, former.offers)))
         added = sum(node in self.members and node not in former.members for node in changed)
         if len(former.members) + added != len(self.members):
             changed |= dict.fromkeys(sorted(former.members.keys() - self.members.keys()))
         return list(changed)
-
-    def after(self, former: "View") -> "View":
-        """Return this view with its comparison to `former`, which all its readers then share."""
-        return msgspec.structs.replace(self, compared=(former.members, former.offers, self.changed_since(former)))
 
     def standings(self) -> list[Standing]:
         """Return the standing of each member that is alive or suspect, and has told it."""
