@@ -390,10 +390,14 @@ class LogsPart(Part, Generic[Led]):
             peak=holder.disk.pace.peak if holder else 0,
         )
 
+    def is_crowd(self) -> bool:
+        """Whether the cluster has so many members that each must spare the others its messages."""
+        return len(self.kernel.view().members) > _MANY
+
     def _gossip(self) -> None:
         if self._is_started and not self._is_closed:
             record = self._record()
-            if not record.store and record.serial <= self._catch_up.wanted and len(self.kernel.view().members) > _MANY:
+            if not record.store and record.serial <= self._catch_up.wanted and self.is_crowd():
                 # Others announce this serial. If each worker did, a new leader would cost a message for each pair.
                 record = msgspec.structs.replace(record, serial=self._gossiped)
             self._gossiped = record.serial
@@ -471,7 +475,7 @@ class LogsPart(Part, Generic[Led]):
         if (holder := self._holder) is None:
             return
         pace = holder.disk.pace
-        pace.has_many_readers = len(self.kernel.view().members) > _MANY
+        pace.has_many_readers = self.is_crowd()
         if self._loop.time() >= pace.written_at + _SLOW_KEPT_S:
             pace.forget()
         if self._slow_timer is not None:

@@ -25,7 +25,6 @@ _ROWS: Final = "fdn.partitions/>"
 _ASK_S: Final = 3.0
 _RETRY_S: Final = 0.25
 _CROWD_RETRY_S_MAX: Final = 8.0
-_MANY: Final = 32  # members
 _STEP_S: Final = 0.5  # between two looks at the leaders, while they are uneven
 _HOLD_S: Final = 1.0  # the longest pause of a partition's writes during a hand-over
 _POLL_S: Final = 0.01
@@ -62,7 +61,7 @@ class PartitionSteward:
                 self.obstacle = str(error)
             if not self._part.is_created:
                 await asyncio.sleep(pause_s)
-                pause_s = min(2 * pause_s, _CROWD_RETRY_S_MAX) if self._is_crowd() else _RETRY_S
+                pause_s = min(2 * pause_s, _CROWD_RETRY_S_MAX) if self._part.is_crowd() else _RETRY_S
 
     async def create_once(self, *, may_delegate: bool = False) -> None:
         """Create the partitions, unless they exist."""
@@ -71,7 +70,7 @@ class PartitionSteward:
                 await self._catalog.read_all()
             if self._part.is_created:
                 return
-            if not (may_delegate and self._is_crowd() and await self._delegate()):
+            if not (may_delegate and self._part.is_crowd() and await self._delegate()):
                 await self._create()
 
     async def recover(self, may_empty: bool, is_meant: Callable[[StreamRow], bool] = lambda row: True) -> None:
@@ -100,10 +99,6 @@ class PartitionSteward:
             await asyncio.sleep(_STEP_S)
             self.changed.set()
 
-    def _is_crowd(self) -> bool:
-        """Whether so many workers may want the partitions that only one of them should ask the members."""
-        return len(self._part.kernel.view().members) > _MANY
-
     async def _delegate(self) -> bool:
         """Let the leader of consensus create the partitions. Returns False if no other member leads."""
         kernel = self._part.kernel
@@ -117,7 +112,7 @@ class PartitionSteward:
         part, copies = self._part, self._part.own_settings.copies
         if (allows := part.kernel.allows) is not None and not allows(part.kernel.identity.node, "write", _ROWS):
             raise Denied(f"this node may not write {_ROWS}")
-        members = (lambda it: not it.is_stateless) if self._is_crowd() else None
+        members = (lambda it: not it.is_stateless) if part.is_crowd() else None
         asked = await part.ask_all(AwaitPartitions(self._catalog.serial), members=members, timeout_s=_ASK_S)
         stores = [copy for copy in asked.answers.values() if copy and isinstance(copy, str)]
         if part.has_disks() or not all(map(is_volatile, stores)):

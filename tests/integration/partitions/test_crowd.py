@@ -17,7 +17,7 @@ async def double(number: int) -> int:
 
 @virtual
 async def test_only_the_leader_of_consensus_asks_for_stores_and_only_state_nodes(monkeypatch):
-    monkeypatch.setattr("fdn.services.partitions.steward._MANY", 2)
+    monkeypatch.setattr("fdn.services.log.logs._MANY", 2)
     asked, answer = [], PartitionsPart._await_serial
     monkeypatch.setattr(
         PartitionsPart, "_await_serial", lambda self, it: asked.append(self.kernel.identity.name) or answer(self, it)
