@@ -1,13 +1,13 @@
 """Runs calls, streams, tasks, workflows, actors, keys, configuration, alerts and healing at once, under faults.
 
 Each lap kills and freezes nodes, cuts one off, fills a disk, steps clocks, slows a disk and a worker, takes a backup,
-and restarts nodes in turn.
+and restarts nodes in turn. Then the traffic rests for a census.
 The slopes come from one point for each lap after the warm-up, which is the first half.
 The run fails if anything is lost or doubled, if copies diverge, if fewer than 99.9 % of the client's first attempts
 succeed, or if a slope's 95 % interval lies wholly above zero.
 A run with fewer than three laps after the warm-up has no slopes, and fails too.
 
-With `--operations`, the traffic is five times as fast, and two censuses replace the slopes and the availability. From
+With `--operations`, the traffic is 20 times as fast, and two censuses replace the slopes and the availability. From
 the half to the end, no kind of object may grow by 2 % and 1,000 instances, and no node's memory by 3 %.
 """
 
@@ -20,13 +20,12 @@ from typing import Final
 
 from tools.runs import NONE, SOME, RunParser, Targets, at_least, at_most, report
 from tools.soaks.everything.real import run_real
-from tools.soaks.everything.traffic import RATES
 from tools.soaks.everything.virtual import run_virtual
 
 __all__ = ("census_verdict", "run", "verdict")
 
 _VIRTUAL_SCALE: Final = 0.01
-_FULL_SCALE: Final = 5.0  # the scale 3 takes one core
+_FULL_SCALE: Final = 20.0  # it fills two cores
 _MEMORY_GROWTH_MAX: Final = 0.03
 _CORRECT: Final = {
     "operations": SOME,
@@ -62,7 +61,7 @@ def run(arguments: Sequence[str]) -> int:
             result = run_virtual(hours, options.scale or _VIRTUAL_SCALE, hours / 2, options.seed)
         else:
             scale = options.scale or (_FULL_SCALE if options.operations else 1.0)
-            minutes = options.operations / (60 * scale * sum(RATES.values())) or options.minutes
-            result = run_real(minutes, scale, minutes / 60 / 2, options.seed, has_keys=not options.no_keys)
+            minutes = 0 if options.operations else options.minutes
+            result = run_real(minutes, options.operations, scale, options.seed, has_keys=not options.no_keys)
     result["seed"] = options.seed
     return report(options.json, result, (census_verdict if options.operations else verdict)(result))

@@ -34,6 +34,8 @@ _HARM_S: Final = 12.0  # longer than the detection of a death
 _SLOW_S: Final = 45.0
 _CALM_S: Final = 10.0
 _MEND_S: Final = 180.0
+_REST_S: Final = 35.0  # an idle node returns its free memory each 31 s
+_HANDOVERS_MAX: Final = 6
 _YEAR_S: Final = 365 * 86_400
 _SYNC_S: Final = 1.0  # on a slow disk
 _STORES: Final = ("state1", "state2", "state3")
@@ -156,10 +158,19 @@ class _ClusterFaults:
         for node in (*self.stores[1:], *self.workers[1:]):
             node.restart()
             self.mend()
+        for _ in range(_HANDOVERS_MAX):  # a leader keeps the events' ids, so each census needs the same one
+            with self.stores[0].client() as client:
+                leaders = {stream.leader for stream in client.streams.list()}
+            for node in (it for it in self.stores[1:] if it.name in leaders):
+                node.restart()
+                self.mend()
 
 
-def run_real(minutes: float, scale: float, warm_up_h: float, seed: int, *, has_keys: bool = True) -> dict[str, Any]:
-    """Cause faults for whole laps until `minutes` have passed. The working directory gets logs, records and data."""
+def run_real(minutes: float, operations: int, scale: float, seed: int, *, has_keys: bool = True) -> dict[str, Any]:
+    """Cause faults for whole laps, until both `minutes` and `operations` are reached.
+
+    The working directory gets logs, records and data.
+    """
     censuses: list[_Census] = []
     Path("fdn.toml").write_text(_SETTINGS)
     Path("worker.toml").write_text(f"stateless = true{_SETTINGS}")
@@ -172,32 +183,32 @@ def run_real(minutes: float, scale: float, warm_up_h: float, seed: int, *, has_k
         if isinstance(cluster, KeyedCluster):
             cluster.issue_keys((*_STORES, *_WORKERS))
         faults = _ClusterFaults(cluster, random.Random(seed), small_disk, hardware)
-        with _sending(cluster, scale) as traffic:
-            began = time.monotonic()
-            while time.monotonic() - began < 60 * minutes:
-                for kind, cause in faults.lap():
-                    at = f"{time.monotonic() - began:.0f} s"
-                    print(
-                        f"soak: {at}, {traffic.tried.total()} operations, {traffic.failed.total()} failed; {kind}",
-                        file=sys.stderr,
-                    )
-                    try:
-                        cause()
-                        faults.mend()
-                    except AssertionError as error:
-                        errors.append(f"{at}, {kind}: {error}")
-                        print(f"soak: {errors[-1]}", file=sys.stderr)
-                    caused[kind] += 1
-                    time.sleep(_CALM_S)
-                    _sample(record, faults.stores[0], faults.workers[0])
-                with faults.stores[0].client() as client:
-                    record.note_actions(client.healing.history(limit=300))
+        with _connected(cluster) as (client, loop):
+            traffic, began = ClientTraffic(client, scale), time.monotonic()
+            while time.monotonic() - began < 60 * minutes or traffic.tried.total() < operations:
+                with _sending(traffic, loop):
+                    for kind, cause in faults.lap():
+                        at = f"{time.monotonic() - began:.0f} s"
+                        counts = f"{traffic.tried.total()} operations, {traffic.failed.total()} failed"
+                        print(f"soak: {at}, {counts}; {kind}", file=sys.stderr)
+                        try:
+                            cause()
+                            faults.mend()
+                        except AssertionError as error:
+                            errors.append(f"{at}, {kind}: {error}")
+                            print(f"soak: {errors[-1]}", file=sys.stderr)
+                        caused[kind] += 1
+                        time.sleep(_CALM_S)
+                        _sample(record, faults.stores[0], faults.workers[0])
+                with faults.stores[0].client() as operator:
+                    record.note_actions(operator.healing.history(limit=300))
                 record.end_lap((time.monotonic() - began) / 3600, traffic)
                 print(f"soak: {record.laps[-1]}", file=sys.stderr)
+                time.sleep(_REST_S)  # also for the handlers of the last events
                 censuses.append(_take_census(faults.stores[0], cluster.nodes, traffic.tried.total()))
-        time.sleep(_CALM_S)  # for the handlers of the last events
+                Path("censuses.json").write_text(json.dumps([it._asdict() for it in censuses]))
     found = {"faults": dict(caused), "errors": errors, "keys": has_keys, "census": _compared(censuses)}
-    return summarize(traffic, scale, record, warm_up_h) | found
+    return summarize(traffic, scale, record, record.laps[-1]["hour"] / 2) | found
 
 
 def _take_census(seed: NodeProcess, nodes: Sequence[NodeProcess], operations: int) -> _Census:
@@ -208,7 +219,6 @@ def _take_census(seed: NodeProcess, nodes: Sequence[NodeProcess], operations: in
 
 def _compared(censuses: Sequence[_Census]) -> dict[str, Any] | None:
     """Compare the last lap with the lap that ended nearest to half of the operations."""
-    Path("censuses.json").write_text(json.dumps([it._asdict() for it in censuses]))
     *earlier, end = censuses
     if not earlier:
         return None
@@ -258,20 +268,24 @@ def _small_disk(folder: Path) -> Iterator[Path | None]:
 
 
 @contextlib.contextmanager
-def _sending(cluster: ProcessCluster, scale: float) -> Iterator[ClientTraffic]:
+def _connected(cluster: ProcessCluster) -> Iterator[tuple[fdn.Client, asyncio.AbstractEventLoop]]:
     """Run the client on a thread, because the main thread starts and ends the processes."""
     seeds = [node.endpoint for node in reversed(cluster.nodes)]
     key_file = OPERATOR_KEY if isinstance(cluster, KeyedCluster) else ""
     client = fdn.Client(*seeds, cluster=cluster.name, timeout=TIMEOUT_S, key_file=key_file)
-    loop, stop, traffic = asyncio.new_event_loop(), asyncio.Event(), ClientTraffic(client, scale)
-
-    async def send() -> None:
-        async with client:
-            await traffic.run(stop)
-
+    loop = asyncio.new_event_loop()
     threading.Thread(target=loop.run_forever, name="traffic", daemon=True).start()
-    sending = asyncio.run_coroutine_threadsafe(send(), loop)
-    yield traffic
+    asyncio.run_coroutine_threadsafe(client.connect(), loop).result()
+    yield client, loop
+    asyncio.run_coroutine_threadsafe(client.close(), loop).result()
+    loop.call_soon_threadsafe(loop.stop)
+
+
+@contextlib.contextmanager
+def _sending(traffic: ClientTraffic, loop: asyncio.AbstractEventLoop) -> Iterator[None]:
+    """Send during the block, and then wait for the operations under way."""
+    stop = asyncio.Event()
+    sending = asyncio.run_coroutine_threadsafe(traffic.run(stop), loop)
+    yield
     loop.call_soon_threadsafe(stop.set)
     sending.result()
-    loop.call_soon_threadsafe(loop.stop)

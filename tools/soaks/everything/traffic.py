@@ -10,7 +10,6 @@ handlers or later reads saw. A promise without its effect is lost. A name with t
 
 import asyncio
 import collections
-import itertools
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Final, TypeVar
 
@@ -49,7 +48,7 @@ class ClientTraffic:
         self.failed = collections.Counter[str]()
         self.slow = 0
         self.latencies: list[float] = []
-        self._counts = collections.Counter[int]()
+        self._counts, self._begun = collections.Counter[int](), collections.Counter[str]()
         self._free_actors, self._free_keys = asyncio.Queue[int](), asyncio.Queue[int]()
         self._releasing = asyncio.Lock()
         for key in range(round(_KEYS * max(1.0, scale))):
@@ -57,7 +56,7 @@ class ClientTraffic:
             self._free_keys.put_nowait(key)
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Send until `stop` is set, and wait for the operations under way."""
+        """Send until `stop` is set, and wait for the operations under way. A further run continues the numbers."""
         async with asyncio.TaskGroup() as group:
             pacers = [group.create_task(self._pace(group, kind)) for kind in RATES]
             await stop.wait()
@@ -66,10 +65,12 @@ class ClientTraffic:
 
     async def _pace(self, group: asyncio.TaskGroup, kind: str) -> None:
         loop = asyncio.get_running_loop()
-        began = loop.time()
-        for number in itertools.count(1):
-            await asyncio.sleep(began + number / (RATES[kind] * self._scale) - loop.time())
-            group.create_task(self._operate(kind, number))
+        due_at = loop.time()
+        while True:
+            due_at += 1 / (RATES[kind] * self._scale)
+            await asyncio.sleep(due_at - loop.time())
+            self._begun[kind] += 1
+            group.create_task(self._operate(kind, self._begun[kind]))
 
     async def _operate(self, kind: str, number: int) -> None:
         try:
