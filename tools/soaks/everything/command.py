@@ -7,8 +7,9 @@ The run fails if anything is lost or doubled, if copies diverge, if fewer than 9
 succeed, or if a slope's 95 % interval lies wholly above zero.
 A run with fewer than three laps after the warm-up has no slopes, and fails too.
 
-With `--operations`, the traffic is 20 times as fast, and two censuses replace the slopes and the availability. From
-the half to the end, no kind of object may grow by 2 % and 1,000 instances, and no node's memory by 3 %.
+With `--operations`, the traffic is up to 20 times as fast, and waits while 256 requests are unanswered. Two censuses
+replace the slopes and the availability. From the half to the end, no kind of object may grow by 2 % and 1,000
+instances, and no node's memory by 3 %.
 """
 
 import contextlib

@@ -4,6 +4,7 @@ import asyncio
 import collections
 import contextlib
 import json
+import math
 import os
 import random
 import subprocess
@@ -36,6 +37,7 @@ _CALM_S: Final = 10.0
 _MEND_S: Final = 180.0
 _REST_S: Final = 35.0  # an idle node returns its free memory each 31 s
 _HANDOVERS_MAX: Final = 6
+_WINDOW: Final = 256  # requests; it makes the rate follow the machine
 _YEAR_S: Final = 365 * 86_400
 _SYNC_S: Final = 1.0  # on a slow disk
 _STORES: Final = ("state1", "state2", "state3")
@@ -184,7 +186,7 @@ def run_real(minutes: float, operations: int, scale: float, seed: int, *, has_ke
             cluster.issue_keys((*_STORES, *_WORKERS))
         faults = _ClusterFaults(cluster, random.Random(seed), small_disk, hardware)
         with _connected(cluster) as (client, loop):
-            traffic, began = ClientTraffic(client, scale), time.monotonic()
+            traffic, began = ClientTraffic(client, scale, _WINDOW if operations else math.inf), time.monotonic()
             while time.monotonic() - began < 60 * minutes or traffic.tried.total() < operations:
                 with _sending(traffic, loop):
                     for kind, cause in faults.lap():
@@ -194,7 +196,7 @@ def run_real(minutes: float, operations: int, scale: float, seed: int, *, has_ke
                         try:
                             cause()
                             faults.mend()
-                        except AssertionError as error:
+                        except (AssertionError, fdn.Error) as error:
                             errors.append(f"{at}, {kind}: {error}")
                             print(f"soak: {errors[-1]}", file=sys.stderr)
                         caused[kind] += 1
@@ -208,7 +210,7 @@ def run_real(minutes: float, operations: int, scale: float, seed: int, *, has_ke
                 censuses.append(_take_census(faults.stores[0], cluster.nodes, traffic.tried.total()))
                 Path("censuses.json").write_text(json.dumps([it._asdict() for it in censuses]))
     found = {"faults": dict(caused), "errors": errors, "keys": has_keys, "census": _compared(censuses)}
-    return summarize(traffic, scale, record, record.laps[-1]["hour"] / 2) | found
+    return summarize(traffic, record, record.laps[-1]["hour"] / 2) | found
 
 
 def _take_census(seed: NodeProcess, nodes: Sequence[NodeProcess], operations: int) -> _Census:

@@ -11,7 +11,7 @@ import psutil
 
 from fdn.services.healing.requests import HealingHistory
 from tools.soaks.everything.slopes import slope_of
-from tools.soaks.everything.traffic import RATES, ClientTraffic, judge
+from tools.soaks.everything.traffic import ClientTraffic, judge
 
 __all__ = ("ENVIRONMENT", "LapRecord", "disk_mb", "memory_mb", "summarize")
 
@@ -82,7 +82,7 @@ def memory_mb(process: psutil.Process) -> float:
     return float(memory.rss - memory.shared) / 1e6
 
 
-def summarize(traffic: ClientTraffic, scale: float, record: LapRecord, warm_up_h: float) -> dict[str, Any]:
+def summarize(traffic: ClientTraffic, record: LapRecord, warm_up_h: float) -> dict[str, Any]:
     """Judge the files in the working directory, and fit the slopes of the laps that ended after the warm-up."""
     tried, warm = traffic.tried.total(), [lap for lap in record.laps if lap["hour"] > warm_up_h]
     hours = [lap["hour"] for lap in warm]
@@ -90,7 +90,7 @@ def summarize(traffic: ClientTraffic, scale: float, record: LapRecord, warm_up_h
     logs = "".join(file.read_text(errors="replace") for file in Path().glob("*.log"))
     return {
         "hours": record.laps[-1]["hour"],
-        "operations_per_s": round(scale * sum(RATES.values()), 2),
+        "operations_per_s": round(tried / 3600 / record.laps[-1]["hour"], 2),
         "operations": dict(traffic.tried),
         **judge(_lines("promised"), _lines("effects")),
         "availability": round(1 - traffic.failed.total() / tried, 5),

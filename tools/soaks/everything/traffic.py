@@ -10,7 +10,9 @@ handlers or later reads saw. A promise without its effect is lost. A name with t
 
 import asyncio
 import collections
-from collections.abc import Awaitable, Callable, Iterable
+import contextlib
+import math
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Final, TypeVar
 
 import fdn
@@ -22,6 +24,7 @@ __all__ = ("RATES", "TIMEOUT_S", "ClientTraffic", "judge")
 RATES: Final = {"call": 12.0, "event": 4.0, "actor": 4.0, "key": 2.0, "task": 2.0, "workflow": 1.0, "config": 0.05}
 TIMEOUT_S: Final = 15.0
 _PROMPT_S: Final = 1.0
+_WINDOW_PAUSE_S: Final = 0.05
 _GIVE_UP_S: Final = 240.0  # below the time for which tasks and ids are kept
 _KEYS: Final = 100  # at the scale 1
 _ANY: Final = "*"
@@ -34,6 +37,7 @@ class ClientTraffic:
     Args:
         client: A client with the time limit `TIMEOUT_S`.
         scale: The factor for each of `RATES`.
+        window: The number of unanswered requests at which the schedule waits.
 
     Attributes:
         tried: The number of operations of each kind.
@@ -42,8 +46,9 @@ class ClientTraffic:
         latencies: The seconds of each first attempt since the owner last cleared the list.
     """
 
-    def __init__(self, client: fdn.Client, scale: float) -> None:
-        self._client, self._scale = client, scale
+    def __init__(self, client: fdn.Client, scale: float, window: float = math.inf) -> None:
+        self._client, self._scale, self._window = client, scale, window
+        self._unanswered = 0
         self.tried = collections.Counter[str]()
         self.failed = collections.Counter[str]()
         self.slow = 0
@@ -69,6 +74,9 @@ class ClientTraffic:
         while True:
             due_at += 1 / (RATES[kind] * self._scale)
             await asyncio.sleep(due_at - loop.time())
+            if self._unanswered >= self._window:
+                due_at = loop.time() + _WINDOW_PAUSE_S
+                continue
             self._begun[kind] += 1
             group.create_task(self._operate(kind, self._begun[kind]))
 
@@ -133,7 +141,8 @@ class ClientTraffic:
         began = clock()
         self.tried[kind] += 1
         try:
-            result = await attempt()
+            with self._asking():
+                result = await attempt()
         except fdn.Error as error:
             self.failed[f"{kind}: {type(error).__name__}"] += 1
             self.slow += 1
@@ -147,16 +156,25 @@ class ClientTraffic:
     async def _insist(self, attempt: Callable[[], Awaitable[_T]]) -> _T:
         clock = asyncio.get_running_loop().time
         gives_up_at = clock() + _GIVE_UP_S
-        while True:
-            try:
-                async with asyncio.timeout_at(gives_up_at):
-                    return await attempt()
-            except TimeoutError as error:
-                if clock() >= gives_up_at:
-                    raise fdn.DeadlineExceeded("the soak has given up") from error
-            except fdn.Error:
-                pass
-            await asyncio.sleep(0.5)
+        with self._asking():
+            while True:
+                try:
+                    async with asyncio.timeout_at(gives_up_at):
+                        return await attempt()
+                except TimeoutError as error:
+                    if clock() >= gives_up_at:
+                        raise fdn.DeadlineExceeded("the soak has given up") from error
+                except fdn.Error:
+                    pass
+                await asyncio.sleep(0.5)
+
+    @contextlib.contextmanager
+    def _asking(self) -> Iterator[None]:
+        self._unanswered += 1
+        try:
+            yield
+        finally:
+            self._unanswered -= 1
 
 
 def judge(promised: Iterable[str], effects: Iterable[str]) -> dict[str, int | list[str]]:

@@ -111,7 +111,7 @@ async def _play(hours: float, scale: float, warm_up_h: float, seed: int) -> dict
         await sending
         await asyncio.sleep(_HARM_S)  # for the handlers of the last events
     found = {"faults": dict(caused), "errors": errors[:10]}
-    return summarize(traffic, scale, record, min(warm_up_h, record.laps[-1]["hour"] / 2)) | found
+    return summarize(traffic, record, min(warm_up_h, record.laps[-1]["hour"] / 2)) | found
 
 
 async def _cause(kind: str, cluster: Cluster, rng: random.Random) -> None:
