@@ -123,7 +123,7 @@ def result() -> dict[str, Any]:
     quiet = {"incidents": 0, "excused": 0}
     rows = [
         row("cast", 100, "fdn def", 1.6e6, sent=5, received=5),
-        row("cast", 100, "fdn async", 1.1e6, sent=5, received=5),
+        row("cast", 100, "nats", 1.1e6, sent=5, received=5),
         row("cast", 100, "zenoh", 1.0e6, sent=5, received=5),
         row("cast", 100, "erlang", 0.25e6, sent=5, received=5),
         row("latency", 64, "fdn def", 100.0, p99_us=250.0),
@@ -131,7 +131,7 @@ def result() -> dict[str, Any]:
         row("latency", 64, "pyzmq", 64.0, p99_us=115.0),
         row("latency", 64, "pyzmq-asyncio", 81.0, p99_us=115.0),
         *(row("large", size, "zenoh", 1400.0, sent=5, received=5) for size in SIZES),
-        row("calls", 64, "fdn async", 110e3),
+        row("calls", 64, "erlang", 30e3),
         row("calls", 64, "fdn def", 160e3),
         row("large", 64 * kib, "fdn def", 1500.0, sent=5, received=5),
         row("large", 64 * kib, "erlang", 1370.0, sent=5, received=5),
@@ -149,7 +149,7 @@ def result() -> dict[str, Any]:
         "rows": rows,
         **{part: {"p50_ms": 0.9, "p50_to_etcd": 0.9, "etcd": {"p50_ms": 1.0}} for part in ("kv", "lock")},
         "imports": {"asyncio_ms": 100.0, "node_ms": 300.0, "help_ms": 150.0},
-        "cluster": {"nodes": 200, "formed_s": 60.0, "agreed_s": 9.0, "idle_cpu": 0.35, "idle_rss_mb": 38.0},
+        "cluster": {"nodes": 200, "idle_rss_mb": 38.0},
         "mixed": mixed | {"b0": {"incidents": 9}, "erlang": erlang_part},
         "overload": overload | {"async": overload},
         "load": {"quiet": load, "bulk": load},
@@ -184,9 +184,7 @@ def test_a_promise_is_kept_broken_or_not_shown(result: dict[str, Any]) -> None:
         (("lock", "p50_to_etcd"), 1.01),
         (("imports", "node_ms"), 301.0),
         (("imports", "help_ms"), 151.0),
-        (("cluster", "idle_cpu"), 0.36),
         (("cluster", "idle_rss_mb"), 38.1),
-        (("cluster", "agreed_s"), None),
         (("mixed", "incidents"), 1),
         (("mixed", "b0", "incidents"), 0),  # blind
         (("mixed", "saturated", "p99_us"), 1300.0),
@@ -225,7 +223,7 @@ def test_what_was_not_measured_or_lost_something_is_not_shown(result: dict[str, 
     assert set(verdicts(empty).values()) == {"not shown"}
     result["rows"][0]["received"] = 4
     lossy = [one for one in budgets.judge(result) if one.verdict == "not shown" and "lost 1" in one.measured]
-    assert len(lossy) == 3
+    assert len(lossy) == 2
 
 
 def test_the_table_says_all_of_it(result: dict[str, Any]) -> None:

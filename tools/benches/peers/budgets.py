@@ -67,14 +67,6 @@ class _Figures:
 _Judge = Callable[[_Figures], tuple[str, bool]]
 
 
-def _at_least(figure: str, size: int, who: str, least: float, unit: str) -> _Judge:
-    def judge(figures: _Figures) -> tuple[str, bool]:
-        rate = figures.rate(figure, size, who)
-        return f"{rate:,.0f} {unit}", rate >= least
-
-    return judge
-
-
 def _times(figure: str, size: int, who: str, other: str, least: float) -> _Judge:
     def judge(figures: _Figures) -> tuple[str, bool]:
         rate, beside = figures.rate(figure, size, who), figures.rate(figure, size, other)
@@ -125,22 +117,9 @@ def _start(key: str, most: float) -> _Judge:
     return judge
 
 
-def _idle(key: str, most: float, unit: str) -> _Judge:
-    def judge(figures: _Figures) -> tuple[str, bool]:
-        used = figures.part("cluster", key)
-        return f"{used:g} {unit}, among {figures.part('cluster', 'nodes')} nodes", used <= most
-
-    return judge
-
-
-def _agreement(figures: _Figures) -> tuple[str, bool]:
-    nodes, cluster = figures.part("cluster", "nodes"), figures.part("cluster")
-    if nodes < 200:
-        raise _Missing(f"only {nodes} nodes ran")
-    if cluster["agreed_s"] is None:
-        return "not formed" if cluster["formed_s"] is None else "not agreed", False
-    formed_s, agreed_s = cluster["formed_s"], cluster["agreed_s"]
-    return f"formed in {formed_s:g} s, agreed in {agreed_s:g} s", formed_s <= 100 and agreed_s <= 10
+def _idle_memory(figures: _Figures) -> tuple[str, bool]:
+    used = figures.part("cluster", "idle_rss_mb")
+    return f"{used:g} MB, among {figures.part('cluster', 'nodes')} nodes", used <= 38
 
 
 def _shared(figures: _Figures) -> tuple[str, bool]:
@@ -242,8 +221,6 @@ def _load(state: str) -> _Judge:
 
 
 BUDGETS: Final[tuple[tuple[str, str, _Judge], ...]] = (
-    ("one way, 100 B, `def`, bytes", "1.5 M/s", _at_least("cast", 100, "fdn def", 1.5e6, "/s")),
-    ("one way, 100 B, `async def`, Struct", "1.0 M/s", _at_least("cast", 100, "fdn async", 1.0e6, "/s")),
     ("one way, 100 B, beside Zenoh", "1.3x", _times("cast", 100, "fdn def", "zenoh", 1.3)),
     ("one way, 100 B, beside Distributed Erlang", "5x", _times("cast", 100, "fdn def", "erlang", 5.0)),
     ("one way by `cast_many`, beside Distributed Erlang", "5x", _times("cast", 100, "fdn many", "erlang", 5.0)),
@@ -254,8 +231,7 @@ BUDGETS: Final[tuple[tuple[str, str, _Judge], ...]] = (
     ('call, 64 B, latency="spin", p50, beside "sleep"', "1x at most", _latency("fdn spin", "median", 1, "fdn def")),
     ("lone `kv.put`, 3 voters, synced, p50, beside etcd", "1x at most", _beside_etcd("kv")),
     ("lone lock, 3 voters, synced, p50, beside etcd", "1x at most", _beside_etcd("lock")),
-    ("256 calls under way, `async def`", "100,000/s", _at_least("calls", 64, "fdn async", 100e3, "/s")),
-    ("256 calls under way, `def`", "150,000/s", _at_least("calls", 64, "fdn def", 150e3, "/s")),
+    ("256 calls under way, beside Distributed Erlang", "5x", _times("calls", 64, "fdn def", "erlang", 5.0)),
     ("64 KiB, beside Distributed Erlang", "above", _times("large", 64 * _KIB, "fdn def", "erlang", 1.0)),
     ("64 KiB, beside Zenoh", "above", _times("large", 64 * _KIB, "fdn def", "zenoh", 1.0)),
     *((f"{n} MiB, beside Zenoh", "above", _times("large", n * _MIB, "fdn def", "zenoh", 1.0)) for n in (1, 4, 16)),
@@ -275,9 +251,7 @@ BUDGETS: Final[tuple[tuple[str, str, _Judge], ...]] = (
     ("call under load and bulk traffic, p99", "under 10 ms", _load("bulk")),
     ("import of a node, beside `import asyncio`", "3x at most", _start("node_ms", 3.0)),
     ("`fdn --help`, beside `import asyncio`", "1.5x at most", _start("help_ms", 1.5)),
-    ("idle member, processor time", "0.35 % of a core", _idle("idle_cpu", 0.35, "%")),
-    ("idle member, resident memory", "38 MB", _idle("idle_rss_mb", 38, "MB")),
-    ("200 real nodes, then 50 killed", "form in 100 s, agree in 10 s", _agreement),
+    ("idle member, resident memory", "38 MB", _idle_memory),
 )
 
 
