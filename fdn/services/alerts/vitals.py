@@ -169,21 +169,22 @@ class _Onset:
 
     def __init__(self, began: float) -> None:
         self._began = self._bad_at = began
-        self._durations, self._errors = Distribution(), 0  # the totals before the onset
-        self._seen = self._durations, 0  # the totals of the last sample
+        self._calls = Distribution()  # since the onset
+        self._errors = self._seen_errors = 0  # the totals before the onset, and at the last sample
         self._usual_s = self._slow_s = math.inf
 
-    def add(self, now: float, service: str, totals: Distribution, errors: int, usual: Distribution) -> CallBatch | None:
-        """Take a sample. `usual` are recent calls. Return the calls since the onset, if enough of them are bad."""
-        calls, failed = totals.since(self._durations), errors - self._errors
+    def add(self, now: float, service: str, new: Distribution, errors: int, usual: Distribution) -> CallBatch | None:
+        """Take the `new` calls. `usual` are recent calls. Return the calls since the onset, if enough are bad."""
+        calls, failed = self._calls, errors - self._errors
+        was_slow = (calls.quantile(0.0) or 0.0) > self._slow_s
+        calls.merge(new)
         is_slow = (calls.quantile(0.0) or 0.0) > self._slow_s
-        if totals.count > self._seen[0].count and (is_slow or errors > self._seen[1]):
+        if new.count > 0 and (is_slow or errors > self._seen_errors):
             self._bad_at = now
-        was_slow = (self._seen[0].since(self._durations).quantile(0.0) or 0.0) > self._slow_s
-        self._seen = totals, errors
+        self._seen_errors = errors
         is_failing = failed > 0 and 4 * failed >= calls.count
         if not (is_slow or is_failing) or (was_slow and not is_slow) or now - self._bad_at > _ONSET_S:
-            self._began, self._durations, self._errors = now, totals, errors
+            self._began, self._calls, self._errors = now, Distribution(), errors
             if usual.count >= _BATCH_CALLS // 2:
                 self._usual_s, high_s = max(1e-6, usual.quantile(0.5) or 0.0), usual.quantile(0.9) or 0.0
                 self._slow_s = max(_ONSET_FACTOR * high_s, high_s + _ONSET_SLOWER_MIN_S)
@@ -199,14 +200,16 @@ class _Onset:
 
 class _Method:
     def __init__(self, began: float) -> None:
-        self.durations, self.errors = Distribution(), 0  # the totals at the end of the last batch
+        self.durations = Distribution()  # the totals at the last sample
+        self.after_batch = Distribution()
+        self.errors = 0  # the total at the end of the last batch
         self.batch: CallBatch | None = None
         self.batch_at = began
         self.batch_calls: Distribution | None = None
         self.onset = _Onset(began)
         self.speed = UsualSpeed()
         self.spells = SpeedSpells(began)
-        self.in_spells = Distribution()  # the totals at the end of the last spell
+        self.after_spell = Distribution()
 
 
 class KeySightings:
@@ -395,20 +398,23 @@ class VitalsTracker:
     def _batch(self, target: str, durations: Distribution, errors: int, now: float) -> CallBatch | None:
         """A batch ends by count, not by time: load balancing sends few calls to exactly the instance that is bad."""
         method = self._methods.get(target) or self._methods.setdefault(target, _Method(self.sampled_at))
-        calls, span_s = durations.count - method.durations.count, now - method.batch_at
-        if durations.count > method.in_spells.count and method.spells.is_due(now):
-            method.spells.add(now, durations.since(method.in_spells).quantile(0.5) or 0.0)
-            method.in_spells = durations
+        new, method.durations = durations.since(method.durations), durations
+        method.after_batch.merge(new)
+        method.after_spell.merge(new)
+        calls, span_s = method.after_batch.count, now - method.batch_at
+        if method.after_spell.count > 0 and method.spells.is_due(now):
+            method.spells.add(now, method.after_spell.quantile(0.5) or 0.0)
+            method.after_spell = Distribution()
         if calls >= _BATCH_CALLS and span_s >= self._batch_min_s:
-            method.batch_calls = durations.since(method.durations)
+            method.batch_calls = method.after_batch
             median_s = method.batch_calls.quantile(0.5) or 0.0
             usual_s, failed = method.speed.add(now, median_s), errors - method.errors
             earlier_s = method.batch.median_s if method.batch else 0.0
             method.batch = CallBatch(self._services[target], calls, failed, median_s, usual_s, 0.0, span_s, earlier_s)
             if now - self.sampled_at > GAP_MAX_S:  # its calls may be long past
                 method.batch = None
-            method.durations, method.errors, method.batch_at = durations, errors, now
-        onset = method.onset.add(now, self._services[target], durations, errors, method.batch_calls or durations)
+            method.after_batch, method.errors, method.batch_at = Distribution(), errors, now
+        onset = method.onset.add(now, self._services[target], new, errors, method.batch_calls or durations)
         if (
             onset
             and self._batch_min_s <= onset.span_s

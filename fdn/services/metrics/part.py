@@ -10,7 +10,7 @@ import logging
 import math
 from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 import msgspec
 
@@ -40,6 +40,7 @@ __all__ = ("MetricsPart",)
 
 _log = logging.getLogger(__name__)
 _T = TypeVar("_T")
+_Packed: TypeAlias = dict[str, MetricValues | bytes]
 _PATIENCE_S: Final = 1.0  # for the user's loop; afterwards its components report their last known values
 _MEASURE_S: Final = 0.125
 _STALE_S: Final = 3.0
@@ -68,7 +69,7 @@ class MetricsPart(Part):
         self._departed = DepartedHistories(self._settings.history_bytes_max // 8, self._settings.history_s)
         self._predecessors: set[str] = set()  # earlier members with this node's name
         self._counted_boots = 0  # as of the history's last interval before this start
-        self._stored: Readings = {}  # the totals at the end of the history's last interval
+        self._stored: _Packed = {}  # the totals at the end of the history's last interval
         self._stored_at = kernel.started_at
         self._stored_number = 0
         self._storing = asyncio.Lock()
@@ -202,8 +203,9 @@ class MetricsPart(Part):
             labels["service"] = target if target in self._services else target.rpartition(".")[0] or target
         return labels
 
-    def _change(self, totals: Readings, stored: Readings, *, keep_idle: bool) -> Readings:
-        if _RESTARTS not in stored:  # the count outlives the process, and the history has the earlier restarts
+    def _change(self, totals: Readings, packed: _Packed, *, keep_idle: bool) -> Readings:
+        stored = {name: _unpack(packed[name]) for name in totals.keys() & packed.keys()}
+        if _RESTARTS not in packed:  # the count outlives the process, and the history has the earlier restarts
             counted = self._counted_boots - 1 if self._counted_boots else self._restarts() - 1
             stored = stored | {_RESTARTS: MetricValues("counter", {(): max(0, counted)})}
         return change(totals, refolded(stored, totals, self.kernel), keep_idle=keep_idle)
@@ -279,12 +281,22 @@ class MetricsPart(Part):
                 totals = await self._collect(MetricsQuery(), ends_interval=True)
             end, now = self.kernel.wall(), self.kernel.loop.time()
             start, stored = end - (now - self._stored_at), self._stored
+            packed = await self._compute(lambda: {name: _pack(it) for name, it in totals.items()})
             await self._compute(
                 lambda: history.append(MetricsInterval(start, end, self._change(totals, stored, keep_idle=False)))
             )
-            self._stored, self._stored_at, self._stored_number = stored | totals, now, history.newest
+            self._stored, self._stored_at, self._stored_number = stored | packed, now, history.newest
             self._departed.adopt((), end)
 
     async def _compute(self, work: Callable[[], _T]) -> _T:
         """Run `work` on a thread, unless both planes share one loop, as in virtual time."""
         return work() if self.kernel.host.loop is self.kernel.loop else await offload(work)
+
+
+def _pack(metric: MetricValues) -> MetricValues | bytes:
+    """Encode a histogram. Its buckets fill for hours, and each takes ten times as much in a dictionary."""
+    return msgspec.msgpack.encode(metric) if metric.kind == "histogram" else metric
+
+
+def _unpack(packed: MetricValues | bytes) -> MetricValues:
+    return msgspec.msgpack.decode(packed, type=MetricValues) if isinstance(packed, bytes) else packed
