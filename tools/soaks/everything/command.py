@@ -1,7 +1,7 @@
 """Runs calls, streams, tasks, workflows, actors, keys, configuration, alerts and healing at once, under faults.
 
 Each lap kills and freezes nodes, cuts one off, fills a disk, steps clocks, slows a disk and a worker, takes a backup,
-and restarts nodes in turn. Then the traffic rests for a census.
+and restarts nodes in turn.
 The slopes come from one point for each lap after the warm-up, which is the first half.
 The run fails if anything is lost or doubled, if copies diverge, if fewer than 99.9 % of the client's first attempts
 succeed, or if a slope's 95 % interval lies wholly above zero.
@@ -9,7 +9,7 @@ A run with fewer than three laps after the warm-up has no slopes, and fails too.
 
 With `--operations`, the traffic is up to 20 times as fast, and waits while 256 requests are unanswered. Two censuses
 replace the slopes and the availability. From the half to the end, no kind of object may grow by 2 % and 1,000
-instances, and no node's memory by 3 %.
+instances, and no node's memory by 3 %. Nodes that restart in between are only reported.
 """
 
 import contextlib

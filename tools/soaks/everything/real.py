@@ -35,7 +35,7 @@ _HARM_S: Final = 12.0  # longer than the detection of a death
 _SLOW_S: Final = 45.0
 _CALM_S: Final = 10.0
 _MEND_S: Final = 180.0
-_REST_S: Final = 35.0  # an idle node returns its free memory each 31 s
+_REST_S: Final = 130.0  # longer than the stream's `dedup_window`
 _HANDOVERS_MAX: Final = 6
 _WINDOW: Final = 256  # requests; it makes the rate follow the machine
 _YEAR_S: Final = 365 * 86_400
@@ -52,6 +52,7 @@ notify = "always"
 
 class _Census(NamedTuple):
     operations: int
+    pids: dict[str, int]
     memory_mb: dict[str, float]
     objects: dict[str, dict[str, int]]
 
@@ -185,55 +186,62 @@ def run_real(minutes: float, operations: int, scale: float, seed: int, *, has_ke
         if isinstance(cluster, KeyedCluster):
             cluster.issue_keys((*_STORES, *_WORKERS))
         faults = _ClusterFaults(cluster, random.Random(seed), small_disk, hardware)
-        with _connected(cluster) as (client, loop):
-            traffic, began = ClientTraffic(client, scale, _WINDOW if operations else math.inf), time.monotonic()
-            while time.monotonic() - began < 60 * minutes or traffic.tried.total() < operations:
-                with _sending(traffic, loop):
-                    for kind, cause in faults.lap():
-                        at = f"{time.monotonic() - began:.0f} s"
-                        counts = f"{traffic.tried.total()} operations, {traffic.failed.total()} failed"
-                        print(f"soak: {at}, {counts}; {kind}", file=sys.stderr)
-                        try:
-                            cause()
-                            faults.mend()
-                        except (AssertionError, fdn.Error) as error:
-                            errors.append(f"{at}, {kind}: {error}")
-                            print(f"soak: {errors[-1]}", file=sys.stderr)
-                        caused[kind] += 1
-                        time.sleep(_CALM_S)
-                        _sample(record, faults.stores[0], faults.workers[0])
-                with faults.stores[0].client() as operator:
-                    record.note_actions(operator.healing.history(limit=300))
+        with _sending(cluster, scale, _WINDOW if operations else math.inf) as traffic:
+            began, census_at = time.monotonic(), [operations / 2, operations] if operations else []
+            while time.monotonic() - began < 60 * minutes or census_at:
+                for kind, cause in faults.lap():
+                    at = f"{time.monotonic() - began:.0f} s"
+                    counts = f"{traffic.tried.total()} operations, {traffic.failed.total()} failed"
+                    print(f"soak: {at}, {counts}; {kind}", file=sys.stderr)
+                    try:
+                        cause()
+                        faults.mend()
+                    except (AssertionError, fdn.Error) as error:
+                        errors.append(f"{at}, {kind}: {error}")
+                        print(f"soak: {errors[-1]}", file=sys.stderr)
+                    caused[kind] += 1
+                    time.sleep(_CALM_S)
+                    _sample(record, faults.stores[0], faults.workers[0])
+                with faults.stores[0].client() as client:
+                    record.note_actions(client.healing.history(limit=300))
                 record.end_lap((time.monotonic() - began) / 3600, traffic)
                 print(f"soak: {record.laps[-1]}", file=sys.stderr)
-                time.sleep(_REST_S)  # also for the handlers of the last events
-                censuses.append(_take_census(faults.stores[0], cluster.nodes, traffic.tried.total()))
-                Path("censuses.json").write_text(json.dumps([it._asdict() for it in censuses]))
-    found = {"faults": dict(caused), "errors": errors, "keys": has_keys, "census": _compared(censuses)}
+                if census_at and traffic.tried.total() >= census_at[0]:
+                    del census_at[0]
+                    censuses.append(_take_census(faults.stores[0], cluster.nodes, traffic))
+                    Path("censuses.json").write_text(json.dumps([it._asdict() for it in censuses]))
+        time.sleep(_CALM_S)  # for the handlers of the last events
+    found = {
+        "faults": dict(caused),
+        "errors": errors,
+        "keys": has_keys,
+        "census": _compared(*censuses) if censuses else None,
+    }
     return summarize(traffic, record, record.laps[-1]["hour"] / 2) | found
 
 
-def _take_census(seed: NodeProcess, nodes: Sequence[NodeProcess], operations: int) -> _Census:
-    memory = {node.name: memory_mb(psutil.Process(node.pid)) for node in nodes}
+def _take_census(seed: NodeProcess, nodes: Sequence[NodeProcess], traffic: ClientTraffic) -> _Census:
+    """Count at the usual rate. The highest rate varies, and so does the content of each window of time."""
+    scale, traffic.scale = traffic.scale, 1.0
+    time.sleep(_REST_S)
+    pids = {node.name: node.pid for node in nodes}
+    memory = {name: memory_mb(psutil.Process(pid)) for name, pid in pids.items()}
     with seed.client(_MEND_S) as client:
-        return _Census(operations, memory, {node.name: client.call(f"census@{node.name}") for node in nodes})
+        objects = {name: client.call(f"census@{name}") for name in pids}
+    traffic.scale = scale
+    return _Census(traffic.tried.total(), pids, memory, objects)
 
 
-def _compared(censuses: Sequence[_Census]) -> dict[str, Any] | None:
-    """Compare the last lap with the lap that ended nearest to half of the operations."""
-    *earlier, end = censuses
-    if not earlier:
-        return None
-    half = min(earlier, key=lambda it: abs(it.operations - end.operations / 2))
-    nodes = {
-        name: {
+def _compared(half: _Census, end: _Census) -> dict[str, Any]:
+    """Compare each node with itself. Under `restarted`, two different processes have the same name."""
+    found: dict[str, Any] = {"operations": (half.operations, end.operations), "nodes": {}, "restarted": {}}
+    for name, memory in end.memory_mb.items():
+        found["nodes" if half.pids[name] == end.pids[name] else "restarted"][name] = {
             "memory_mb": (round(half.memory_mb[name], 1), round(memory, 1)),
             "memory_growth": round(memory / half.memory_mb[name] - 1, 4),
             "grown": census.grown(half.objects[name], end.objects[name]),
         }
-        for name, memory in end.memory_mb.items()
-    }
-    return {"operations": (half.operations, end.operations), "nodes": nodes}
+    return found
 
 
 def _lacks_copies(client: fdn.sync.Client) -> bool:
@@ -270,24 +278,20 @@ def _small_disk(folder: Path) -> Iterator[Path | None]:
 
 
 @contextlib.contextmanager
-def _connected(cluster: ProcessCluster) -> Iterator[tuple[fdn.Client, asyncio.AbstractEventLoop]]:
+def _sending(cluster: ProcessCluster, scale: float, window: float) -> Iterator[ClientTraffic]:
     """Run the client on a thread, because the main thread starts and ends the processes."""
     seeds = [node.endpoint for node in reversed(cluster.nodes)]
     key_file = OPERATOR_KEY if isinstance(cluster, KeyedCluster) else ""
     client = fdn.Client(*seeds, cluster=cluster.name, timeout=TIMEOUT_S, key_file=key_file)
-    loop = asyncio.new_event_loop()
+    loop, stop, traffic = asyncio.new_event_loop(), asyncio.Event(), ClientTraffic(client, scale, window)
+
+    async def send() -> None:
+        async with client:
+            await traffic.run(stop)
+
     threading.Thread(target=loop.run_forever, name="traffic", daemon=True).start()
-    asyncio.run_coroutine_threadsafe(client.connect(), loop).result()
-    yield client, loop
-    asyncio.run_coroutine_threadsafe(client.close(), loop).result()
-    loop.call_soon_threadsafe(loop.stop)
-
-
-@contextlib.contextmanager
-def _sending(traffic: ClientTraffic, loop: asyncio.AbstractEventLoop) -> Iterator[None]:
-    """Send during the block, and then wait for the operations under way."""
-    stop = asyncio.Event()
-    sending = asyncio.run_coroutine_threadsafe(traffic.run(stop), loop)
-    yield
+    sending = asyncio.run_coroutine_threadsafe(send(), loop)
+    yield traffic
     loop.call_soon_threadsafe(stop.set)
     sending.result()
+    loop.call_soon_threadsafe(loop.stop)

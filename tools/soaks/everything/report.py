@@ -17,7 +17,7 @@ __all__ = ("ENVIRONMENT", "LapRecord", "disk_mb", "memory_mb", "summarize")
 
 # Rings and logs are smaller than by default, so that they fill during the warm-up and later growth is a leak.
 ENVIRONMENT: Final = {
-    "FDN_CONSENSUS__LOG_ENTRIES": "500",
+    "FDN_CONSENSUS__LOG_ENTRIES": "250",
     "FDN_PARTITIONS__LOG_BYTES": "128KiB",
     "FDN_ACTORS__REPEAT_WINDOW_S": "10m",
     "FDN_JOURNAL__ENTRIES_PER_KIND": "20",

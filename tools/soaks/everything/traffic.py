@@ -11,6 +11,7 @@ handlers or later reads saw. A promise without its effect is lost. A name with t
 import asyncio
 import collections
 import contextlib
+import itertools
 import math
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Final, TypeVar
@@ -40,6 +41,7 @@ class ClientTraffic:
         window: The number of unanswered requests at which the schedule waits.
 
     Attributes:
+        scale: The factor, which the owner may change.
         tried: The number of operations of each kind.
         failed: The number of failed first attempts, by kind and error.
         slow: The number of first attempts that did not succeed within a second.
@@ -47,13 +49,13 @@ class ClientTraffic:
     """
 
     def __init__(self, client: fdn.Client, scale: float, window: float = math.inf) -> None:
-        self._client, self._scale, self._window = client, scale, window
+        self._client, self.scale, self._window = client, scale, window
         self._unanswered = 0
         self.tried = collections.Counter[str]()
         self.failed = collections.Counter[str]()
         self.slow = 0
         self.latencies: list[float] = []
-        self._counts, self._begun = collections.Counter[int](), collections.Counter[str]()
+        self._counts = collections.Counter[int]()
         self._free_actors, self._free_keys = asyncio.Queue[int](), asyncio.Queue[int]()
         self._releasing = asyncio.Lock()
         for key in range(round(_KEYS * max(1.0, scale))):
@@ -61,7 +63,7 @@ class ClientTraffic:
             self._free_keys.put_nowait(key)
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Send until `stop` is set, and wait for the operations under way. A further run continues the numbers."""
+        """Send until `stop` is set, and wait for the operations under way."""
         async with asyncio.TaskGroup() as group:
             pacers = [group.create_task(self._pace(group, kind)) for kind in RATES]
             await stop.wait()
@@ -70,15 +72,14 @@ class ClientTraffic:
 
     async def _pace(self, group: asyncio.TaskGroup, kind: str) -> None:
         loop = asyncio.get_running_loop()
-        due_at = loop.time()
+        due_at, numbers = loop.time(), itertools.count(1)
         while True:
-            due_at += 1 / (RATES[kind] * self._scale)
+            due_at += 1 / (RATES[kind] * self.scale)
             await asyncio.sleep(due_at - loop.time())
             if self._unanswered >= self._window:
                 due_at = loop.time() + _WINDOW_PAUSE_S
                 continue
-            self._begun[kind] += 1
-            group.create_task(self._operate(kind, self._begun[kind]))
+            group.create_task(self._operate(kind, next(numbers)))
 
     async def _operate(self, kind: str, number: int) -> None:
         try:
