@@ -275,9 +275,9 @@ def signature_of(name: str, function: Callable[..., Any], *, strict: bool = True
             hints = {each.name: each.annotation for each in parameters if each.annotation is not each.empty}
         signature = Signature(name, annotations.signature(function).parameters, hints, checks)
     except (TypeError, NameError) as error:
-        is_plain = inspect.isroutine(function)
-        hint = "annotate it with types that MessagePack can hold" if is_plain else "call it from a plain function"
-        raise ConfigError(f"handler {name} cannot be served: {error}", hint=hint) from error
+        raise ConfigError(
+            f"handler {name} cannot be served: {error}", hint="pass a function with types that MessagePack can hold"
+        ) from error
     if strict and signature.obstacle is not None:
         raise signature.obstacle
     return signature

@@ -131,12 +131,6 @@ def test_what_cannot_be_served():
             make(target)
 
 
-def test_the_hint_for_a_partial_does_not_blame_its_annotations():
-    with pytest.raises(ConfigError) as refused:
-        make(functools.partial(print))
-    assert refused.value.hint == "call it from a plain function"
-
-
 @pytest.mark.parametrize("setting", [{"concurrency": 0}, {"mailbox_max": 0}, {"threads": -1}])
 def test_settings_out_of_range(setting: dict[str, Any]):
     with pytest.raises(ConfigError, match="expected at least"):
