@@ -16,6 +16,7 @@ _KEEP: Final = "5m"  # short, so that the stores stop growing during the warm-up
 
 app = fdn.App("endurance")
 app.service("census")(census.take)
+app.service("malloc")(census.malloc_mb)
 app.stream("orders", ["orders.>"], keep=_KEEP, dedup_window="2m")
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import collections
+import ctypes
 import gc
 import json
 import os
@@ -11,13 +12,18 @@ from typing import Final
 
 import fdn
 
-__all__ = ("app", "count_objects", "grown", "take")
+__all__ = ("app", "count_objects", "grown", "malloc_mb", "take")
 
 _SHARE_MAX: Final = 0.02
 _INSTANCES_MAX: Final = 1000
+_MALLOC_FIELDS: Final = "arena ordblks smblks hblks hblkhd usmblks fsmblks uordblks fordblks keepcost"
 _CONTAINERS: Final = (list, dict, set, collections.deque)
 
 app = fdn.App("census")
+
+
+class _MallocInfo(ctypes.Structure):
+    _fields_ = [(name, ctypes.c_size_t) for name in _MALLOC_FIELDS.split()]
 
 
 @app.service("census")
@@ -34,6 +40,16 @@ async def take(node: fdn.Node) -> dict[str, int]:
             os._exit(0)
     await asyncio.to_thread(os.waitpid, pid, 0)
     return dict(json.loads(await asyncio.to_thread(file.read_text)))
+
+
+@app.service("malloc")
+def malloc_mb() -> float:
+    """Return the memory that malloc has handed out, or 0 without glibc. It tells a leak from fragmentation."""
+    if (read := getattr(ctypes.CDLL(None), "mallinfo2", None)) is None:
+        return 0.0
+    read.restype = _MallocInfo
+    info = read()
+    return round(float(info.uordblks + info.hblkhd) / 1e6, 2)
 
 
 def count_objects() -> dict[str, int]:

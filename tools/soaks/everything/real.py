@@ -43,6 +43,7 @@ _SYNC_S: Final = 1.0  # on a slow disk
 _STORES: Final = ("state1", "state2", "state3")
 _WORKERS: Final = ("worker1", "worker2", "worker3")
 _SMALL_DISK: Final = "size=256m"
+_BUSY: Final = {"FDN_PARTITIONS__LOG_BYTES": "2MiB"}  # a backup needs the changes of its own duration
 _SETTINGS: Final = """
 cluster = "test"
 [alerts]
@@ -54,6 +55,7 @@ class _Census(NamedTuple):
     operations: int
     pids: dict[str, int]
     memory_mb: dict[str, float]
+    malloc_mb: dict[str, float]
     objects: dict[str, dict[str, int]]
 
 
@@ -179,9 +181,10 @@ def run_real(minutes: float, operations: int, scale: float, seed: int, *, has_ke
     Path("worker.toml").write_text(f"stateless = true{_SETTINGS}")
     record, caused, errors = LapRecord(), collections.Counter[str](), list[str]()
     hardware, kind_of_cluster = Hardware(Path.cwd()), KeyedCluster if has_keys else ProcessCluster
+    environment = ENVIRONMENT | hardware.environment | (_BUSY if operations else {})
     with (
         _small_disk(Path("state3.data")) as small_disk,
-        kind_of_cluster(Path.cwd(), faults=True, environment=ENVIRONMENT | hardware.environment) as cluster,
+        kind_of_cluster(Path.cwd(), faults=True, environment=environment) as cluster,
     ):
         if isinstance(cluster, KeyedCluster):
             cluster.issue_keys((*_STORES, *_WORKERS))
@@ -227,9 +230,10 @@ def _take_census(seed: NodeProcess, nodes: Sequence[NodeProcess], traffic: Clien
     pids = {node.name: node.pid for node in nodes}
     memory = {name: memory_mb(psutil.Process(pid)) for name, pid in pids.items()}
     with seed.client(_MEND_S) as client:
+        malloc = {name: client.call(f"malloc@{name}") for name in pids}
         objects = {name: client.call(f"census@{name}") for name in pids}
     traffic.scale = scale
-    return _Census(traffic.tried.total(), pids, memory, objects)
+    return _Census(traffic.tried.total(), pids, memory, malloc, objects)
 
 
 def _compared(half: _Census, end: _Census) -> dict[str, Any]:
@@ -239,6 +243,7 @@ def _compared(half: _Census, end: _Census) -> dict[str, Any]:
         found["nodes" if half.pids[name] == end.pids[name] else "restarted"][name] = {
             "memory_mb": (round(half.memory_mb[name], 1), round(memory, 1)),
             "memory_growth": round(memory / half.memory_mb[name] - 1, 4),
+            "malloc_mb": (half.malloc_mb[name], end.malloc_mb[name]),
             "grown": census.grown(half.objects[name], end.objects[name]),
         }
     return found
@@ -280,7 +285,7 @@ def _small_disk(folder: Path) -> Iterator[Path | None]:
 @contextlib.contextmanager
 def _sending(cluster: ProcessCluster, scale: float, window: float) -> Iterator[ClientTraffic]:
     """Run the client on a thread, because the main thread starts and ends the processes."""
-    seeds = [node.endpoint for node in reversed(cluster.nodes)]
+    seeds = [node.endpoint for node in cluster.nodes if node.name in _WORKERS]  # the first carries it in the warm-up
     key_file = OPERATOR_KEY if isinstance(cluster, KeyedCluster) else ""
     client = fdn.Client(*seeds, cluster=cluster.name, timeout=TIMEOUT_S, key_file=key_file)
     loop, stop, traffic = asyncio.new_event_loop(), asyncio.Event(), ClientTraffic(client, scale, window)
