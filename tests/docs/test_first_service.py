@@ -25,6 +25,7 @@ def test_service_is_short():
     assert len(lines) <= 15
 
 
+@pytest.mark.long
 def test_same_file_twice_and_one_is_killed(stage: Stage):
     for name, text in files().items():
         stage.write(name, text)
@@ -76,6 +77,7 @@ def count_at(stage: Stage, port: int) -> int:
     return ask(stage, port, f"hello.count@{ask(stage, port, 'fdn.node.info', channel='coordination')['name']}")
 
 
+@pytest.mark.long
 def test_consensus_begins_by_itself_and_outlives_the_first_process(stage: Stage):
     write_counting_hello(stage)
     processes = []
@@ -96,6 +98,7 @@ def test_consensus_begins_by_itself_and_outlives_the_first_process(stage: Stage)
     assert count_at(stage, 7400) == 6
 
 
+@pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux shows frozen joiners")
 def test_a_frozen_survivor_prevents_a_second_group(stage: Stage):
     write_counting_hello(stage)

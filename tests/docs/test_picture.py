@@ -8,6 +8,7 @@ from tests.docs.snippets import ROOT
 from tools.docs import picture
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_recording_shows_the_death_and_return_of_a_node():
     run = picture.record(ROOT, replies_per_phase=2)

@@ -34,6 +34,7 @@ class QuietHandler(http.server.SimpleHTTPRequestHandler):
         pass
 
 
+@pytest.mark.long
 def test_the_site_has_every_page_and_a_search(tmp_path):
     assert site.build(ROOT, tmp_path) == 0
     assert [it for it in DOCUMENTS if not (tmp_path / it.relative_to(ROOT).with_suffix(".html")).exists()] == []

@@ -109,11 +109,13 @@ def others(*names):
     return [name for name in NAMES if name not in names]
 
 
+@pytest.mark.long
 def test_hosts_with_keys_form_a_cluster(hosts, fault):
     formed = hosts.wait_working(hosts.started_at)
     fault.report("none: five hosts with keys start at once", "-", "-", f"{formed - hosts.started_at:.1f} s", *"---")
 
 
+@pytest.mark.long
 def test_a_host_that_was_cut_off_returns(hosts, fault):
     lost = hosts.followers[-1]
     hosts.network.cut([lost], others(lost))
@@ -131,6 +133,7 @@ def test_the_larger_half_goes_on_without_the_leader(hosts, fault):
     fault.end("halves of 2 and 3, the leader among the 2")
 
 
+@pytest.mark.long
 def test_one_way_loss_is_bypassed(hosts, fault):
     one, other = hosts.followers[:2]
     hosts.network.drop([one], [other])
@@ -139,6 +142,7 @@ def test_one_way_loss_is_bypassed(hosts, fault):
     fault.end("one direction between two followers is lost")
 
 
+@pytest.mark.long
 def test_a_follower_that_is_cut_from_the_leader_keeps_kv_lock_and_session(hosts, fault):
     leader, follower = hosts.leader, hosts.followers[0]
 
@@ -156,6 +160,7 @@ def test_a_follower_that_is_cut_from_the_leader_keeps_kv_lock_and_session(hosts,
     assert held() == before
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("percent", "seconds"), [(5, 5), (20, 10)])
 def test_every_host_works_under_packet_loss(hosts, fault, percent, seconds):
     hosts.network.drop(NAMES, NAMES, percent)
@@ -164,6 +169,7 @@ def test_every_host_works_under_packet_loss(hosts, fault, percent, seconds):
     fault.end(f"{percent} % of all packets are lost")
 
 
+@pytest.mark.long
 def test_a_leader_whose_interface_was_down_returns(hosts, fault):
     lost = hosts.leader
     hosts.network.take_down(lost)
@@ -173,6 +179,7 @@ def test_a_leader_whose_interface_was_down_returns(hosts, fault):
     fault.end("the leader's interface goes down")
 
 
+@pytest.mark.long
 def test_a_host_logs_that_its_address_is_gone_and_returns_after_a_restart(hosts, fault):
     moved = hosts.followers[0]
     line = f"the address {hosts.network.addresses[moved]} of this node is gone"

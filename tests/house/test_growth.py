@@ -1,3 +1,5 @@
+import pytest
+
 from tools.benches import growth
 
 
@@ -7,6 +9,7 @@ def test_a_cost_that_grows_at_any_step_fails():
     assert [each["ratio"] for each in result["operations"].values()] == [1.11, 2]
 
 
+@pytest.mark.long
 def test_every_operation_is_measured_at_every_size():
     operations = growth.measure(1, (2, 20))["operations"]
     assert operations.keys() >= {"serve", "register", "subscribe", "call_unknown"}

@@ -10,6 +10,7 @@ from tools.sim.command import play
 from tools.sim.lines_real import LineClients
 
 
+@pytest.mark.long
 @pytest.mark.timeout(240)  # a busy machine starts processes slowly
 def test_real_nodes_are_killed_and_everything_keeps_its_promise(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]

@@ -56,6 +56,7 @@ def without_entries(source, feature):
     return "".join(lines)
 
 
+@pytest.mark.long(keep_one_in=8)
 @pytest.mark.slow
 @pytest.mark.parametrize("feature", ["streams", "config", "alerts", "traces", *DECORATORS])
 def test_the_first_service_runs_without(feature, tmp_path):

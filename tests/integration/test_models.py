@@ -29,6 +29,7 @@ class Scale:
 """
 
 
+@pytest.mark.long
 def test_weights_outlive_their_first_holder_and_retries_hide_its_death(tmp_path: Path) -> None:
     (tmp_path / "scaling.py").write_text(APP)
     (tmp_path / "weights").mkdir()

@@ -18,6 +18,7 @@ def greeted(start: StartPeer, listener: Listener) -> Peer:
     return peer
 
 
+@pytest.mark.long(keep_one_in=2)
 def test_says_who_it_is(greeted: Peer, listener: Listener) -> None:
     greeted.tell("call", to="a.b")
     listener.read()

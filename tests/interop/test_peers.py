@@ -178,6 +178,7 @@ def test_a_stream_fails_after_its_items(peer: Peer) -> None:
     assert (failed.value.code, failed.value.body["hint"]) == ("overloaded", "order some")
 
 
+@pytest.mark.long
 def test_the_window_holds_a_stream_back(peer: Peer, script: fdn.sync.Client) -> None:
     name = peer.name("held")
     number = peer.tell("stream", to="count@n1", body={"n": MANY, "name": name}, window=[8, 1 << 20], read=8)
@@ -284,6 +285,7 @@ def test_takes_a_request_stream(peer: Peer, script: fdn.sync.Client) -> None:
         script.call(peer.name("sum"), 1000)
 
 
+@pytest.mark.long(keep_one_in=2)
 def test_serves_both_ways(peer: Peer, script: fdn.sync.Client) -> None:
     name = serve(peer, script, "double")
     assert [*script.stream(name, items=range(2000))] == [2 * number for number in range(2000)]
@@ -320,6 +322,7 @@ def test_serves_an_asyncio_client_too(peer: Peer, script: fdn.sync.Client, town:
         pass
 
 
+@pytest.mark.long(keep_one_in=2)
 def test_the_languages_call_one_another(start: StartPeer, town: list[NodeProcess], script: fdn.sync.Client) -> None:
     one, other = start(town[0], other="node"), start(town[1], other="c")
     for serving, calling in ((one, other), (other, one)):
@@ -371,6 +374,7 @@ def test_a_queue_group_shares_the_work(peer: Peer, start: StartPeer, town: list[
     assert all(shares)
 
 
+@pytest.mark.long
 def test_is_told_how_many_it_missed(peer: Peer, script: fdn.sync.Client) -> None:
     subject = peer.name("flood")
     heard = peer.tell("subscribe", to=subject)
@@ -396,6 +400,7 @@ def test_is_told_how_many_it_missed(peer: Peer, script: fdn.sync.Client) -> None
 # --- the end of things ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_goes_to_another_node_when_its_own_is_killed(start: StartPeer, cluster: ProcessCluster) -> None:
     first, second, third = cluster(3, app=APP)
     peer, listener = start(first, second), start(third)
@@ -424,6 +429,7 @@ def test_goes_to_another_node_when_its_own_is_killed(start: StartPeer, cluster: 
     eventually("it hears events", heard)
 
 
+@pytest.mark.long
 def test_a_goodbye_of_its_node_sends_it_to_another(start: StartPeer, cluster: ProcessCluster) -> None:
     first, second = cluster(2, app=APP)
     peer = start(first, second)
@@ -439,12 +445,14 @@ def test_says_goodbye(peer: Peer, script: fdn.sync.Client) -> None:
     eventually("its service is withdrawn", lambda: not offered(script, name))
 
 
+@pytest.mark.long(keep_one_in=2)
 def test_its_service_goes_with_it_when_it_is_killed(peer: Peer, script: fdn.sync.Client) -> None:
     name = serve(peer, script, "forever")
     peer.process.kill()
     eventually("its service is withdrawn", lambda: not offered(script, name))
 
 
+@pytest.mark.long(keep_one_in=4)
 @pytest.mark.parametrize("method", ["publish", "cast", "call", "subscribe"])
 def test_the_node_example_refuses_an_option_that_it_lacks(prepared: Callable[[str], object], method: str) -> None:
     prepared("node")

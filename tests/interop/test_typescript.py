@@ -69,6 +69,7 @@ def test_the_packages_own_tests_pass(source, node):
     assert re.search(r"fail 0\b.*skipped 0\b", run("npm", "test", cwd=source, env=environment(node)), re.DOTALL)
 
 
+@pytest.mark.long
 def test_the_manuals_programs_run_on_the_packed_package(project, node):
     for name, code in zip(("worker", "tour"), re.findall(r"```ts\n(.*?)```", PAGE.read_text(), re.DOTALL), strict=True):
         (project / f"{name}.ts").write_text(code.replace("tcp://127.0.0.1:7400", node.endpoint))
@@ -103,6 +104,7 @@ fdn.sync.Client(timeout=60).work(say_py).wait()
 }
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize(("program", "suffix"), [("node", "mjs"), (sys.executable, "py")], ids=["typescript", "python"])
 def test_a_thawed_worker_begins_no_run_that_it_has_lost(project, node, program, suffix):
     name, file = f"say_{suffix}", f"worker.{suffix}"
@@ -125,6 +127,7 @@ def test_a_thawed_worker_begins_no_run_that_it_has_lost(project, node, program, 
         assert worker.stdout.read().split() == [b"before", b"after"]
 
 
+@pytest.mark.long
 def test_the_compiler_finds_ten_misuses_of_a_python_app(project):
     run(sys.executable, "-m", "fdn.cli", "schema", APP, "--format", "typescript", "--out", project / "api.ts", cwd=ROOT)
     program = shutil.copy(HERE / "typescript" / "misuses.ts", project)

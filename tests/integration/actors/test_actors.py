@@ -183,6 +183,7 @@ async def test_a_cycle_raises_at_once_and_crossing_calls_name_the_running_call()
         assert "has been running visit" in str(await asyncio.gather(*calls, return_exceptions=True))
 
 
+@pytest.mark.long
 @virtual
 async def test_moves_a_kill_and_a_drain_under_traffic_lose_and_double_nothing():
     async with Cluster(4, app=app) as cluster:
@@ -211,6 +212,7 @@ async def test_moves_a_kill_and_a_drain_under_traffic_lose_and_double_nothing():
         assert sorted(await cart.items()) == sorted(added)
 
 
+@pytest.mark.long
 @virtual
 async def test_a_restarted_holder_finds_that_an_actor_is_still_its_own():
     async with Cluster(3, app=app) as cluster:
@@ -224,6 +226,7 @@ async def test_a_restarted_holder_finds_that_an_actor_is_still_its_own():
         assert [await node.call("cart.items@n3", {"key": key}) for key in "abcd"] == [["tea"]] * 4
 
 
+@pytest.mark.long
 @virtual
 async def test_a_holder_that_is_cut_off_commits_nothing():
     async with Cluster(3, app=app) as cluster:
@@ -357,6 +360,7 @@ async def test_an_actor_without_state_needs_no_disk_and_keeps_its_memory_when_a_
         assert all(it._parts.get("partitions") is None for it in cluster.nodes)
 
 
+@pytest.mark.long
 @virtual
 async def test_placement_follows_tags_weights_and_groups_and_a_new_node_gets_its_share():
     placed = fdn.App("placed")

@@ -262,6 +262,7 @@ async def test_a_tasks_id_protects_its_call_until_a_late_retry():
         assert await run.result() == 30
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("is_client", [False, True])
 @virtual
 async def test_a_call_over_a_cut_link_is_repeated_over_the_relay_and_counts_once(is_client: bool):
@@ -275,6 +276,7 @@ async def test_a_call_over_a_cut_link_is_repeated_over_the_relay_and_counts_once
         assert await asyncio.gather(*(it.book(1) for it in accounts)) == [2] * 12
 
 
+@pytest.mark.long
 @virtual
 async def test_many_actors_share_requests_and_one_reply_each_and_lose_nothing_in_a_failover(monkeypatch):
     requests, answer = collections.Counter[str](), ActorLedger.answer

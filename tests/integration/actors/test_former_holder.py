@@ -20,6 +20,7 @@ class Counter:
         self.state += 1
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("act", ["ring", "stop", "move"])
 @virtual
 async def test_a_former_holder_redirects_an_order(act):

@@ -68,6 +68,7 @@ async def test_an_actor_without_saved_state_never_makes_room():
         assert [await cluster[0].actor(Counter, key).add() for key in (0, 1)] == [2, 2]
 
 
+@pytest.mark.long
 @virtual
 async def test_slow_alarms_of_one_class_leave_slots_to_another(monkeypatch):
     monkeypatch.setattr("fdn.services.actors.alarms._SLOTS", 2)

@@ -42,6 +42,7 @@ def there(names: set[str]) -> set[str]:
     return names & set(os.listdir(FOLDER))
 
 
+@pytest.mark.long
 def test_an_array_is_the_same_memory_in_every_process(cluster: ProcessCluster):
     one, two, three = cluster(3, app=APP)
     assert ask(one, "shared.pass_on", {"to": "n2", "count": 4 * MIB, "value": 3}) == [True]
@@ -58,6 +59,7 @@ def test_an_array_is_the_same_memory_in_every_process(cluster: ProcessCluster):
     assert not there(names)
 
 
+@pytest.mark.long
 def test_a_sender_that_is_killed_leaves_it_to_its_reader(cluster: ProcessCluster):
     one, two = cluster(2, app=APP)
     ask(one, "shared.pass_on", {"to": "n2", "count": 2 * MIB, "value": 7})
@@ -70,6 +72,7 @@ def test_a_sender_that_is_killed_leaves_it_to_its_reader(cluster: ProcessCluster
     eventually("its last reader removes it", lambda: not there(names))
 
 
+@pytest.mark.long
 def test_a_receiver_that_is_killed_leaks_nothing(cluster: ProcessCluster):
     one, two = cluster(2, app=APP)
     ask(one, "shared.pass_on", {"to": "n2", "count": 2 * MIB, "value": 7})
@@ -85,6 +88,7 @@ def test_a_receiver_that_is_killed_leaks_nothing(cluster: ProcessCluster):
     assert not there(names)
 
 
+@pytest.mark.long
 def test_what_killed_processes_leave_is_removed_at_the_next_start(cluster: ProcessCluster):
     one, two = cluster(2, app=APP)
     ask(one, "shared.keep", 2 * MIB)

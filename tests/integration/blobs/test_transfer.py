@@ -66,6 +66,7 @@ def same(one: Path, other: Path) -> bool:
     return digest(one) == digest(other)
 
 
+@pytest.mark.long
 def test_a_transfer_that_is_cut_twice_arrives_whole_within_its_memory(cluster: ProcessCluster, tmp_path, original):
     one, two = cluster(2, app=APP, faults=True)
     target = tmp_path / "copy"
@@ -107,6 +108,7 @@ def test_a_receiver_that_is_killed_goes_on_where_it_stopped(cluster: ProcessClus
     assert same(original, target)
 
 
+@pytest.mark.long
 def test_another_holder_goes_on_when_the_first_is_killed(cluster: ProcessCluster, tmp_path, original):
     one, two, three = cluster(3, app=APP, faults=True)
     target = tmp_path / "copy"

@@ -9,6 +9,7 @@ import pytest
 from fdn.testing import ProcessCluster, eventually
 
 
+@pytest.mark.long
 def test_nothing_but_one_object_on_standard_output(cluster: ProcessCluster) -> None:
     done = cluster.command("bench", "cast", "--json", "--duration", "250ms", timeout_s=60)
     assert (done.returncode, done.stderr) == (0, "")

@@ -32,6 +32,7 @@ def test_clocks_that_differ(capsys: pytest.CaptureFixture[str], tmp_path: Path) 
     asyncio.run(scenario())
 
 
+@pytest.mark.long
 def test_keys_here_and_none_there(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -49,6 +50,7 @@ def test_keys_here_and_none_there(
     asyncio.run(scenario())
 
 
+@pytest.mark.long
 def test_a_set_that_is_not_that_of_the_cluster(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

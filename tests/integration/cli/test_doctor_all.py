@@ -61,6 +61,7 @@ def test_each_fault_names_its_node(change, expected):
     assert [(it.name.removeprefix("all: "), it.verdict, it.detail) for it in checks if it.hint] == expected
 
 
+@pytest.mark.long
 def test_all_ends_with_what_to_do(capsys):
     async def scenario():
         odd = {"wall": lambda: time.time() - 3600, "consensus": ConsensusSettings(voters_target=3)}

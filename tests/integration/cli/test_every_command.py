@@ -406,6 +406,7 @@ def test_every_command_has_a_plan() -> None:
     assert set(PLANS) == {*LEAVES, *WATCHED} - MEASURING
 
 
+@pytest.mark.long(keep_one_in=8)
 @pytest.mark.parametrize("path", COMMANDS)
 def test_help(path: str, typed: Typed) -> None:
     done = typed(*path.split(), "--help")
@@ -424,6 +425,7 @@ def test_a_group_alone_shows_its_help_and_is_a_mistake(path: str, typed: Typed) 
     assert "nonsense" in wrong.stderr
 
 
+@pytest.mark.long(keep_one_in=8)
 @pytest.mark.parametrize("path", LEAVES)
 def test_a_wrong_argument(path: str, typed: Typed) -> None:
     done = typed(*path.split(), "--no-such-option")
@@ -448,6 +450,7 @@ def test_json_is_one_document_or_one_a_line(path: str, here: ProcessCluster, typ
     json.loads(done.stderr if done.returncode and not done.stdout else done.stdout)  # an error is a document, too
 
 
+@pytest.mark.long(keep_one_in=8)
 @pytest.mark.parametrize("path", RUNNING)
 def test_ctrl_c_ends_what_runs_until_then(path: str, here: ProcessCluster, tmp_path: Path) -> None:
     plan = PLANS[path]
@@ -470,6 +473,7 @@ def _first_line(process: "subprocess.Popen[str]", here: ProcessCluster, plan: Pl
     return first_line(process)
 
 
+@pytest.mark.long(keep_one_in=8)
 @pytest.mark.parametrize("path", TALKING)
 def test_no_cluster_is_said_and_how_to_get_one(path: str, nowhere: ProcessCluster, typed: Typed) -> None:
     if PLANS[path].before is KEYS:  # these need no cluster
@@ -484,6 +488,7 @@ def test_no_cluster_is_said_and_how_to_get_one(path: str, nowhere: ProcessCluste
     assert json.loads(done.stderr)["error"]["exit"] == 3
 
 
+@pytest.mark.long(keep_one_in=8)
 @pytest.mark.parametrize("path", [path for path in ENDING if not PLANS[path].talks and not path.startswith("bench")])
 def test_some_need_no_cluster(path: str, nowhere: ProcessCluster, typed: Typed) -> None:
     plan = prepared(path, nowhere, typed)
@@ -492,6 +497,7 @@ def test_some_need_no_cluster(path: str, nowhere: ProcessCluster, typed: Typed) 
     assert done.stdout
 
 
+@pytest.mark.long(keep_one_in=8)
 @pytest.mark.parametrize("path", [path for path, plan in PLANS.items() if plan.missing])
 def test_what_is_not_there(path: str, here: ProcessCluster, typed: Typed) -> None:
     done = typed(*path.split(), *prepared(path, here, typed).missing)

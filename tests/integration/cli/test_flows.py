@@ -16,6 +16,7 @@ def nodes(cluster: ProcessCluster) -> list[NodeProcess]:
     return started
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("nodes")
 def test_a_streamed_reply_is_ndjson(cluster: ProcessCluster) -> None:
     done = cluster.command("request", "flow.count", "3")
@@ -25,6 +26,7 @@ def test_a_streamed_reply_is_ndjson(cluster: ProcessCluster) -> None:
     assert broken.stderr.startswith("error: ValueError: in the middle\n")
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("nodes")
 def test_items_come_as_they_are_made_and_ctrl_c_closes_the_generator(cluster: ProcessCluster, tmp_path: Path) -> None:
     errors = tmp_path / "errors"
@@ -37,12 +39,14 @@ def test_items_come_as_they_are_made_and_ctrl_c_closes_the_generator(cluster: Pr
     eventually("the generator is closed", lambda: cluster.command("request", "flow.open@n1").stdout == "0\n")
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("nodes")
 def test_a_stream_that_is_silent_for_too_long(cluster: ProcessCluster) -> None:
     done = cluster.command("request", "flow.endless", "--timeout", "2s")
     assert (done.returncode, done.stdout) == (5, "0\n")
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("nodes")
 def test_a_request_stream_from_standard_input_or_a_file(cluster: ProcessCluster) -> None:
     assert cluster.command("request", "flow.total", "--items", "-", given="1\n2\n\n39\n").stdout == "42\n"
@@ -53,12 +57,14 @@ def test_a_request_stream_from_standard_input_or_a_file(cluster: ProcessCluster)
     assert "line 2 of the items is not JSON" in wrong.stderr
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("nodes")
 def test_a_header_reaches_the_handler(cluster: ProcessCluster) -> None:
     assert cluster.command("request", "flow.tenant", "-H", "tenant: blue").stdout == '"blue"\n'
     assert cluster.command("request", "flow.tenant", "-H", "tenant: blue", "--raw").stdout == "blue\n"
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("nodes")
 def test_a_header_reaches_the_subscriber(cluster: ProcessCluster, tmp_path: Path) -> None:
     listening = cluster.spawn("sub", "orders.>", "--count", "2", "--json", errors=tmp_path / "errors")
@@ -74,6 +80,7 @@ def test_a_header_reaches_the_subscriber(cluster: ProcessCluster, tmp_path: Path
     ]
 
 
+@pytest.mark.long
 def test_a_name_served_from_the_shell(cluster: ProcessCluster, nodes: list[NodeProcess], tmp_path: Path) -> None:
     serving = cluster.spawn(
         *("reply", "text.upper", "--command", "sh -c 'tr a-z A-Z; echo $FDN_HEADER_TENANT >&2'"),
@@ -95,6 +102,7 @@ def test_a_name_served_from_the_shell(cluster: ProcessCluster, nodes: list[NodeP
     ] * 3
 
 
+@pytest.mark.long
 def test_a_program_that_fails_is_an_error_to_the_caller(cluster: ProcessCluster, nodes: list[NodeProcess]) -> None:
     serving = cluster.spawn("reply", "fails", "--command", "sh -c 'echo no luck >&2; exit 3'")
     eventually("the name is offered", lambda: cluster.command("service", "info", "fails").returncode == 0)
@@ -120,6 +128,7 @@ def test_what_runs_until_ctrl_c_goes_on_with_another_node(
     eventually("it hears what is published now", heard)
 
 
+@pytest.mark.long
 def test_a_node_whose_code_is_stuck_is_looked_into(cluster: ProcessCluster) -> None:
     (node,) = cluster.start(1, app="tests.integration.apps:app")
     cluster.environment |= {"FDN_JOIN": node.endpoint, "FDN_CLUSTER": "test"}

@@ -21,6 +21,7 @@ def refused(cluster: ProcessCluster, *arguments: str) -> tuple[int, dict[str, ob
     return done.returncode, error
 
 
+@pytest.mark.long
 def test_it_says_when_it_is_ready(cluster: ProcessCluster) -> None:
     process = cluster.spawn("node", "run", "--name", "n1", "--alone", *LOCAL)
     line = first_line(process)
@@ -32,6 +33,7 @@ def test_it_says_when_it_is_ready(cluster: ProcessCluster) -> None:
     assert set(node.ready["endpoints"]) == {"coordination", "gossip", "data", "events"}
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("end", [signal.SIGTERM, signal.SIGINT])
 def test_the_first_signal_drains_and_leaves(cluster: ProcessCluster, end: signal.Signals) -> None:
     first, second = cluster.start(2)
@@ -73,6 +75,7 @@ def test_the_second_signal_ends_at_once(cluster: ProcessCluster) -> None:
         assert node.wait() == 130
 
 
+@pytest.mark.long
 def test_state_and_configuration_on_demand(cluster: ProcessCluster) -> None:
     node = cluster.start(2)[0]
     node.send_signal(signal.SIGUSR1)
@@ -86,6 +89,7 @@ def test_state_and_configuration_on_demand(cluster: ProcessCluster) -> None:
     assert node.runs
 
 
+@pytest.mark.long
 def test_a_taken_port_is_a_conflict(cluster: ProcessCluster) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
@@ -94,6 +98,7 @@ def test_a_taken_port_is_a_conflict(cluster: ProcessCluster) -> None:
     assert str(port) in str(error["message"])
 
 
+@pytest.mark.long
 def test_an_unreachable_seed(cluster: ProcessCluster) -> None:
     Path(cluster.folder, "fdn.toml").write_text('join_timeout_s = "500ms"\n')
     status, error = refused(cluster, *LOCAL, "--join", "127.0.0.1:1")
@@ -101,6 +106,7 @@ def test_an_unreachable_seed(cluster: ProcessCluster) -> None:
     assert "tcp://127.0.0.1:1" in str(error["message"])
 
 
+@pytest.mark.long
 def test_another_cluster(cluster: ProcessCluster) -> None:
     node = cluster.start(1)[0]
     status, error = refused(cluster, "--cluster", "other", "--bind", "tcp://127.0.0.1:0", "--join", node.endpoint)
@@ -109,6 +115,7 @@ def test_another_cluster(cluster: ProcessCluster) -> None:
     assert "other" in str(error["message"])
 
 
+@pytest.mark.long
 def test_a_name_that_is_taken(cluster: ProcessCluster) -> None:
     node = cluster.start(1)[0]
     status, error = refused(cluster, *LOCAL, "--name", "n1", "--join", node.endpoint)
@@ -116,6 +123,7 @@ def test_a_name_that_is_taken(cluster: ProcessCluster) -> None:
     assert "n1" in str(error["message"])
 
 
+@pytest.mark.long
 def test_beyond_this_machine_only_in_words(cluster: ProcessCluster) -> None:
     status, error = refused(cluster, "--bind", "tcp://0.0.0.0:0", "--advertise", "127.0.0.1")
     assert (status, error["code"]) == (2, "config")

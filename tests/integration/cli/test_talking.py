@@ -23,6 +23,7 @@ def asked(cluster: ProcessCluster, *arguments: str, given: str = "") -> Any:
     return json.loads(done.stdout)
 
 
+@pytest.mark.long
 def test_members_and_info(cluster: ProcessCluster, nodes: list[NodeProcess]) -> None:
     all_well = [(name, "alive", True) for name in ("n1", "n2", "n3")]
 
@@ -36,6 +37,7 @@ def test_members_and_info(cluster: ProcessCluster, nodes: list[NodeProcess]) -> 
     assert (info["name"], info["pid"], info["cluster"], info["members"]) == ("n2", nodes[1].pid, "test", 3)
 
 
+@pytest.mark.long
 def test_calls_reach_every_node(cluster: ProcessCluster, nodes: list[NodeProcess]) -> None:
     everywhere = ["n1", "n2", "n3"]
     eventually("all offer it", lambda: [row["node"] for row in asked(cluster, "service", "ls", "math")] == everywhere)
@@ -45,6 +47,7 @@ def test_calls_reach_every_node(cluster: ProcessCluster, nodes: list[NodeProcess
     assert cluster.command("request", "echo", "--bytes", "raw").stdout == "raw"
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("nodes")
 def test_errors_have_their_status(cluster: ProcessCluster) -> None:
     crashed = cluster.command("request", "math.divide", "[1, 0]")
@@ -57,6 +60,7 @@ def test_errors_have_their_status(cluster: ProcessCluster) -> None:
     assert cluster.command("request", "math.add@n9", "[1, 2]").returncode == 4
 
 
+@pytest.mark.long
 def test_a_dead_or_frozen_target_is_passed_over(cluster: ProcessCluster, nodes: list[NodeProcess]) -> None:
     nodes[0].kill()
     nodes[1].pause()
@@ -68,6 +72,7 @@ def test_a_dead_or_frozen_target_is_passed_over(cluster: ProcessCluster, nodes: 
     nodes[1].resume()
 
 
+@pytest.mark.long
 def test_another_cluster_is_said(cluster: ProcessCluster, nodes: list[NodeProcess]) -> None:
     cluster.environment["FDN_CLUSTER"] = "other"
     done = cluster.command("members", "-j", nodes[0].endpoint)
@@ -76,6 +81,7 @@ def test_another_cluster_is_said(cluster: ProcessCluster, nodes: list[NodeProces
     assert "other" in done.stderr
 
 
+@pytest.mark.long
 def test_leave(cluster: ProcessCluster, nodes: list[NodeProcess]) -> None:
     unsure = cluster.command("leave", "n2")
     assert unsure.returncode == 2
@@ -102,6 +108,7 @@ def test_join(cluster: ProcessCluster) -> None:
     cluster.settle()
 
 
+@pytest.mark.long
 def test_watching_sees_a_death(cluster: ProcessCluster, nodes: list[NodeProcess]) -> None:
     watching = cluster.spawn("members", "--watch", "--json")
     seen = [json.loads(first_line(watching))["name"]]

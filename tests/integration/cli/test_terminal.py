@@ -20,6 +20,7 @@ def terminal(cluster: ProcessCluster, *arguments: str) -> Terminal:
     return Terminal([*FDN, *arguments], cluster.folder, cluster.environment)
 
 
+@pytest.mark.long
 def test_nothing_is_done_without_a_yes(cluster: ProcessCluster, nodes: list[NodeProcess]) -> None:
     with terminal(cluster, "leave", "n2") as asked:
         assert "Node n2" in asked.wait_for("[y/N]")
@@ -50,6 +51,7 @@ def test_a_watched_table_is_drawn_anew(cluster: ProcessCluster, nodes: list[Node
         assert "Traceback" not in watched.seen
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("nodes")
 def test_colours_only_where_they_are_wanted(cluster: ProcessCluster) -> None:
     def members(*arguments: str, **variables: str) -> str:
@@ -66,6 +68,7 @@ def test_colours_only_where_they_are_wanted(cluster: ProcessCluster) -> None:
     assert "\x1b[32malive" in shown
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("nodes")
 def test_a_result_is_spread_over_lines_for_a_person(cluster: ProcessCluster) -> None:
     with terminal(cluster, "request", "echo", '{"a": [1, 2]}') as called:
@@ -74,6 +77,7 @@ def test_a_result_is_spread_over_lines_for_a_person(cluster: ProcessCluster) -> 
     assert cluster.command("request", "echo", '{"a": [1, 2]}').stdout == '{"a":[1,2]}\n'
 
 
+@pytest.mark.long
 def test_up_tells_how_to_go_on_and_drains(cluster: ProcessCluster, tmp_path: Path) -> None:
     cluster.environment["XDG_STATE_HOME"] = str(tmp_path)
     with terminal(cluster, "up", "2", "--base-port", "0") as up:

@@ -20,6 +20,7 @@ async def slow(seconds: float) -> float:
     return seconds
 
 
+@pytest.mark.long
 @virtual
 async def test_a_web_front_runs_in_virtual_time():
     async with Cluster(3, app=app) as cluster, fdn.Client(cluster[0].endpoint, timeout=60) as client:
@@ -45,6 +46,7 @@ async def test_a_web_front_runs_in_virtual_time():
         await asyncio.to_thread(blocking.close)
 
 
+@pytest.mark.long
 @virtual
 async def test_a_client_keeps_its_lock_and_subscription_when_its_node_is_killed():
     async with Cluster(3, cluster="shop") as cluster:

@@ -225,6 +225,7 @@ def test_the_store_has_rows_watches_and_guards(run):
         assert (result.succeeded, result["count"], result.rows[2][0].value) == (True, 4, b"4")
 
 
+@pytest.mark.long(keep_one_in=8)
 @pytest.mark.parametrize(("verb", "arguments"), [("lock", ()), ("semaphore", (1,)), ("election", ()), ("queue", ())])
 def test_a_block_holds_and_releases_also_after_try_acquire(run, verb, arguments):
     @run

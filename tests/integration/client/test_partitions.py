@@ -55,6 +55,7 @@ async def start(cluster: Cluster, *apps: list[fdn.App]) -> None:
         await cluster.advance(1)
 
 
+@pytest.mark.long
 @virtual
 async def test_repeatable_work_goes_on_at_the_larger_side_and_runs_once():
     async with Cluster() as cluster:
@@ -87,6 +88,7 @@ async def test_repeatable_work_goes_on_at_the_larger_side_and_runs_once():
         assert client.connections == 2
 
 
+@pytest.mark.long
 @virtual
 async def test_a_client_moves_only_for_a_request_that_needs_it():
     async with Cluster() as cluster:
@@ -104,6 +106,7 @@ async def test_a_client_moves_only_for_a_request_that_needs_it():
         await asyncio.to_thread(blocking.close)
 
 
+@pytest.mark.long
 @virtual
 async def test_a_new_client_moves_when_the_refusal_overtakes_the_list_of_members(monkeypatch: pytest.MonkeyPatch):
     on_frame = MemoryWire.on_frame
@@ -120,6 +123,7 @@ async def test_a_new_client_moves_when_the_refusal_overtakes_the_list_of_members
         assert await cluster.client(0).call("echo", 1) == 1
 
 
+@pytest.mark.long(keep_one_in=5)
 @virtual
 @pytest.mark.parametrize("reason", ["own service", "serves", "two nodes", "majority died", "voters"])
 async def test_a_client_stays_where_a_move_would_lose_something(reason: str):
@@ -159,6 +163,7 @@ async def test_a_move_waits_for_a_call_that_cannot_be_repeated():
         assert await asyncio.gather(slow, client.call("echo", 1)) == [30, 1]
 
 
+@pytest.mark.long(keep_one_in=2)
 @virtual
 @pytest.mark.parametrize("heals", [False, True])
 async def test_a_refused_call_waits_behind_a_call_with_a_later_deadline(heals: bool):
@@ -176,6 +181,7 @@ async def test_a_refused_call_waits_behind_a_call_with_a_later_deadline(heals: b
         assert client.connections == 2 - heals
 
 
+@pytest.mark.long
 @virtual
 async def test_the_request_whose_refusal_allows_the_move_goes_on():
     class Postage(fdn.Config):
@@ -207,6 +213,7 @@ async def test_a_refused_call_does_not_wait_for_an_open_stream():
             assert (cluster.now - began).total_seconds() < 5
 
 
+@pytest.mark.long(keep_one_in=4)
 @virtual
 @pytest.mark.parametrize("need", ["set", "get", "match", "stream"])
 async def test_a_client_asks_the_larger_side_for_what_its_node_does_not_know(need: str):

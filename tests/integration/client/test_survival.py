@@ -32,6 +32,7 @@ def remembers(client: fdn.sync.Client | fdn.Client, count: int) -> bool:
     return len(client._core.connection.addresses.remembered) == count
 
 
+@pytest.mark.long
 def test_calls_go_on_when_nodes_die_one_after_the_other(nodes: list[NodeProcess]) -> None:
     # One address is enough: the others are learnt from the node.
     with fdn.sync.Client(nodes[0].endpoint, cluster="test", timeout=20.0) as client:
@@ -51,6 +52,7 @@ def test_calls_go_on_when_nodes_die_one_after_the_other(nodes: list[NodeProcess]
             client.ping()
 
 
+@pytest.mark.long
 def test_what_was_under_way_is_told_apart_from_what_was_not(nodes: list[NodeProcess]) -> None:
     with fdn.sync.Client(nodes[0].endpoint, cluster="test", timeout=20.0) as client:
         failures: list[fdn.Error] = []
@@ -74,6 +76,7 @@ def test_what_was_under_way_is_told_apart_from_what_was_not(nodes: list[NodeProc
         assert client.call("math.add", [1, 2]) == 3
 
 
+@pytest.mark.long
 def test_calls_that_may_be_made_again_go_on_while_their_node_stops(nodes: list[NodeProcess]) -> None:
     with fdn.sync.Client(nodes[0].endpoint, cluster="test", timeout=30.0) as client:
         client.ping()
@@ -103,6 +106,7 @@ def test_calls_that_may_be_made_again_go_on_while_their_node_stops(nodes: list[N
         assert wrong == []
 
 
+@pytest.mark.long
 def test_a_node_that_is_paused_is_given_up(nodes: list[NodeProcess]) -> None:
     with fdn.sync.Client(nodes[0].endpoint, nodes[1].endpoint, cluster="test", timeout=20.0) as client:
         client.ping()
@@ -114,6 +118,7 @@ def test_a_node_that_is_paused_is_given_up(nodes: list[NodeProcess]) -> None:
             nodes[0].resume()
 
 
+@pytest.mark.long
 def test_subscriptions_and_services_move_along(nodes: list[NodeProcess]) -> None:
     def whose(name: str) -> str:
         return f"hello {name}"
@@ -146,6 +151,7 @@ def test_subscriptions_and_services_move_along(nodes: list[NodeProcess]) -> None
         assert (again.payload, again.missed) == (2, -1)
 
 
+@pytest.mark.long
 def test_the_same_on_asyncio(nodes: list[NodeProcess]) -> None:
     async def generate(n: int) -> AsyncIterator[int]:
         for number in range(n):

@@ -86,6 +86,7 @@ def random_value(rng: random.Random, depth: int = 3) -> Any:
     )
 
 
+@pytest.mark.long
 @pytest.mark.timeout(60)
 def test_all_four_faces_send_the_same_bytes():
     app = fdn.App()

@@ -21,6 +21,7 @@ def divide(by: int) -> int:
 """
 
 
+@pytest.mark.long
 def test_the_index_survives_a_kill_and_each_planted_change_is_judged(tmp_path: Path):
     with ProcessCluster(tmp_path) as cluster:
         figures = code_index.soak(cluster, "email,json,urllib", ["urlparse", "json.dumps"])
@@ -28,6 +29,7 @@ def test_the_index_survives_a_kill_and_each_planted_change_is_judged(tmp_path: P
     assert figures["rows_compared"] > 5
 
 
+@pytest.mark.long
 def test_a_node_shows_the_source_that_it_runs_after_the_file_has_changed(tmp_path: Path):
     file, texts = tmp_path / "calc.py", [APP.format(1), APP.format(200), APP.format(30000)]
     digests = [hashlib.sha256(text.encode()).hexdigest()[:12] for text in texts]

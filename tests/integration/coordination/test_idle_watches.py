@@ -13,6 +13,7 @@ WATCHES = [("a", False), ("a", True), ("a/", True), ("b", False), ("c/1", True)]
 KEYS = ["a", "ab", "a/1", "b", "b2", "c/12", "d"]
 
 
+@pytest.mark.long(keep_one_in=4)
 @pytest.mark.parametrize("trouble", ["none", "kills", "an earlier release", "full polls"])
 @virtual
 async def test_idle_watches_miss_nothing(trouble, monkeypatch):

@@ -12,12 +12,14 @@ from tools.soaks.power_cuts import Load, ask, cut, rows, three_voters, voters
 pytestmark = pytest.mark.timeout(240)  # a busy machine starts processes slowly
 
 
+@pytest.mark.long
 def test_all_are_killed_at_once_and_nothing_acknowledged_is_lost(cluster: ProcessCluster) -> None:
     result = cut(three_voters(cluster), rounds=2)  # `python3 -m tools soak power-cuts` does more
     assert result["writes"] > 0
     assert result["lost"] == 0
 
 
+@pytest.mark.long
 def test_half_of_all_are_killed_and_what_needs_no_leader_goes_on(cluster: ProcessCluster) -> None:
     result = lose_half(cluster, 4, 1.0)  # `python3 -m tools soak half` does it with ten
     assert all(done["ok"] > 0 for kind, done in result["meanwhile"].items() if kind != "consistent")
@@ -25,6 +27,7 @@ def test_half_of_all_are_killed_and_what_needs_no_leader_goes_on(cluster: Proces
     assert result["equal"]
 
 
+@pytest.mark.long
 def test_a_wiped_voter_comes_back_as_a_new_one(cluster: ProcessCluster) -> None:
     nodes = three_voters(cluster)
     load = Load(nodes[:2])

@@ -173,6 +173,7 @@ async def test_a_follower_deletes_the_keys_that_an_old_leader_leaves():
         assert await keys(cluster[0]) == ""
 
 
+@pytest.mark.long
 @virtual
 async def test_sixteen_callers_update_one_key_without_starving_each_other():
     async with Cluster(3) as cluster:

@@ -169,6 +169,7 @@ def page(tab, url):
     assert [each for each in tab.requests if not each.startswith((url, "data:", "file:", "blob:"))] == []
 
 
+@pytest.mark.long
 def test_a_thousand_nodes_scroll_in_little_memory_and_a_lost_server_is_announced():
     frames = 90
     with Page() as tab:
@@ -190,6 +191,7 @@ def test_a_thousand_nodes_scroll_in_little_memory_and_a_lost_server_is_announced
         tab.shows("does not answer")
 
 
+@pytest.mark.long
 def test_a_killed_node_is_seen(tab, cluster):
     (cluster.folder / "fdn.toml").write_text('[dashboard]\nlisten = "127.0.0.1:0"\n')
     _, victim = cluster(2)
@@ -205,6 +207,7 @@ def test_a_killed_node_is_seen(tab, cluster):
     tab.open("about:blank")
 
 
+@pytest.mark.long
 def test_the_search_opens_a_task_a_workflow_and_an_actor(tab, cluster):
     (cluster.folder / "fdn.toml").write_text('[dashboard]\nlisten = "127.0.0.1:0"\n')
     cluster.start(app="tests.integration.dashboard.work_app:app")
@@ -264,6 +267,7 @@ def test_needs_you_follows_the_headline_and_charts_have_a_value_axis(page):
     assert page.evaluate("document.querySelectorAll('.panel:has(.level):has(.line[d])').length") == 4
 
 
+@pytest.mark.long
 def test_two_clicks_lead_to_a_trace_and_the_keyboard_finds_it_again(page, shop):
     order(shop, MARKUP)
     page.click("main a", "payments")
@@ -314,6 +318,7 @@ def test_events_arrive_and_are_filtered(page, shop):
     assert "unwanted" not in page.text("main")
 
 
+@pytest.mark.long
 def test_an_operator_changes_the_configuration(page, shop):
     def runs(value, layer):
         page.shows(value, within="[aria-label=values] td.value")
@@ -361,6 +366,7 @@ def test_an_operator_silences_acknowledges_and_closes_an_alert(page):
     page.shows("disk*", within="[aria-label=silences]")
 
 
+@pytest.mark.long
 def test_an_operator_retries_and_drops_a_dead_letter(page, shop):
     with shop[0].client() as client:
 
@@ -402,6 +408,7 @@ def test_an_operator_edits_keys_and_a_reader_gets_no_buttons(page, shop, url):
     assert not page.evaluate("document.querySelectorAll('main button').length")
 
 
+@pytest.mark.long
 def test_the_saved_file_shows_the_same_figures_offline(page, shop, tmp_path):
     order(shop, "tea", MARKUP)
     page.visit("service?name=payments")
@@ -444,6 +451,7 @@ def test_a_saved_page_of_keys_holds_no_credential(page, tmp_path):
     assert "hunter2" not in saved[0]
 
 
+@pytest.mark.long
 def test_a_partition_and_its_end_are_seen(page, shop):
     shop.cut({0}, {1, 2})
     try:

@@ -65,6 +65,7 @@ def test_at_least_once_to_all_on_a_bad_line_that_is_cut(cluster: ProcessCluster,
     assert ask(nodes[1], "stats")["receiver"]["duplicates"] > 0
 
 
+@pytest.mark.long
 def test_at_most_once_loses_there(cluster: ProcessCluster, nodes: list[NodeProcess]) -> None:
     """The control: or the line would not be bad enough to see anything."""
     spoil(cluster)
@@ -77,6 +78,7 @@ def test_at_most_once_loses_there(cluster: ProcessCluster, nodes: list[NodeProce
         assert len(set(got)) < 200
 
 
+@pytest.mark.long
 def test_a_group_takes_over_from_a_killed_member(cluster: ProcessCluster, nodes: list[NodeProcess]) -> None:
     spoil(cluster)
     publisher, _, victim = nodes
@@ -100,6 +102,7 @@ def test_a_group_takes_over_from_a_killed_member(cluster: ProcessCluster, nodes:
     assert all(len(told) == 2 and 1 in told for told in again)  # who took it over was told
 
 
+@pytest.mark.long
 def test_keys_keep_their_order(cluster: ProcessCluster, nodes: list[NodeProcess]) -> None:
     spoil(cluster)
     flood(nodes[0], subject="news.a", count=200, keys=3)
@@ -112,6 +115,7 @@ def test_keys_keep_their_order(cluster: ProcessCluster, nodes: list[NodeProcess]
     assert ask(nodes[1], "stats")["receiver"]["accepted"] == 200
 
 
+@pytest.mark.long
 def test_a_client_publishes_effectively_once_though_its_node_is_killed(
     cluster: ProcessCluster, nodes: list[NodeProcess]
 ) -> None:
@@ -132,6 +136,7 @@ def test_a_client_publishes_effectively_once_though_its_node_is_killed(
             assert len(got) == len(set(got))
 
 
+@pytest.mark.long
 def test_an_answer_comes_behind_its_question(cluster: ProcessCluster, nodes: list[NodeProcess]) -> None:
     cluster.slow("n1", "n3", delay=0.3, channel="events")
     for number in range(5):

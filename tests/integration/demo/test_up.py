@@ -118,6 +118,7 @@ def test_the_demonstration_keeps_its_promises(up: Up):
     up.assert_nothing_is_left()
 
 
+@pytest.mark.long
 def test_members_a_kill_and_an_orderly_end(up: Up):
     ready = up.start("--app", "tests.integration.apps:app")
     assert [node["name"] for node in ready["nodes"]] == ["n1", "n2", "n3"]
@@ -141,6 +142,7 @@ def test_members_a_kill_and_an_orderly_end(up: Up):
     up.assert_nothing_is_left()
 
 
+@pytest.mark.long
 def test_a_node_that_dies_is_started_again_where_that_was_asked_for(up: Up):
     ready = up.start("--restart")
     before = ready["nodes"][2]
@@ -166,8 +168,8 @@ def test_ctrl_c_while_it_starts(up: Up):
     up.assert_nothing_is_left()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("words", ["work: ", "is killed (SIGKILL", "single process that indexes"])
-@pytest.mark.long(keep_one_in=3)
 def test_ctrl_c_in_the_middle_of_the_demonstration(words: str, up: Up):
     up.spawn("3", "--demo", "--exit", "--json", "--base-port", "0")
     up.wait_told(words)
@@ -179,6 +181,7 @@ def test_ctrl_c_in_the_middle_of_the_demonstration(words: str, up: Up):
     up.assert_nothing_is_left()
 
 
+@pytest.mark.long
 def test_a_second_ctrl_c_does_not_wait(up: Up):
     ready = up.start("--app", "tests.integration.apps:app")
     with fdn.sync.Client(ready["nodes"][0]["endpoint"]) as client:
@@ -194,6 +197,7 @@ def test_a_second_ctrl_c_does_not_wait(up: Up):
     up.assert_nothing_is_left()
 
 
+@pytest.mark.long
 def test_a_parent_that_is_killed_leaves_no_orphans(up: Up):
     ready = up.start()
     os.kill(ready["nodes"][1]["pid"], signal.SIGSTOP)  # it could not end by itself
@@ -206,6 +210,7 @@ def test_a_parent_that_is_killed_leaves_no_orphans(up: Up):
     assert "has ended" in found.stderr
 
 
+@pytest.mark.long
 def test_a_taken_port_is_named_and_nothing_is_left(up: Up):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
@@ -227,6 +232,7 @@ def test_an_app_that_is_not_there_is_named(up: Up):
     assert 'there is no module "nowhere"' in json.loads(up.told())["error"]["message"]
 
 
+@pytest.mark.long
 def test_a_second_cluster_of_that_name_is_refused(up: Up):
     up.start()
     second = up.cluster.command("up", "2", "--base-port", "0")

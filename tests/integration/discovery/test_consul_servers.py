@@ -135,6 +135,7 @@ def test_nodes_that_hold_sessions_are_seen(against):
     against(main)
 
 
+@pytest.mark.long(keep_one_in=6)
 @pytest.mark.parametrize("rights", [None, ("service:read",), ("node:read",)])
 def test_an_empty_list_names_the_policy_and_a_corrected_policy_applies_soon(against, rights, capsys):
     async def main(consul):

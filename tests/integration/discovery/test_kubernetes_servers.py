@@ -123,6 +123,7 @@ async def sees(strategy, *numbers):
     return found
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("against", ["emulator", "kmock", "real"], indirect=True)
 def test_slices_that_come_and_go_are_seen(against, request):
     async def main(namespace):
@@ -186,6 +187,7 @@ def test_the_manifest_becomes_restricted_pods_that_discovery_finds(against, caps
     against(main, needs_rbac=True, name="shop")
 
 
+@pytest.mark.long
 def test_vmagent_finds_pods_in_our_double(tmp_path: Path) -> None:
     async def main() -> None:
         api = KubernetesApi()

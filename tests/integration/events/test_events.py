@@ -47,6 +47,7 @@ def streamed(node: NodeProcess) -> dict[str, int]:
     return found
 
 
+@pytest.mark.long
 def test_wildcards_reach_whom_they_should_and_interest_follows_the_members(nodes: list[NodeProcess]) -> None:
     async def work(node: fdn.Node) -> None:
         assert await node.publish("orders.eu.created", 1) == 3
@@ -58,6 +59,7 @@ def test_wildcards_reach_whom_they_should_and_interest_follows_the_members(nodes
         eventually(f"{node.name} has it", lambda node=node: seen(node) == [["orders.eu.created", 1]])  # type: ignore[misc]
 
 
+@pytest.mark.long
 def test_subscribed_when_subscribe_returns(nodes: list[NodeProcess]) -> None:
     async def work(node: fdn.Node) -> None:
         for number in range(10):
@@ -72,6 +74,7 @@ def test_subscribed_when_subscribe_returns(nodes: list[NodeProcess]) -> None:
     as_member(nodes, work)
 
 
+@pytest.mark.long
 def test_a_paused_member_is_named_and_those_that_are_not_know(nodes: list[NodeProcess]) -> None:
     async def work(node: fdn.Node) -> None:
         nodes[2].pause()
@@ -104,6 +107,7 @@ def _publishes_until_heard(node: NodeProcess, subscription: fdn.Subscription[Any
         eventually(f"{node.name} knows of it", heard)
 
 
+@pytest.mark.long
 def test_a_queue_group_goes_on_when_a_member_is_killed(nodes: list[NodeProcess]) -> None:
     survivors = nodes[:2]
 
@@ -133,6 +137,7 @@ def test_a_queue_group_goes_on_when_a_member_is_killed(nodes: list[NodeProcess])
     assert len(got) >= 100  # of the first 150, a third went to the one that died
 
 
+@pytest.mark.long
 def test_a_slow_subscriber_holds_its_publisher_and_its_memory_stays_flat(cluster: ProcessCluster) -> None:
     (node,) = cluster.start(1, app=APP)
     count, size = 12_000, 4000
@@ -159,6 +164,7 @@ def test_a_slow_subscriber_holds_its_publisher_and_its_memory_stays_flat(cluster
     as_member([node], work)
 
 
+@pytest.mark.long
 def test_pub_and_sub(cluster: ProcessCluster, nodes: list[NodeProcess]) -> None:
     cluster.environment |= {"FDN_CLUSTER": "test", "FDN_JOIN": nodes[0].endpoint}
     listening = cluster.spawn("sub", "news.>", "--json", "--count", "20", errors=cluster.folder / "sub")
@@ -202,6 +208,7 @@ def test_sub_ends_with_an_interrupt_and_outlives_its_node(cluster: ProcessCluste
     assert orphaned.wait(60) == 0
 
 
+@pytest.mark.long
 def test_a_client_publishes_and_subscribes(nodes: list[NodeProcess]) -> None:
     with nodes[0].client() as one, nodes[1].client() as other:
         with one.subscribe("a.*") as subscription, one.subscribe("b.>", queue="q") as second:

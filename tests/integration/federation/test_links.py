@@ -47,6 +47,7 @@ def wait_offered(node: NodeProcess, service: str) -> None:
     eventually(f"{node.name} knows of {service}", offered)
 
 
+@pytest.mark.long
 def test_two_clusters_over_a_link_that_is_cut_and_restored(tmp_path: Path) -> None:
     with clusters(tmp_path, "west", "east") as (west, east):
         one = gateway(west, "w1", APP, east={"exports": "stock,heard"})
@@ -100,6 +101,7 @@ def test_two_clusters_over_a_link_that_is_cut_and_restored(tmp_path: Path) -> No
             eventually("the other gateway here takes over", lambda: _answers(client))
 
 
+@pytest.mark.long
 def test_one_side_dials_and_both_use_each_other(tmp_path: Path) -> None:
     with clusters(tmp_path, "west", "east") as (west, east):
         one = gateway(west, "w1", APP, east={"exports": "stock"})

@@ -187,6 +187,7 @@ with Client(sys.argv[1]) as client:
 """
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300)
 def test_a_generated_client_submits_a_task_and_reads_its_result(gateway, tmp_path):
     if missing := components.missing_library("openapi_python_client", ROOT):

@@ -150,6 +150,7 @@ async def test_the_python_stubs_call_the_real_handlers(stubs):
     assert found == (4, b"ba", [2, 1], 3, "Ada None", 2, [3, 6])
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_mypy_finds_each_misuse_of_the_stubs_and_nothing_else(stubs):
@@ -157,6 +158,7 @@ def test_mypy_finds_each_misuse_of_the_stubs_and_nothing_else(stubs):
     assert set(re.findall(r"(\w+)\.py:(\d+): error", printed)) == marked("stub_user", PYTHON), printed
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_tsc_finds_each_misuse_of_the_types_and_the_rest_runs(gateway, tmp_path):

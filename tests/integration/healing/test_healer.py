@@ -70,6 +70,7 @@ async def outcome(cluster: Cluster, wanted: str, node: int = 0):
     raise AssertionError((wanted, actions, await cluster[node].healing.plan(), await cluster[node].problems.ls()))
 
 
+@pytest.mark.long
 @virtual
 async def test_a_slow_instance_is_first_only_planned_then_ejected_and_tried_again():
     async with shop(parts={"healing": {"eject_s": 20}}) as (cluster, delays, served):
@@ -94,6 +95,7 @@ async def test_a_slow_instance_is_first_only_planned_then_ejected_and_tried_agai
         assert len(await healing.history()) == 2
 
 
+@pytest.mark.long
 @virtual
 async def test_a_sudden_slowness_is_listed_before_a_batch_of_rare_calls_is_full():
     delays = {}
@@ -119,6 +121,7 @@ async def test_the_switch_ends_the_action_and_brings_an_ejected_instance_back():
         assert not (await cluster[0].healing.plan()).policy.watching
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize(
     ("values", "outages_s", "wanted"),
     [
@@ -163,6 +166,7 @@ def broken(cluster: Cluster) -> list[bool]:
     return [node.config(Shop).now.is_broken for node in cluster.nodes]
 
 
+@pytest.mark.long(keep_one_in=4)
 @pytest.mark.parametrize(
     ("order", "stays"),
     [
@@ -193,6 +197,7 @@ async def test_a_marked_field_or_release_is_never_touched(values):
         assert not await cluster[0].healing.history()
 
 
+@pytest.mark.long
 @virtual
 async def test_a_new_healer_begins_the_experiment_again():
     async with shop(3) as (cluster, _, _):
@@ -240,6 +245,7 @@ async def test_a_hot_actor_is_named_and_its_forwarded_calls_count_once():
         assert [it.value for it in counts.series] == [130, 130]
 
 
+@pytest.mark.long
 @virtual
 async def test_mild_errors_from_before_a_release_do_not_hide_its_regression():
     async with shop(1, parts={"healing": {"enable": ["rollback"]}}) as (cluster, delays, _):
@@ -261,6 +267,7 @@ async def test_drift_is_corrected(tmp_path):
         assert odd.config(Shop).now.batch == 16
 
 
+@pytest.mark.long
 @virtual
 async def test_a_dead_healers_vote_and_copy_are_replaced_and_its_late_order_is_refused():
     slow = {"streaming": {"repair_after_s": 3600}, "healing": {"enable": ["replace"]}}
@@ -298,6 +305,7 @@ async def test_replace_waits_while_a_supervisor_reports_the_start_of_its_node():
         assert (await outcome(cluster, "helped", other)).remedy == "replace"
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize(
     ("fourth", "given"),
     [({}, "vote and copies"), ({"stateless": True}, ""), ({"parts": {"streaming": {"stores": False}}}, "vote")],

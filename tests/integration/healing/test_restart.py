@@ -53,6 +53,7 @@ async def month_end() -> None:
 """
 
 
+@pytest.mark.long
 def test_a_hang_that_follows_a_task_stops_the_remedy_and_names_the_task(tmp_path):
     settings = "[data]\nstall_max_s = 2\n[healing]\nlong_work_s = 0\ninterval_s = 0.5\n"
     with ProcessCluster(tmp_path) as cluster:

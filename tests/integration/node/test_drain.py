@@ -3,6 +3,8 @@
 import json
 import threading
 
+import pytest
+
 from fdn import sync
 from fdn.errors import Error
 from fdn.handlers.draining import DrainStage
@@ -52,6 +54,7 @@ def test_a_node_that_is_stopped_under_load_loses_nothing(cluster: ProcessCluster
         assert f"`{record['stage']}`" in DrainStage.__doc__
 
 
+@pytest.mark.long
 def test_its_clients_go_elsewhere_and_lose_nothing(cluster: ProcessCluster) -> None:
     _one, _two, three = cluster.start(3, app=APP)  # clients hear of the others from this one
     enough = threading.Event()

@@ -18,6 +18,7 @@ def seen_as(status: str, node: NodeProcess, by: list[NodeProcess]) -> bool:
     return all(viewer.statuses().get(node.name) == status for viewer in by)
 
 
+@pytest.mark.long
 def test_a_killed_node_is_dead_in_every_view_and_others_calls_go_on(cluster: ProcessCluster) -> None:
     one, two, three = cluster.start(3, app=APP)
     three.kill()
@@ -28,6 +29,7 @@ def test_a_killed_node_is_dead_in_every_view_and_others_calls_go_on(cluster: Pro
     assert "refused" in one.members()[three.name]["reason"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("paused_for", ["until dead", "until suspect"])
 def test_a_stopped_node_is_suspect_then_dead_and_comes_back(cluster: ProcessCluster, paused_for: str) -> None:
     # Short of the heartbeats' timeout: the connections outlive the pause, and so must whatever they are good for.
@@ -50,6 +52,7 @@ def test_a_stopped_node_is_suspect_then_dead_and_comes_back(cluster: ProcessClus
     eventually("all are called", lambda: {call_who(one) for _ in range(12)} == {"n1", "n2", "n3"})
 
 
+@pytest.mark.long
 def test_a_killed_node_that_starts_again_is_the_same_member(cluster: ProcessCluster) -> None:
     one, two = cluster.start(2, app=APP)
     former = two.id
@@ -64,6 +67,7 @@ def test_a_killed_node_that_starts_again_is_the_same_member(cluster: ProcessClus
     assert members["n2"]["endpoints"]["coordination"] == two.endpoint
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", ["sleep", "spin"])
 def test_a_blocked_loop_is_avoided_and_not_suspected(cluster: ProcessCluster, how: str) -> None:
     (cluster.folder / "fdn.toml").write_text("[data]\nstall_max_s = 600\n")  # stalled it stays, however long we look
@@ -86,6 +90,7 @@ def test_a_blocked_loop_is_avoided_and_not_suspected(cluster: ProcessCluster, ho
     eventually("all are called", lambda: {call_who(one) for _ in range(12)} == {"n1", "n2", "n3"})
 
 
+@pytest.mark.long
 def test_a_loop_that_stays_blocked_makes_the_node_unreachable(cluster: ProcessCluster) -> None:
     (cluster.folder / "fdn.toml").write_text("[data]\nbeat_interval_s = 0.05\nstall_warn_s = 0.1\nstall_max_s = 0.5\n")
     one, two = cluster.start(2, app=APP)
@@ -113,6 +118,7 @@ def test_a_call_under_way_to_a_killed_node_fails_soon_and_a_retry_goes_elsewhere
     asyncio.run(scenario())
 
 
+@pytest.mark.long
 def test_a_dead_callers_work_is_cancelled(cluster: ProcessCluster) -> None:
     one, two = cluster.start(2, app=APP)
     with in_background(two, "slow@n1", 60.0, fails=True):

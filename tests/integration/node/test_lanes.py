@@ -51,6 +51,7 @@ def in_order(log: Log) -> bool:
     return {key: list(range(ROUNDS)) for key in KEYS} == dict(log.seen)
 
 
+@pytest.mark.long(keep_one_in=6)
 @pytest.mark.parametrize("verb", ["cast", "call", "publish"])
 @pytest.mark.parametrize("lanes", [1, 4])
 def test_messages_of_a_key_arrive_in_order(lanes: int, verb: str) -> None:

@@ -151,6 +151,7 @@ def test_advertised_apart_from_bound():
     run(main)
 
 
+@pytest.mark.long
 def test_all_seeds_down_names_each():
     base = free_base()
 
@@ -216,6 +217,7 @@ def left() -> tuple[int, set[str]]:
     return psutil.Process().num_fds(), threads
 
 
+@pytest.mark.long
 def test_nothing_is_left_after_twenty_lives():
     async def life(number: int) -> None:
         async with fdn.Node(app, name="n1") as first, fdn.Node(app, name="n2", join=[first.endpoint]) as second:

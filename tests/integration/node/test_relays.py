@@ -1,5 +1,7 @@
 """Three processes on real sockets, and a proxy between them that cuts or slows the way between two."""
 
+import pytest
+
 from fdn.testing import ProcessCluster
 from fdn.testing.node_process import NodeProcess, eventually
 
@@ -17,6 +19,7 @@ def way(one: NodeProcess, other: NodeProcess) -> list[str]:
     return via
 
 
+@pytest.mark.long
 def test_members_talk_over_a_third_while_the_way_between_them_is_cut(cluster: ProcessCluster):
     n1, n2, n3 = cluster.start(3, app=APP, faults=True)
     eventually("n1 sends to n3 directly", lambda: way(n1, n3) == [])
@@ -36,6 +39,7 @@ def test_members_talk_over_a_third_while_the_way_between_them_is_cut(cluster: Pr
     eventually("n1 sends to n3 directly", lambda: way(n1, n3) == [])
 
 
+@pytest.mark.long
 def test_a_slow_way_is_left_and_taken_again(cluster: ProcessCluster):
     n1, n2, n3 = cluster.start(3, app=APP, faults=True)
     eventually("n1 sends to n3 directly", lambda: way(n1, n3) == [])

@@ -40,6 +40,7 @@ def holders_of_log(node):
     return {it.name for it in node.members() if it.standing and it.standing.role}
 
 
+@pytest.mark.long
 @virtual
 async def test_workers_run_tasks_and_actors_and_hold_nothing():
     async with Cluster(expect=3, parts=QUICK) as cluster:
@@ -77,6 +78,7 @@ async def test_workers_run_tasks_and_actors_and_hold_nothing():
             await third.quorum("prices", replicas=["w3"]).write("tea", "3", timeout=2)
 
 
+@pytest.mark.long
 @virtual
 async def test_a_node_that_becomes_stateless_passes_its_state_on():
     async with Cluster(3, expect=3, parts=QUICK) as cluster:

@@ -64,6 +64,7 @@ def test_a_hundred_thousand_items_to_a_client(cluster: ProcessCluster) -> None:
         assert list(client.stream("feed.count@n2", _ITEMS, timeout=60)) == list(range(_ITEMS))
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("target", ["feed.blocks", "feed.hold"])
 def test_a_killed_producer_fails_its_readers(cluster: ProcessCluster, target: str) -> None:
     one, two = cluster.start(2, app=APP)
@@ -83,6 +84,7 @@ def test_a_killed_producer_fails_its_readers(cluster: ProcessCluster, target: st
     as_member(cluster, one, scenario)
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("target", ["feed.blocks", "feed.hold"])
 def test_a_killed_reader_closes_the_generator(cluster: ProcessCluster, target: str) -> None:
     one, two = cluster.start(2, app=APP)
@@ -92,6 +94,7 @@ def test_a_killed_reader_closes_the_generator(cluster: ProcessCluster, target: s
     eventually("it is closed", lambda: ask(one, "feed.open") == 0)
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("target", ["feed.blocks", "feed.hold"])
 def test_a_killed_client_closes_the_generator(cluster: ProcessCluster, target: str) -> None:
     one, two = cluster.start(2, app=APP)
@@ -112,6 +115,7 @@ def test_a_killed_client_closes_the_generator(cluster: ProcessCluster, target: s
     eventually("it is closed", lambda: ask(two, "feed.open") == 0)
 
 
+@pytest.mark.long
 def test_a_paused_reader_costs_its_producer_one_window_and_nobody_else_anything(cluster: ProcessCluster) -> None:
     one, two = cluster.start(2, app=APP)
     with reading(two, "feed.blocks@n1"):

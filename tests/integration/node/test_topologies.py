@@ -65,6 +65,7 @@ def test_all_call_all_and_hear_all(topology: str):
     run(main)
 
 
+@pytest.mark.long
 def test_a_change_under_traffic_loses_nothing():
     async def main() -> None:
         async with cluster("full-mesh") as nodes:

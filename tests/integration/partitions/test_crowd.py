@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 import fdn
 from fdn.runtime.control.control_plane import ControlPlane
 from fdn.services.partitions.part import PartitionsPart
@@ -15,6 +17,7 @@ async def double(number: int) -> int:
     return 2 * number
 
 
+@pytest.mark.long
 @virtual
 async def test_only_the_leader_of_consensus_asks_for_stores_and_only_state_nodes(monkeypatch):
     monkeypatch.setattr("fdn.services.log.logs._MANY", 2)

@@ -57,6 +57,7 @@ async def test_a_restarted_node_does_not_get_the_answers_of_its_former_process()
         await asyncio.gather(*former, *waits, return_exceptions=True)
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("lost_boots", [1, 2])
 @virtual
 async def test_a_worker_with_an_older_copy_of_its_directory_works_on(lost_boots, tmp_path):
@@ -86,6 +87,7 @@ async def test_a_worker_with_an_older_copy_of_its_directory_works_on(lost_boots,
         assert seen == ["child", 7]
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("is_remembered", [False, True])
 @virtual
 async def test_a_task_runs_again_whose_holder_returns_with_an_older_generation(is_remembered, tmp_path):

@@ -54,6 +54,7 @@ LOOKS = {
 }
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize(("count", "absence"), [(3, "stopped"), (3, "cut off"), (5, "stopped")])
 @virtual
 async def test_a_minority_that_has_missed_everything_denies_nothing(count, absence):
@@ -90,6 +91,7 @@ async def test_a_minority_that_has_missed_everything_denies_nothing(count, absen
         assert [(*look, it) for look, it in zip(looks, answers, strict=True) if not isinstance(it, honest)] == []
 
 
+@pytest.mark.long
 @virtual
 async def test_every_node_finds_the_first_task_as_soon_as_it_is_acknowledged():
     async with Cluster(3, expect=3) as cluster:
@@ -100,6 +102,7 @@ async def test_every_node_finds_the_first_task_as_soon_as_it_is_acknowledged():
         assert await worker.tasks.run("mail", "m1").status() == "scheduled"
 
 
+@pytest.mark.long
 @virtual
 async def test_a_stored_actor_is_not_denied_while_its_only_node_restarts():
     async with Cluster(3, expect=3) as cluster:

@@ -30,6 +30,7 @@ async def kinds(node):
     return {problem.kind for problem in (await part_of(node)).problems()}
 
 
+@pytest.mark.long
 @virtual
 async def test_rows_and_their_outbox_survive_a_failover_within_two_seconds():
     async with Cluster(3, expect=3) as cluster:
@@ -99,6 +100,7 @@ async def test_rewriting_a_large_row_does_not_grow_the_store():
             await ask(cluster[0], 0, "put", {"one": bytes(33 * 2**20)})
 
 
+@pytest.mark.long
 @virtual
 async def test_leaders_and_copies_spread_to_new_nodes_and_leave_a_retiring_one():
     async with Cluster(1, parts={"partitions": {"balance_after_s": 1}}) as cluster:
@@ -241,6 +243,7 @@ async def test_partitions_in_memory_go_on_after_most_of_their_nodes_have_ended(c
         assert "may be lost" in caplog.text
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize(
     ("shared", "own"),
     [({"expect": 3}, {"data_dir": ""}), ({}, {"data_dir": ""}), ({}, {"stateless": True})],
@@ -263,6 +266,7 @@ async def test_a_node_that_restarts_alone_without_the_rows_does_not_say_that_the
         assert await waiting
 
 
+@pytest.mark.long(keep_one_in=4)
 @pytest.mark.parametrize(("count", "settings"), [(1, {}), (1, {"data_dir": ""}), (3, {}), (3, {"expect": 3})])
 @virtual
 async def test_a_new_cluster_says_at_once_that_it_has_no_partitions(count, settings):
@@ -271,6 +275,7 @@ async def test_a_new_cluster_says_at_once_that_it_has_no_partitions(count, setti
             assert await listing(node) == []
 
 
+@pytest.mark.long
 @virtual
 async def test_a_node_that_returns_with_an_empty_store_is_a_problem_until_it_is_filled(tmp_path):
     async def listed_kinds():
@@ -291,6 +296,7 @@ async def test_a_node_that_returns_with_an_empty_store_is_a_problem_until_it_is_
         assert "partition_copies" not in await listed_kinds()
 
 
+@pytest.mark.long
 @virtual
 async def test_a_former_follower_fills_a_new_copy_from_a_log_of_several_epochs(tmp_path):
     async with Cluster(expect=3) as cluster:

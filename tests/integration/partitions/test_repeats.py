@@ -248,6 +248,7 @@ def test_the_table_has_every_request():
     assert {it.__name__ for it in (*kinds, *GROUP_TYPES.values())} - {"TreeRequest"} == TABLE.keys() - {"DirectActor"}
 
 
+@pytest.mark.long
 @virtual
 async def test_each_request_acts_once_although_it_is_delivered_again_after_a_failover(deliveries):
     async with Cluster(3, expect=3) as cluster:
@@ -294,6 +295,7 @@ async def test_a_client_that_loses_its_node_with_the_answer_gets_the_first_answe
         assert await run.status() == "waiting"
 
 
+@pytest.mark.long
 @virtual
 async def test_a_client_does_not_call_its_own_repeated_event_a_duplicate(monkeypatch):
     async with Cluster(3, expect=3) as cluster:
@@ -324,6 +326,7 @@ async def test_a_client_omits_the_id_for_a_node_of_an_earlier_release(monkeypatc
         assert await (await cluster.client().submit("mail", after="1h")).cancel()
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("worker", ["slow", "restarted", "gone"])
 @virtual
 async def test_a_second_cancellation_at_a_new_leader_skips_the_undos_only_without_a_worker(worker):

@@ -91,6 +91,7 @@ def python(checkout, code):
     return done.stdout
 
 
+@pytest.mark.long
 def test_the_checks_pass_and_the_manual_shows_the_entry(checkout):
     output = python(
         checkout, "import pathlib, tools.testing.checks as it; raise SystemExit(it.check(pathlib.Path.cwd()))"
@@ -99,6 +100,7 @@ def test_the_checks_pass_and_the_manual_shows_the_entry(checkout):
     assert ENTRY in (ROOT / "docs/explanation/parts.md").read_text()
 
 
+@pytest.mark.long
 def test_the_handle_is_typed_on_four_faces_and_the_dashboard_has_the_page(checkout):
     output = python(checkout, FOUR_FACES)
     assert output.count("Expected `str`, got `int` - at `$.text`") == 2

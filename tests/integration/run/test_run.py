@@ -109,6 +109,7 @@ def alive(pid: int) -> bool:
         return False
 
 
+@pytest.mark.long
 def test_an_app_from_a_scaffold(cluster: ProcessCluster) -> None:
     assert cluster.command("new", "app", "shop").returncode == 0
     cluster.folder /= "shop"
@@ -121,6 +122,7 @@ def test_an_app_from_a_scaffold(cluster: ProcessCluster) -> None:
     assert process.wait(60) == 0
 
 
+@pytest.mark.long
 def test_workers_are_a_cluster_and_none_is_missed(cluster: ProcessCluster, shop: Path) -> None:
     run = Running(cluster, "--workers", "3", "--name", "shop")
     assert [worker["name"] for worker in run.ready["workers"]] == ["shop-1", "shop-2", "shop-3"]
@@ -139,6 +141,7 @@ def test_workers_are_a_cluster_and_none_is_missed(cluster: ProcessCluster, shop:
     gone(*run.pids)
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux forks the workers")
 @pytest.mark.parametrize("end", [signal.SIGINT, signal.SIGKILL])
 def test_forked_workers_are_children_with_their_own_app_and_random_numbers(cluster: ProcessCluster, shop: Path, end):
@@ -160,6 +163,7 @@ def test_forked_workers_are_children_with_their_own_app_and_random_numbers(clust
     gone(*run.pids)
 
 
+@pytest.mark.long
 def test_what_is_under_way_is_finished(cluster: ProcessCluster, shop: Path) -> None:
     cluster.environment["FDN_DRAIN_TIMEOUT_S"] = "60"
     run = Running(cluster, "--workers", "2", "--name", "shop")
@@ -175,6 +179,7 @@ def test_what_is_under_way_is_finished(cluster: ProcessCluster, shop: Path) -> N
     assert run.process.wait(60) == 0
 
 
+@pytest.mark.long
 def test_the_second_signal_ends_them_at_once(cluster: ProcessCluster, shop: Path) -> None:
     run = Running(cluster, "--workers", "2", "--name", "shop")
     with run.client() as client:
@@ -187,12 +192,14 @@ def test_the_second_signal_ends_them_at_once(cluster: ProcessCluster, shop: Path
     gone(*run.pids)
 
 
+@pytest.mark.long
 def test_no_worker_outlives_its_parent(cluster: ProcessCluster, shop: Path) -> None:
     run = Running(cluster, "--workers", "2", "--name", "shop")
     run.process.kill()
     gone(*run.pids)
 
 
+@pytest.mark.long
 def test_it_follows_the_source(cluster: ProcessCluster, shop: Path) -> None:
     run = Running(cluster, "--reload", "--name", "shop")
     with run.client() as client:
@@ -219,6 +226,7 @@ def test_it_follows_the_source(cluster: ProcessCluster, shop: Path) -> None:
     assert run.process.wait(60) == 0
 
 
+@pytest.mark.long
 def test_an_app_that_cannot_start_says_why(cluster: ProcessCluster, shop: Path) -> None:
     (shop / "answer.py").write_text("import nothing_of_that_name\n")
     for more in ((), ("--workers", "2")):

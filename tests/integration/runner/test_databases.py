@@ -28,6 +28,7 @@ def run(client, name, alias="default", query=SESSION):
     return client.submit(name, alias, query).result(60)
 
 
+@pytest.mark.long(keep_one_in=8)
 @pytest.mark.parametrize("place", ["thread", "worker"])
 @pytest.mark.parametrize("kind", ["task", "step", "service", "async"])
 def test_an_ended_session_fails_no_later_run(client, postgres, kind, place):
@@ -47,6 +48,7 @@ def test_an_idle_place_keeps_no_expired_connection(client, postgres, name):
     eventually("the session ends", lambda: not postgres.ask("SELECT 1 FROM pg_stat_activity WHERE pid = %s", session))
 
 
+@pytest.mark.long
 def test_workers_share_no_connection_from_the_import(client, postgres):
     with psycopg.connect(postgres.url) as gate:
         gate.execute("SELECT pg_advisory_xact_lock(1)")

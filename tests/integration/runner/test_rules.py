@@ -79,6 +79,7 @@ def stage() -> Iterator[Stage]:
         yield Stage(node, inbox)
 
 
+@pytest.mark.long(keep_one_in=8)
 @pytest.mark.parametrize(("kind", "place"), CELLS)
 def test_each_rule_holds_for_each_kind_in_each_place(stage: Stage, kind: str, place: str):
     assert stage.ask(kind, place, "where") == place
@@ -166,6 +167,7 @@ def test_a_run_keeps_its_slot_until_its_code_stops_and_the_next_timeout_starts_t
         assert second[cell].exception() is None, cell
 
 
+@pytest.mark.long(keep_one_in=7)
 @pytest.mark.parametrize("kind", [kind for kind, place in CELLS if place == "worker"])
 def test_an_unstartable_worker_is_a_problem_and_fails_no_run(stage: Stage, kind: str, tmp_path, monkeypatch):
     async def refuse(*_: Any) -> None:

@@ -41,6 +41,7 @@ async def test_a_pool_that_cannot_start_keeps_no_slot_takes_no_further_task_and_
         assert [await first.result(timeout=120), await second.result(timeout=120)] == [1, 1]
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("processes", [0, 1])
 @virtual
 async def test_the_timeout_of_a_plain_def_pauses_while_it_waits_for_its_lent_slot(processes: int):

@@ -25,6 +25,7 @@ def queued(rate: float, servers: int, service_s: float, before_s: float, cpu_s: 
     return LoadSample(60, len(times), sum(times), variation, 60 * 0.05 + len(times) * cpu_s)
 
 
+@pytest.mark.long(keep_one_in=6)
 @pytest.mark.parametrize(
     ("servers", "service_s", "cpu_s", "shape", "knee", "bottleneck"),
     [

@@ -20,6 +20,7 @@ def test_quantiles_merge_and_a_killed_and_a_stopped_node_are_named(capsys):
     assert json.loads(capsys.readouterr().out)["degraded"]["exit_status"] == 9
 
 
+@pytest.mark.long
 def test_prometheus_reads_the_cluster_in_both_formats(tmp_path):
     if missing := components.missing_program("prometheus", ROOT):
         pytest.skip(missing)
@@ -68,6 +69,7 @@ def test_prometheus_reads_the_cluster_in_both_formats(tmp_path):
         assert float(low) < sample <= float(high) == pytest.approx(float(low), rel=0.011)
 
 
+@pytest.mark.long
 def test_prometheus_sees_the_first_burst_of_errors_and_few_series_after_100_000_ids(tmp_path):
     if missing := components.missing_program("prometheus", ROOT):
         pytest.skip(missing)

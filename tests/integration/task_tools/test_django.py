@@ -33,6 +33,7 @@ def test_a_django_project_enqueues_tasks_that_a_node_runs(pytestconfig, postgres
         )
 
 
+@pytest.mark.long
 def test_the_relay_of_sqlalchemy_outlasts_the_end_of_its_session(postgres):
     engine = sql.create_engine(postgres.url.replace(":", "+psycopg:", 1), connect_args={"application_name": "relay"})
     app, outbox = fdn.App(), TaskOutbox(sql.MetaData())

@@ -41,9 +41,7 @@ def mysql_url(pytestconfig):
         yield f"{url}/shop"
 
 
-@pytest.mark.parametrize(
-    "database", ["sqlite", "postgres", pytest.param("mysql", marks=[pytest.mark.long, pytest.mark.timeout(900)])]
-)
+@pytest.mark.long
 def test_each_committed_row_runs_once_and_no_other(request, database):
     command = [sys.executable, "-m", outbox_ways.__name__, request.getfixturevalue(f"{database}_url")]
     output = subprocess.run(

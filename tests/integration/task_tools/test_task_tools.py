@@ -156,6 +156,7 @@ def test_commands_signal_resume_and_repeat_workflows(task, client):
     run.result(30)
 
 
+@pytest.mark.long
 def test_the_page_shows_and_steers_tasks(cluster, client):
     running, waiting = client.submit("linger"), client.submit("linger")
     failed = client.submit("fail", MARKUP)

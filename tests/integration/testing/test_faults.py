@@ -20,6 +20,7 @@ def swim(node: NodeProcess) -> dict[str, int]:
     return counted
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("reset", [False, True])
 def test_both_sides_of_a_cut_hold_the_other_dead_and_find_it_again(
     cluster: ProcessCluster, nodes: list[NodeProcess], reset: bool
@@ -41,6 +42,7 @@ def test_both_sides_of_a_cut_hold_the_other_dead_and_find_it_again(
     assert [node.id for node in nodes] == ids
 
 
+@pytest.mark.long
 def test_one_cut_cable_is_gone_around_and_nobody_dies(cluster: ProcessCluster, nodes: list[NodeProcess]) -> None:
     cluster.cut({0}, {1})
     probed = swim(nodes[0])["probes"]
@@ -50,6 +52,7 @@ def test_one_cut_cable_is_gone_around_and_nobody_dies(cluster: ProcessCluster, n
     cluster.settle()
 
 
+@pytest.mark.long
 def test_a_long_way_shows_in_the_round_trip(cluster: ProcessCluster, nodes: list[NodeProcess]) -> None:
     cluster.slow(0, 1, delay="20ms", jitter="2ms")
 
@@ -66,6 +69,7 @@ def test_a_narrow_way_still_carries_everything(cluster: ProcessCluster, nodes: l
     assert cluster.traffic()["n1", "n2", "data"].bytes > 500_000
 
 
+@pytest.mark.long
 def test_gossip_that_gets_lost_kills_nobody(cluster: ProcessCluster, nodes: list[NodeProcess]) -> None:
     for one, other in ((0, 1), (0, 2), (1, 2)):
         cluster.lossy(one, other, loss=0.05, channel="gossip")
@@ -79,6 +83,7 @@ def test_gossip_that_gets_lost_kills_nobody(cluster: ProcessCluster, nodes: list
     cluster.settle()
 
 
+@pytest.mark.long
 def test_a_node_behind_the_proxy_is_killed_and_comes_back(cluster: ProcessCluster, nodes: list[NodeProcess]) -> None:
     one, two, three = nodes
     endpoint = three.endpoint

@@ -26,6 +26,7 @@ def shout() -> None:
 """
 
 
+@pytest.mark.long
 def test_a_node_stops_and_starts_again(cluster: ProcessCluster) -> None:
     one, two = cluster(2, app=APP)
     assert (cluster[1], cluster["n2"]) == (two, two)
@@ -73,6 +74,7 @@ sys.stdin.read()
 """
 
 
+@pytest.mark.long
 def test_no_node_outlives_a_parent_that_is_killed() -> None:
     root = Path(fdn.__file__).parents[1]
     with subprocess.Popen(

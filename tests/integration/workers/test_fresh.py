@@ -51,6 +51,7 @@ LEFT_BY_IMPORT = {
 IMPORTER = "\nimport posix\nPID = posix.getpid()\ndef is_own_import(): return PID == posix.getpid()"
 
 
+@pytest.mark.long
 @virtual
 async def test_an_import_is_shared_unless_it_leaves_something(module, caplog):
     caplog.set_level(logging.INFO, "fdn.workers")
@@ -118,6 +119,7 @@ async def test_a_result_that_exits_when_it_is_read_fails_only_its_call(module):
         assert await pool.run("plain") == "plain"
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("imports", ["auto", "shared", "each"])
 @virtual
 async def test_exit_handlers_flush_and_delete_only_their_own_files(module, tmp_path, imports):
@@ -300,6 +302,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.long
 def test_a_scripts_classes_and_functions_reach_a_worker_and_its_own_pool(tmp_path):
     (tmp_path / "script.py").write_text(SCRIPT)
     subprocess.run([sys.executable, tmp_path / "script.py"], check=True, timeout=50)

@@ -236,6 +236,7 @@ def test_files_that_are_no_configuration_are_refused(folder: Path) -> None:
         read_toml(path)
 
 
+@pytest.mark.long
 @given(st.text(max_size=80))
 def test_no_text_makes_the_line_scan_fail(text: str) -> None:
     assert all(1 <= line <= len(text.splitlines()) for line in config_file._lines_of_keys(text).values())

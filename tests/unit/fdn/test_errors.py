@@ -188,6 +188,7 @@ anything = st.recursive(
 keys = st.sampled_from(["code", "message", "hint", "node", "details", "traceback", "retryable"])
 
 
+@pytest.mark.long
 @given(anything | st.dictionaries(keys, anything))
 def test_no_body_makes_the_reader_raise(body: object) -> None:
     error = from_wire(body)

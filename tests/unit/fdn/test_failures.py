@@ -104,6 +104,7 @@ def shop():
     logger.removeHandler(handler)
 
 
+@pytest.mark.long(keep_one_in=8)
 @pytest.mark.parametrize(
     "way", ["call", "thread", "cast", "event", "durable", "stream", "timer", "client", "client event"]
 )

@@ -181,6 +181,7 @@ async def test_refusals_are_told():
 # -- lies
 
 
+@pytest.mark.long(keep_one_in=8)
 @pytest.mark.parametrize("status", list(swim.Status))
 @pytest.mark.parametrize("incarnation", [(1, 0), (1, 7), (3, 0)])
 @virtual
@@ -219,6 +220,7 @@ async def test_a_forged_record_does_not_last():
         assert await first.call("who@n2") == "n2"
 
 
+@pytest.mark.long
 @virtual
 async def test_invented_members_are_found_out():
     async with World() as world:

@@ -551,6 +551,7 @@ def run_program(program: str, timeout_s: float = 30.0) -> subprocess.CompletedPr
     )
 
 
+@pytest.mark.long
 def test_a_program_that_forgets_to_stop_its_node_exits():
     done = run_program("""
         import asyncio, fdn
@@ -618,6 +619,7 @@ FORK = """
 """
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("how", ["return", "sys.exit(0)", "os._exit(0)"])
 def test_a_forked_child_may_not_use_the_node_and_harms_nobody(how: str, tmp_path: Path):
     if sys.version_info >= (3, 14) and how != "os._exit(0)":

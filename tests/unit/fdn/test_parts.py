@@ -35,6 +35,7 @@ def test_no_two_parts_declare_one_name(field):
     assert len(names) == len(set(names))
 
 
+@pytest.mark.long
 def test_an_idle_node_imports_no_part():
     program = "import sys, fdn\nwith fdn.sync.Node(fdn.App()) as node: node.stats()\nprint(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60)

@@ -117,6 +117,7 @@ async def test_when_the_direct_way_is_back_it_is_taken_again():
         assert (await n2.stats()).data.relaying.relayed == relayed
 
 
+@pytest.mark.long
 @virtual
 async def test_the_return_to_the_direct_route_loses_and_reorders_nothing():
     async with World() as world:
@@ -191,6 +192,7 @@ async def test_switched_off_nothing_is_relayed():
         assert "relaying is off" in (await n1.ask("n1", "fdn.node.ways"))[0]["why"]
 
 
+@pytest.mark.long
 @virtual
 async def test_an_idle_cluster_measures_nothing():
     async with World() as world:
@@ -224,6 +226,7 @@ async def test_a_data_connection_that_cannot_be_had_is_gone_round_and_tried_on()
         assert (await n2.stats()).data.relaying.relayed == relayed
 
 
+@pytest.mark.long
 @virtual
 async def test_a_call_that_waits_for_the_direct_way_goes_on_over_another():
     async with World() as world:

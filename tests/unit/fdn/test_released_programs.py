@@ -11,6 +11,7 @@ from fdn.scopes.context import current_scope
 from fdn.testing import Cluster, virtual
 
 
+@pytest.mark.long(keep_one_in=8)
 @pytest.mark.parametrize("fails", [False, True])
 @pytest.mark.parametrize("ending", ["block", "close"])
 @pytest.mark.parametrize("is_client", [False, True])

@@ -27,9 +27,9 @@ def python(folder: Path, *arguments: str) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["shop", "my-shop"])
-@pytest.mark.long(keep_one_in=2)
 def test_what_is_made_is_sound(name: str, tmp_path: Path, mypy_options):
     package = name.replace("-", "_")
     made = new_app(name, tmp_path)

@@ -39,6 +39,7 @@ def unwedge(node: fdn.Node) -> None:
     node._control.on_beat()
 
 
+@pytest.mark.long
 @virtual
 async def test_a_stalled_node_is_avoided_a_wedged_one_unreachable_and_both_come_back(caplog: pytest.LogCaptureFixture):
     async with World() as world:

@@ -78,6 +78,7 @@ def test_what_is_not_packed_as_it_says_is_malformed(frame: bytes):
         unpack(frame)
 
 
+@pytest.mark.long
 def test_a_bomb_is_refused_before_it_goes_off():
     bomb = zlib.compress(bytes(200_000_000), 9)  # 190 KB
     head = bytes((PACKED, 1))

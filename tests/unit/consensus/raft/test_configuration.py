@@ -53,6 +53,7 @@ def test_a_witness_stays_one_until_it_goes():
     assert leave(joint) == Configuration((A, B, D), witnesses=(D,))
 
 
+@pytest.mark.long
 @given(sets.filter(bool), sets, sets.filter(bool), sets)
 def test_every_road_leads_to_what_was_wanted(voters, learners, wanted, aside):
     current = Configuration(tuple(sorted(voters)), tuple(sorted(learners - voters)))

@@ -8,6 +8,7 @@ from tests.unit.consensus.raft.explorer import explore
 STATES = 500  # seconds; run the module for more
 
 
+@pytest.mark.long
 def test_nothing_that_can_happen_breaks_a_property():
     found = explore(STATES)
     assert not found.trace, f"{found.what}: {found.trace}"

@@ -31,6 +31,7 @@ def test_the_program_goes_with_the_package() -> None:
     assert erlang.SCRIPT.is_file()
 
 
+@pytest.mark.long
 @needed
 def test_messages_round_trips_and_a_schedule() -> None:
     with erlang.pair() as (receiver, sender):

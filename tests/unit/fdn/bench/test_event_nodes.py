@@ -1,8 +1,11 @@
+import pytest
+
 from fdn.bench.event_nodes import FORMS, EventTally
 from fdn.bench.worker import BenchProcess
 from tests.unit.fdn.harness import virtual
 
 
+@pytest.mark.long
 def test_each_event_is_counted_in_each_subscription() -> None:
     with (
         BenchProcess("event-publisher", endpoint="tcp://127.0.0.1:0") as publisher,

@@ -33,6 +33,7 @@ def test_round_trips_share_the_connection_with_everything_else() -> None:
             assert durations_s[len(durations_s) // 2] > SECONDS / 4
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("order", ["idle", "saturated"])
 def test_an_answer_that_is_late_for_its_round_is_nobodys(order: str) -> None:
     with (

@@ -1,4 +1,5 @@
 import numpy as np
+import pytest
 
 from fdn.bench.shared_nodes import fill, read
 from fdn.bench.worker import BenchProcess
@@ -11,6 +12,7 @@ def test_every_byte_is_written_and_read() -> None:
     assert read(buffer) == 10 * int(np.frombuffer(bytes([1] * 8), np.uint64)[0])
 
 
+@pytest.mark.long
 def test_what_is_passed_is_read() -> None:
     with (
         BenchProcess("shared-receiver", endpoint="tcp://127.0.0.1:0") as receiver,

@@ -34,6 +34,7 @@ async def vanish(world, warm=True):
     return n1, n3
 
 
+@pytest.mark.long(keep_one_in=6)
 @pytest.mark.parametrize("warm", [True, False], ids=["waits for the answer", "waits for the link"])
 @pytest.mark.parametrize("options", [{}, {"priority": 1}, {"policy": fdn.Policy(retries=1)}])
 @virtual

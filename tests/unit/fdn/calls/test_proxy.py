@@ -253,6 +253,7 @@ async def use(node: fdn.Node) -> None:
 """
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_it_is_typed(tmp_path: Path, mypy_options):
     snippet = tmp_path / "snippet.py"

@@ -269,6 +269,7 @@ async def test_two_tasks_cannot_read_one_stream():
 # -- time
 
 
+@pytest.mark.long
 @virtual
 async def test_silence_ends_a_stream_and_a_steady_one_may_take_for_ever():
     made = fdn.App()

@@ -31,12 +31,14 @@ LINES = [
 ]
 
 
+@pytest.mark.long(keep_one_in=8)
 @pytest.mark.parametrize("path", ALL)
 def test_every_command_has_examples_of_itself(path: str) -> None:
     lines = examples_of(ALL[path])
     assert any(f"{path} " in f"{line.split('#')[0]} " for line in lines)
 
 
+@pytest.mark.long(keep_one_in=8)
 @pytest.mark.parametrize("line", [line for line in LINES if "fdn" in str(line.values)])
 def test_every_example_parses(line: str) -> None:
     parse(line)

@@ -50,6 +50,7 @@ def command_at(words):
     return command
 
 
+@pytest.mark.long(keep_one_in=8)
 @pytest.mark.usefixtures("world")
 @pytest.mark.parametrize(("typed", "how", "meant"), GUESSES)
 def test_a_first_guess_runs_the_command_or_names_it(typed, how, meant, monkeypatch, capsys):

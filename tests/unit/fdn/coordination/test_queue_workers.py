@@ -19,6 +19,7 @@ async def sizes(queue):
     return await queue.size(), await queue.failed().size()
 
 
+@pytest.mark.long(keep_one_in=2)
 @faces
 @virtual
 async def test_iteration_waits_through_idle_times_and_outages_and_ends_with_its_owner(is_client):
@@ -112,6 +113,7 @@ async def test_a_taker_that_stops_waiting_costs_no_try(is_client, passes):
         assert item.attempt == 1
 
 
+@pytest.mark.long(keep_one_in=4)
 @pytest.mark.parametrize("has_seen", [False, True])
 @faces
 @virtual

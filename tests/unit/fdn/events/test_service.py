@@ -507,6 +507,7 @@ async def test_who_sends_without_credit_does_not_fill_the_memory():
 # -- nothing is left behind
 
 
+@pytest.mark.long
 @virtual
 async def test_after_much_coming_and_going_nothing_is_left():
     async with World() as world:

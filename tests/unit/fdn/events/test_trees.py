@@ -4,6 +4,7 @@ import asyncio
 from typing import Any
 
 import msgspec
+import pytest
 
 import fdn
 from fdn.events.trees import EVENT_TREES
@@ -39,6 +40,7 @@ async def heard_by_all(nodes: list[fdn.Node], subject: str) -> dict[str, list[tu
     return heard
 
 
+@pytest.mark.long
 @virtual
 async def test_all_hear_all_once_in_order_and_nobody_connects_to_everybody():
     async with World() as world:
@@ -70,6 +72,7 @@ async def test_one_member_of_a_group_gets_it():
         assert all(len(each) == 8 for each in heard.values())
 
 
+@pytest.mark.long
 @virtual
 async def test_a_node_that_dies_costs_the_others_nothing():
     async with World() as world:

@@ -376,6 +376,7 @@ class Wire:
         assert self.read == self.sent[: len(self.read)]
 
 
+@pytest.mark.long
 @settings(max_examples=300, deadline=None)
 @given(
     window=st.tuples(st.integers(1, 6), st.integers(1, 40)),

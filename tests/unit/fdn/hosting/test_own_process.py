@@ -32,6 +32,7 @@ def faults(how: str) -> tuple[int, float]:
     return int(count), float(interval_s)
 
 
+@pytest.mark.long
 def test_threads_take_turns_sooner_and_memory_is_kept_for_the_next_large_message() -> None:
     (usual, _), (settled, interval_s) = faults("usual"), faults("settled")
     assert interval_s == pytest.approx(SWITCH_INTERVAL_S)

@@ -150,12 +150,14 @@ def program(then: str, settings: str = "{}") -> "subprocess.CompletedProcess[str
     return subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=30, check=False)
 
 
+@pytest.mark.long
 def test_a_second_signal_ends_at_once_even_a_loop_that_is_stuck() -> None:
     done = program("os.kill(os.getpid(), signal.SIGINT)\n    os.kill(os.getpid(), signal.SIGINT)\n    while True: pass")
     assert done.returncode == INTERRUPTED
     assert done.stderr.endswith("ended at once\n")
 
 
+@pytest.mark.long
 def test_two_sigterms_at_once_drain_an_app() -> None:
     done = program("signal.raise_signal(signal.SIGTERM); signal.raise_signal(signal.SIGTERM)")
     assert done.returncode == 0, done.stderr

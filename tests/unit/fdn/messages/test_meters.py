@@ -32,6 +32,7 @@ async def values(node, name, *by, **where):
     return {" ".join(each.labels[label] for label in by): each.value for each in found.series}
 
 
+@pytest.mark.long(keep_one_in=8)
 @pytest.mark.parametrize("handler", [plain, eager, waits])
 @pytest.mark.parametrize("how", ["remote", "local", "traced", "keyed", "kept", "observed"])
 @virtual

@@ -2,6 +2,8 @@ import gc
 import subprocess
 import sys
 
+import pytest
+
 from fdn.metrics.interpreter import GC
 
 # Each job grows until it is long enough on this machine.
@@ -31,6 +33,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.long
 def test_the_line_that_holds_the_interpreter_lock_is_named(tmp_path):
     (tmp_path / "jobs.py").write_text(PROGRAM)
     lines = subprocess.check_output([sys.executable, tmp_path / "jobs.py"], text=True, timeout=120).splitlines()

@@ -37,6 +37,7 @@ def call(node: fdn.Node, kind: str, timeout_s: float) -> "asyncio.Future[object]
     return asyncio.ensure_future(node.call("work", "call", timeout=timeout_s))
 
 
+@pytest.mark.long(keep_one_in=6)
 @pytest.mark.parametrize(("spread", "timeout_s"), [(0.0, 1.0), (0.9, 1.0), (0.0, 0.25)])
 @pytest.mark.parametrize("kind", ["service", "actor"])
 @virtual

@@ -66,6 +66,7 @@ class NoException(BaseException):
     pass
 
 
+@pytest.mark.long(keep_one_in=6)
 @pytest.mark.parametrize("kind", ["task", "wrapped", "step", "workflow", "actor", "model"])
 @virtual
 async def test_an_exit_of_the_function_fails_only_its_run(kind: str):

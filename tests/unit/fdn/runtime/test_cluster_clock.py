@@ -60,6 +60,7 @@ async def wrong_clocks(node: fdn.Node) -> list[str]:
     return [it.node for it in await node.problems.ls() if it.kind == "clock_wrong"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("wrong", "skew_s", "at_start"),
     [("n1", YEAR_S, True), ("n2", -YEAR_S, True), ("n3", YEAR_S, False), ("n1", -900, False)],
@@ -95,6 +96,7 @@ async def test_one_wrong_clock_of_three_changes_nothing_and_is_a_problem(wrong, 
             assert holder.disk.store.base_index(holder.copies["orders"].row.uid) == 0
 
 
+@pytest.mark.long
 @virtual
 async def test_a_copy_that_starts_alone_deletes_nothing_by_its_own_clock():
     async with Cluster(3, app=shop([]), consensus=ConsensusSettings(log_entries=100)) as cluster:
@@ -118,6 +120,7 @@ async def test_a_copy_that_starts_alone_deletes_nothing_by_its_own_clock():
         assert await cluster[0].kv.get("offer") is None
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("restarts", [False, True])
 @virtual
 async def test_a_lone_node_goes_on_after_its_clock_is_corrected(tmp_path, restarts):
@@ -154,6 +157,7 @@ async def test_a_lone_node_goes_on_after_its_clock_is_corrected(tmp_path, restar
         assert len(list((tmp_path / "backups").glob(f"*-{cluster.now:%Y%m%d}T*.fdn"))) >= 2
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("skew_s", [-YEAR_S, YEAR_S])
 @virtual
 async def test_two_of_three_nodes_find_the_wrong_clock_after_a_restart(skew_s):

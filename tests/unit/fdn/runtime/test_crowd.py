@@ -53,6 +53,7 @@ def test_only_an_unset_or_automatic_topology_adapts():
     assert Settings().topology == "full-mesh"
 
 
+@pytest.mark.long
 @virtual
 async def test_a_member_with_an_explicit_topology_keeps_the_mesh_until_it_leaves():
     async with Cluster(1, topology="full-mesh", overlay=OverlaySettings(mesh_members_max=3)) as cluster:
@@ -67,6 +68,7 @@ async def test_a_member_with_an_explicit_topology_keeps_the_mesh_until_it_leaves
         assert {(await node.topology.show())["topology"] for node in cluster.nodes[1:]} == {"full-mesh"}
 
 
+@pytest.mark.long
 @virtual
 async def test_a_cluster_that_outgrew_the_mesh_keeps_its_guarantees_for_events():
     small = {"overlay": OverlaySettings(mesh_members_max=4, active_max=3), "events": EventSettings(direct_max=2)}
@@ -108,6 +110,7 @@ async def test_a_seed_is_dialled_after_its_restart_although_it_was_known_before_
         await cluster.settle(10)
 
 
+@pytest.mark.long
 @virtual
 async def test_a_large_message_reaches_a_member_whose_link_has_closed():
     async with Cluster(7, topology="hyparview", overlay=OverlaySettings(active_max=3)) as cluster:
@@ -139,6 +142,7 @@ async def test_a_starved_joiner_outlasts_its_time_limit_once_its_seed_has_answer
             await cluster.start(join=[cluster[0].endpoint], join_timeout_s=2)
 
 
+@pytest.mark.long
 @virtual
 async def test_a_large_cluster_replaces_a_neighbour_after_the_news_of_its_death():
     async with Cluster(1, preset="lan", topology="hyparview") as cluster:
@@ -154,6 +158,7 @@ async def test_a_large_cluster_replaces_a_neighbour_after_the_news_of_its_death(
         assert len(node.neighbours()) >= 4
 
 
+@pytest.mark.long
 @virtual
 async def test_a_restarted_node_starts_although_the_members_find_it_before_it_finds_its_seed():
     async with Cluster(1, preset="lan", topology="hyparview") as cluster:

@@ -45,6 +45,7 @@ fdn.Node()
 """
 
 
+@pytest.mark.long
 def test_the_sdk_may_be_imported_until_the_start_and_another_version_only_warns():
     done = subprocess.run([sys.executable, "-c", LATE], capture_output=True, text=True, timeout=100, check=False)
     assert done.returncode == 0, done.stderr

@@ -16,6 +16,7 @@ def test_every_number_has_a_range_that_holds_its_default() -> None:
         check_value(key, field, field.default)
 
 
+@pytest.mark.long(keep_one_in=8)
 @pytest.mark.parametrize(("key", "field"), RANGED, ids=[key for key, _ in RANGED])
 def test_ranges_are_kept_and_named(key: str, field: dataclasses.Field[Any]) -> None:
     low, high = field.metadata["low"], field.metadata["high"]

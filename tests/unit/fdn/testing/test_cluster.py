@@ -186,6 +186,7 @@ def told(seed: int, hash_seed: str) -> str:
     return done.stdout
 
 
+@pytest.mark.long
 def test_a_seed_tells_the_whole_story_again():
     story = told(42, "1")
     assert len(story.splitlines()) > 20
@@ -218,6 +219,7 @@ async def test_nodes_with_keys_keep_the_rules(tmp_path: Path):
         assert await cluster["n3"].call("who@n1") == "n1"
 
 
+@pytest.mark.long
 @virtual
 async def test_a_week_is_skipped_with_every_timer_and_expiry_at_its_time():
     app, runs = fdn.App(), []

@@ -59,6 +59,7 @@ async def test_a_crash_tears_the_commit_under_way_and_keeps_only_synced_commits(
         assert machine.disk.torn_writes or synchronous
 
 
+@pytest.mark.long(keep_one_in=4)
 @pytest.mark.parametrize("after_s", [0.0, 0.001, 0.02, 0.2])
 @virtual
 async def test_a_node_that_crashes_while_it_stops_and_starts_keeps_its_data(after_s):
@@ -259,6 +260,7 @@ main()
 """
 
 
+@pytest.mark.long
 def test_a_seed_gives_the_same_ids_and_times_in_another_process():
     def run(hash_seed):
         environment = os.environ | {"PYTHONHASHSEED": hash_seed}

@@ -5,6 +5,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 import fdn
 
 ROOT = Path(fdn.__file__).parents[1]
@@ -25,6 +27,7 @@ def run(folder: Path, text: str, *options: str) -> str:
     return done.stdout + done.stderr
 
 
+@pytest.mark.long
 def test_the_fixture_is_documented(tmp_path: Path):
     assert "none of which outlives the test" in run(tmp_path, "", "--fixtures")
 
@@ -37,6 +40,7 @@ def test_nothing_is_imported_before_a_test_asks(tmp_path: Path):
     assert "1 passed" in said
 
 
+@pytest.mark.long
 def test_the_logs_of_a_failed_test_are_shown(tmp_path: Path):
     said = run(
         tmp_path,
@@ -50,6 +54,7 @@ def test_the_logs_of_a_failed_test_are_shown(tmp_path: Path):
     assert not Path(f"/proc/{pid}").exists()
 
 
+@pytest.mark.long
 def test_a_node_that_does_not_start_fails_with_its_words(tmp_path: Path):
     said = run(tmp_path, "def test_it(cluster):\n    cluster(1, app='nowhere:app')\n")
     assert "AssertionError: node n1 ended with status 2" in said, said

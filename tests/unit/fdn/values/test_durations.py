@@ -119,6 +119,7 @@ async def test_a_node_takes_every_form():
         assert await walk(cluster[0]) >= {"lock.ttl", "get.max_age", "wait.timeout", "write.timeout"}
 
 
+@pytest.mark.long
 def test_clients_and_the_blocking_node_take_every_form():
     async def walk_all():
         async with asyncio.timeout(120), fdn.Client(node.endpoint, timeout=math.inf) as client:

@@ -32,6 +32,7 @@ def test_results_come_in_the_order_of_the_plays_however_many_there_are():
     assert play_branches(functools.partial(pow, number, 2) for number in range(9)) == [it**2 for it in range(9)]
 
 
+@pytest.mark.long
 def test_a_branch_that_fails_is_told_and_ends_the_others(capfd):
     def fail():
         raise ArithmeticError("no such future")

@@ -29,6 +29,7 @@ def test_each_workload_holds_under_faults(features):
     assert summary["faults"]
 
 
+@pytest.mark.long
 def test_a_seed_replays_in_another_process_with_another_hash_seed():
     first, second = (simulate("--seed", "9", hash_seed=hash_seed)[0] for hash_seed in "12")
     assert first["digests"] == second["digests"]

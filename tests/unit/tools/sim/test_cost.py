@@ -33,6 +33,7 @@ def test_a_tenth_more_work_is_a_regression(times, verdict):
     assert {row["verdict"] for row in rows} == {verdict}
 
 
+@pytest.mark.long
 def test_an_event_that_wakes_every_group_is_found(monkeypatch):
     monkeypatch.setattr(tail, "_FEW", 1000)
     [row] = compare("groups", ["operation"], 8)

@@ -16,12 +16,14 @@ def slow_instance():
     return play(0)
 
 
+@pytest.mark.long
 def test_a_slow_instance_is_healed_and_its_seed_replays(slow_instance):
     assert "healed: slow instance" in slow_instance.verdict.reached
     assert misses(summarize([slow_instance])) == []
     assert play(0).digest == slow_instance.digest
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize(
     "seed",
     [

@@ -22,6 +22,7 @@ def result(edges):
         return HYPARVIEW.measure(StudyRequest(nodes=NODES, seed=7, messages=10, cycles=10, edges=edges))
 
 
+@pytest.mark.long
 def test_the_overlay_is_a_random_graph_and_repairs_itself(result):
     assert result["symmetric"] is True
     assert result["components"] == [NODES]
@@ -51,6 +52,7 @@ def test_other_tools_can_compute_the_same_from_the_edges(result, edges):
     assert sum(max(hops.values()) for hops in floods) / len(floods) == pytest.approx(result["max_hops"])
 
 
+@pytest.mark.long
 def test_the_result_is_json_and_a_table_beside_the_paper(result):
     assert json.loads(json.dumps(result))["paper"]["clustering"] == 0.00092
     text = "\n".join(HYPARVIEW.table(result))

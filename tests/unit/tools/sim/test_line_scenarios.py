@@ -8,6 +8,7 @@ from tools.sim.report import run_seeds
 SCENARIOS = {scenario.name: scenario for scenario in line_scenarios.SCENARIOS}
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("name", ["locks", "locks-clocks"])
 def test_holds_over_seeds(name):
     runs = run_seeds(SCENARIOS[name], range(2))

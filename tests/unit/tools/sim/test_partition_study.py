@@ -20,6 +20,7 @@ def result(trace):
         return PARTITION.measure(StudyRequest(nodes=7, seed=3, messages=1, cycles=1, seeds=2, trace=trace))
 
 
+@pytest.mark.long
 def test_every_split_heals_in_time(result):
     assert result["recovered_in_time"] is True
     assert 0.0 < result["recovery_s_max"] <= 10.0
@@ -52,8 +53,8 @@ def test_the_table_tells_the_longest(result):
     assert "1|n-1" in text
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("seed", "split", "lasts_s"), [(3, "1|n-1", 5.0), (1, "bridge", 60.0)])
-@pytest.mark.long(keep_one_in=2)
 def test_nobody_goes_on_to_suspect_the_living(monkeypatch, seed, split, lasts_s):
     """Seeds in which one of fifty did, for 20 s and more."""
     monkeypatch.setattr(partition_study, "_LASTS_S", (lasts_s,))

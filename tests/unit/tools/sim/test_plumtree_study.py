@@ -23,6 +23,7 @@ def test_a_tree_costs_one_payload_a_node(result):
     assert result["plain"]["one"]["flood_payload"] == pytest.approx(4 * NODES, rel=0.1)
 
 
+@pytest.mark.long
 def test_nothing_is_missed_while_nodes_are_killed(result):
     churn = result["churn"]
     assert churn["cycles"] == 12

@@ -13,6 +13,7 @@ from tools.sim.report import run, run_seeds
 SCENARIOS = {scenario.name: scenario for scenario in raft_scenarios.SCENARIOS}
 
 
+@pytest.mark.long(keep_one_in=6)
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_holds_over_seeds(name):
     for done in run_seeds(SCENARIOS[name], range(2)):
@@ -20,6 +21,7 @@ def test_holds_over_seeds(name):
         assert done.figures["faults"] >= 1
 
 
+@pytest.mark.long
 def test_five_members():
     run_seeds(SCENARIOS["raft"], [1], nodes=5)
 
@@ -95,6 +97,7 @@ PLANTS = {
 }
 
 
+@pytest.mark.long(keep_one_in=6)
 @pytest.mark.parametrize("plant", PLANTS)
 def test_planted_bug_is_found(plant, monkeypatch):
     plant(monkeypatch)

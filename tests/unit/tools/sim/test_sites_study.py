@@ -11,6 +11,7 @@ def result():
     return SITES.measure(StudyRequest(nodes=NODES, seed=5, messages=1, cycles=30))
 
 
+@pytest.mark.long
 def test_links_become_shorter(result):
     chance, nearer = result["rows"].values()
     assert nearer["link_latency_s"] < 0.6 * chance["link_latency_s"]
@@ -25,6 +26,7 @@ def test_the_overlay_stays_as_it_was_otherwise(result):
     assert nearer["clustering"] < 0.25
 
 
+@pytest.mark.long
 def test_the_table_lays_both_side_by_side(result):
     text = "\n".join(SITES.table(result))
     assert "chance" in text

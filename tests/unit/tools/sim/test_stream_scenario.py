@@ -1,9 +1,12 @@
+import pytest
+
 from fdn.services.log.replication import StreamCopy
 from tools.sim import stream_scenario
 from tools.sim.report import run, run_seeds
 from tools.sim.stream_scenario import STREAMS
 
 
+@pytest.mark.long
 def test_a_stream_survives_every_kind_of_fault_and_a_seed_replays():
     runs = run_seeds(STREAMS, range(8))
     assert all(any(each.figures[name] for each in runs) for name in runs[0].figures)

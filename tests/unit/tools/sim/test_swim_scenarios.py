@@ -9,11 +9,13 @@ from tools.sim.report import run_seeds
 SCENARIOS = {scenario.name: scenario for scenario in swim_scenarios.SCENARIOS}
 
 
+@pytest.mark.long(keep_one_in=7)
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_holds_over_seeds(name):
     run_seeds(SCENARIOS[name], {"swim-hyparview": [0], "swim-shared": [1]}.get(name, [0, 1]))
 
 
+@pytest.mark.long
 def test_a_partition_in_which_the_gossip_of_a_refutation_missed_one():
     run_seeds(SCENARIOS["swim-partition"], [47])
 
@@ -26,6 +28,7 @@ PLANTS = {
 }
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("plant", PLANTS)
 def test_planted_bug_is_found(plant, monkeypatch):
     name, owner, method, wrong = PLANTS[plant]

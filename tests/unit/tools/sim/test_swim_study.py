@@ -25,6 +25,7 @@ def test_slow_members_make_plain_swim_hold_the_living_dead_and_lifeguard_hardly(
     assert result["rows"]["fdn"]["false_positives"] <= 0.02 * swim["false_positives"]
 
 
+@pytest.mark.long
 def test_deaths_are_found_no_later(result):
     swim, lifeguard = result["rows"]["swim"], result["rows"]["lifeguard"]
     assert 5.0 < swim["first_verdict_s"]["p50"] <= swim["last_verdict_s"]["p50"] < 20.0
@@ -38,6 +39,7 @@ def test_the_load_of_a_member_does_not_grow_with_the_cluster(result):
     assert large["bytes_a_node_second"] == pytest.approx(small["bytes_a_node_second"], rel=0.2)
 
 
+@pytest.mark.long
 def test_the_result_is_json_and_a_table_beside_the_paper(result):
     assert json.loads(json.dumps(result))["paper"]["percent_of_swim"]["lifeguard"] == 1.53
     text = "\n".join(SWIM.table(result))

@@ -73,6 +73,7 @@ def test_no_notes_are_taken_that_nobody_wants():
     assert (world.notes(), world.digest()) == ([], before)
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("scenario", ["swim-chaos", "raft"])
 def test_a_seed_is_the_same_run_in_every_process(scenario):
     code = (

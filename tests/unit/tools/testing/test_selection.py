@@ -64,6 +64,7 @@ def test_arguments_keep_the_workers_and_may_override_them(root, monkeypatch):
     assert (arguments[0], arguments[-3:]) == ("--numprocesses", ["-k", "slow", "-n0"])
 
 
+@pytest.mark.long
 def test_coverage_counts_the_lines_of_a_subprocess(tmp_path, capsys):
     (tmp_path / "fdn/services/tasks").mkdir(parents=True)
     (tmp_path / "fdn/services/tasks/half.py").write_text("if not __name__:\n    print()\n")

@@ -537,6 +537,7 @@ def test_members_that_come_back_are_traded_with_by_a_few():
 # -- any input
 
 
+@pytest.mark.long
 @given(st.data())
 @settings(max_examples=200, deadline=None)
 def test_any_inputs_leave_bounds_and_views_in_order(data):

@@ -44,6 +44,7 @@ def overlay() -> OverlayNetwork:
     return grown(COUNT, seed=7)
 
 
+@pytest.mark.long
 def test_the_overlay_is_a_random_graph(overlay: OverlayNetwork):
     """Table 1: low clustering, short paths. Figure 5: nearly all nodes have in-degree 5."""
     graph = overlay.graph()
@@ -77,10 +78,10 @@ def test_passive_views_are_full_and_hold_others_than_neighbours(overlay: Overlay
         assert host.id not in passive
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("share", "bar"), [(0.1, 1.0), (0.3, 1.0), (0.5, 1.0), (0.7, 0.99), (0.8, 0.99), (0.9, 0.9)], ids=str
 )
-@pytest.mark.long(keep_one_in=6)
 def test_broadcasts_reach_the_survivors_of_simultaneous_failures(share: float, bar: float):
     """Figures 2 and 3, reactive steps on, no shuffles: mean over messages after the links have failed."""
     network = copy_of(grown(COUNT, seed=11, cycles=10))

@@ -56,6 +56,7 @@ def test_the_first_message_is_flooded_and_the_next_ones_go_by_a_tree():
     assert broadcasts.twice == 0
 
 
+@pytest.mark.long
 def test_each_message_of_many_senders_reaches_everybody():
     broadcasts = grown(2)
     senders = sorted(broadcasts.network.hosts)
@@ -114,8 +115,8 @@ def test_everything_arrives_while_nodes_are_killed_in_every_cycle():
     assert broadcasts.missed == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("share", [0.4, 0.6])
-@pytest.mark.long(keep_one_in=2)
 def test_the_tree_is_whole_again_after_a_mass_failure(share: float):
     """Figure 6."""
     broadcasts = grown(5)

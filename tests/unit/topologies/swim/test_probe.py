@@ -397,6 +397,7 @@ def probe_a_ring(seed, is_shared):
             pings += 5.0 <= now < 10.0
 
 
+@pytest.mark.long
 def test_shared_probes_find_a_death_no_later_with_fewer_pings():
     (alone, alone_delay), (shared, shared_delay) = (
         map(statistics.mean, zip(*(probe_a_ring(seed, is_shared) for seed in range(100)), strict=True))

@@ -607,6 +607,7 @@ inputs = st.one_of(
 )
 
 
+@pytest.mark.long
 @settings(max_examples=150, deadline=None)
 @given(st.lists(st.tuples(inputs, st.floats(0.0, 1.0)), max_size=40))
 def test_no_input_makes_it_raise_and_the_books_balance(steps):

@@ -70,6 +70,7 @@ def is_int(value: Any) -> bool:
     return isinstance(value, int) and not isinstance(value, bool)
 
 
+@pytest.mark.long
 @given(st.lists(envelopes, min_size=1, max_size=8))
 def test_what_is_encoded_is_decoded(batch: list[Envelope]):
     decoded, malformed = decode_batch(encode_batch(batch))

@@ -21,6 +21,7 @@ from tests.integration.ports import free_base
 MIB = 1 << 20
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("staging_bytes_max", [64 * MIB, 2 * MIB, 0], ids=["staged", "short of memory", "striped"])
 def test_kept_messages_are_whole_and_in_order(staging_bytes_max, monkeypatch):
     if staging_bytes_max and not os.path.isdir(FOLDER):
@@ -56,6 +57,7 @@ async def send_and_compare(staging_bytes_max, monkeypatch):
     assert (shared.unstaged > 3) == (staging_bytes_max == 2 * MIB)
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("body_bytes_max", [MIB, 3 * MIB, 4 * MIB], ids=["low limit", "below a staged batch", "staged"])
 def test_joined_messages_fit_the_receivers_frames_and_stream_windows(body_bytes_max):
     app, sizes = fdn.App(), []
@@ -85,6 +87,7 @@ def test_joined_messages_fit_the_receivers_frames_and_stream_windows(body_bytes_
     assert sizes == [100_000] * 60 + [0]
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize(
     ("settings", "fault", "connections"),
     [({}, {}, 4), ({"stripes_max": 1}, {}, 1), ({"stripes_max": 2}, {"bytes_per_s": 1e9}, 1)],

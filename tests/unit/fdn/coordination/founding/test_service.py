@@ -72,6 +72,7 @@ async def test_nodes_whose_join_lists_them_all_start_without_a_warning(caplog):
         assert [it.getMessage() for it in caplog.records if it.levelname in ("WARNING", "ERROR")] == []
 
 
+@pytest.mark.long
 @virtual
 async def test_nodes_that_are_started_by_hand_log_no_warning(caplog):
     app = App("shop")

@@ -32,6 +32,7 @@ async def begin(cluster: Cluster) -> Node:
     return node
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("topology", ["full-mesh", "hyparview"])
 @virtual
 async def test_a_node_that_is_cut_off_reads_what_it_has_and_says_how_old(topology: str) -> None:
@@ -54,6 +55,7 @@ async def test_a_node_that_is_cut_off_reads_what_it_has_and_says_how_old(topolog
         assert await value(node, "k", max_age=5.0) == b"3", "what it missed was found"
 
 
+@pytest.mark.long
 @virtual
 async def test_a_copy_ends_when_nobody_reads() -> None:
     async with Cluster(4, consensus=SMALL) as cluster:
@@ -80,6 +82,7 @@ async def test_more_than_may_be_copied_is_asked_for_each_time() -> None:
             await value(node, "k")
 
 
+@pytest.mark.long
 @virtual
 async def test_long_lists_are_copied_in_parts_while_they_change() -> None:
     async with Cluster(4, consensus=SMALL) as cluster:

@@ -104,6 +104,7 @@ async def test_a_watch_misses_nothing_when_the_leader_dies() -> None:
                 pass
 
 
+@pytest.mark.long
 @virtual
 async def test_what_is_ephemeral_goes_with_its_node() -> None:
     async with three_voters() as cluster:

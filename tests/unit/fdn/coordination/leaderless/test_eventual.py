@@ -16,6 +16,7 @@ def test_both_sides_of_a_partition_go_on_and_end_up_equal(topology):
         async with Cluster(4, topology=topology) as cluster:
             await cluster[0].eventual.counter("visits").add()
             await until(lambda: all(node._parts.get("leaderless") for node in cluster.nodes), "all have heard of it", 5)
+            await cluster.advance(1)  # a node starts the part first, and then gets the value
             cluster.partition([0])
             await cluster.advance(1)
             for node in cluster.nodes:

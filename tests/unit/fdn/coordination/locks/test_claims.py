@@ -77,6 +77,7 @@ async def test_what_was_lost_before_it_was_heard_of_is_not_handed_out() -> None:
         await cluster[1].kv.put("guarded", "1", guard=hold)
 
 
+@pytest.mark.long
 @virtual
 async def test_one_who_waits_for_ever_makes_nobody_else_wait() -> None:
     async with three_voters() as cluster:
@@ -106,6 +107,7 @@ async def test_who_releases_twice_hears_the_truth_twice() -> None:
         assert not any(await asyncio.gather(hold.release(), hold.release())), "it was lost"
 
 
+@pytest.mark.long
 @virtual
 async def test_what_was_released_without_a_majority_is_free_when_there_is_one() -> None:
     async with three_voters() as cluster:
@@ -119,6 +121,7 @@ async def test_what_was_released_without_a_majority_is_free_when_there_is_one() 
         assert await other.release()
 
 
+@pytest.mark.long
 @virtual
 async def test_whoever_gave_up_when_he_was_cut_off_has_left_nothing_at_any_moment() -> None:
     async with three_voters() as cluster:

@@ -7,6 +7,7 @@ from fdn.testing import Cluster, until, virtual
 from tests.unit.fdn.coordination.voters import three_voters
 
 
+@pytest.mark.long
 @virtual
 async def test_one_node_does_it_for_all_and_another_one_when_that_dies() -> None:
     app = fdn.App("cleaner")
@@ -37,6 +38,7 @@ async def test_one_node_does_it_for_all_and_another_one_when_that_dies() -> None
         assert len(set(runs[-3:])) == 1
 
 
+@pytest.mark.long(keep_one_in=5)
 @pytest.mark.parametrize(
     ("kills_at_s", "catch_up", "begun", "finished"),
     [
@@ -71,6 +73,7 @@ async def test_a_run_that_an_outage_prevented_is_made_up_once(kills_at_s, catch_
         assert (len(starts), len(ends)) == (begun, finished)
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("outage", ["no majority", "restart"])
 @virtual
 async def test_a_run_that_is_due_while_no_node_can_lead_is_made_up(outage) -> None:

@@ -9,6 +9,7 @@ def voters(node):
     return max(len(it.standing.voters) for it in node.members() if it.status == "alive" and it.standing)
 
 
+@pytest.mark.long(keep_one_in=5)
 @pytest.mark.parametrize(
     ("count", "settings", "stopped", "left"),
     [(2, {}, [0], 1), (2, {}, [1], 1), (3, {}, [0], 3), (4, {}, [0, 1], 3), (3, {"data_dir": ""}, [0, 1], 1)],
@@ -37,6 +38,7 @@ async def test_the_only_voter_hands_the_log_over(after_s):
         assert await cluster[1].counter("c").add() == 2
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("apart_s", [0.0, 0.006, 0.012])
 @virtual
 async def test_two_nodes_that_stop_together_restart_with_their_data(apart_s):
@@ -51,6 +53,7 @@ async def test_two_nodes_that_stop_together_restart_with_their_data(apart_s):
         assert await (await cluster.start("n2")).counter("c").add() == 2
 
 
+@pytest.mark.long(keep_one_in=4)
 @pytest.mark.parametrize("end", ["kill", "stop"])
 @pytest.mark.parametrize("founder", ["stored", "script"])
 @virtual

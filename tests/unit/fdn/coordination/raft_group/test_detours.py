@@ -14,6 +14,7 @@ def next_hop(node, peer):
     return node._consensus.awake._detours.next_hop(peer.id)
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("role", ["voter", ""])
 @virtual
 async def test_a_member_cut_from_the_leader_keeps_its_keys_locks_and_session(role):

@@ -195,6 +195,7 @@ async def _restart(path: Path) -> None:
         assert isinstance(answer, TxnResult), "sessions survive with what was answered"
 
 
+@pytest.mark.long
 def test_everything_is_there_after_all_were_stopped(tmp_path: Path):
     _restart(tmp_path)
 

@@ -24,6 +24,7 @@ async def test_nothing_begins_before_somebody_wants_it() -> None:
         assert (standings["n1"].founds, standings["n2"].founds) == (True, False)
 
 
+@pytest.mark.long
 def test_a_node_that_does_not_use_it_does_not_import_it() -> None:
     program = (
         "import asyncio, sys, fdn\n"

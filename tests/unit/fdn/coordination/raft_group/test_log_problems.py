@@ -23,6 +23,7 @@ def fill_disk(monkeypatch, node, method="write"):
     monkeypatch.setattr(SqliteStorage, method, failing)
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("role", ["voter", "leader"])
 @virtual
 async def test_a_learner_replaces_a_voter_whose_storage_failed(monkeypatch, role):

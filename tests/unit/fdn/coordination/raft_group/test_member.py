@@ -33,6 +33,7 @@ async def test_those_who_are_expected_begin_together() -> None:
         await until(lambda: sorted(roles(one).values()) == ["leader", "voter", "voter"], "all vote")
 
 
+@pytest.mark.long
 @virtual
 async def test_a_dead_voter_is_replaced_by_a_spare() -> None:
     async with Cluster(8) as cluster:
@@ -47,6 +48,7 @@ async def test_a_dead_voter_is_replaced_by_a_spare() -> None:
         assert await survivor.kv.get("k") is not None
 
 
+@pytest.mark.long
 @virtual
 async def test_a_voter_that_died_a_moment_ago_keeps_its_place() -> None:
     """It may only have been restarted."""
@@ -89,6 +91,7 @@ async def test_the_leader_hands_over_before_it_stops() -> None:
         assert "leader" in roles(other).values()
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("other", range(3))
 @virtual
 async def test_with_a_witness_half_of_those_with_data_may_die_at_once(other: int) -> None:
@@ -110,6 +113,7 @@ async def test_with_a_witness_half_of_those_with_data_may_die_at_once(other: int
         assert row is not None, "it asks somebody who holds data"
 
 
+@pytest.mark.long
 @virtual
 async def test_much_at_once_travels_in_several_messages() -> None:
     async with Cluster(2) as cluster:
@@ -144,6 +148,7 @@ async def book_all(node: Node) -> set[int]:
     return set(await asyncio.gather(*(node.actor("account", key, timeout=10).book() for key in "abcdefghijklmnop")))
 
 
+@pytest.mark.long(keep_one_in=6)
 @pytest.mark.parametrize("victim", range(3))
 @pytest.mark.parametrize("settings", [{}, {"expect": 3}])
 @virtual
@@ -154,6 +159,7 @@ async def test_two_nodes_go_on_when_the_third_dies_at_the_first_acknowledgement(
         assert await book_all(cluster[victim - 1]) == {2}
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("count", [1, 2])
 @virtual
 async def test_a_cluster_that_has_just_grown_to_three_survives_its_first_node(count: int) -> None:
@@ -180,6 +186,7 @@ async def test_the_backers_elect_a_leader_when_the_founder_dies_while_it_founds(
         await cluster[2].kv.put("k", "v")
 
 
+@pytest.mark.long(keep_one_in=4)
 @pytest.mark.parametrize("seed", range(4))
 @virtual
 async def test_a_node_that_returns_from_isolation_makes_no_healthy_member_look_dead(seed: int) -> None:
@@ -202,6 +209,7 @@ async def test_a_node_that_returns_from_isolation_makes_no_healthy_member_look_d
         assert dead == {"n1"}
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("victim", range(3))
 @virtual
 async def test_the_first_task_of_a_cluster_survives_any_node(victim: int) -> None:

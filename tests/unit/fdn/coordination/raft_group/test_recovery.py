@@ -79,6 +79,7 @@ async def test_a_recovery_keeps_a_stream_whose_last_copy_is_on_another_survivor(
         assert [event.payload async for event in first.replay("orders.>")] == ["tea", "milk"]
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("copies", [1, 3])
 @virtual
 async def test_a_node_that_has_lost_its_consensus_log_keeps_its_streams(copies: int) -> None:

@@ -24,6 +24,7 @@ def restore(node, folder):
     shutil.copytree(folder / node.name, node.settings.data_dir)
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize(("role", "evidence"), [("voter", "it dates from start"), ("leader", "it lacks entry")])
 @virtual
 async def test_a_restored_voter_elects_no_leader_that_lacks_acknowledged_writes(tmp_path, role, evidence):
@@ -71,6 +72,7 @@ async def test_a_whole_cluster_restored_from_backups_of_different_ages_takes_the
         await until(lambda: not problems(cluster[0]), "all have caught up")
 
 
+@pytest.mark.long
 @virtual
 async def test_crashes_and_a_damaged_file_of_facts_are_no_rollback(caplog):
     rng = random.Random(1)

@@ -204,6 +204,7 @@ def author(what: str) -> str:
     return what.rpartition("/")[2][0]
 
 
+@pytest.mark.long
 def test_causal():
     assert broken(causal) == 0
 

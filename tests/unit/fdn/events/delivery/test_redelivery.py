@@ -52,6 +52,7 @@ async def settled(node, seconds=12):
     return (await node.stats()).delivery.redelivery
 
 
+@pytest.mark.long(keep_one_in=8)
 @pytest.mark.parametrize("form", ["handler", "ordered", "iterator", "cast"])
 @pytest.mark.parametrize("end", ["kill", "stop", "drain", "close", "sender stops first", "own message"])
 @virtual
@@ -91,6 +92,7 @@ async def test_a_key_keeps_its_order_while_its_member_drains():
         assert (stats.handled, stats.unhandled, stats.unhandled_bytes) == (10, 0, 0)
 
 
+@pytest.mark.long(keep_one_in=8)
 @pytest.mark.parametrize("form", ["iterator", "cast"])
 @pytest.mark.parametrize("place", [0, 1])
 @pytest.mark.parametrize(("absent_s", "lost"), [(1, 0), (9, 5)])

@@ -19,6 +19,7 @@ async def test_one_publishers_events_count_once_and_in_order(text):
         assert await keys_of(watch) == ["3", "1"]
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("cut_s", [2.5, 80])
 @virtual
 async def test_missing_is_not_said_while_the_node_is_cut_off(cut_s):

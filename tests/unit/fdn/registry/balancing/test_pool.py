@@ -38,6 +38,7 @@ class Cluster:
         self.pool.end(backend, took_s, self.now, failed)
 
 
+@pytest.mark.long(keep_one_in=6)
 @pytest.mark.parametrize("balance", BALANCES)
 def test_shares_stay_even_while_instances_join_and_leave(balance: str) -> None:
     """A hundred thousand picks, and a change after every hundred: nobody gets more than a tenth above what is due."""

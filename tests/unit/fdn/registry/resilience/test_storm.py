@@ -8,6 +8,8 @@ import collections
 import random
 from typing import Any
 
+import pytest
+
 import fdn
 from fdn.bench.open_loop import offer, poisson
 from fdn.bench.storm import POLICIES, StormPlan, recovery_s
@@ -72,6 +74,7 @@ async def test_a_service_that_refuses_late_calls_keeps_its_goodput_and_ends_the_
     assert seen["recovery_s"] <= 0.5
 
 
+@pytest.mark.long
 @virtual
 async def test_what_ends_a_storm_at_a_service_that_refuses_nothing(monkeypatch) -> None:
     monkeypatch.setattr("fdn.runner.admission.CallAdmission.refuses", lambda *_: False)  # as in version 0.2.0

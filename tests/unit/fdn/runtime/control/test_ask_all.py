@@ -28,6 +28,7 @@ def plant(cluster, *outcomes):
         node._control.requests.answers["fdn.test"] = answer
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("topology", ["full-mesh", "hyparview"])
 @virtual
 async def test_every_member_is_accounted_for_at_the_deadline(topology):
@@ -104,6 +105,7 @@ async def test_members_are_selected_and_arguments_are_checked():
                 await node.ask_all(**{"request": "fdn.node.ping", name: value})
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("topology", ["hyparview", "client-server"])
 @virtual
 async def test_members_without_a_link_to_the_asking_node_answer(topology):

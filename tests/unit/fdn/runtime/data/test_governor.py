@@ -73,6 +73,7 @@ async def test_a_link_that_carries_little_is_neither_probed_nor_limited():
         assert link.connection.stats().messages_sent == 101  # HELLO, and no probe
 
 
+@pytest.mark.long
 @virtual
 async def test_no_more_is_under_way_than_the_receiver_works_off_in_a_moment():
     async with World() as world:
@@ -97,6 +98,7 @@ async def test_no_more_is_under_way_than_the_receiver_works_off_in_a_moment():
         following.cancel()
 
 
+@pytest.mark.long(keep_one_in=2)
 @virtual
 @pytest.mark.parametrize("adapt", ["on", "off"])
 async def test_off_measures_only(adapt: str):
@@ -111,6 +113,7 @@ async def test_off_measures_only(adapt: str):
         assert (under_way > 8000) is (adapt == "off") or connection.credit_messages < 0
 
 
+@pytest.mark.long
 @virtual
 async def test_keys_move_when_a_probe_says_that_all_of_them_was_received():
     async with World() as world:
@@ -301,6 +304,7 @@ async def test_a_window_of_few_large_messages_is_no_backlog():
         assert flow(sender).share == 1.0
 
 
+@pytest.mark.long
 @virtual
 async def test_a_busy_link_does_not_make_the_governor_visit_many_quiet_ones(monkeypatch):
     monkeypatch.setattr("fdn.runtime.data.governor._FEW_LINKS", 2)

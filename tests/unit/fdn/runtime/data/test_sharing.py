@@ -117,6 +117,7 @@ async def test_everything_that_carries_attachments_carries_handles():
         assert (await shared(one)).lost == (await shared(two)).lost == 0
 
 
+@pytest.mark.long
 @virtual
 async def test_handles_count_for_credit():
     async with World() as world:

@@ -105,6 +105,7 @@ run_node(node, on_ready=lambda node: globals().update(task=asyncio.ensure_future
 """
 
 
+@pytest.mark.long
 @pytest.mark.timeout(120)
 def test_a_killed_node_starts_again_while_its_forked_child_lives_and_sigterm_ends_the_child(tmp_path: Path):
     command = [sys.executable, "-W", "ignore", "-c", FORKS, str(tmp_path), f"tcp://127.0.0.1:{free_base()}"]

@@ -35,6 +35,7 @@ def linked(node: fdn.Node) -> set[str]:
     return {member.name for member in node.neighbours()}
 
 
+@pytest.mark.long(keep_one_in=4)
 @pytest.mark.parametrize("topology", OVERLAYS)
 def test_everybody_knows_everybody_and_holds_few_links(topology: str):
     @virtual
@@ -54,6 +55,7 @@ def test_everybody_knows_everybody_and_holds_few_links(topology: str):
     scenario()
 
 
+@pytest.mark.long(keep_one_in=4)
 @pytest.mark.parametrize("topology", OVERLAYS)
 def test_the_dead_are_found_and_who_comes_back_is_one_member(topology: str):
     @virtual
@@ -71,6 +73,7 @@ def test_the_dead_are_found_and_who_comes_back_is_one_member(topology: str):
     scenario()
 
 
+@pytest.mark.long(keep_one_in=4)
 @pytest.mark.parametrize("topology", OVERLAYS)
 def test_who_leaves_is_gone_for_all_and_nobody_dials_it_again(topology: str):
     @virtual
@@ -124,6 +127,7 @@ async def test_a_new_service_is_known_everywhere_though_the_overlay_is_in_pieces
         assert (linked(world["n1"]), linked(world["n2"])) == ({"n4"}, {"n3", "n5"})
 
 
+@pytest.mark.long
 @virtual
 async def test_what_one_serves_that_was_held_dead_is_known_again():
     async with World(seed=14) as world:
@@ -137,6 +141,7 @@ async def test_what_one_serves_that_was_held_dead_is_known_again():
         await world.settle()  # also by those that are no neighbours of it
 
 
+@pytest.mark.long
 @virtual
 async def test_who_is_cut_off_reaches_nobody_though_it_remembers_all():
     async with World(seed=5) as world:
@@ -149,6 +154,7 @@ async def test_who_is_cut_off_reaches_nobody_though_it_remembers_all():
         await world.settle()
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("topology", ["hyparview", "client-server"])
 def test_who_cannot_be_connected_to_is_reached_over_others(topology: str):
     @virtual
@@ -175,8 +181,8 @@ def test_who_cannot_be_connected_to_is_reached_over_others(topology: str):
     scenario()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [1, 2, 3])
-@pytest.mark.long(keep_one_in=3)
 def test_many_that_join_at_the_same_instant_are_one_cluster(seed: int):
     @virtual
     async def scenario() -> None:
@@ -200,6 +206,7 @@ def test_many_that_join_at_the_same_instant_are_one_cluster(seed: int):
     scenario()
 
 
+@pytest.mark.long
 @virtual
 async def test_nothing_is_lost_while_neighbours_are_demoted():
     """Each node that joins costs others a neighbour."""
@@ -252,6 +259,7 @@ async def test_one_that_was_dead_when_it_was_pinned_has_its_link_when_it_is_back
         await until(lambda: "n4" in linked(nodes[0]))
 
 
+@pytest.mark.long
 @virtual
 async def test_who_votes_is_pinned():
     async with World(seed=12) as world:

@@ -1,7 +1,10 @@
+import pytest
+
 from fdn.testing import virtual
 from tests.unit.fdn.services.alerts.watching import ask, states, watched
 
 
+@pytest.mark.long
 @virtual
 async def test_open_windows_survive_the_notifier_and_a_state_fires_until_it_ends():
     patterns = ["unpaid: created without paid within 6s by id", "hot: read holds celsius > 80 for 1s"]

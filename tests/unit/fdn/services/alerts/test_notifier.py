@@ -1,3 +1,5 @@
+import pytest
+
 from fdn.testing import until, virtual
 from tests.unit.fdn.services.alerts.watching import ask, states, watched
 
@@ -34,6 +36,7 @@ async def test_each_alert_is_told_once_while_notifiers_die():
         assert (len(hook.told()), answer["perhaps_twice"]) == (4, False)
 
 
+@pytest.mark.long
 @virtual
 async def test_both_sides_of_a_partition_tell_and_every_alert_resolves_once():
     async with watched(3) as (cluster, hook):

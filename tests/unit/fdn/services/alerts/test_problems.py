@@ -124,6 +124,7 @@ async def test_the_windows_survive_a_restart(tmp_path):
         assert vitals["errors"][0]["windows"][1][0] == pytest.approx(4 * 72, abs=5)
 
 
+@pytest.mark.long
 @virtual
 async def test_the_alert_of_a_missing_copy_stays_open_while_the_stream_has_no_majority():
     alerts = {"notify": "always", "resolve_s": 2, "builtin": ["stream_copies", "stream_majority"]}
@@ -379,6 +380,7 @@ async def test_the_errors_of_a_crash_name_the_crash_also_after_the_restart():
         assert [(each.id, each.under) for each in rest] == [("error_budget:pay", first.id)]
 
 
+@pytest.mark.long(keep_one_in=4)
 @pytest.mark.parametrize(
     ("state", "faults", "cause"),
     [

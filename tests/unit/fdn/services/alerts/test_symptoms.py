@@ -87,6 +87,7 @@ def watch(rates, seconds, call):
         yield now, judge(vitals)
 
 
+@pytest.mark.long(keep_one_in=8)
 @pytest.mark.parametrize("rates", [(1, 0.8, 0.6), (20, 20, 0.5), (0.5, 0.5, 20)])
 @pytest.mark.parametrize("trouble", [0.5, None])
 @pytest.mark.parametrize(("hit", "blamed"), [({0, 1, 2}, set()), ({2}, {"n2"})])

@@ -44,6 +44,7 @@ def test_old_errors_are_not_new_when_their_subject_is_folded_or_their_service_ap
     assert [it.windows[0] for it in (*vitals.errors, *vitals.subjects)] == [(5, 0)]
 
 
+@pytest.mark.long(keep_one_in=8)
 @pytest.mark.parametrize("rate", [0.5, 20])
 @pytest.mark.parametrize("lasts_s", [15, 45, 200])
 @pytest.mark.parametrize("fault", ["one slow", "all slow", "one fails", "events fail", "retries"])

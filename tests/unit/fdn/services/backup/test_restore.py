@@ -97,6 +97,7 @@ def test_every_part_that_stores_something_has_backup_hooks_or_a_reason():
         assert not part.backup or issubclass(resolve(part.backup), PartBackup)
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize(("before", "after"), [(3, 1), (1, 3)])
 @virtual
 async def test_everything_returns_in_a_cluster_of_another_size_and_no_number_goes_back(before, after):
@@ -166,6 +167,7 @@ async def test_everything_returns_in_a_cluster_of_another_size_and_no_number_goe
         assert await problem_ids(node) == {}
 
 
+@pytest.mark.long
 @virtual
 async def test_a_backup_under_load_shows_one_moment_of_keys_streams_actors_and_their_tasks():
     runs = []
@@ -309,6 +311,7 @@ async def test_one_node_makes_each_scheduled_backup_old_files_go_and_failures_ar
         assert await problem_ids(cluster[0]) == {}
 
 
+@pytest.mark.long
 @virtual
 async def test_another_node_repeats_a_backup_whose_node_was_killed(tmp_path, monkeypatch):
     writers = []
@@ -326,6 +329,7 @@ async def test_another_node_repeats_a_backup_whose_node_was_killed(tmp_path, mon
         assert len(writers) == len({*writers}) == 2
 
 
+@pytest.mark.long
 @virtual
 async def test_a_backup_with_large_values_outlives_a_leader_and_an_old_node_stays_out_of_the_restored_cluster():
     large = bytes(range(256)) * 4096
@@ -357,6 +361,7 @@ async def test_a_backup_with_large_values_outlives_a_leader_and_an_old_node_stay
         assert (await new.tasks.get("large")).arguments_bytes > 2 * len(large)
 
 
+@pytest.mark.long
 @virtual
 async def test_a_leader_keeps_no_restored_rows_in_memory(tmp_path):
     async with Cluster(1, data_dir=str(tmp_path / "old")) as old:
@@ -376,6 +381,7 @@ async def test_a_leader_keeps_no_restored_rows_in_memory(tmp_path):
         assert held < offset / 3
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("when", [{"every_s": 30}, {"cron": "* * * * *"}])
 @virtual
 async def test_an_empty_cluster_writes_no_backup_and_a_restore_makes_one_due(tmp_path, when):

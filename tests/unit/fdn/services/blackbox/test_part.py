@@ -4,6 +4,7 @@ from fdn.testing import Cluster, virtual
 from tests.unit.fdn.services.traces.shop import ask, started
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("bytes_max", [16_384, 2048])
 @virtual
 async def test_two_neighbours_hold_the_box_also_after_a_restart(bytes_max):

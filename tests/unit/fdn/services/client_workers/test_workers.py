@@ -126,6 +126,7 @@ async def test_limits_hold_over_workers_and_until_a_cancelled_run_has_stopped():
         assert most == [2]
 
 
+@pytest.mark.long(keep_one_in=4)
 @pytest.mark.parametrize(("end", "crashes"), [("vanish", 1), ("freeze", 1), ("close", 0), ("kill its node", 1)])
 @virtual
 async def test_a_run_goes_to_another_worker(end, crashes):
@@ -296,6 +297,7 @@ def blocked(client):
     client._pump_all()
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("timeout", [0.2, 60])
 @virtual
 async def test_runs_that_a_blocked_worker_has_not_begun_go_elsewhere_and_cost_no_attempt(timeout):
@@ -365,6 +367,7 @@ async def test_calls_go_around_a_blocked_client_and_wait_if_all_are_blocked(othe
         assert {await cluster[0].call("who") for _ in range(8)} == {"stuck", "free"}
 
 
+@pytest.mark.long
 @virtual
 async def test_a_worker_that_one_node_refuses_returns_to_a_node_that_takes_it():
     app = fdn.App("shop")

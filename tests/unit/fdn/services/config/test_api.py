@@ -23,6 +23,7 @@ with fdn.sync.Node(parts={"config": {"check_timeout_s": 60}}, calls=fdn.settings
 """
 
 
+@pytest.mark.long
 def test_forked_and_spawned_workers_see_changes(pytestconfig):
     printed = subprocess.check_output([sys.executable, "-c", PROGRAM], cwd=pytestconfig.rootpath, timeout=100)
     assert printed == b"3.0 fork\n4.0 spawn\n"

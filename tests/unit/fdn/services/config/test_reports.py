@@ -1,3 +1,5 @@
+import pytest
+
 import fdn
 from fdn.services.config.schema import ConfigSchema
 from fdn.testing import virtual
@@ -44,6 +46,7 @@ async def test_drift_is_named_and_mended_and_unread_paths_are_listed(tmp_path):
         assert [it.path for it in await one.diff(0)] == ["shop.batch"]
 
 
+@pytest.mark.long
 @virtual
 async def test_old_values_of_a_field_that_became_a_secret_are_masked():
     class Upgraded(fdn.Config, name="shop"):

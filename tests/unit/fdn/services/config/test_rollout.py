@@ -14,6 +14,7 @@ async def outcome(config):
     return release
 
 
+@pytest.mark.long
 @virtual
 async def test_a_harmful_value_is_reverted_and_a_harmless_one_stays():
     async with started() as (cluster, configs):

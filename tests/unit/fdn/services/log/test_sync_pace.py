@@ -33,6 +33,7 @@ def test_the_verdict(writes_s, peaks, is_slow):
     assert pace.is_outrun(ROWS, peaks) is is_slow
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("are_all_slow", [False, True])
 @virtual
 async def test_a_slow_leader_hands_over_unless_all_disks_are_slow(are_all_slow):

@@ -20,6 +20,7 @@ async def values(node, *names, **query):
     return {it.name.removeprefix("fdn_"): it.value for it in (await node.metrics.query(*names, **query)).series}
 
 
+@pytest.mark.long
 @virtual
 async def test_queues_and_locks_report_their_depth_and_age_once_for_the_cluster():
     async with Cluster(3) as cluster:

@@ -37,12 +37,14 @@ def test_the_last_hour_is_detailed_and_nothing_counts_twice_across_a_restart(tmp
     assert hits(history) == [180, 180] + [1] * 240
 
 
+@pytest.mark.long
 def test_thirty_days_are_kept_in_a_fixed_number_of_files(tmp_path):
     history = fill(tmp_path, range(0, 31 * 86_400, 1800), 1800)
     assert sum(hits(history, since=86_400)) == 30 * 48
     assert len(list(tmp_path.iterdir())) == 1807
 
 
+@pytest.mark.long
 def test_a_shorter_history_removes_older_files_and_counts_each_interval_once(tmp_path):
     fill(tmp_path, range(0, 9000, 10))
     history = fill(tmp_path, range(9000, 12_000, 10), keep_s=3600)

@@ -99,6 +99,7 @@ async def test_calls_avoid_a_replica_with_much_work_although_another_router_sent
         assert len({short[0][1], *(it[1] for it in await asyncio.gather(*long))}) == 3
 
 
+@pytest.mark.long
 @virtual
 async def test_a_slow_replica_gets_few_calls_and_a_killed_node_fails_none() -> None:
     async with Cluster(2, app=echo_app(replicas=3, token_s=0.001)) as cluster:
@@ -131,6 +132,7 @@ async def test_a_hanging_run_is_a_problem_and_gets_no_further_calls() -> None:
         assert [it.rpartition("@")[0] for it in await model_problems(cluster[0])] == ["warning model_run_slow:echo"]
 
 
+@pytest.mark.long
 @virtual
 async def test_a_busy_model_grows_while_keys_stay_and_an_idle_one_frees_its_memory() -> None:
     async with Cluster(4, app=echo_app(replicas=(0, 3), idle="20s")) as cluster:

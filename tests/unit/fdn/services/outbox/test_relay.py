@@ -58,6 +58,7 @@ async def problems_of(node):
     return {it.id: it for it in await node.problems.ls() if it.kind.startswith("outbox")}
 
 
+@pytest.mark.long
 @virtual
 async def test_committed_rows_run_in_order_with_their_headers_and_delay(shop, monkeypatch):
     async with Cluster(3, app=[shop.worker, shop.relay], parts={"outbox": OutboxSettings(batch_max=7)}) as cluster:
@@ -107,6 +108,7 @@ async def test_a_deletion_without_effect_repeats_no_row_and_is_a_problem(shop):
         assert (await problems_of(cluster[0]), shop.runs, shop.left()) == ({}, ["first", "second"], 0)
 
 
+@pytest.mark.long
 @virtual
 async def test_a_relay_that_froze_with_rows_in_hand_stores_none_of_them(shop, monkeypatch):
     thawed, frozen, add_once = asyncio.Event(), [], TasksPart.add_once

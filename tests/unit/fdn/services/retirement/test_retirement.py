@@ -38,6 +38,7 @@ def warnings_of(caplog):
     return [it.getMessage() for it in caplog.records if it.levelno == logging.WARNING and "stops with" in it.msg]
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("copies", [0, 1])
 @virtual
 async def test_replacing_every_machine_under_traffic_loses_nothing(copies):
@@ -161,6 +162,7 @@ async def test_a_part_that_stores_a_file_declares_it_and_implements_the_hooks():
             assert getattr(kind, hook) is not getattr(Part, hook), f"part {part.name} stores data, and lacks {hook}"
 
 
+@pytest.mark.long
 @virtual
 async def test_the_copy_of_a_node_that_has_left_is_replaced_at_once():
     async with Cluster(4, expect=4) as cluster:

@@ -33,6 +33,7 @@ async def test_recover_continues_from_a_minority_only_when_the_majority_is_gone(
         assert [event.payload async for event in node.replay("s")] == [1, 2]
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("purges", [False, True])
 @virtual
 async def test_events_after_the_recovery_of_a_lagging_copy_are_readable_on_every_copy(purges):

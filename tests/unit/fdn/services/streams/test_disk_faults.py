@@ -55,7 +55,7 @@ def back_up(node, folder, pattern="*"):
     return put_back
 
 
-@pytest.mark.long(keep_one_in=3)
+@pytest.mark.long
 @pytest.mark.parametrize("evidence", ["mark", "origin", "row"])
 @virtual
 async def test_a_copy_that_has_gone_back_in_time_does_not_count_until_it_has_caught_up(evidence, tmp_path):
@@ -130,6 +130,7 @@ async def test_damage_on_the_leader_is_a_pause_for_readers():
         assert "store_damaged" in await kinds(cluster[leader])
 
 
+@pytest.mark.long
 @virtual
 async def test_a_leader_behind_a_blocked_port_is_replaced_and_deposes_nobody():
     async with Cluster(3, expect=3) as cluster:
@@ -149,6 +150,7 @@ async def test_a_leader_behind_a_blocked_port_is_replaced_and_deposes_nobody():
         assert (await cluster[follower].streams.info("s")).problem == ""
 
 
+@pytest.mark.long
 @virtual
 async def test_compaction_bounds_the_groups_changes_and_a_returning_copy_gets_the_state():
     async with Cluster(3, expect=3) as cluster:

@@ -101,6 +101,7 @@ async def test_declarations_and_their_errors():
         assert (await streams.create("orders", "orders.>")).last == 0
 
 
+@pytest.mark.long
 @virtual
 async def test_acknowledged_events_survive_a_dead_leader_a_cut_and_the_death_of_all():
     declared = {"orders": fdn.StreamSettings(subjects=["orders.>"], copies=3)}
@@ -134,6 +135,7 @@ async def test_acknowledged_events_survive_a_dead_leader_a_cut_and_the_death_of_
         assert await stored(cluster[1]) == list(range(51))
 
 
+@pytest.mark.long
 @virtual
 async def test_lost_copies_are_made_anew_with_the_state_that_retention_left():
     async with Cluster(3, expect=3, parts={"streaming": {"repair_after_s": 1}}) as cluster:
@@ -196,6 +198,7 @@ async def test_a_declared_stream_that_cannot_be_created_acknowledges_nothing():
         assert (await cluster[0].streams.info("orders")).problem == "only 2 of 3 copies exist"
 
 
+@pytest.mark.long
 @virtual
 async def test_a_member_that_restarts_without_seeds_learns_of_a_stream_before_it_publishes():
     async with Cluster(3, expect=3) as cluster:

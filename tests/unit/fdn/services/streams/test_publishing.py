@@ -156,6 +156,7 @@ async def test_a_publisher_demands_storage_and_learns_of_duplicates(is_client, d
         assert await stored(cluster[0]) == [0, 1, 2]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("removal", ["purge", "keep"])
 @virtual
 async def test_removed_events_do_not_wait_for_a_retry_and_a_purge_frees_their_ids(removal):

@@ -53,6 +53,7 @@ async def kinds(node):
     return [each.id for each in await node.problems.ls() if each.kind != "resource_full"]
 
 
+@pytest.mark.long(keep_one_in=6)
 @pytest.mark.parametrize(
     ("strategy", "restart", "error", "expected"),
     [
@@ -165,6 +166,7 @@ async def test_a_supervisor_escalates_after_growing_pauses_and_a_failed_tree_is_
         assert (crew.places(), await kinds(node)) == ([("a", "n1"), ("b", "n1")], [])
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("victim", ["n1", "n2", "n3"])
 @virtual
 async def test_a_tree_outlives_any_node_and_a_monitor_hears_each_death_once(victim):
@@ -187,6 +189,7 @@ async def test_a_tree_outlives_any_node_and_a_monitor_hears_each_death_once(vict
         assert [each.kind for each in await heard] == ["lost"] * 2 + ["stopped"] * 6
 
 
+@pytest.mark.long
 @virtual
 async def test_a_node_that_is_cut_off_or_drains_gives_up_its_children():
     crew = Crew()
@@ -219,6 +222,7 @@ async def test_a_child_runs_where_it_is_wanted_and_comes_back_with_its_cluster(t
         assert crew.places() == [("g", "n1"), ("worker", "n1")]
 
 
+@pytest.mark.long
 @virtual
 async def test_a_lost_child_that_finds_no_node_at_once_is_a_problem_and_starts_later():
     crew = Crew()
@@ -304,6 +308,7 @@ async def test_another_cluster_spawns_and_steers_only_what_is_exported(monkeypat
         assert [each.kind for each in await _collect(tree)] == ["stopped"]
 
 
+@pytest.mark.long
 def test_a_plain_function_gets_a_process_whose_death_is_a_restart():
     app = fdn.App("crew")
 
@@ -318,6 +323,7 @@ def test_a_plain_function_gets_a_process_whose_death_is_a_restart():
     assert deaths[0].reason.startswith("WorkerDied")
 
 
+@pytest.mark.long
 def test_a_worker_ends_itself_when_its_node_renews_the_lease_no_more(monkeypatch):
     app = fdn.App("crew")
     monkeypatch.setattr(WorkerLease, "_renew", lambda self, descriptor, tick_s: os.close(descriptor))

@@ -30,6 +30,7 @@ ID = uuid.UUID("0a1b2c3d-0000-4000-8000-00000000abcd")
 NOON = datetime.datetime(2030, 1, 31, 12, tzinfo=datetime.UTC)
 
 
+@pytest.mark.long(keep_one_in=8)
 @pytest.mark.parametrize("seed", [*range(1, 16), 912])
 def test_the_product_does_what_the_model_says(seed):
     assert play_seed(seed).difference == ""

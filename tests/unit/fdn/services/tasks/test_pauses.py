@@ -57,6 +57,7 @@ class Reports:
         return await self.cluster[0].submit(name)
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("after_s", [0, 10])
 @virtual
 async def test_a_task_that_pauses_each_node_succeeds_without_a_crash(after_s):
@@ -70,6 +71,7 @@ async def test_a_task_that_pauses_each_node_succeeds_without_a_crash(after_s):
         assert (await run.info()).crashes == 0
 
 
+@pytest.mark.long
 @virtual
 async def test_a_step_that_pauses_each_node_ends():
     reports = Reports(0)
@@ -78,6 +80,7 @@ async def test_a_step_that_pauses_each_node_ends():
         assert len(reports.runs) <= 4
 
 
+@pytest.mark.long
 @virtual
 async def test_an_alarm_that_pauses_each_node_counts_once():
     reports = Reports(0)
@@ -88,6 +91,7 @@ async def test_an_alarm_that_pauses_each_node_counts_once():
         assert (len(reports.runs) <= 5, await reports.cluster[0].actor("desk", "a").arm()) == (True, 1)
 
 
+@pytest.mark.long
 @virtual
 async def test_a_late_result_overrides_no_cancellation():
     reports = Reports(0)

@@ -30,6 +30,7 @@ def commits(monkeypatch):
     return made
 
 
+@pytest.mark.long
 @virtual
 async def test_lone_work_runs_on_its_leader_and_commits_only_changes(commits):
     async with Cluster(3, app=app, expect=3) as cluster:

@@ -119,6 +119,7 @@ async def test_a_debounced_task_takes_the_last_arguments_and_loses_no_submission
         assert runs[2:] == [(20, 40)]  # at ten times the pause
 
 
+@pytest.mark.long
 @virtual
 async def test_no_run_begins_after_the_expiry_and_a_task_chooses_its_pause():
     app, starts = fdn.App(), list[float]()
@@ -205,6 +206,7 @@ async def test_a_soft_timeout_lets_a_function_clean_up():
             await (await cluster[0].submit("careless")).result()
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("is_declared_first", [True, False])
 @virtual
 async def test_keys_take_turns_keep_their_order_and_have_their_own_rate(is_declared_first: bool):
@@ -243,6 +245,7 @@ async def test_keys_take_turns_keep_their_order_and_have_their_own_rate(is_decla
         assert rows_of(cluster[0]) == ["n/book", "n/fair", "n/paced"]
 
 
+@pytest.mark.long
 @virtual
 async def test_names_in_different_partitions_share_a_limit_over_a_failover():
     app, starts, running, peaks = fdn.App(), list[tuple[float, str]](), list[str](), list[int]()

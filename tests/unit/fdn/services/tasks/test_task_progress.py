@@ -16,6 +16,7 @@ async def problems(node: fdn.Node) -> list[str]:
     return sorted(it.id for it in await node.problems.ls() if it.kind.startswith("task"))
 
 
+@pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize(("deaths", "lasts_s"), [(2, 0.1), (7, 15.0)])
 @virtual
 async def test_dying_nodes_isolate_and_fail_no_healthy_task(deaths: int, lasts_s: float):
@@ -40,6 +41,7 @@ async def test_dying_nodes_isolate_and_fail_no_healthy_task(deaths: int, lasts_s
         await group.results(5)
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize(("entry", "crashes"), [("restarts", 0), ("is ordered to restart", 0), ("joined", 1)])
 @virtual
 async def test_an_ordered_restart_is_no_crash_of_the_work(entry: str, crashes: int):
@@ -62,6 +64,7 @@ async def test_an_ordered_restart_is_no_crash_of_the_work(entry: str, crashes: i
             assert (await run.info()).crashes == crashes + count - 2
 
 
+@pytest.mark.long
 @virtual
 async def test_a_task_that_kills_its_nodes_late_still_fails():
     app, killed = fdn.App(), list[str]()
@@ -82,6 +85,7 @@ async def test_a_task_that_kills_its_nodes_late_still_fails():
             await run.result(10)
 
 
+@pytest.mark.long
 @virtual
 async def test_a_second_task_that_kills_nodes_does_not_fail_a_suspect():
     app, killed = fdn.App(), list[str]()
@@ -281,6 +285,7 @@ async def test_the_options_follow_the_youngest_running_node():
         assert await options() == (1, "every 60s")
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("options", [{}, {"per": "user", "concurrency": 1}, {"timeout": "1h"}])
 @virtual
 async def test_a_new_workflow_goes_to_a_node_whose_signature_it_fits(options: dict[str, Any]):
@@ -309,6 +314,7 @@ async def test_a_new_workflow_goes_to_a_node_whose_signature_it_fits(options: di
         assert [await it.result(20) for it in runs] == [["b", 1], [2, 1], ["c", 1], [3, 1]]
 
 
+@pytest.mark.long(keep_one_in=4)
 @pytest.mark.parametrize("options", [{}, {"rate": 4}, {"per": "user", "key_rate": 4}, {"per": "user", "ordered": True}])
 @virtual
 async def test_arguments_go_to_a_node_whose_signature_they_fit(options: dict[str, Any]):

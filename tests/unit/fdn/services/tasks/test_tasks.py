@@ -29,6 +29,7 @@ async def reaches(run: "fdn.TaskRun[Any]", state: str) -> fdn.TaskInfo:
     return info
 
 
+@pytest.mark.long
 @virtual
 async def test_a_task_waits_for_its_node_and_keeps_its_types():
     app = fdn.App()
@@ -123,6 +124,7 @@ async def test_an_id_gives_the_existing_task_until_it_expires():
         assert await (await node.submit(note, 2, "", id="a")).result() == 3
 
 
+@pytest.mark.long
 @virtual
 async def test_tasks_start_by_due_time_and_priority():
     app, order = fdn.App(), list[tuple[str, str]]()
@@ -143,6 +145,7 @@ async def test_tasks_start_by_due_time_and_priority():
     assert order[4:] == [("at night", "01 04:30"), ("next week", "08 00:00")]
 
 
+@pytest.mark.long
 @virtual
 async def test_limits_hold_over_the_cluster_and_a_busy_key_blocks_no_other():
     app, running, peaks, starts = fdn.App(), collections.Counter[str](), collections.Counter[str](), list[float]()
@@ -170,6 +173,7 @@ async def test_limits_hold_over_the_cluster_and_a_busy_key_blocks_no_other():
     assert all(1 <= later - start < 1.1 for start, later in zip(starts, starts[5:], strict=False))
 
 
+@pytest.mark.long
 @virtual
 async def test_a_live_node_keeps_its_task_and_a_dead_or_stopped_node_loses_it():
     app, starts = fdn.App(), list[str]()
@@ -389,6 +393,7 @@ def named(function: Callable[..., Any]) -> Callable[..., Any]:
     return function
 
 
+@pytest.mark.long
 @virtual
 async def test_a_submission_outlasts_an_outage_within_the_clients_timeout():
     async with Cluster(3, expect=3) as cluster:

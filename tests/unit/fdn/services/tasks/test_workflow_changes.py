@@ -149,6 +149,7 @@ SAFE = {
 }
 
 
+@pytest.mark.long(keep_one_in=8)
 @pytest.mark.parametrize(
     ("edit", "is_confirmed"), [*((it, True) for it in SAFE), ("field", False), ("field taken back", False)]
 )
@@ -185,6 +186,7 @@ MISFITS = {
 }
 
 
+@pytest.mark.long(keep_one_in=8)
 @pytest.mark.parametrize("edit", MISFITS)
 @virtual
 async def test_a_misfit_parks_without_an_effect_and_goes_on_when_a_fitting_build_starts(edit):
@@ -210,6 +212,7 @@ async def test_a_step_with_its_old_name_keeps_its_result_for_another_function_an
         assert effects == ["charge"]
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize(
     ("how", "expected"), [("keep", ["charge"]), ("force", ["charge"] * 2), ("undo", ["charge", "refund payment"])]
 )
@@ -223,6 +226,7 @@ async def test_an_operator_decides_for_a_misfit(how, expected):
         assert (effects, await run.status()) == (expected, "cancelled" if how == "undo" else "succeeded")
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize(
     ("old", "new"),
     [
@@ -437,6 +441,7 @@ RACES = (
 )
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize(
     ("old", "new", "count"),
     [
@@ -530,6 +535,7 @@ async def slow_refund(payment: str) -> None:
     await refund(payment)
 
 
+@pytest.mark.long
 @virtual
 async def test_a_second_cancellation_skips_no_undo_that_a_draining_node_runs():
     async with Cluster(1) as cluster:

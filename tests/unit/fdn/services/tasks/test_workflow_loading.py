@@ -54,6 +54,7 @@ async def test_code_that_spins_until_a_step_ends_gets_its_outcome(monkeypatch):
         assert await (await cluster[0].submit(order)).result(10) == 7
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize(("settings", "expected"), [({}, 1), ({"cache_bytes_max": 0}, 21), ({"cache_idle_s": 0.1}, 21)])
 @virtual
 async def test_a_polling_workflow_is_replayed_only_without_the_cache(settings, expected):
@@ -144,6 +145,7 @@ async def by_as_completed(step: Any) -> bool:
     return await next(asyncio.as_completed([step], timeout=1))
 
 
+@pytest.mark.long(keep_one_in=6)
 @pytest.mark.parametrize("limited", [by_wait, by_wait_for, by_shield, by_timeout, by_sleep, by_as_completed])
 @virtual
 async def test_a_time_limit_around_a_step_ends_alike_in_each_replay(limited):

@@ -168,6 +168,7 @@ async def test_an_error_arrives_as_its_own_class_on_request_in_each_replay():
     assert seen == [(Stolen, "43: stolen"), (fdn.RemoteError, False), (fdn.RemoteError, False)] * 2
 
 
+@pytest.mark.long(keep_one_in=4)
 @pytest.mark.parametrize("end", ["mended", "cancelled", "lost race", "given up"])
 @virtual
 async def test_a_step_that_keeps_failing_is_a_problem_until_that_is_over(end):

@@ -45,6 +45,7 @@ async def rests(run: "fdn.TaskRun[Any]") -> fdn.TaskInfo:
     return info
 
 
+@pytest.mark.long
 @virtual
 async def test_a_workflow_outlives_its_node_and_repeats_no_step():
     app, shop = fdn.App(), Shop()

@@ -209,6 +209,7 @@ async def test_a_clock_set_forward_is_noticed_within_a_minute():
     await timers.close()
 
 
+@pytest.mark.long
 @virtual
 async def test_a_clock_set_back_does_not_repeat_the_last_run(caplog: pytest.LogCaptureFixture):
     caplog.set_level(logging.WARNING)

@@ -10,6 +10,7 @@ from fdn.testing import Cluster, virtual
 from tests.unit.fdn.services.traces.shop import ON, ask
 
 
+@pytest.mark.long(keep_one_in=8)
 @pytest.mark.parametrize("nodes", [1, 3])
 @pytest.mark.parametrize(
     ("inner", "outer"), [({"timeout": 0.05}, {}), ({}, {"timeout": 0.05}), ({"target": "nobody"}, {}), ({}, {})]

@@ -85,6 +85,7 @@ main()
 """
 
 
+@pytest.mark.long
 def test_the_programs_spans_form_one_tree_and_its_sampler_decides_once():
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=100, check=False)
     assert (done.returncode, done.stderr) == (0, "")

@@ -8,6 +8,7 @@ from tests.unit.fdn.harness import World, until
 from tests.unit.fdn.services.traces.shop import ON, ask, back, started
 
 
+@pytest.mark.long(keep_one_in=8)
 @pytest.mark.parametrize("ask_all_max", [16, 0])
 @pytest.mark.parametrize(("amount", "cause"), [(-1, "error"), (0.5, "slow"), (9, "deadline"), (0.001, "requested")])
 @virtual

@@ -5,6 +5,7 @@ from fdn.testing import Cluster, virtual
 from tests.unit.fdn.services.traces.shop import ask, started
 
 
+@pytest.mark.long(keep_one_in=4)
 @pytest.mark.parametrize("receivers_max", [1, 0])
 @pytest.mark.parametrize(("verb", "target", "payload"), [("publish", "ordered", 0), ("cast", "pay", [0, ""])])
 @virtual

@@ -1,10 +1,13 @@
 import asyncio
 
+import pytest
+
 import fdn
 from fdn.testing import virtual
 from tests.unit.fdn.services.streams.consumers.orders import collect, ordering, refuse
 
 
+@pytest.mark.long
 @virtual
 async def test_keys_stay_in_order_and_nothing_runs_twice_when_the_leader_dies():
     seen, busy = [], set()

@@ -57,6 +57,7 @@ async def test_an_update_keeps_the_position_and_the_waiting_events_of_the_new_pa
         assert (await problems(first), await problems(second)) == ([("subscription_stopped", True)], [])
 
 
+@pytest.mark.long(keep_one_in=6)
 @pytest.mark.parametrize("pause_s", [0, 30])
 @pytest.mark.parametrize("face", ["app", "node", "client"])
 @virtual
