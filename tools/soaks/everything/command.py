@@ -9,7 +9,7 @@ A run with fewer than three laps after the warm-up has no slopes, and fails too.
 
 With `--operations`, the traffic is up to 20 times as fast, and waits while 256 requests are unanswered. Two censuses
 replace the slopes and the availability. From the half to the end, no kind of object may grow by 2 % and 1,000
-instances, and no node's memory by 3 %. Nodes that restart in between are only reported.
+instances, and no node's memory by 3 %.
 """
 
 import contextlib

@@ -237,16 +237,17 @@ def _take_census(seed: NodeProcess, nodes: Sequence[NodeProcess], traffic: Clien
 
 
 def _compared(half: _Census, end: _Census) -> dict[str, Any]:
-    """Compare each node with itself. Under `restarted`, two different processes have the same name."""
-    found: dict[str, Any] = {"operations": (half.operations, end.operations), "nodes": {}, "restarted": {}}
-    for name, memory in end.memory_mb.items():
-        found["nodes" if half.pids[name] == end.pids[name] else "restarted"][name] = {
+    nodes = {
+        name: {
+            "restarted": half.pids[name] != end.pids[name],
             "memory_mb": (round(half.memory_mb[name], 1), round(memory, 1)),
             "memory_growth": round(memory / half.memory_mb[name] - 1, 4),
             "malloc_mb": (half.malloc_mb[name], end.malloc_mb[name]),
             "grown": census.grown(half.objects[name], end.objects[name]),
         }
-    return found
+        for name, memory in end.memory_mb.items()
+    }
+    return {"operations": (half.operations, end.operations), "nodes": nodes}
 
 
 def _lacks_copies(client: fdn.sync.Client) -> bool:
