@@ -26,7 +26,6 @@ def test_there_are_a_dozen():
     assert len(PATCHES) >= 12
 
 
-@pytest.mark.long
 def test_a_planted_bug_is_seen(capfd: pytest.CaptureFixture[str]):
     patch = ROOT / "tests" / "mutants" / "raft" / "acknowledge-before-disk.patch"
     assert play(["raft-elections", "--seed", "0", "--no-shrink", "--patch", str(patch)]) == 1
