@@ -294,7 +294,7 @@ class MetricsPart(Part):
 
 
 def _pack(metric: MetricValues) -> MetricValues | bytes:
-    """Encode a histogram. Its buckets fill for hours, and each takes ten times as much in a dictionary."""
+    """Encode a histogram. Its buckets fill for hours, and a dictionary needs objects for each."""
     return msgspec.msgpack.encode(metric) if metric.kind == "histogram" else metric
 
 
