@@ -161,10 +161,10 @@ VERBS: Final = {
     "bench": Verb(
         "casts and calls beside bare pyzmq; `bench events`: events beside nats-py; --help", _RUN, bench.bench
     ),
-    "sim": Verb("a scenario in virtual time with many seeds; a failure comes with its replay; --help", _RUN, sim),
+    "sim": Verb("a scenario in virtual time with many seeds; a failure comes with its replay; --help", _DEV, sim),
     "soak": Verb(
         f"real nodes under faults; one of {', '.join(SOAKS)}, tests; --help",
-        _RUN,
+        _DEV,
         soak,
     ),
     "eval": Verb("recorded series through the detectors, forecasts or early warnings; --help", _RUN, evaluate),

@@ -1,9 +1,11 @@
 """The door for chores: its verbs, and what it does about `.venv`."""
 
 import ast
+import configparser
 import dataclasses
 import io
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -319,3 +321,13 @@ def test_bench_table_puts_raw_beside():
         ["lost", "0"],
         [],
     ]
+
+
+@pytest.mark.parametrize(("verb", "folder"), [("sim", "sim"), ("soak", "soaks"), ("fuzz", "fuzzing")])
+def test_verb_installs_what_it_imports(verb, folder):
+    setup = configparser.ConfigParser()
+    setup.read(ROOT / "setup.cfg")
+    for_developers = set(re.findall(r"^[\w-]+", setup["options.extras_require"]["dev"], re.MULTILINE))
+    source = "\n".join(it.read_text() for it in (ROOT / "tools" / folder).rglob("*.py"))
+    imported = set(re.findall(r"^(?:import|from) (\w+)", source, re.MULTILINE))
+    assert "dev" in door.VERBS[verb].extras or not imported & for_developers
