@@ -52,7 +52,9 @@ class FailedHandshakes:
         """
         self._tick += 1
         unexplained = []
-        admissions = [it for it in tuple(self._admissions) if it.tick >= self._tick - 2 * _HELD_TICKS] if self else []
+        while self._admissions and self._admissions[0].tick < self._tick - 2 * _HELD_TICKS:
+            self._admissions.popleft()
+        admissions = tuple(self._admissions)
         while self._failures and (is_last or self._failures[0][0] + _HELD_TICKS <= self._tick):
             tick, endpoint, reason = self._failures.popleft()
             earliest = tick if reason == OTHER_KEY else tick - 1  # an overtaken dial ends after the admission

@@ -11,16 +11,22 @@ import msgspec
 
 from fdn.errors import BadRequest
 
-__all__ = ("MAGNITUDE_MAX", "SCALE", "STEPS", "Distribution", "bound", "index_of")
+__all__ = ("MAGNITUDE_MAX", "SCALE", "STEPS", "Distribution", "bound", "index_of", "shared_index")
 
 SCALE: Final = 6
 STEPS: Final = 64  # buckets in one doubling
 MAGNITUDE_MAX: Final = 1e290  # neither a bucket's bound nor a sum overflows
+_INDEXES: Final[dict[int, int]] = {}
+
+
+def shared_index(index: int) -> int:
+    """Return the process's one object for an index. An own object would nearly double the memory of a bucket."""
+    return _INDEXES.setdefault(index, index)
 
 
 def index_of(magnitude: float) -> int:
     """Return the bucket of a positive number."""
-    return math.ceil(math.log2(magnitude) * STEPS)
+    return shared_index(math.ceil(math.log2(magnitude) * STEPS))
 
 
 def bound(index: float) -> float:

@@ -13,7 +13,7 @@ import threading
 import time
 from typing import Any, Final
 
-from fdn.metrics.distribution import MAGNITUDE_MAX, STEPS, Distribution, bound, index_of
+from fdn.metrics.distribution import MAGNITUDE_MAX, STEPS, Distribution, bound, index_of, shared_index
 from fdn.transports.offload import EXECUTOR
 
 __all__ = ("HistogramMetric",)
@@ -143,7 +143,7 @@ class _Folder:
         used = counts.nonzero()[0]
         buckets = into.positive
         for index, count in zip((used + first).tolist(), counts[used].tolist(), strict=True):
-            buckets[index] = buckets.get(index, 0) + count
+            buckets[shared_index(index)] = buckets.get(index, 0) + count
         into.merge(Distribution(len(samples), float(array.sum()), len(samples) - len(indexes)))
         return True
 

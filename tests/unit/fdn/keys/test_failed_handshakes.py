@@ -26,3 +26,11 @@ def test_only_failures_that_no_node_explains_are_reported(events, reported):
         else:
             held.failed("tcp://here:1", OTHER_KEY if event == "wrong-key" else "it hung up")
     assert len(found) == reported
+
+
+def test_old_admissions_are_forgotten():
+    held = FailedHandshakes()
+    for _ in range(100):
+        held.admitted()
+        held.tick(node_keys=3)
+    assert len(held._admissions) == 8

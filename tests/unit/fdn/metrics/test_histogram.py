@@ -43,3 +43,14 @@ def test_a_block_that_raises_is_timed():
     with pytest.raises(TypeError), metric.time():
         metric.observe("1")
     assert metric.read().count == 1
+
+
+@pytest.mark.parametrize("numpy", [None, np])
+@pytest.mark.parametrize("samples", [1, 500])
+def test_histograms_share_their_indexes(numpy, samples, monkeypatch):
+    monkeypatch.setattr(histogram._FOLDER, "_numpy", numpy)
+    metrics = HistogramMetric("one"), HistogramMetric("other")
+    for metric in metrics * samples:
+        metric.observe(0.001)
+    (one,), (other,) = (it.read().positive for it in metrics)
+    assert one is other
