@@ -36,6 +36,7 @@ _SLOW_S: Final = 45.0
 _CALM_S: Final = 10.0
 _MEND_S: Final = 180.0
 _REST_S: Final = 130.0  # longer than the stream's `dedup_window`
+_SETTLE_S: Final = 75.0  # a young node returns its free memory twice
 _HANDOVERS_MAX: Final = 6
 _WINDOW: Final = 256  # requests; it makes the rate follow the machine
 _YEAR_S: Final = 365 * 86_400
@@ -83,7 +84,7 @@ class _ClusterFaults:
             yield "slow_disk", self._slow_disk
         yield "slow_worker", self._slow
         yield "backup", self._back_up
-        yield "rolling_restart", self._roll
+        yield "rolling_restart", self.roll
 
     def mend(self) -> None:
         """Wait until all nodes see each other, and all copies have caught up."""
@@ -97,6 +98,27 @@ class _ClusterFaults:
         if done.returncode:
             raise AssertionError(f"fdn {' '.join(words)} has failed: {done.stderr}")
         return done.stdout
+
+    def roll(self) -> None:
+        """Restart all nodes in turn, except the first of each kind."""
+        for node in (*self.stores[1:], *self.workers[1:]):
+            node.restart()
+            self.mend()
+        for _ in range(_HANDOVERS_MAX):  # a leader keeps the events' ids, so each census needs the same one
+            with self.stores[0].client() as client:
+                leaders = {stream.leader for stream in client.streams.list()}
+            for node in (it for it in self.stores[1:] if it.name in leaders):
+                node.restart()
+                self.mend()
+
+    def move_client(self) -> None:
+        """Leave the client only the first worker for a moment, so that each census finds it there."""
+        for node in self.workers[1:]:
+            node.stop()
+        time.sleep(_CALM_S)
+        for node in self.workers[1:]:
+            node.start()
+        self.mend()
 
     def _kill(self, node: NodeProcess) -> None:
         node.kill()
@@ -159,17 +181,6 @@ class _ClusterFaults:
         finally:
             Path("soak.backup").unlink(missing_ok=True)
 
-    def _roll(self) -> None:
-        for node in (*self.stores[1:], *self.workers[1:]):
-            node.restart()
-            self.mend()
-        for _ in range(_HANDOVERS_MAX):  # a leader keeps the events' ids, so each census needs the same one
-            with self.stores[0].client() as client:
-                leaders = {stream.leader for stream in client.streams.list()}
-            for node in (it for it in self.stores[1:] if it.name in leaders):
-                node.restart()
-                self.mend()
-
 
 def run_real(minutes: float, operations: int, scale: float, seed: int, *, has_keys: bool = True) -> dict[str, Any]:
     """Cause faults for whole laps, until both `minutes` and `operations` are reached.
@@ -211,7 +222,7 @@ def run_real(minutes: float, operations: int, scale: float, seed: int, *, has_ke
                 print(f"soak: {record.laps[-1]}", file=sys.stderr)
                 if census_at and traffic.tried.total() >= census_at[0]:
                     del census_at[0]
-                    censuses.append(_take_census(faults.stores[0], cluster.nodes, traffic))
+                    censuses.append(_take_census(faults, cluster.nodes, traffic))
                     Path("censuses.json").write_text(json.dumps([it._asdict() for it in censuses]))
         time.sleep(_CALM_S)  # for the handlers of the last events
     found = {
@@ -223,13 +234,20 @@ def run_real(minutes: float, operations: int, scale: float, seed: int, *, has_ke
     return summarize(traffic, record, record.laps[-1]["hour"] / 2) | found
 
 
-def _take_census(seed: NodeProcess, nodes: Sequence[NodeProcess], traffic: ClientTraffic) -> _Census:
-    """Count at the usual rate. The highest rate varies, and so does the content of each window of time."""
+def _take_census(faults: _ClusterFaults, nodes: Sequence[NodeProcess], traffic: ClientTraffic) -> _Census:
+    """Count at the usual rate. The highest rate varies, and so does the content of each window of time.
+
+    The lap's restarts are repeated at that rate. Otherwise a young process shows only the burst that met its start.
+    """
     scale, traffic.scale = traffic.scale, 1.0
-    time.sleep(_REST_S)
+    rested_at = time.monotonic() + _REST_S
+    time.sleep(2 * TIMEOUT_S)  # for the operations under way
+    faults.roll()
+    faults.move_client()
+    time.sleep(max(_SETTLE_S, rested_at - time.monotonic()))
     pids = {node.name: node.pid for node in nodes}
     memory = {name: memory_mb(psutil.Process(pid)) for name, pid in pids.items()}
-    with seed.client(_MEND_S) as client:
+    with faults.stores[0].client(_MEND_S) as client:
         malloc = {name: client.call(f"malloc@{name}") for name in pids}
         objects = {name: client.call(f"census@{name}") for name in pids}
     traffic.scale = scale
