@@ -36,7 +36,6 @@ _SLOW_S: Final = 45.0
 _CALM_S: Final = 10.0
 _MEND_S: Final = 180.0
 _REST_S: Final = 130.0  # longer than the stream's `dedup_window`
-_SETTLE_S: Final = 75.0  # a young node returns its free memory twice
 _HANDOVERS_MAX: Final = 6
 _WINDOW: Final = 256  # requests; it makes the rate follow the machine
 _YEAR_S: Final = 365 * 86_400
@@ -110,15 +109,6 @@ class _ClusterFaults:
             for node in (it for it in self.stores[1:] if it.name in leaders):
                 node.restart()
                 self.mend()
-
-    def move_client(self) -> None:
-        """Leave the client only the first worker for a moment, so that each census finds it there."""
-        for node in self.workers[1:]:
-            node.stop()
-        time.sleep(_CALM_S)
-        for node in self.workers[1:]:
-            node.start()
-        self.mend()
 
     def _kill(self, node: NodeProcess) -> None:
         node.kill()
@@ -240,11 +230,9 @@ def _take_census(faults: _ClusterFaults, nodes: Sequence[NodeProcess], traffic: 
     The lap's restarts are repeated at that rate. Otherwise a young process shows only the burst that met its start.
     """
     scale, traffic.scale = traffic.scale, 1.0
-    rested_at = time.monotonic() + _REST_S
     time.sleep(2 * TIMEOUT_S)  # for the operations under way
     faults.roll()
-    faults.move_client()
-    time.sleep(max(_SETTLE_S, rested_at - time.monotonic()))
+    time.sleep(_REST_S)
     pids = {node.name: node.pid for node in nodes}
     memory = {name: memory_mb(psutil.Process(pid)) for name, pid in pids.items()}
     with faults.stores[0].client(_MEND_S) as client:
@@ -304,9 +292,10 @@ def _small_disk(folder: Path) -> Iterator[Path | None]:
 @contextlib.contextmanager
 def _sending(cluster: ProcessCluster, scale: float, window: float) -> Iterator[ClientTraffic]:
     """Run the client on a thread, because the main thread starts and ends the processes."""
-    seeds = [node.endpoint for node in cluster.nodes if node.name in _WORKERS]  # the first carries it in the warm-up
+    seeds = [node.endpoint for node in cluster.nodes if node.name in _WORKERS]
     key_file = OPERATOR_KEY if isinstance(cluster, KeyedCluster) else ""
-    client = fdn.Client(*seeds, cluster=cluster.name, timeout=TIMEOUT_S, key_file=key_file)
+    roams = window == math.inf  # otherwise it dials the seeds in order, so each census finds it at the first worker
+    client = fdn.Client(*seeds, cluster=cluster.name, timeout=TIMEOUT_S, key_file=key_file, reconnect=roams)
     loop, stop, traffic = asyncio.new_event_loop(), asyncio.Event(), ClientTraffic(client, scale, window)
 
     async def send() -> None:
