@@ -262,7 +262,8 @@ def _facts() -> Iterator[str]:
     yield ""
     yield (
         "`async for fact in node.facts()` yields one value per change of state, as this node sees it, from the call\n"
-        "on. They come from `fdn.runtime.diagnostics.facts`. Each also has `at`: loop time in seconds."
+        "on. They come from `fdn.runtime.diagnostics.facts`. Each also has `at`: loop time in seconds.\n"
+        "When a fact about a member arrives, `node.members()` already shows that change or a later one."
     )
     for name in facts.__all__:
         cls = getattr(facts, name)

@@ -290,7 +290,7 @@ class ControlPlane:
         """Stop everything and release the sockets. Idempotent."""
         self._closed = True
         self._own.close()
-        self._views.release_facts()
+        self._views.close()
         self._reports.flush()
         self._pump.close()
         self._joiner.close()

@@ -76,7 +76,7 @@ def measure() -> dict[str, Any]:
 
 @virtual
 async def _simulate(count: int, row: dict[str, float]) -> None:
-    """Cut a cluster in virtual time. On a busy machine, real nodes of fdn extend their timeouts."""
+    """Cut a cluster in virtual time, and also note when the other half becomes unreachable."""
     half, loop = count // 2, asyncio.get_running_loop()
     async with Cluster(count, preset="lan") as cluster:
         await cluster.advance(_IDLE_S)

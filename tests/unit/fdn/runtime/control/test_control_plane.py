@@ -215,6 +215,7 @@ async def test_two_living_nodes_of_one_name_are_reported():
     plane = Plane(MemoryNetwork()).start()
     other = msgspec.structs.replace(identity("me", at="elsewhere"), node="other-id")
     plane.control.on_met(other, True)
+    await spin()
     (clash,) = plane.of(facts.NameClash)
     assert (clash.name, set(clash.nodes)) == ("me", {"me-id", "other-id"})
 

@@ -1,6 +1,7 @@
 import asyncio
 
 import msgspec
+import pytest
 
 from fdn.runtime.loops.pump import CorePump
 from fdn.runtime.membership.view_pacer import ViewPacer
@@ -62,4 +63,24 @@ async def test_the_long_pause_of_a_starved_machine_ends_with_its_load():
     assert published == ["view"]
     is_starved = False
     pacer.request()
-    assert published == ["view", "fact", "view"]
+    assert published == ["view", "view", "fact"]
+
+
+@pytest.mark.parametrize("members", [3, 100])
+@virtual
+async def test_a_fact_follows_the_view_that_shows_it(members):
+    published = []
+    pump = CorePump(asyncio.get_running_loop(), lambda: pacer.publish_if_due(members))
+    pacer = ViewPacer(pump, lambda: published.append("view"), published.append, lambda: False)
+
+    def change():
+        pacer.is_stale = True
+        pacer.tell("fact")
+
+    for _ in range(3):
+        pump.run(change)
+    await asyncio.sleep(1)
+    assert published == ["view", "fact", "view", "fact", "fact"]
+    pacer.close()
+    change()
+    assert published[5:] == ["fact"]
