@@ -263,7 +263,8 @@ def _facts() -> Iterator[str]:
     yield (
         "`async for fact in node.facts()` yields one value per change of state, as this node sees it, from the call\n"
         "on. They come from `fdn.runtime.diagnostics.facts`. Each also has `at`: loop time in seconds.\n"
-        "When a fact about a member arrives, `node.members()` already shows that change or a later one."
+        "When a fact about a member arrives, `node.members()` already shows that change or a later one.\n"
+        "A fact can come earlier while the node stops, or when 8,192 facts wait for one view."
     )
     for name in facts.__all__:
         cls = getattr(facts, name)
