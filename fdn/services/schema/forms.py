@@ -62,9 +62,16 @@ def keys_of(key: Schema, resolve: Callable[[Schema], Schema]) -> Schema:
     """Return the keywords for a map's keys. A key that is no text in JSON stands as its JSON text."""
     if key in ({}, {"type": "string"}):
         return {}
-    older = {"x-keys": "integer"} if key.get("type") == "integer" and "enum" not in key else {}
-    names = {"pattern": "^-?[0-9]+$"} if older else _as_text(key, resolve)  # an integer may have leading zeros
-    return {"propertyNames": names, "x-key": key, **older}
+    if key.get("type") != "integer":
+        return {"propertyNames": _as_text(key, resolve), "x-key": key}
+    if "enum" not in key:
+        return {"propertyNames": {"pattern": "^-?[0-9]+$"}, "x-key": key, "x-keys": "integer"}
+    return {"propertyNames": {"pattern": f"^({'|'.join(map(_padded, key['enum']))})$"}, "x-key": key}
+
+
+def _padded(number: int) -> str:
+    """Return the pattern of an integer that may have leading zeros."""
+    return f"{'-' if number < 0 else ''}0*{abs(number)}" if number else "-?0+"
 
 
 def _as_text(key: Schema, resolve: Callable[[Schema], Schema]) -> Schema:

@@ -1,11 +1,18 @@
 import enum
+import re
 
 import pytest
 
-from fdn.services.schema.forms import enum_of
+from fdn.services.schema.forms import choice, enum_of, keys_of
 
 
 @pytest.mark.parametrize("boundary", enum.FlagBoundary)
 def test_a_flag_lists_its_values_only_if_it_refuses_others(boundary):
     schema = enum_of(enum.Flag("Right", {"READ": 1, "WRITE": 4}, boundary=boundary))
     assert schema.get("enum") == ([0, 1, 4, 5] if boundary is enum.STRICT else None)
+
+
+def test_a_listed_integer_key_may_have_leading_zeros():
+    pattern = keys_of(choice([-3, 0, 10]), dict)["propertyNames"]["pattern"]
+    texts = [f"{sign}{zeros}{number}" for sign in ("", "-") for zeros in ("", "00") for number in range(120)]
+    assert [it for it in texts if re.search(pattern, it)] == [it for it in texts if int(it) in (-3, 0, 10)]
