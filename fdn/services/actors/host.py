@@ -297,6 +297,8 @@ class ActorHost:
             await asyncio.wait(tasks)
 
     async def _act(self, key: str, request: DirectActor) -> _Answer:
+        if request.act == "start" and (former := self.active.get(key)) and former.record and not former.open_calls:
+            await former.confirm()  # which ends a copy from an earlier holding
         activation, holder = self._activation(key), self.peers.node
         if (redirect := await activation.started()) is not None:
             return redirect

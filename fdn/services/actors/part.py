@@ -393,10 +393,9 @@ class ActorsPart(Part):
         nodes, missing = await self._ask_hosts(HeldActors(actor, 1))
         held = [it for node in nodes.values() for it in node.actors if it.key == request.key]
         if held and stored is not None:  # a former holder keeps its copy until its next call
-            holder = _holder_of(stored.record)
-            held = [it for it in held if it.node == holder] or [
-                msgspec.structs.replace(_info(actor, stored.record), node=holder)
-            ]
+            holder, saved = _holder_of(stored.record), _info(actor, stored.record)
+            found = next((it for it in held if it.node == holder), saved)
+            held = [msgspec.structs.replace(found, node=holder, alarms=saved.alarms)]
         info = next(iter(held), None)
         if info is None and stored is not None and (stored.state or stored.record.alarms):
             info = _info(actor, stored.record)
