@@ -7,6 +7,7 @@ missed a stream, every subject is captured and waits. A lone node keeps its even
 import asyncio
 import contextlib
 import logging
+import math
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
@@ -31,6 +32,7 @@ PART: Final = "streaming"
 _ALONE_S: Final = 5.0  # for which a restarted member waits for its former cluster
 _HOLD_SHARE: Final = 0.8  # of `calls.timeout_s`, so that waiting for a redial fails no event
 _STRAGGLERS_S: Final = 0.1  # for which further records are awaited, if the first ones show no streams
+_RETURN_S: Final = 1.0  # within which the present record of a returning member arrives
 RunEvent = tuple[str, Any, str | bytes | None, str]  # subject, body, key and id
 
 
@@ -75,7 +77,8 @@ class StreamGate:
                 self._declared.add(pattern, name)
         self._unplaced: UnplacedEvents | None = None  # from the start until the node knows its cluster's streams
         self._has_met = True
-        self._lacks_leader = False
+        self._leaderless_until = -math.inf
+        self._founders: set[str] = set()  # a dead member has no record that would name it as one
         self._members_min = 1  # of a whole cluster, as far as the settings tell
         self._redialled_at = 0.0  # the time by which every running member has dialled this node again
         self.sink: EventSink | None = None
@@ -109,9 +112,14 @@ class StreamGate:
         return not self._has_met and self._members_min > 1
 
     @property
+    def lacks_leader(self) -> bool:
+        """Whether the cluster may have consensus, while no living member leads it."""
+        return self._loop.time() < self._leaderless_until
+
+    @property
     def is_uninformed(self) -> bool:
         """Whether the node may have missed a stream or a release, because it reaches too few members."""
-        return self._lacks_leader or self.is_cut_off
+        return self.lacks_leader or self.is_cut_off
 
     def hold(self) -> None:
         """Hold all events until `joined`."""
@@ -148,7 +156,12 @@ class StreamGate:
 
     def on_view(self, view: View) -> None:
         """Load the streams part as soon as any member gossips it."""
-        self._lacks_leader = view.is_founded and not view.has_leader
+        if view.has_leader:
+            self._leaderless_until = -math.inf
+        elif view.is_founded or self._has_lost_founders(view):
+            self._leaderless_until = math.inf
+        else:  # a founder returns with its old record, and the new one follows
+            self._leaderless_until = min(self._leaderless_until, self._loop.time() + _RETURN_S)
         if not self._has_streams and any(PART in parts for parts in view.parts.values()):
             self._has_streams = True
             self._load()
@@ -274,7 +287,7 @@ class StreamGate:
         if not isinstance(payload, dict) or not payload.get("detailed"):
             return subjects
         is_complete = self._has_met and self._has_streams
-        return {"subjects": subjects, "complete": is_complete, "cut_off": self.is_cut_off, "unsure": self._lacks_leader}
+        return {"subjects": subjects, "complete": is_complete, "cut_off": self.is_cut_off, "unsure": self.lacks_leader}
 
     def _no_stream(self, subject: str, demand: str) -> Error:
         for name in self._declared.matching(subject):
@@ -302,6 +315,16 @@ class StreamGate:
         if any(it.role == "leader" if is_me else it.cluster_id for is_me, it in living):
             return True
         return len(living) >= max(2, self._members_min) and self._loop.time() >= self._redialled_at
+
+    def _has_lost_founders(self, view: View) -> bool:
+        """Return whether the members that may found consensus are silent. They may have founded it since."""
+        self._founders = {
+            node
+            for node, it in view.members.items()
+            if ((it.standing.founds or it.standing.expect) if it.standing else node in self._founders)
+        }
+        founders = [it for node in self._founders if (it := view.members[node]).status != "left"]
+        return bool(founders) and not any(it.status == "alive" and it.standing for it in founders)
 
     def _stay_alone(self) -> None:
         self._alone, self._lacks_records = None, False

@@ -266,6 +266,32 @@ async def test_a_node_that_restarts_alone_without_the_rows_does_not_say_that_the
         assert await waiting
 
 
+@virtual
+async def test_workers_that_lose_the_founder_before_the_first_use_do_not_say_that_nothing_is_stored():
+    async with Cluster(1) as cluster:
+        workers = [await cluster.start(name, stateless=True) for name in ("x", "y")]
+        await cluster.settle()
+        cluster.partition(cluster[0])
+        await cluster.advance(5)
+        await cluster[0].streams.create("orders", "orders.>")
+        await cluster[0].tasks.submit("bill", after="1d")
+        looks = workers[0].streams.info("orders"), workers[0].streams.list(), workers[0].tasks.list()
+        for found in await asyncio.gather(*looks, return_exceptions=True):
+            assert isinstance(found, fdn.Unreachable)
+
+
+@virtual
+async def test_a_founder_that_replaces_a_dead_one_knows_that_nothing_is_stored():
+    async with Cluster(1, data_dir="") as cluster:
+        worker = await cluster.start("x", stateless=True)
+        await cluster.settle()
+        cluster.kill("n1")
+        await cluster.advance(5)
+        await cluster.start("n1", join=())
+        await cluster.advance(5)
+        assert await worker.streams.list() == await worker.tasks.list() == []
+
+
 @pytest.mark.long(keep_one_in=4)
 @pytest.mark.parametrize(("count", "settings"), [(1, {}), (1, {"data_dir": ""}), (3, {}), (3, {"expect": 3})])
 @virtual
