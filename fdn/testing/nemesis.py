@@ -75,13 +75,14 @@ class PlannedFault:
 
 @dataclasses.dataclass(kw_only=True)
 class Injected:
-    """A fault that has happened, with the loop's times."""
+    """A fault that has happened, with the loop's times. Its last messages arrive up to `lingers_s` after its end."""
 
     number: int
     kind: str
     names: tuple[str, ...]
     began_at: float
     ended_at: float | None = None
+    lingers_s: float = 0.0
 
     def __str__(self) -> str:
         duration = "" if self.ended_at is None else f" for {self.ended_at - self.began_at:.2f} s"
@@ -131,6 +132,7 @@ class Blow:
     rng: random.Random
     undo: contextlib.AsyncExitStack
     cut_short: asyncio.Event = dataclasses.field(default_factory=asyncio.Event)
+    lingers_s: float = 0.0
 
     async def wait(self, seconds: float | None = None) -> None:
         with contextlib.suppress(TimeoutError):
@@ -386,6 +388,7 @@ class Nemesis:
         delay_s = blow.rng.choice((0.05, 0.3, 1.0))
         others = blow.rng.sample(self._hosts(), blow.rng.randint(1, len(self._hosts())))
         one = self._choose(blow, self._hosts())
+        blow.lingers_s = 1.5 * delay_s
         await self._break_links(blow, functools.partial(self.cluster.slow, delay=delay_s), [one], others)
 
     async def reset(self, blow: Blow) -> None:
@@ -458,6 +461,7 @@ class Nemesis:
         if not names:
             raise Skipped
         fault = Injected(number=blow.plan.number, kind=blow.plan.kind, names=names, began_at=self._loop.time())
+        fault.lingers_s = blow.lingers_s
         self.injected.append(fault)
         blow.undo.callback(lambda: setattr(fault, "ended_at", self._loop.time()))
 

@@ -173,7 +173,7 @@ def is_calm(world: World, since: float, until: float) -> bool:
 def may_be_cut_off(world: World, since: float, until: float) -> bool:
     """Return whether a living node may have seemed dead in the span, so that its runs went on beside their repeats."""
     return any(
-        it.kind in _SEVERING and (it.ended_at or math.inf) - it.began_at > _UNNOTICED_S
+        it.kind in _SEVERING and (it.ended_at or math.inf) + it.lingers_s - it.began_at > _UNNOTICED_S
         for it in faults_in(world, since, until)
     )
 
@@ -181,7 +181,8 @@ def may_be_cut_off(world: World, since: float, until: float) -> bool:
 def may_be_disowned(world: World, run: Run) -> bool:
     """Return whether a run's node may have seemed dead before the run's end."""
     return any(
-        it.kind in _SEVERING and min(it.ended_at or math.inf, run.ended_at) - it.began_at > _UNNOTICED_S
+        it.kind in _SEVERING
+        and min((it.ended_at or math.inf) + it.lingers_s, run.ended_at) - it.began_at > _UNNOTICED_S
         for it in faults_in(world, run.began_at, run.ended_at)
     )
 
