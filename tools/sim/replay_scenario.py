@@ -9,7 +9,6 @@ import bisect
 import contextlib
 import dataclasses
 import logging
-import math
 import random
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, Literal
@@ -126,7 +125,7 @@ class _Run:
         """Follow a script, or draw one."""
         table = _Table()
         self._leader = table.leader = TaskLeader(
-            table, _SETTINGS, lambda: self._now, lambda node: 0, stopped_at=lambda node: math.inf
+            table, _SETTINGS, lambda: self._now, lambda node: 0, has_stopped=lambda *process: True
         )
         self._leader.on_members(frozenset({"main", "child"}))
         children, self._runner = self._start(TaskRunner, "child"), self._start(WorkflowRunner, "main")

@@ -54,7 +54,7 @@ class TaskLeader:
         generation_of: Returns the current boot of a member, or 0 if that is unknown.
         allows: Returns whether a member may do an act to a subject. None in a cluster without keys.
         is_upgraded: Returns whether the upgrade to version 0.3.0 is confirmed.
-        stopped_at: Returns when a member last said goodbye or was ordered to restart, or minus infinity.
+        has_stopped: Takes a node id, a generation and a time. Returns whether that process has since stopped in order.
         node: The id of this node.
         rests: Shared by the leaders of this node.
 
@@ -71,14 +71,14 @@ class TaskLeader:
         generation_of: Callable[[str], int],
         allows: Callable[[str, str, str], bool] | None = None,
         is_upgraded: Callable[[], bool] = lambda: True,
-        stopped_at: Callable[[str], float] = lambda node: -math.inf,
+        has_stopped: Callable[[str, int, float], bool] = lambda node, generation, since: False,
         node: str = "",
         rests: ChoreRests | None = None,
     ) -> None:
         self._node = node
         self._rests = rests or ChoreRests()
         self._is_upgraded = is_upgraded
-        self._stopped_at = stopped_at
+        self._has_stopped = has_stopped
         self._table, self._settings, self._wall = table, settings, wall
         self._generation_of, self._allows = generation_of, allows
         self._loop, self._context = asyncio.get_running_loop(), contextvars.Context()
@@ -139,8 +139,8 @@ class TaskLeader:
         for name, queue in self.queues.items():
             self._touched[name] = None
             gone = [it for it in queue.ledger.held.values() if not self._is_alive(it.holder, it.generation)]
-            granted_at = {it.holder: it.started_at for it in sorted(gone, key=lambda it: it.started_at)}
-            left = {node for node, at in granted_at.items() if self._stopped_at(node) >= at}
+            latest = {it.holder: it for it in sorted(gone, key=lambda it: it.started_at)}
+            left = {node for node, it in latest.items() if self._has_stopped(node, it.generation, it.started_at)}
             queue.on_members(self._is_alive, left.__contains__, self._wall())
         self._boots = self._known_boots()
         self._awaits_members = not all(self._is_alive(*it) for it in self._boots)

@@ -159,7 +159,7 @@ class TasksPart(Part):
             self._generation_of,
             allows,
             self._is_upgraded,
-            self._stopped_at,
+            self._has_stopped,
             kernel.identity.node,
             self._rests,
         )
@@ -452,14 +452,14 @@ class TasksPart(Part):
         if not self._takes_new_options():
             raise unconfirmed(feature)
 
-    def _stopped_at(self, node: str) -> float:
-        """Return when a member last stopped in order. A new leader may only begin after that member's return."""
+    def _has_stopped(self, node: str, generation: int, since: float) -> bool:
+        """Return whether a member's process has stopped in order. A new leader may begin several processes later."""
         if (member := self.kernel.view().members.get(node)) is None:
-            return -math.inf
-        if member.status == "left":
-            return math.inf
+            return False
+        has_left, later = member.status == "left", member.incarnation[0] - generation
         texts = [f"{member.name} {it}" for it in ("left", "restarts", ORDERED_TO_RESTART)]
-        return max((it.at for it in self.kernel.journal.recent(["member"], 0.0) if it.text in texts), default=-math.inf)
+        stops = sum(it.text in texts for it in self.kernel.journal.recent(["member"], since))
+        return stops >= later + has_left if later > 0 else has_left or stops > 0
 
     def _generation_of(self, node: str) -> int:
         member = self.kernel.view().members.get(node)

@@ -64,6 +64,32 @@ async def test_an_ordered_restart_is_no_crash_of_the_work(entry: str, crashes: i
             assert (await run.info()).crashes == crashes + count - 2
 
 
+@virtual
+async def test_a_later_orderly_stop_does_not_excuse_a_crash():
+    app, begun = fdn.App(), list[str]()
+
+    @app.task
+    async def month_end(node: fdn.Node) -> None:
+        begun.append(node.name)
+        await asyncio.sleep(3600)
+
+    async with Cluster(1) as cluster:
+        run = await cluster[0].submit(month_end)
+        await cluster.start("worker", app, stateless=True)
+        await until(lambda: begun)
+        part = cluster[0]._parts.get("tasks")
+        worker, began_at = cluster["worker"].id, part.kernel.wall()
+        await cluster.advance(1)
+        cluster.kill("worker")
+        await cluster.start("worker")
+        await until(lambda: len(begun) == 2, timeout_s=20)
+        again_at = part.kernel.wall()
+        await cluster.stop("worker")
+        assert not part._has_stopped(worker, 1, began_at)
+        assert part._has_stopped(worker, 2, again_at)
+        assert (await run.info()).crashes == 1
+
+
 @pytest.mark.long
 @virtual
 async def test_a_task_that_kills_its_nodes_late_still_fails():
