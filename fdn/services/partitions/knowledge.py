@@ -11,5 +11,7 @@ def would_know(view: View, settings: Settings) -> bool:
     living = view.standings()
     if view.is_founded or settings.expect or any(it.expect for it in living):
         return False
+    if any(it.reachable and it.standing is None for it in view.members.values()):  # its record is under way
+        return False
     has_seeds = bool(settings.join or settings.discovery.looks)
     return not has_seeds or len(living) > 1 or any(it.founds for it in living)

@@ -323,7 +323,7 @@ class PartitionsPart(LogsPart[LedPartition]):
         self._steward.changed.set()
 
     def _is_new_cluster(self, view: View) -> bool:
-        return would_know(view, self.kernel.settings) and not self.kernel.events.gate.lacks_leader
+        return would_know(view, self.kernel.settings) and not self.kernel.events.gate.is_uninformed
 
     def _adjusted(self, health: CopyHealth, view: View) -> CopyHealth:
         return adjusted_health(health, self.rows(), self.dead())

@@ -281,6 +281,19 @@ async def test_workers_that_lose_the_founder_before_the_first_use_do_not_say_tha
 
 
 @virtual
+async def test_workers_that_meet_only_each_other_do_not_say_that_nothing_is_stored():
+    async with Cluster(1) as cluster:
+        await cluster[0].tasks.submit("bill", after="1d")
+        cluster.kill("n1")
+        join = "memory://n1", "memory://x", "memory://y"
+        workers = await asyncio.gather(*(cluster.start(name, stateless=True, data_dir="", join=join) for name in "xy"))
+        await cluster.advance(3)
+        assert len(workers[0].members()) == 2
+        with pytest.raises(fdn.Unreachable):
+            await workers[0].tasks.list()
+
+
+@virtual
 async def test_a_founder_that_replaces_a_dead_one_knows_that_nothing_is_stored():
     async with Cluster(1, data_dir="") as cluster:
         worker = await cluster.start("x", stateless=True)
