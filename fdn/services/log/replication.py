@@ -238,8 +238,10 @@ class StreamCopy:
             if message.weighs_trust or not self.trust:
                 self._reply(message.sender, SealedLog(*self._header(), self._place(self.last), self._boot, self.trust))
         elif not self.row.leader and message.sender in self.row.copies:
-            self._seals[message.sender] = message
-            if best := self._longest_sealed():
+            is_repeated, self._seals[message.sender] = message.sender in self._seals, message
+            # A fit copy gets one round to answer, because a sealed one may have gone back in time unknowingly.
+            has_heard_all = all(it in self._seals for it in self.row.copies if it in self._health.fit)
+            if (has_heard_all or is_repeated) and (best := self._longest_sealed()):
                 self._name_leader(best)
 
     def on_synced(self) -> None:

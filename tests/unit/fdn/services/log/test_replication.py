@@ -2,6 +2,8 @@
 
 from unittest.mock import Mock
 
+import pytest
+
 from fdn.services.log.messages import Replicate, Replicated, SealedLog, SealLog
 from fdn.services.log.placement import CopyHealth
 from fdn.services.log.records import EventBatch, StreamRow
@@ -25,6 +27,16 @@ def test_the_newest_epoch_beats_a_longer_log_of_an_older_epoch():
     copy.on_message(SealedLog("s", "u", 3, "b", (1, 9), 8), 0.0)
     copy.on_message(SealedLog("s", "u", 3, "c", (2, 4), 9), 0.0)
     host.propose.assert_called_once_with(ROW.changed(leader="c", boot=9, sealed=4))
+
+
+@pytest.mark.parametrize(("third", "leader", "sealed"), [("c", "c", 9), ("b", "a", 4)])
+def test_a_seal_waits_one_round_for_a_fit_copy(third, leader, sealed):
+    copy = StreamCopy(host := Mock(), "a", 7, ROW, {0: 0, 2: 4}, 0)
+    copy.tend(CopyHealth(up=frozenset("abc"), fit=frozenset("abc")), 0.0)
+    for sender in ("a", "b", third):
+        host.propose.assert_not_called()
+        copy.on_message(SealedLog("s", "u", 3, sender, (2, 9 if sender == "c" else 4), 7), 0.0)
+    host.propose.assert_called_once_with(ROW.changed(leader=leader, boot=7, sealed=sealed))
 
 
 def test_batches_of_an_earlier_epoch_commit_only_with_one_of_this_epoch():
