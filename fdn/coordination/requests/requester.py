@@ -40,6 +40,7 @@ _log = logging.getLogger("fdn.coordination.asker")
 _LOOK_S: Final = 0.05  # between two looks at what is unanswered
 _ASK_AGAIN_S: Final = 1.0  # without an answer from one that seems to lead: the question, or the answer, was lost
 _LINE_AGAIN_S: Final = 12.0  # a question about a line waits at the leader for 10 s at most
+_AFTER_LOSS_S: Final = 2.0  # after which a waiting question is asked once more
 _OVERDUE_S: Final = 0.2
 _STARVED_FACTOR: Final = 8
 _HINTS_MAX: Final = 3  # that one question follows without a pause
@@ -100,6 +101,10 @@ class _Asked:
         self.sent_at = 0.0
         self.times = 0
         self.is_direct = False  # whether its only attempt came from the user's loop
+
+    def lose(self) -> None:
+        """Note that the question has no way. Its next holder may still take this node for dead, and drop it."""
+        self.sent_to, self.patience_s = "", min(self.patience_s, _AFTER_LOSS_S)
 
     def rests_until(self) -> float:
         """Return the time before which a request that waits at its holder needs no look; 0 for any other request."""
@@ -339,7 +344,7 @@ class Requester:
         """Repeat the questions that were sent to a node. A lost watch would otherwise wait for its deadline."""
         for asked in self._asked.values():
             if asked.sent_to == node:
-                asked.sent_to = ""
+                asked.lose()
                 self._look_later()
 
     async def close(self) -> None:
@@ -387,11 +392,13 @@ class Requester:
             return
         now = self._loop.time()
         for one in asked:  # before: a question to this node may be answered at once
+            if one.sent_to:
+                one.patience_s = _PATIENCE_S.get(one.question.about, _ASK_AGAIN_S)
             one.sent_to, one.sent_at, one.is_direct = node, now, False
             one.times += 1
         if not self._routes.ask(node, [one.question for one in asked]):
             for one in asked:
-                one.sent_to = ""
+                one.lose()
                 one.times -= 1
             self._look_later()
 

@@ -214,4 +214,6 @@ async def test_a_waiting_watch_needs_no_timer_and_is_repeated_soon_after_a_lost_
     assert played.requester._timer.when() > loop.time() + 50
     played.requester.on_lost(node)
     await until(lambda: played.asked, timeout_s=0.1)
-    await until(lambda: played.outcomes, timeout_s=59.1)
+    await until(lambda: len(played.asked) == 2, "a repetition for a holder that has dropped it", timeout_s=2.2)
+    await until(lambda: played.outcomes, timeout_s=57.1)
+    assert len(played.asked) == 2
