@@ -107,7 +107,7 @@ def test_the_demonstration_keeps_its_promises(up: Up):
     # The digests once more, by hashing alone.
     root = Path(made["root"])
     files = {file["path"]: file for file in made["files"]}
-    assert len(files) == len(made["files"]) == made["files_count"] > 1000
+    assert len(files) == len(made["files"]) == made["files_count"] > 500  # Debian ships the library without its tests
     assert {path: file["digest"] for path, file in files.items()} == {
         path: blake3((root / path).read_bytes()).hexdigest() for path in files
     }
