@@ -130,7 +130,9 @@ class _Walk:
         members = [*self._members(value, schema)]
         if not members:
             return value
-        chosen = members[0] if len(members) == 1 else max(members, key=lambda it: self._score(value, it))
+        chosen = members[0]
+        if len(members) > 1:
+            chosen = max(members, key=lambda it: (self._score(value, it), _has_tags(value, it)))
         if type(value) is dict:
             return self._map(value, chosen, path)
         if type(value) is list and "x-array" not in chosen:
@@ -164,7 +166,7 @@ class _Walk:
         """Return the number of declared fields that a value has, at all depths, or minus infinity for a misfit."""
         if (key := (id(value), id(schema))) not in self._scores:  # nested unions would take exponential time
             inner: list[tuple[Any, Any]] = []
-            score = 0.0 if value in schema.get("enum", [schema.get("const", value)]) else -math.inf
+            score = 0.0 if _is_listed(value, schema) else -math.inf
             if type(value) is dict:
                 inner = [(it, _field(schema, name)) for name, it in value.items()]
                 fits = value.keys() >= {*schema.get("required", ())} and all(it is not False for _, it in inner)
@@ -243,6 +245,15 @@ def _admits(schema: Schema, value: Any) -> bool:
     is_decimal = schema.get("format") == "decimal"  # for which an earlier release lists only text
     listed = ("string", "number") if is_decimal else schema.get("type")
     return listed is None or any(it in listed for it in _TYPE_NAMES.get(type(value), ("string",)))
+
+
+def _is_listed(value: Any, schema: Any) -> bool:
+    return not isinstance(schema, dict) or value in schema.get("enum", [schema.get("const", value)])
+
+
+def _has_tags(value: Any, schema: Schema) -> bool:
+    """Return whether an object names this member of a union, so that the receiver will judge it as that."""
+    return type(value) is not dict or all(_is_listed(it, _field(schema, name)) for name, it in value.items())
 
 
 def _is_sendable(value: Any) -> bool:
