@@ -112,14 +112,14 @@ class StreamGate:
         return not self._has_met and self._members_min > 1
 
     @property
-    def _lacks_leader(self) -> bool:
+    def lacks_leader(self) -> bool:
         """Whether the cluster may have consensus, while no living member leads it."""
         return self._loop.time() < self._leaderless_until
 
     @property
     def is_uninformed(self) -> bool:
         """Whether the node may have missed a stream or a release, because it reaches too few members."""
-        return self._lacks_leader or self.is_cut_off
+        return self.lacks_leader or self.is_cut_off
 
     def hold(self) -> None:
         """Hold all events until `joined`."""
@@ -287,7 +287,7 @@ class StreamGate:
         if not isinstance(payload, dict) or not payload.get("detailed"):
             return subjects
         is_complete = self._has_met and self._has_streams
-        return {"subjects": subjects, "complete": is_complete, "cut_off": self.is_cut_off, "unsure": self._lacks_leader}
+        return {"subjects": subjects, "complete": is_complete, "cut_off": self.is_cut_off, "unsure": self.lacks_leader}
 
     def _no_stream(self, subject: str, demand: str) -> Error:
         for name in self._declared.matching(subject):

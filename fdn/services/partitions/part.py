@@ -323,7 +323,9 @@ class PartitionsPart(LogsPart[LedPartition]):
         self._steward.changed.set()
 
     def _is_new_cluster(self, view: View) -> bool:
-        return would_know(view, self.kernel.settings) and not self.kernel.events.gate.is_uninformed
+        gate = self.kernel.events.gate
+        may_have_missed = gate.lacks_leader if any(it.founds for it in view.standings()) else gate.is_uninformed
+        return would_know(view, self.kernel.settings) and not may_have_missed
 
     def _adjusted(self, health: CopyHealth, view: View) -> CopyHealth:
         return adjusted_health(health, self.rows(), self.dead())

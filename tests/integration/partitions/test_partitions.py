@@ -294,6 +294,14 @@ async def test_workers_that_meet_only_each_other_do_not_say_that_nothing_is_stor
 
 
 @virtual
+async def test_a_living_founder_shows_that_no_task_is_stored_although_a_listed_node_is_absent():
+    async with Cluster(1) as cluster:
+        worker = await cluster.start("x", stateless=True, join=("memory://n1", "memory://x", "memory://absent"))
+        await cluster.advance(5)
+        assert await worker.tasks.list() == []
+
+
+@virtual
 async def test_a_founder_that_replaces_a_dead_one_knows_that_nothing_is_stored():
     async with Cluster(1, data_dir="") as cluster:
         worker = await cluster.start("x", stateless=True)
