@@ -79,7 +79,7 @@ class Leadership:
         self._lease_wanted_until = -math.inf  # no promises are asked for beyond
         self._heartbeat_at = state.now
         # A final configuration: once it is committed, removed members are dropped.
-        self._let_go_at: LogIndex | None = None
+        self._let_go_at = None if state.configuration.is_voter(state.me) else state.log.configuration_index
         self._first_index = LogIndex(state.log.last_index + 1)
         if state.settings.logs_first_voters and not state.log.configuration_index and state.configuration.voters[1:]:
             self._append(EntryKind.CONFIGURATION, configuration.encode(state.configuration))

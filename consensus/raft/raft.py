@@ -20,6 +20,7 @@ Where we go beyond the dissertation or depart from it, and why:
 - Writes are asynchronous, at the leader and at followers (section 10.2 has the leader's half); see `durability`.
 - A witness votes and holds no data (`replication`).
 - Configurations take effect when appended, as in the dissertation, and every change of voters is joint.
+- A voter whose removal is not committed campaigns (section 4.2.2), but only after it has refused an older log.
 - A node whose disk lost its newest entries (`Durable.floor`) takes part without a vote until it has them back.
 - A node whose disk failed stops for good: what it holds in memory can no longer be made durable.
 
@@ -446,11 +447,9 @@ class Raft:
 
     def _on_pre_vote(self, sender: NodeId, message: PreVote) -> None:
         state = self._state
-        granted = (
-            self._could_vote(sender, message.term)
-            and not state.is_impaired
-            and state.log.is_up_to_date(message.last_index, message.last_term)
-        )
+        is_up_to_date = state.log.is_up_to_date(message.last_index, message.last_term)
+        state.blocks_election |= not is_up_to_date
+        granted = is_up_to_date and self._could_vote(sender, message.term) and not state.is_impaired
         if granted and self._is_loyal(sender):
             granted = False
             if sender in state.configuration.members:
@@ -593,6 +592,7 @@ class Raft:
         changed = leader != state.leader
         state.leader = leader
         if changed:
+            state.blocks_election = False
             for request in self._forwarded.take_all():
                 state.refuse(request, Refusal.NO_ANSWER, "the leader changed; read again")
         if self._handed_over is not None and (leader is not None or state.role is not RaftRole.FOLLOWER):

@@ -42,6 +42,7 @@ class State:
 
     Attributes:
         now: Of the input at hand.
+        blocks_election: Whether a candidate with an older log has asked us since we last knew a leader.
         commit_index: What a majority holds, as far as we know.
         applied_index: What was handed over with `Apply`.
         requests: Proposals of this node that wait, by the index of their entry.
@@ -59,6 +60,7 @@ class State:
         self.voted_for = durable.voted_for
         self.role = RaftRole.FOLLOWER
         self.leader: NodeId | None = None
+        self.blocks_election = False
         self.applied_index = LogIndex(max(durable.snapshot.index, durable.applied_index))
         assert self.applied_index <= self.log.last_index, "the state machine is ahead of the log it was made from"
         self.commit_index = self.applied_index
@@ -134,7 +136,13 @@ class State:
         """
         hangs = self.now >= self.disk_hangs_at
         is_able = not (hangs or self.is_impaired or self._waits_for_snapshot)
-        return is_able and self.configuration.may_lead(self.me)
+        return is_able and (self.configuration.may_lead(self.me) or (self.blocks_election and self._is_leaving))
+
+    @property
+    def _is_leaving(self) -> bool:
+        """Whether the newest configuration takes our vote away, and may not be committed. Section 4.2.2."""
+        index = self.log.configuration_index
+        return index > self.commit_index and self.log.configuration_at(LogIndex(index - 1)).may_lead(self.me)
 
     # -- what changes
 

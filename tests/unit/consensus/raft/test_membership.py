@@ -268,6 +268,26 @@ def test_a_removed_leader_commits_without_itself_hands_over_and_steps_down():  #
     assert cluster.leader() in ("b", "c")
 
 
+@pytest.mark.parametrize(("before", "after", "learners"), [("ab", "b", ""), ("ab", "b", "a"), ("abcd", "bcd", "")])
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_leader_that_alone_holds_its_removal_is_elected_again_and_hands_over(before, after, learners, restarts):
+    cluster = led(before, "")
+    cluster.change("a", after, learners)
+    cluster.elapse(2.0, drop=lambda it: len(configurations(cluster)) == 2)
+    assert (cluster.leader(), cluster["b"].status().configuration.is_joint) == (None, True)
+    if restarts:
+        cluster.crash("a")
+        cluster.restart("a")
+    if "d" in before:
+        cluster.crash("d")
+
+    cluster.elapse(3.0)
+
+    assert cluster.leader() in ("b", "c")
+    assert cluster["b"].status().configuration == cluster["a"].status().configuration
+    assert cluster["a"].next_deadline() is None or learners
+
+
 def test_who_was_removed_learns_so_and_campaigns_no_more():
     cluster = led()
     cluster.change("a", "ab")
