@@ -114,6 +114,7 @@ class TypeDrawer:
     def _flag(self, depth: int, in_model: bool) -> DrawnType:
         name = self._class_name()
         self.source += f"class {name}(enum.Flag):\n    A = 1\n    B = 4\n"
+        self.source += f"{name}(0)\n"  # a Flag caches its first empty value, and a pydantic union may offer it `False`
         samples = [Sample(f"{name}({it})", it) for it in (0, 1, 4, 5)]
         return DrawnType(name, "number", lambda: self.rng.choice(samples))
 

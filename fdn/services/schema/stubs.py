@@ -127,8 +127,10 @@ class _StubWriter:
             return not default and any(
                 self._type(it).startswith(type(default).__name__) for it in self._members(schema)
             )
-        is_text = any(self._type(it).startswith(("str", "typing.")) for it in self._members(schema))
-        return default is not ... and (is_text or not isinstance(default, str))
+        if not isinstance(default, str):
+            return default is not ...
+        kinds = [self._type(it) for it in self._members(schema)]
+        return any(it.startswith(("str", _ANY)) or (it.startswith("typing.") and repr(default) in it) for it in kinds)
 
     def _members(self, schema: Any, within: tuple[str, ...] = ()) -> list[Any]:
         """Return the members of a union, also those of the unions that it refers to."""

@@ -4,6 +4,7 @@ import re
 import pytest
 
 from fdn.services.schema.forms import choice, enum_of, keys_of
+from fdn.services.schema.stubs import to_python
 
 
 @pytest.mark.parametrize("boundary", enum.FlagBoundary)
@@ -16,3 +17,13 @@ def test_a_listed_integer_key_may_have_leading_zeros():
     pattern = keys_of(choice([-3, 0, 10]), dict)["propertyNames"]["pattern"]
     texts = [f"{sign}{zeros}{number}" for sign in ("", "-") for zeros in ("", "00") for number in range(120)]
     assert [it for it in texts if re.search(pattern, it)] == [it for it in texts if int(it) in (-3, 0, 10)]
+
+
+@pytest.mark.parametrize(
+    ("listed", "written"), [([1, 20], "default=msgspec.UNSET"), (["0100-01-02", "never"], "default='0100-01-02'")]
+)
+def test_a_stub_keeps_a_text_as_default_only_if_its_type_has_that_text(listed, written):
+    other = {"type": "string", "format": "date"} if listed[0] == 1 else {"type": "null"}
+    field = {"anyOf": [{"enum": listed}, other], "default": "0100-01-02"}
+    document = {key: {} for key in ("tasks", "streams", "services", "actors")}
+    assert written in to_python(document | {"$defs": {"Order": {"properties": {"due": field}}}})
