@@ -235,7 +235,11 @@ class ShapeNemesis(Nemesis):
             await self.revive(name)
 
     async def wrong_clock(self, blow: Blow) -> None:
-        """Spare a changing shape. A retirement may leave one voter, whose clock is then the only one."""
+        """Spare a changing shape. A founder, or the voter that a retirement leaves, may have the only clock."""
+        stores = set(self._stores())
+        met = [stores & {it.name for it in node.members()} for node in self.cluster._running() if node.name in stores]
+        if len(stores) >= 3 > max(map(len, met), default=0):
+            raise Skipped
         if self._is_recent("retire", 0) or (self._is_recent("grow", _PROMOTION_S) and len(self._stores()) <= 3):
             raise Skipped
         await super().wrong_clock(blow)
