@@ -7,8 +7,9 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from fdn.errors import BadRequest, Conflict, Error, NotLeader
+from fdn.errors import BadRequest, Conflict, Corrupt, Error, NotLeader
 from fdn.runtime.parts.backup_hooks import BackupRun, PartBackup
+from fdn.services.log.disk import damage_for_caller
 from fdn.services.log.holder import CopyHolder
 from fdn.services.log.logs import LogsPart
 from fdn.services.log.records import StreamRow
@@ -71,6 +72,8 @@ class LogBackupServer:
                 return self._release(led, asked.cut)
             try:
                 return await self._answer(holder, led, asked)
+            except Corrupt as error:
+                raise damage_for_caller(error, led.copy.row) from None
             finally:
                 if led.ended:  # the store may have dropped the log, which then reads as empty
                     raise NotLeader(f"this node has stopped leading {name}") from None

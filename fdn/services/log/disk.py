@@ -21,7 +21,7 @@ from typing import Any, Final, NoReturn, TypeVar, TypeVarTuple
 from fdn.consensus.storage.database import is_damage
 from fdn.errors import Corrupt, Error, Unreachable
 from fdn.services.log.incidents import read_incidents
-from fdn.services.log.records import Incident
+from fdn.services.log.records import Incident, StreamRow
 from fdn.services.log.replication import LogWrite
 from fdn.services.log.settings import StreamingSettings
 from fdn.services.log.store import StoreWrite, StreamStore
@@ -29,7 +29,7 @@ from fdn.services.log.sync_pace import SyncPace
 from fdn.transports.offload import DiskExecutor
 from fdn.values.units import format_size
 
-__all__ = ("StoreFault", "StreamDisk")
+__all__ = ("StoreFault", "StreamDisk", "damage_for_caller")
 
 _log = logging.getLogger("fdn.services.streams.disk")
 _RETRY_S: Final = 0.5
@@ -37,6 +37,13 @@ _WATCH_S: Final = 1.0
 _ROW_BYTES: Final = 256  # an estimate of what a batch takes beside its events
 _T = TypeVar("_T")
 _Ts = TypeVarTuple("_Ts")
+
+
+def damage_for_caller(error: Corrupt, row: StreamRow) -> Error:
+    """Return the error of a request that met damage on a log's leader. Only the loss of the sole copy is final."""
+    if len(row.copies) == 1:
+        return error
+    return Unreachable(error.message, hint="try again; another copy leads as soon as a majority runs")
 
 
 class StoreFault(enum.IntEnum):

@@ -4,18 +4,19 @@ import asyncio
 import contextlib
 import functools
 from collections.abc import Callable, Coroutine, Iterator
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import msgspec
 
 from fdn._dataclass import dataclass
 from fdn.consensus.storage.database import IN_MEMORY
-from fdn.errors import BadRequest, Error, NotFound, NotLeader, Overloaded, Unreachable, to_wire
+from fdn.errors import BadRequest, Corrupt, Error, NotFound, NotLeader, Overloaded, Unreachable, to_wire
 from fdn.parts import PartOf
 from fdn.problems import Problem
 from fdn.runtime.control.responding import answers
 from fdn.runtime.membership.view import View
 from fdn.runtime.parts.hand_over import StopSafety
+from fdn.services.log.disk import damage_for_caller
 from fdn.services.log.holder import CopyHolder
 from fdn.services.log.leader_requests import LeaderRequests
 from fdn.services.log.logs import LogsPart
@@ -298,7 +299,13 @@ class PartitionsPart(LogsPart[LedPartition]):
         return lead
 
     def _lead(self, copy: StreamCopy, loaded: Any, holder: CopyHolder[LedPartition]) -> LedPartition:
-        stored = self._store.reader(copy.row.uid, holder.disk.fail)
+        def fail(error: Exception) -> NoReturn:
+            try:
+                holder.disk.fail(error)
+            except Corrupt as damage:
+                raise damage_for_caller(damage, copy.row) from error
+
+        stored = self._store.reader(copy.row.uid, fail)
         return LedPartition(copy, loaded, stored, self.settings.pending_bytes_max, self.kernel.wall, holder.touch)
 
     def _on_leading(self, led: LedPartition) -> None:

@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 
 from fdn.errors import Corrupt, Error, NotLeader, Overloaded, Unreachable, may_have_run
-from fdn.services.log.disk import StreamDisk
+from fdn.services.log.disk import StreamDisk, damage_for_caller
 from fdn.services.log.messages import Submission
 from fdn.services.log.orders import OrderAnswers
 from fdn.services.log.records import EventBatch, EventPage, events_of, overlap
@@ -250,7 +250,7 @@ class LedStream:
             ends_at = self._loop.time() + _FAILOVER_S
             while not self.ended and (left_s := ends_at - self._loop.time()) > 0:
                 await self._wait(left_s)
-            raise Unreachable(error.message, hint="try again; another copy leads as soon as a majority runs") from error
+            raise damage_for_caller(error, self.copy.row) from error
 
     async def _wait(self, seconds: float) -> None:
         self._readers.add(grown := self._loop.create_future())

@@ -163,6 +163,21 @@ async def test_a_damaged_row_is_never_returned_and_becomes_a_problem():
 
 
 @virtual
+async def test_a_damaged_row_of_one_copy_in_three_is_a_passing_error():
+    async with Cluster(3, expect=3) as cluster:
+        await ask(cluster[0], 0, "put", {"a": b"right"})
+        await cluster.advance(3)
+        node = await leader(cluster, cluster[0], 0)
+        store = (part := await part_of(node))._store
+        store._db.execute(f"UPDATE rows_{store._logs[part.rows()[0].uid].slot} SET value = CAST('wrong' AS BLOB)")
+
+        with pytest.raises(fdn.Unreachable, match="fails its checksum"):
+            await ask(node, 0, "scan")
+        await cluster.advance(3)
+        assert await ask(node, 0, "scan") == {"a": b"right"}
+
+
+@virtual
 async def test_recover_continues_with_the_last_copy_and_empties_only_on_request():
     async with Cluster(consensus=ConsensusSettings(voters_target=1)) as cluster:
         await cluster.start(parts={"streaming": {"stores": False}})
