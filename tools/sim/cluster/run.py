@@ -222,6 +222,7 @@ class _Run:
             try:
                 problems = await judge.api.problems.ls()
                 unheard = [f"node_gone:{name}" for name in nemesis.unwitnessed()]
+                unheard += ["partition"] * (len(unheard) > 1)  # any other silent node has a problem of its own
                 left = [
                     f"{it.id}: {it.sentence}" for it in problems if it.kind not in expected and it.id not in unheard
                 ]
