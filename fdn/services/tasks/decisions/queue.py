@@ -244,6 +244,8 @@ class TaskQueue:
                 now = self.ledger.moment(now)
                 self._release(record, "waiting", now, now + report.pause_s)
                 self._drop_stale_retry(record.unique, now)
+                if 0 < record.expires_at <= now and record.state not in ENDED:  # its follower competes for the slot
+                    self._expire_task(record.id, now)
             else:
                 self._end(record, "failed", report, now)
         return is_valid
@@ -494,16 +496,19 @@ class TaskQueue:
         for _, subject in self.ledger.timers.due(now, most):
             kind, key = subject[0], subject[1:]
             if kind == EXPIRY_TIMER:
-                error = Cancelled(f"task {self.ledger.name} {key} has expired", hint="retry() runs it", expired=True)
-                self.cancel(key, now, error=error)
-                self.ledger.tally("expired")
-                self.expiry_lead = min(self.expiry_lead + 1, _EXPIRY_LEAD_MAX)
-                self.expired_at = now
+                self._expire_task(key, now)
             elif kind == KEY_TIMER:
                 self._keys.end_rest(key)
             else:
                 self.timetable.run(key, now)
             self._checkpoint()
+
+    def _expire_task(self, task_id: str, now: float) -> None:
+        error = Cancelled(f"task {self.ledger.name} {task_id} has expired", hint="retry() runs it", expired=True)
+        self.cancel(task_id, now, error=error)
+        self.ledger.tally("expired")
+        self.expiry_lead = min(self.expiry_lead + 1, _EXPIRY_LEAD_MAX)
+        self.expired_at = now
 
     # -- how
 
