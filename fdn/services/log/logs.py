@@ -229,6 +229,12 @@ class LogsPart(Part, Generic[Led]):
     # -- for the host and for other parts
 
     async def hand_over(self) -> Sequence[PendingMove]:
+        moves = await pending_moves(self)
+        if moves or self._holder is None or not self.kernel.view().has_leader:
+            return moves
+        # A declaration may list this copy although no member gossips it, because its author got no answer.
+        if not await self._has_read_catalog():
+            return [PendingMove(f"the copies of new {self.NOUN}s", "consensus does not answer")]
         return await pending_moves(self)
 
     def is_safe_to_stop(self) -> StopSafety:

@@ -2,12 +2,14 @@
 
 import asyncio
 import fnmatch
+import json
 import logging
 from pathlib import Path
 
 import pytest
 
 import fdn
+from fdn.coordination.key_value.desired import DesiredRows
 from fdn.parts import PARTS, resolve
 from fdn.runtime.parts.part import Part
 from fdn.testing import Cluster, until, virtual
@@ -88,6 +90,28 @@ async def test_copies_follow_the_members_from_one_node_to_three_and_back(order):
             await cluster[last].publish("orders.new", number)
         assert (await cluster[last].streams.info("orders")).holders == await voters_of(cluster[last]) == [last]
         assert await events_of(cluster[last]) == [0, 1, 2]
+
+
+@pytest.mark.parametrize("copies", [1, 3])
+@virtual
+async def test_a_first_stream_that_only_consensus_knows_moves_too(copies, monkeypatch):
+    replace, declared = DesiredRows.replace, []
+
+    async def lose_the_answer(rows, former, values, *args):
+        await replace(rows, former, values, *args)
+        declared.extend(json.loads(values["fdn.streams/orders"])["copies"])
+        raise fdn.Unreachable("the answer is lost", maybe_carried_out=True)
+
+    async with Cluster(5, expect=5) as cluster:
+        with monkeypatch.context() as patch:
+            patch.setattr(DesiredRows, "replace", lose_the_answer)
+            with pytest.raises(fdn.Unreachable):
+                await cluster[0].streams.create("orders", "orders.>", copies=copies)
+        for copy in declared[:2]:
+            await discard(cluster, copy.partition("-")[0])
+        await cluster.nodes[0].streams.create("orders", "orders.>", copies=copies)
+        await cluster.nodes[0].publish("orders.new", 1)
+        assert await events_of(cluster.nodes[0]) == [1]
 
 
 @virtual
