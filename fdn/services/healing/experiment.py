@@ -59,7 +59,7 @@ class RemedyExperiment:
     """One experiment. `switch` applies the remedy for some suspects on some nodes, or on all nodes if it names none.
 
     Attributes:
-        suspects: The suspects that are left, the newest first.
+        suspects: The suspects that are left: first the one that was tried alone, then the others from the newest on.
     """
 
     def __init__(
@@ -123,7 +123,7 @@ class RemedyExperiment:
         """
         self.suspects = list(rounds)[:1]
         if len(rounds) == 1 or not (worth := await self._recovers()):
-            self.suspects = sorted(rounds, reverse=True)
+            self.suspects += sorted(list(rounds)[1:], reverse=True)
             if not (worth := await self._recovers(may_lag=True)):
                 raise Unproven(self._failure())
         if self._lag_s:  # either the program takes changes late, or an outage has just ended

@@ -170,7 +170,10 @@ def _silence(step: HealingStep, situation: Situation) -> str:
 
 
 def _pause(step: HealingStep, situation: Situation, settings: HealingSettings) -> str:
-    if not (earlier := situation.taken(settings.window_s, step.remedy, step.target)):
+    earlier = situation.taken(settings.window_s, step.remedy, step.target)
+    if step.remedy == "rollback" and earlier and earlier[0].outcome == "stopped" and earlier[0].basis != step.basis:
+        earlier = earlier[1:]  # an operator's release has cut the first experiment short
+    if not earlier:
         return ""
     repeats = min(len(earlier) - 1, 20)
     is_unproven = step.remedy in ("rollback", "eject") and earlier[-1].outcome != "helped"

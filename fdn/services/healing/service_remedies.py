@@ -5,7 +5,7 @@ import asyncio
 import functools
 import itertools
 import math
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from msgspec.structs import replace
@@ -31,6 +31,7 @@ __all__ = ("ComparingRemedy", "DriftRemedy", "EjectRemedy", "RollbackRemedy")
 
 _CONFIRM_S: Final = 5.0
 _DOUBLINGS_MAX: Final = 4
+_HIDDEN_REPEATS_MAX: Final = 2
 _SPREAD_S: Final = 0.5  # until the callers know of an ejection
 _ROUNDS: Final = 2  # in which the bad calls must return and end again
 _DATING_S: Final = 3.0  # by which the start of a problem is uncertain
@@ -99,7 +100,8 @@ class EjectRemedy(ComparingRemedy):
 
     async def precondition(self, situation: Situation) -> list[HealingStep]:
         steps = []
-        for problem in sorted(situation.of_kind("instance_worse"), key=lambda it: len(it.causes)):  # callees first
+        listed = sorted(situation.of_kind("instance_worse"), key=lambda it: len(it.causes))  # callees first
+        for problem in (*listed, *self._hidden(situation)):
             earlier = situation.taken(self.settings.window_s, self.KIND, problem.subject)
             ready, total = self._instances(problem.service)
             if problem.node not in ready or not _goes_on(problem, situation):
@@ -157,6 +159,22 @@ class EjectRemedy(ComparingRemedy):
     def on_disabled(self) -> None:
         for service in list(self._returns):
             self._back(service)
+
+    def _hidden(self, situation: Situation) -> Iterator[Problem]:
+        """Yield the problem of an undone ejection again while its service suffers. An outage hides a bad instance."""
+        suffering = {it.service: it for it in situation.of_kind(*_REGRESSIONS) if _goes_on(it, situation)}
+        for action in situation.taken(self.settings.blame_s):
+            tries = situation.taken(self.settings.window_s, self.KIND, action.target)
+            is_open = tries[-1:] == [action] and action.outcome == "undone" and len(tries) <= _HIDDEN_REPEATS_MAX
+            if is_open and (whole := suffering.get(action.service)) and action.problems[0] not in situation.problems:
+                yield replace(
+                    whole,
+                    kind="instance_worse",
+                    subject=action.target,
+                    sentence=f"{action.target} was worse than its siblings, and {whole.sentence}",
+                    node=action.node,
+                    numbers=action.numbers,
+                )
 
     def _back(self, service: str) -> None:
         if (timer := self._returns.pop(service, None)) is not None:
@@ -293,7 +311,7 @@ class RollbackRemedy(ComparingRemedy, _ConfigRemedy):
 
         # Good calls under a release count for it, and so do errors that began before it.
         tries = [it for it in situation.taken(self.settings.blame_s) if it.service == action.service]
-        began_at = min(_onset(it) for it in (action, *tries) if it.remedy == self.KIND and it.outcome != "helped")
+        began_at = next(_onset(it) for it in (*tries, action) if it.remedy == self.KIND and it.outcome != "helped")
         gaps_s = sorted((abs(began_at - it.by.at), it.number) for it in suspects)
         gaps_s.sort(key=lambda it: not values_without(releases, [it[1]], marked))  # a later release has replaced it
         rounds = {number: _ROUNDS + (gap_s > _DATING_S) for gap_s, number in gaps_s}

@@ -76,3 +76,15 @@ async def test_only_the_guilty_releases_stay_back(nodes, guilty):
         return 0.02 if running.isdisjoint(guilty) else 0.9
 
     assert {await convicted(seed, nodes, fails, (3, 2, 1)) for seed in range(5)} == {guilty}
+
+
+@virtual
+async def test_a_suspect_that_did_not_help_alone_is_the_first_to_return():
+    ran = {}
+
+    def fails(at_s, node, running, switches):
+        ran[switches] = set(running)
+        return float(3 in running)
+
+    assert await convicted(0, 1, fails, (1, 3, 2)) == (3,)
+    assert [ran[it] for it in (1, 2, 3)] == [{2, 3}, set(), {1}]

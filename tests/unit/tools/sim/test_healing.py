@@ -30,6 +30,9 @@ def test_a_slow_instance_is_healed_and_its_seed_replays(slow_instance):
         pytest.param(30061, id="an outage fails the slow calls quickly"),
         pytest.param(30137, id="a broken instance waits behind another experiment"),
         pytest.param(30155, id="a harmless release comes just before the slowness shows"),
+        pytest.param(870129, id="an outage spoils an ejection, and then hides the broken instance"),
+        pytest.param(870175, id="a release that nothing reads stops the experiment"),
+        pytest.param(870230, id="the window of the slowness has grown since the first experiment"),
     ],
 )
 def test_a_fault_is_healed_in_time_although(seed):
