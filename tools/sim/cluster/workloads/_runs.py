@@ -36,6 +36,7 @@ _PATIENCE_S: Final = 60.0  # of a healed cluster
 _AIM_S: Final = 0.1
 _FOUNDING_S: Final = 5.0
 _SEVERING: Final = ("partition", "cut", "one_way_cut", "loss", "slow_link", "pause")
+_REDIAL_S: Final = 0.1  # after a reset, until the links are up again
 _UNNOTICED_S: Final = 0.75  # no node is suspected for a shorter silence
 
 
@@ -172,19 +173,27 @@ def is_calm(world: World, since: float, until: float) -> bool:
 
 def may_be_cut_off(world: World, since: float, until: float) -> bool:
     """Return whether a living node may have seemed dead in the span, so that its runs went on beside their repeats."""
-    return any(
-        it.kind in _SEVERING and (it.ended_at or math.inf) + it.lingers_s - it.began_at > _UNNOTICED_S
-        for it in faults_in(world, since, until)
-    )
+    return any(ended_at - began_at > _UNNOTICED_S for began_at, ended_at in _silences(world, since, until))
 
 
 def may_be_disowned(world: World, run: Run) -> bool:
     """Return whether a run's node may have seemed dead before the run's end."""
-    return any(
-        it.kind in _SEVERING
-        and min((it.ended_at or math.inf) + it.lingers_s, run.ended_at) - it.began_at > _UNNOTICED_S
-        for it in faults_in(world, run.began_at, run.ended_at)
-    )
+    silences = _silences(world, run.began_at, run.ended_at)
+    return any(min(ended_at, run.ended_at) - began_at > _UNNOTICED_S for began_at, ended_at in silences)
+
+
+def _silences(world: World, since: float, until: float) -> Iterator[tuple[float, float]]:
+    """Yield the start and the end of each cut. A reset is a short cut, and a node's resets in a row are one cut."""
+    nodes = {it.name for it in world.processes if it.kind != "client"}
+    resets: dict[str, tuple[float, float]] = {}
+    for it in faults_in(world, since, until):
+        ended_at = (it.ended_at or math.inf) + it.lingers_s
+        if it.kind in _SEVERING:
+            yield it.began_at, ended_at
+        elif it.kind == "reset" and (name := it.names[0]) in nodes:
+            first_at, last_at = resets.get(name, (0.0, -math.inf))
+            resets[name] = first_at if it.began_at <= last_at + _REDIAL_S else it.began_at, max(last_at, ended_at)
+            yield resets[name]
 
 
 async def paced(world: World, process: Process, rounds: int) -> bool:
