@@ -291,6 +291,8 @@ class DataPlane:
                 if was is not None:
                     self._forget(node, "it is forgotten")
                 continue
+            if member.status in ("alive", "suspect"):
+                self._end_leaving(node)  # later, that would fail the calls to its new process
             if member.status in ("dead", "left") and (was is None or was.status not in ("dead", "left")):
                 # The news that it left may overtake its last messages, and its goodbye follows those. Keep listening.
                 self._forget(node, f"{member.name} is {member.status}: {member.reason}", listen=member.status == "left")

@@ -122,6 +122,20 @@ def test_a_member_that_is_gone(status: str):
 
 
 @virtual
+async def test_a_member_that_returns_at_once_is_not_lost_after_its_return():
+    network = MemoryNetwork()
+    rig, peer = Rig(network), Peer(network)
+    rig.show(member(peer.who))
+    await rig.enter(peer.who)
+    rig.show(member(peer.who, "left"))
+    rig.show(member(peer.who))
+    told = [("caller gone", peer.node), ("peer lost", peer.node, "peer is left: why")]
+    assert rig.told == told
+    await asyncio.sleep(2.0)
+    assert rig.told == told
+
+
+@virtual
 async def test_members_that_come_stay_or_are_suspected_are_no_news():
     rig, who = Rig(MemoryNetwork()), identity("n1")
     for status in ("alive", "suspect", "alive"):
