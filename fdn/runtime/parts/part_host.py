@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
-from fdn.errors import Unreachable
+from fdn.errors import Error, Unreachable
 from fdn.parts import PartOf, Requests, resolve, typed_request
 from fdn.runtime.control.control_requests import Answer
 from fdn.runtime.links.descriptor_room import problems_of_shortage
@@ -280,11 +280,24 @@ class PartHost:
             loop.call_soon_threadsafe(self._notify, part, part.skip, 0.0)
 
     async def _answer(self, name: str, request: str, payload: Any) -> Any:
-        part = self._started.get(name) or await self.load(name)
+        part = self._started.get(name) or await self._load_for_request(name)
         return await part.answer(request, payload)
 
     async def _read_and_respond(self, name: str, read: "Callable[[Any], Request[_T]]", payload: Any) -> _T:
-        return await self.respond(name, read(payload))
+        request = read(payload)
+        if name not in self._started:
+            await self._load_for_request(name)
+        return await self.respond(name, request)
+
+    async def _load_for_request(self, name: str) -> Any:
+        """Load a part. The error that ends this node's start is no fault of a requester, who can ask another node."""
+        try:
+            return await self.load(name)
+        except Error as error:
+            if self._told_ready is None and self.declared[name].needed(self._kernel):
+                text = f"node {self._kernel.identity.name} does not start: {error.message}"
+                raise Unreachable(text, hint="use another node") from error
+            raise
 
     async def _load(self, name: str, kind: type[Part] | None) -> Part:
         if name not in self._closed:

@@ -56,6 +56,13 @@ class Unstartable(Recorder):
         raise fdn.ConfigError("no disk")
 
 
+class AskedWhileFailing(Unstartable):
+    async def start(self):
+        self.kernel.node.asked = asyncio.create_task(self.kernel.control.requests.answer_here("fdn.x", {}))
+        await asyncio.sleep(0.1)
+        await super().start()
+
+
 class Buggy(Recorder):
     def on_view(self, view):
         raise KeyError
@@ -118,3 +125,14 @@ async def test_a_bug_in_a_part_is_reported_and_the_node_goes_on():
             await cluster[1].kv.put("a", "b")
     assert set(reported) == {"part x failed"}
     assert {node._state for node in cluster.nodes} == {"stopped"}
+
+
+@virtual
+async def test_only_the_start_gets_the_error_that_ends_it():
+    with listed(AskedWhileFailing, needed=lambda kernel: True):
+        async with Cluster() as cluster:
+            node = cluster.make("n1")
+            with pytest.raises(fdn.ConfigError, match="no disk"):
+                await node.start()
+            with pytest.raises(fdn.Unreachable, match="node n1 does not start: no disk"):
+                await node.asked
