@@ -39,7 +39,7 @@ _BUSY_S_MAX: Final = 180.0
 # The manual lists these kinds for minutes after their cause has ended. They tell of the faults, and not of the present.
 _REMEMBERED: Final = (
     *("crash_loop", "node_flapping", "leader_changes", "traffic_stopped", "error_budget", "service_missing"),
-    *("subscription_failing", "retry_storm", "service_slow", "instance_worse", "events_dropped"),
+    *("subscription_failing", "retry_storm", "service_slow", "instance_worse", "events_dropped", "store_slow"),
 )
 RARE: Final = (
     "cluster: a crash tore a write",
