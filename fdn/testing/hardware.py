@@ -20,6 +20,7 @@ from fdn.values.durations import Duration, to_seconds
 __all__ = ("Hardware", "Which")
 
 _RETRANSMISSION_S: Final = 0.2  # the lowest timeout of TCP on Linux; it doubles with each further loss
+_RETRANSMISSION_S_MAX: Final = 1.0  # the bound that a node sets on its connections
 
 Which = int | str | Node  # a node by its place in `nodes`, or by its name
 
@@ -153,7 +154,7 @@ class Hardware:
             timeout_s = _RETRANSMISSION_S
             while self._rng.random() < loss:
                 latency_s += timeout_s
-                timeout_s *= 2
+                timeout_s = min(2 * timeout_s, _RETRANSMISSION_S_MAX)
         return latency_s
 
     def _names(self, machine: SimulatedMachine) -> list[str]:

@@ -190,6 +190,15 @@ async def test_links_of_nodes_and_clients_fail():
             cluster.heal()
 
 
+@virtual
+async def test_the_pause_before_a_retransmission_stops_doubling():
+    async with Cluster(2) as cluster:
+        cluster.lossy(0, 1, 0.5)
+        delays_s = [cluster.network.latency_s("n1", "n2") for _ in range(10_000)]
+        cluster.heal()
+    assert 5 < max(delays_s) < 25  # about 13 losses in a row, which doubling would turn into half an hour
+
+
 def test_a_failing_seed_names_its_one_fault_and_replays():
     @virtual
     async def no_node_is_down():
