@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 import fdn
+from tools.sim.cluster.workloads._runs import may_be_cut_off
 from tools.sim.cluster.workloads._traffic import Bursts, had_no_effect
 from tools.sim.cluster.world import PASSING, Answer, Process, Workload, World
 
@@ -38,6 +39,7 @@ class _Event:
     sequence: int = 0
     runs: int = 0
     failed_runs: int = 0
+    has_unmarked_run: bool = False
     is_handled: bool = False
 
     @property
@@ -199,11 +201,14 @@ class Streams(Workload):
         self._see(process, sequence, number)
         # A retried dead letter begins anew.
         if event.failed_runs <= self._retries:
-            world.require(is_redelivered or not event.runs, "streams: a repeated run is not marked", evidence)
+            # A consumer that seemed dead may begin the first delivery late (docs/how-to/durable-streams.md).
+            is_first = not event.runs or (not event.has_unmarked_run and may_be_cut_off(world, world.now, world.now))
+            world.require(is_redelivered or is_first, "streams: a repeated run is not marked", evidence)
             self._check_key_order(event, evidence)
         if event.is_handled:
             world.reach("streams: a handled event was delivered again")
         event.runs += 1
+        event.has_unmarked_run |= not is_redelivered
         await asyncio.sleep(process.rng.choice((0.0, 0.05, 0.5)))
         if not process.is_alive:
             return
