@@ -353,7 +353,9 @@ class DataLinks:
             yield from link.siblings
 
     def _adopt(self, node: str, relays: Relays) -> None:
-        """A member has reached us over relays: it is answered over them."""
+        """A member has reached us over relays: it is answered over them, if the first one is reached directly."""
+        if relays[0] in self._routes:
+            return
         if self._routes.adopt(node, relays):
             self._take_way(node, at_once=True)
         self.on_reached(node, relays)

@@ -93,6 +93,7 @@ class _Inbound:
     intake: Intake
     heard: int = 0
     said: int = 0
+    is_used: bool = False
 
 
 class Relaying:
@@ -265,8 +266,6 @@ class Relaying:
             self._tell_lost(channel, envelope.id, origin, relays, f"node {self.node}: {why}")
             return
         inbound.heard = sequence
-        if sequence == 2:  # the origin has read our WELCOME; a HELLO alone may have waited in a cut link for long
-            self._on_reached(origin, relays[::-1])
         self._inbound.move_to_end(source)
         try:
             frame = frame_of(envelope)
@@ -284,6 +283,10 @@ class Relaying:
                 self._n_malformed += 1  # a session's identity comes from its HELLO, and the path must agree
                 del self._inbound[source]
                 return
+            # A HELLO may have waited in a cut link for long. A second HELLO and a BYE mean that the origin leaves.
+            if first.kind not in (Kind.HELLO, Kind.BYE) and not inbound.is_used:
+                inbound.is_used = True
+                self._on_reached(origin, relays[::-1])
             self._plane.on_relayed_batch(channel, listener, batch)
 
         inbound = _Inbound(

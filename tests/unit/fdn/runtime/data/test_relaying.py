@@ -238,6 +238,15 @@ async def test_a_session_begins_with_the_hello_of_its_origin():
     assert not listener.send(b"nobody", Envelope(Kind.WELCOME))
 
 
+@virtual
+async def test_an_origin_that_leaves_an_unused_connection_changes_no_route():
+    rig = Rig("c")
+    for n, envelope in enumerate([greeting(), greeting(), Envelope(Kind.BYE)], 1):
+        rig.hear("b", dial(envelope, n=n))
+    assert len(rig.received) == 3
+    assert rig.reached == [], "two idle members would send each other back to the relay for ever"
+
+
 @pytest.mark.parametrize("first", [greeting("d"), greeting(role=Role.CLIENT), Envelope(Kind.HELLO, body=body(7))])
 @virtual
 async def test_nobody_greets_in_anothers_name(first: Envelope):
