@@ -130,6 +130,7 @@ class Queue(Claimable):
         """Move the items that were set aside to the end of this queue, with fresh tries. Returns their number.
 
         Raises:
+            Conflict: This taker has lost an item during its move. The item may be in both queues.
             NoQuorum: No majority can be reached.
         """
         failed = self.failed()

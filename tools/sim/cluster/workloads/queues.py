@@ -106,7 +106,8 @@ class Queues(Workload):
         return value
 
     async def _retry_failed(self, process: Process, name: str) -> bool:
-        answer = await self.world.ask(process, f"queues.retry_failed {name}", self._queue(process, name).retry_failed())
+        request = self._queue(process, name).retry_failed()
+        answer = await self.world.ask(process, f"queues.retry_failed {name}", request, (fdn.Conflict,))
         if answer.value:
             self.world.reach("queues: a failed item was retried")
         return answer.is_ok
