@@ -17,12 +17,13 @@ import fdn
 from fdn.testing.nemesis import Injected
 from tools.sim.history import History, Outcome
 
-__all__ = ("FINISH_S", "PASSING", "RESTARTS", "STOPS", "Answer", "Injected", "Process", "Workload", "World")
+__all__ = ("FINISH_S", "PASSING", "RESTARTS", "SEVERING", "STOPS", "Answer", "Injected", "Process", "Workload", "World")
 
 _T = TypeVar("_T")
 FINISH_S: Final = 180.0  # for the work that is left after the healing, such as suspects that begin one at a time
 STOPS: Final = ("restart", "retire", "crash_stopping")
 RESTARTS: Final = (*STOPS, "full_disk", "failing_disk")  # the operator stops a node with a broken disk too
+SEVERING: Final = ("partition", "cut", "one_way_cut", "loss", "slow_link", "pause")
 # Any request may raise these errors while faults last.
 PASSING: Final = (fdn.DeadlineExceeded, fdn.Unreachable, fdn.NoQuorum, fdn.NotLeader, fdn.Overloaded)
 
@@ -184,7 +185,12 @@ class World:
 
     def _met_a_stop(self, error: fdn.Error, began_at: float) -> bool:
         """reference/api.md, `Node.drain`: a stop cancels the handler of a call that has come after the drain."""
-        stops = [it for it in self.faults if it.kind in RESTARTS and it.began_at <= began_at]
+        cuts = [(it.began_at, it.ended_at or self.now) for it in self.faults if it.kind in SEVERING]
+
+        def may_precede(stop: Injected) -> bool:  # a cut may hold an earlier call up
+            return stop.began_at <= began_at or any(since <= stop.began_at <= until for since, until in cuts)
+
+        stops = [it for it in self.faults if it.kind in RESTARTS and may_precede(it)]
         names = [name for it in stops if it.ended_at is None or it.ended_at >= began_at for name in it.names]
         return isinstance(error, fdn.Cancelled) and error.message.endswith(tuple(f" on {name}" for name in names))
 

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Final, Literal, TypeVar
 
 from fdn.testing.clock import STARTS_AT
-from tools.sim.cluster.world import FINISH_S, Answer, Injected, Process, World
+from tools.sim.cluster.world import FINISH_S, SEVERING, Answer, Injected, Process, World
 from tools.sim.history import Outcome
 
 __all__ = (
@@ -35,7 +35,6 @@ _AFTERMATH_S: Final = 15.0  # for reconnections, suspicions and failovers after 
 _PATIENCE_S: Final = 60.0  # of a healed cluster
 _AIM_S: Final = 0.1
 _FOUNDING_S: Final = 5.0
-_SEVERING: Final = ("partition", "cut", "one_way_cut", "loss", "slow_link", "pause")
 _REDIAL_S: Final = 0.1  # after a reset, until the links are up again
 _UNNOTICED_S: Final = 0.75  # no node is suspected for a shorter silence
 
@@ -188,7 +187,7 @@ def _silences(world: World, since: float, until: float) -> Iterator[tuple[float,
     resets: dict[str, tuple[float, float]] = {}
     for it in faults_in(world, since, until):
         ended_at = (it.ended_at or math.inf) + it.lingers_s
-        if it.kind in _SEVERING:
+        if it.kind in SEVERING:
             yield it.began_at, ended_at
         elif it.kind == "reset" and (name := it.names[0]) in nodes:
             first_at, last_at = resets.get(name, (0.0, -math.inf))
