@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Awaitable
 
 import fdn
+from tools.sim.cluster.workloads._runs import may_be_cut_off
 from tools.sim.cluster.world import Process, Workload, World
 
 __all__ = ("Lookups",)
@@ -52,12 +53,15 @@ class Lookups(Workload):
     async def _look(self, process: Process, thing: str) -> bool:
         was_stored = thing in self._stored
         answer = await self.world.ask(process, f"lookups.find {thing}", _find(process, thing), (fdn.NotFound,))
-        if isinstance(answer.error, fdn.NotFound) or (answer.is_ok and not answer.value):
+        is_omitted = isinstance(answer.value, set) and _NAME not in answer.value
+        if is_omitted and answer.value and may_be_cut_off(self.world, answer.began_at, answer.ended_at):
+            return False  # a minority lists the streams that it knows
+        if isinstance(answer.error, fdn.NotFound) or is_omitted or (answer.is_ok and not answer.value):
             self.world.require(not was_stored, "lookups: a stored thing was denied", f"{process.id}, {thing}")
             self.world.reach("lookups: a thing was missing before its creation")
         elif isinstance(answer.error, fdn.Unreachable):
             self.world.reach("lookups: a node said that it cannot know")
-        return bool(answer.value)
+        return bool(answer.value) and not is_omitted
 
 
 async def _find(process: Process, thing: str) -> object:
@@ -65,5 +69,5 @@ async def _find(process: Process, thing: str) -> object:
     if thing == "task":
         return await (api.tasks.get(_NAME, _NAME) if by_name else api.tasks.list(_NAME))
     if thing == "stream":
-        return await api.streams.info(_NAME) if by_name else [it for it in await api.streams.list() if it.name == _NAME]
+        return await api.streams.info(_NAME) if by_name else {it.name for it in await api.streams.list()}
     return await api.kv.get(_NAME)
