@@ -396,6 +396,7 @@ class Publisher:
                 connection = await link.wait_open()
             except Unreachable:
                 self._failing[errand.node] = link
+                link.insist()  # events skip the node until the link is open
                 raise
         self._links[errand.node] = link
         async with self._until(ends_at, f"node {errand.node} granted no credit", errand.node):

@@ -140,6 +140,7 @@ class Link:
         self._rng = rng
         self._epoch = rng.getrandbits(32)
         self._attempts = 0  # since the link was last open
+        self._insists = False
         self._timer: asyncio.TimerHandle | Patience | None = None
         self._waiters: list[asyncio.Future[None]] = []
         self._pending: collections.deque[Envelope] = collections.deque()
@@ -161,6 +162,11 @@ class Link:
             self._timer = self._loop.call_later(pause, self._dial)
         else:
             self._dial()
+
+    def insist(self) -> None:
+        """Dial, with the usual pauses, until the link has opened once."""
+        self._insists = self.connection is None
+        self.open()
 
     def redial_now(self) -> None:
         """Skip a pause: there is news that the peer lives."""
@@ -364,7 +370,7 @@ class Link:
         connection, self._key = self._dialled, key
         assert connection is not None
         self.state, self.connection = LinkState.OPEN, connection
-        self._attempts = 0
+        self._attempts, self._insists = 0, False
         self.opened_count += 1
         connection.agree(welcome.features)
         if self._compresses and ZLIB in welcome.features:
@@ -441,7 +447,7 @@ class Link:
         pause = self._rng.uniform(0.5, 1.0) * min(
             self._settings.redial_max_s, self._settings.redial_min_s * 2.0 ** min(self._attempts - 1, 16)
         )
-        if self.kept:
+        if self.kept or self._insists:
             self.state = LinkState.WAITING
             self._timer = self._loop.call_later(pause, self._dial)
         else:
