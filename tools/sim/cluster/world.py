@@ -185,10 +185,10 @@ class World:
 
     def _met_a_stop(self, error: fdn.Error, began_at: float) -> bool:
         """reference/api.md, `Node.drain`: a stop cancels the handler of a call that has come after the drain."""
-        cuts = [(it.began_at, it.ended_at or self.now) for it in self.faults if it.kind in SEVERING]
+        cuts = [(it.began_at, it.ended_at or self.now) for it in self.faults if it.kind in (*SEVERING, "reset")]
 
         def may_precede(stop: Injected) -> bool:  # a cut may hold an earlier call up
-            return stop.began_at <= began_at or any(since <= stop.began_at <= until for since, until in cuts)
+            return stop.began_at <= began_at or any(at <= stop.began_at and began_at <= end for at, end in cuts)
 
         stops = [it for it in self.faults if it.kind in RESTARTS and may_precede(it)]
         names = [name for it in stops if it.ended_at is None or it.ended_at >= began_at for name in it.names]
