@@ -169,6 +169,7 @@ class World:
             is_forgotten = isinstance(error, fdn.Conflict) and error.facts.get("maybe_carried_out") and self.faults
             if isinstance(error, fdn.Error) and (is_forgotten or self._met_a_stop(error, began_at)):
                 unknown = fdn.Unreachable(error.message, maybe_carried_out=True)
+                unknown.__cause__ = error
                 return Answer(outcome=Outcome.UNKNOWN, error=unknown, began_at=began_at, ended_at=self.now)
             self.require(
                 isinstance(error, PASSING + expected),

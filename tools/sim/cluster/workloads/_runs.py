@@ -5,7 +5,7 @@ import collections
 import contextlib
 import dataclasses
 import math
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from typing import Final, Literal, TypeVar
 
 from fdn.testing.clock import STARTS_AT
@@ -24,7 +24,9 @@ __all__ = (
     "is_calm",
     "may_be_cut_off",
     "may_be_disowned",
+    "may_be_in_minority",
     "paced",
+    "state_nodes",
     "wait_until",
 )
 
@@ -170,9 +172,24 @@ def is_calm(world: World, since: float, until: float) -> bool:
     return since > STARTS_AT + _FOUNDING_S and not faults_in(world, since, until)
 
 
-def may_be_cut_off(world: World, since: float, until: float) -> bool:
-    """Return whether a living node may have seemed dead in the span, so that its runs went on beside their repeats."""
-    return any(ended_at - began_at > _UNNOTICED_S for began_at, ended_at in _silences(world, since, until))
+def may_be_cut_off(world: World, since: float, until: float, among: Collection[str] = ()) -> bool:
+    """Return whether a living node may have seemed dead in the span, so that its runs went on beside their repeats.
+
+    With `among`, only a fault that names one of these nodes counts.
+    """
+    return any(ended_at - began_at > _UNNOTICED_S for began_at, ended_at in _silences(world, since, until, among))
+
+
+def may_be_in_minority(world: World, process: Process, since: float, until: float) -> bool:
+    """Return whether a cut may have kept a process from most state nodes. A client may use any node."""
+    stores = state_nodes(world)
+    faulty = {name for it in faults_in(world, since, until) for name in it.names}
+    is_any_node = process.kind == "client" or 2 * len(stores & faulty) >= min(len(stores), world.state_nodes)
+    return may_be_cut_off(world, since, until, () if is_any_node else [process.name])
+
+
+def state_nodes(world: World) -> set[str]:
+    return {it.name for it in world.processes if it.kind == "state"}
 
 
 def may_be_disowned(world: World, run: Run) -> bool:
@@ -181,11 +198,13 @@ def may_be_disowned(world: World, run: Run) -> bool:
     return any(min(ended_at, run.ended_at) - began_at > _UNNOTICED_S for began_at, ended_at in silences)
 
 
-def _silences(world: World, since: float, until: float) -> Iterator[tuple[float, float]]:
+def _silences(world: World, since: float, until: float, among: Collection[str] = ()) -> Iterator[tuple[float, float]]:
     """Yield the start and the end of each cut. A reset is a short cut, and a node's resets in a row are one cut."""
     nodes = {it.name for it in world.processes if it.kind != "client"}
     resets: dict[str, tuple[float, float]] = {}
     for it in faults_in(world, since, until):
+        if among and set(among).isdisjoint(it.names):
+            continue
         ended_at = (it.ended_at or math.inf) + it.lingers_s
         if it.kind in SEVERING:
             yield it.began_at, ended_at

@@ -18,6 +18,7 @@ _EXPECTED = (fdn.NotFound,)
 # A client waits this much longer than its timeout for the node's own error.
 _GRACE_S = 1.0
 _DIAL_S = 0.1  # a cast that took longer may have waited for a connection
+_DRAIN_S = 10.0  # the default of `drain_timeout_s`
 _GONE_S = 1.0  # in which the members learn that a node has ended
 _ITEMS = 6
 
@@ -29,12 +30,14 @@ class _Request:
     Attributes:
         work_s: The time that the handler takes.
         runs: The processes in which the handler began.
+        is_late: True if a handler began in a node that drains.
     """
 
     work_s: float
     runs_max: int = 1
     node: str = ""
     is_refused: bool = False
+    is_late: bool = False
     runs: list[Process] = dataclasses.field(default_factory=list)
     answer: Answer[Any] | None = None
 
@@ -73,6 +76,7 @@ class Calls(Workload):
 
         @app.service("calls-relay")
         async def relay(number: int) -> Any:
+            self._note_drain(process, number)
             return await process.api.call("calls-echo", number)
 
         @app.service("calls-count", **slots)
@@ -107,6 +111,10 @@ class Calls(Workload):
         if process.is_alive:
             self.world.note(f"{process.id} runs call {number}")
             self._requests[number].runs.append(process)
+            self._note_drain(process, number)
+
+    def _note_drain(self, process: Process, number: int) -> None:
+        self._requests[number].is_late |= isinstance(process.api, fdn.Node) and process.api._draining
 
     async def _work(self, process: Process, number: int) -> None:
         self._running.append(process)
@@ -230,5 +238,9 @@ class Calls(Workload):
             return
         is_denied = isinstance(answer.error, fdn.Error) and answer.error.retryable
         world.require(not is_denied, "calls: a call with a retryable error ran", evidence)
+        is_cancelled = answer.error is not None and isinstance(answer.error.__cause__, fdn.Cancelled)
+        may_outlast_drain = answer.ended_at - answer.began_at >= _DRAIN_S
+        is_excused = request.is_late or may_outlast_drain
+        world.require(is_excused or not is_cancelled, "calls: a stop cancelled a running call", evidence)
         if answer.outcome is Outcome.UNKNOWN:
             world.reach("calls: a call without an answer ran")

@@ -6,6 +6,7 @@ from typing import Any
 
 import fdn
 from tools.sim.cluster.workloads._leases import Leases, Tenure
+from tools.sim.cluster.workloads._runs import faults_in
 from tools.sim.cluster.workloads._traffic import Bursts
 from tools.sim.cluster.world import Process, World
 
@@ -59,7 +60,7 @@ class Elections(Leases):
 
     def _candidate_of(self, name: str, leader: fdn.Leader) -> Tenure | None:
         tenure = self._candidates.get(leader.value.decode().removesuffix(_PROCLAIMED))
-        is_known = tenure is not None and tenure.name == name and tenure.token in (0, leader.token)
+        is_known = tenure is not None and tenure.name == name and _may_have_token(tenure, leader)
         self.world.require(is_known, "elections: the leader is no candidate", f"{name}: {leader}, {tenure}")
         return tenure
 
@@ -72,7 +73,8 @@ class Elections(Leases):
         leader = answer.value
         tenure = None if leader is None else self._candidate_of(name, leader)
         for holder in self.held_since(name, answer.began_at):
-            world.require(holder is tenure, "elections: a read missed the leader", f"{holder}: {leader}")
+            is_shown = holder is tenure and leader is not None and leader.token == holder.token
+            world.require(is_shown, "elections: a read missed the leader", f"{holder}: {leader}")
         if leader is not None and tenure is not None:
             has_resigned = tenure.released_at is not None and tenure.released_at < answer.began_at
             is_outdated = self._proclaimed_at.get(tenure, world.now) < answer.began_at and not _is_proclaimed(leader)
@@ -97,6 +99,13 @@ class Elections(Leases):
             if observer.is_alive and leader is not None:
                 return f"{observer.id} still observes {leader}"
         return await super().unfinished(process)
+
+
+def _may_have_token(tenure: Tenure, leader: fdn.Leader) -> bool:
+    """A node whose lease expires during its wait leaves a former place behind (docs/how-to/take-a-lock.md)."""
+    may_wait_twice = tenure.process.kind != "client" and faults_in(tenure.world, tenure.asked_at, tenure.granted_at)
+    is_former = bool(may_wait_twice) and leader.token < tenure.token and not _is_proclaimed(leader)
+    return tenure.token in (0, leader.token) or is_former
 
 
 def _is_proclaimed(leader: fdn.Leader) -> bool:

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable
 
 import fdn
-from tools.sim.cluster.workloads._runs import may_be_cut_off
+from tools.sim.cluster.workloads._runs import may_be_in_minority
 from tools.sim.cluster.world import Process, Workload, World
 
 __all__ = ("Lookups",)
@@ -54,7 +54,7 @@ class Lookups(Workload):
         was_stored = thing in self._stored
         answer = await self.world.ask(process, f"lookups.find {thing}", _find(process, thing), (fdn.NotFound,))
         is_omitted = isinstance(answer.value, set) and _NAME not in answer.value
-        if is_omitted and answer.value and may_be_cut_off(self.world, answer.began_at, answer.ended_at):
+        if is_omitted and answer.value and may_be_in_minority(self.world, process, answer.began_at, answer.ended_at):
             return False  # a minority lists the streams that it knows
         if isinstance(answer.error, fdn.NotFound) or is_omitted or (answer.is_ok and not answer.value):
             self.world.require(not was_stored, "lookups: a stored thing was denied", f"{process.id}, {thing}")

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 import fdn
-from tools.sim.cluster.workloads._runs import may_be_cut_off
+from tools.sim.cluster.workloads._runs import may_be_cut_off, state_nodes
 from tools.sim.cluster.workloads._traffic import Bursts, had_no_effect
 from tools.sim.cluster.world import PASSING, Answer, Process, Workload, World
 
@@ -202,7 +202,8 @@ class Streams(Workload):
         # A retried dead letter begins anew.
         if event.failed_runs <= self._retries:
             # A consumer that seemed dead may begin the first delivery late (docs/how-to/durable-streams.md).
-            is_first = not event.runs or (not event.has_unmarked_run and may_be_cut_off(world, world.now, world.now))
+            may_be_late = may_be_cut_off(world, world.now, world.now, among={process.name, *state_nodes(world)})
+            is_first = not event.runs or (not event.has_unmarked_run and may_be_late)
             world.require(is_redelivered or is_first, "streams: a repeated run is not marked", evidence)
             self._check_key_order(event, evidence)
         if event.is_handled:
