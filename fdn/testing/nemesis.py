@@ -503,6 +503,9 @@ class Nemesis:
         """End the other faults, and return a node whose loss leaves a majority of every copy."""
         if self._damaging is not None or self._flipped or self._has_ended or len(self._stores()) < _COPIES_MIN:
             raise Skipped
+        since = self._loop.time() - _SETTLE_S  # a leader needs a moment to notice an older copy
+        if any(it.kind == "older_copy" and (it.ended_at or since) > since for it in self.injected):
+            raise Skipped
         self._damaging = blow
         await self._end_blows(spared=blow)
         if len(self._stores()) < _COPIES_MIN or not await self._until_repaired(_SETTLE_S):

@@ -52,5 +52,5 @@ class Exchange:
         return self.push(peer, now=now, reply=reply)
 
     def forget(self, peer: NodeId) -> None:
-        """The peer has died, left or restarted, and has lost what it was sent."""
+        """The peer has died, left, restarted or lost its link, so it may lack what it was sent."""
         self._sent_at.pop(peer, None)

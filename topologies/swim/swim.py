@@ -493,6 +493,7 @@ class Swim:
             case EvidenceKind.UNREACHABLE if not self.is_patient(now):
                 self._carry_out(self._prober.direct_failed(peer, now), now)
             case EvidenceKind.CLOSED | EvidenceKind.UNREACHABLE:
+                self._exchange.forget(peer)
                 self._carry_out(self._prober.on_link_lost(peer, now), now)
             case EvidenceKind.REFUSED:
                 detail = "" if evidence.detail.lower() in ("", REFUSED) else f": {evidence.detail}"

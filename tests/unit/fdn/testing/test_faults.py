@@ -276,3 +276,16 @@ def test_a_seed_gives_the_same_ids_and_times_in_another_process():
         return subprocess.check_output([sys.executable, "-c", _PRINTS_IDS], env=environment, timeout=120)
 
     assert run("1") == run("2")
+
+
+@virtual
+async def test_a_node_that_repeats_its_boot_generation_at_once_gets_a_member_list(caplog):
+    async with Cluster(3) as cluster:
+        copy = cluster.copy_directory(2)
+        await cluster.stop(2)
+        await cluster.start(2)
+        cluster.crash(2)
+        await cluster.put_back(2, copy)
+        node = await cluster.start(2)
+        assert len(node.members()) == 3
+        assert "no member list" not in caplog.text
