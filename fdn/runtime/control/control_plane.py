@@ -422,6 +422,8 @@ class ControlPlane:
     # -- the links tell
 
     def on_met(self, identity: Identity, inbound: bool, is_newcomer: bool = False) -> None:
+        if inbound:
+            self.requests.on_dialled_by(identity.node)
         if identity.endpoints and not lives_elsewhere(identity, self._claims.get(NodeId(identity.node))):
             if self._swim is not None and self._records is not None and self._joiner.is_newcomer:
                 self._swim.is_joining = True

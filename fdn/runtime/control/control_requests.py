@@ -103,10 +103,16 @@ class ControlRequests:
 
     def on_link_lost(self, node: str) -> None:
         """Fail the repeatable requests to a member. The lost connection may have held them, or their answers."""
-        for call_id in sorted(self._repeatable):
-            asked, future = self._pending.get(call_id, ("", None))
-            if future is not None and asked == node and not future.done():
-                future.set_exception(Unreachable(f"the connection to node {node} was lost", maybe_carried_out=True))
+        _fail_as_lost(node, self._repeatable_to(node))
+
+    def on_dialled_by(self, node: str) -> None:
+        """Fail the repeatable requests that a member's new connection does not answer. Its former one may have."""
+        if waiting := self._repeatable_to(node):
+            self._loop.call_later(_LAST_WORDS_S, _fail_as_lost, node, waiting)
+
+    def _repeatable_to(self, node: str) -> list[asyncio.Future[Any]]:
+        pending = (self._pending[call_id] for call_id in sorted(self._repeatable & self._pending.keys()))
+        return [future for asked, future in pending if asked == node]
 
     def _coming_id(self) -> int:
         return (self._next_id + 1) & 0xFFFF_FFFF_FFFF_FFFF
@@ -283,6 +289,12 @@ def decode_answer(body: msgspec.Raw) -> Any:
         return _decode(body)
     except (ValueError, RecursionError) as error:
         raise Error(f"the answer cannot be read: {error}") from error
+
+
+def _fail_as_lost(node: str, waiting: Iterable[asyncio.Future[Any]]) -> None:
+    for future in waiting:
+        if not future.done():
+            future.set_exception(Unreachable(f"the connection to node {node} was lost", maybe_carried_out=True))
 
 
 def _give_up(node: str, waiting: Iterable[asyncio.Future[Any]]) -> None:
