@@ -450,6 +450,7 @@ class Model:
             task.entered_at = self.now
         task.state = "scheduled"
         task.due_at = due_at
+        task.was_held_up = False
         task.place = (due_at, next(self._numbers))
 
     def _leave_queue(self, task: Task) -> None:
