@@ -43,6 +43,7 @@ class Call:
         stem: The entry's key without the digest and the occurrence.
         digest: The digest of `arguments` in the key.
         position: The sequence number of the last stored outcome that the code had received before the call.
+        number: The place among the calls of the pass. Calls that wait together start in this order.
         returns_nothing: Whether a rehearsal knows the outcome without running the operation.
         is_trying: Whether the code waits for a step's attempts.
         site: In a rehearsal, the task and the line in each frame of the code that makes the call.
@@ -54,6 +55,7 @@ class Call:
     arguments: Any = None
     function: Callable[..., Any] | None = None
     position: int = 0
+    number: int = 0
     returns_nothing: bool = False
     is_trying: bool = False
     site: object = None

@@ -74,6 +74,7 @@ class FlowCursor:
             if is_free and not (race and self.races.is_foreign(row.key, race, self.calls)):
                 break
         self.calls[row.key] = call
+        call.number = len(self.calls)
         call.position = self._passed if (own := _lagging.get()) is None else own
         self.counted += 1
         if self.head.origins and row.kind == "step" and row.key not in self.steps:

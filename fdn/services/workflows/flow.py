@@ -304,7 +304,7 @@ class Flow:
         self._replay.check()
         if name not in self._markers:
             row = StepRow(f"{MARKER}{valid_task_name(name)}::1", "step", name, is_named=True)
-            call = Call(row, MARKER, "", returns_nothing=True)
+            call = Call(row, MARKER, "", number=len(self._history.calls), returns_nothing=True)
             known = self._replay.find(call)
             if known is None and (known := await self._admit(call)) is None:
                 row.state, row.packed = "succeeded", pack_value("the marker", not self._history.ahead())
@@ -360,6 +360,7 @@ class Flow:
         row = StepRow(BEFORE + step.row.key, "step", f"before-{step.row.name}", "succeeded", is_named=True)
         row.packed = pack_value("the stable key", self._stable_key(step.row))
         call = Call(row, BEFORE + step.stem, step.digest, step.arguments, position=step.position, returns_nothing=True)
+        call.number = step.number
         row.alias, row.origin, row.races = step.row.alias, step.row.origin, step.row.races
         self._register(call, function, PLAIN.decode, policy)
         await self._noted(call, self._replay.find(call))

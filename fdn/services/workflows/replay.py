@@ -1,6 +1,7 @@
 """One run of a workflow: it replays the history, records new steps, and unloads the workflow when it only waits."""
 
 import asyncio
+import bisect
 import contextlib
 import contextvars
 import functools
@@ -92,7 +93,8 @@ class Replay(Pass):
     async def admit(self, call: Call) -> StepRow | None:
         key = call.row.key
         if not self._is_next():
-            self._starts.append((call, future := self._future()))
+            # Waits that a race has removed come here in one order in the first run, and in another in a replay.
+            bisect.insort(self._starts, (call, future := self._future()), key=lambda it: it[0].number)
             await self._until(future)
         if key not in self._adopted:
             return None
@@ -170,13 +172,13 @@ class Replay(Pass):
             await self._drive(code, body)
             error = _error_of(code)
             if not self._must_undo:
-                await self._check_end(code, error)
+                await self._check_end(code, error, body)
                 if error is None:
                     return code.result()
             elif error is None and is_expired:
                 text = f"workflow {self.name} has passed its timeout of {format_duration(self._limit_s)}"
                 error = DeadlineExceeded(text, hint="a retry gets the whole time again")
-            elif error is None and has_undone:
+            elif has_undone and (error is None or not self.history.calls):  # so the first error is unknown
                 hint = "retry it, which repeats the undone steps"
                 error = Error("the workflow had begun its undos before its code changed", hint=hint)
             if causes := self._causes(error):
@@ -256,14 +258,18 @@ class Replay(Pass):
         packed = parking(self._parking, self._hint, is_misfit=self._is_misfit)
         return RunInterrupted(RunReport(self._token, "parked", packed))
 
-    async def _check_end(self, code: "asyncio.Task[Any]", error: BaseException | None) -> None:
+    async def _check_end(self, code: "asyncio.Task[Any]", error: BaseException | None, body: Body) -> None:
         """Return if the code has ended, and has followed its history.
 
         Raises:
             RunInterrupted: The workflow is parked, or restarts.
         """
         restarts = not code.done()
-        if reason := self._bug(error) or self.history.cut_short(restarts=restarts):
+        reason = self._bug(error) or self.history.cut_short(restarts=restarts)
+        if reason and self._starts and self._causes(error):  # a stored failure has overtaken a branch's new step
+            await (rehearsal := Rehearsal(self)).run(body)
+            reason = reason if rehearsal.any_misfit() or rehearsal.doubt else ""
+        if reason:
             if causes := self._causes(error):  # a resume gives an inserted step another try
                 await self._record(causes=causes)
             self._set_aside(reason, f"{_RESTORE}; resume(force=True) goes on without the entry", is_misfit=True)

@@ -5,3 +5,8 @@ from tools.sim.report import run_seeds
 def test_edited_workflows_repeat_nothing_and_skip_nothing():
     runs = run_seeds(PROGRAMS, [2, 6])
     assert all(sum(it.figures[name] for it in runs) for name in ("ended", "edited", "cancelled", "retried"))
+
+
+def test_edits_meet_workflows_that_have_failed():
+    """The first seed adds a parameter during the undos. The second adds a step beside a stored failure."""
+    assert [it.failure for it in run_seeds(PROGRAMS, [904004, 904330])] == [None, None]
