@@ -5,7 +5,7 @@ import inspect
 import math
 import traceback
 import types
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 import msgspec
@@ -47,6 +47,7 @@ class Rehearsal(Pass):
         self._heirs: dict[str, str] = {}  # the reverse of `adopted`
         self._inserted: set[str] = set()
         self._admitted: set[str] = set()  # the new calls that would start
+        self._guessed: set[str] = set()  # the calls that have got a stand-in
         self._pending: list[str] = []  # the new calls since the last match
         self._certain: list[Call] = []  # the new calls before the first stand-in that may differ from the truth
         self._is_certain = True
@@ -128,6 +129,7 @@ class Rehearsal(Pass):
         if not (self.history.unmatched or self._heirs) or len(self.new) >= _STAND_INS_MAX:
             await self.stall()
         if self._has_begun(call):
+            self.history.place(call, "astray" if self.history.is_astray() else "")
             return msgspec.structs.replace(self._stand_in(call), sequence=self.history.head.sequence + 1)
         self.history.place(call, "inserted")
         if call.row.kind != "race":
@@ -142,20 +144,22 @@ class Rehearsal(Pass):
 
     async def linger(self, race: str) -> None:
         """A stand-in wins at once, although the true step would leave the losers time to follow their entries."""
-        if any(it.removeprefix(BEFORE).startswith(f"{race}/") for it in self.history.unmatched):
+        if _lies_in(race, self._guessed) and _lies_in(race, self.history.unmatched):
             await self._take_turn(math.inf, self.history.head.sequence + 1)
 
     def _has_begun(self, call: Call) -> bool:
         """Whether a call without an entry is a race whose branches lie on the history's path, like an open wait."""
         steps = self.history.steps.values() if call.row.kind == "race" else ()
-        return any(
-            it.key.removeprefix(BEFORE).startswith(f"{call.row.key}/") and it.place != "inserted" for it in steps
-        )
+        return _lies_in(call.row.key, (it.key for it in steps if it.place != "inserted"))
 
     def _stand_in(self, call: Call) -> StepRow:
-        row = call.row
+        self._guessed.add((row := call.row).key)
         if row.kind != "race" and row.name in self._given:
             return msgspec.structs.replace(row, state="succeeded", packed=self._given[row.name])
         self._is_certain &= call.returns_nothing and "/" not in row.key.removeprefix(BEFORE)  # outside a race
         packed = _FALSE if row.key.startswith(MARKER) else self._results.get((row.kind, row.name), b"")
         return msgspec.structs.replace(row, state="succeeded", packed=packed)
+
+
+def _lies_in(race: str, keys: Iterable[str]) -> bool:
+    return any(it.removeprefix(BEFORE).startswith(f"{race}/") for it in keys)

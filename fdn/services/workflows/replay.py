@@ -180,6 +180,7 @@ class Replay(Pass):
                 error = DeadlineExceeded(text, hint="a retry gets the whole time again")
             elif has_undone and (error is None or not self.history.calls):  # so the first error is unknown
                 hint = "retry it, which repeats the undone steps"
+                hint = hint if error is None else f"mend the code's {error!r:.200}, and {hint}"
                 error = Error("the workflow had begun its undos before its code changed", hint=hint)
             if causes := self._causes(error):
                 await self._record(causes=causes)

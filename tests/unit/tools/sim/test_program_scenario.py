@@ -10,3 +10,8 @@ def test_edited_workflows_repeat_nothing_and_skip_nothing():
 def test_edits_meet_workflows_that_have_failed():
     """The first seed adds a parameter during the undos. The second adds a step beside a stored failure."""
     assert [it.failure for it in run_seeds(PROGRAMS, [904004, 904330])] == [None, None]
+
+
+def test_a_check_foresees_a_race_that_a_removed_step_decides():
+    """The winner ends with stored results alone, so the loser's open wait gets no stand-in."""
+    assert [it.failure for it in run_seeds(PROGRAMS, [905992])] == [None]

@@ -314,3 +314,30 @@ async def test_mended_code_does_not_build_on_an_undone_step(goes_on):
         await run.retry()
         await run.result(30)
         assert shop.calls == ["pack", "charge", "send"][: 2 + goes_on]
+
+
+async def restock(what: str) -> None:
+    assert what == "label" or "DEPOT" in os.environ
+
+
+@virtual
+async def test_code_that_fails_before_its_history_keeps_its_error_in_the_hint(monkeypatch):
+    app, shop = fdn.App(), Shop()
+    monkeypatch.delenv("DEPOT", raising=False)
+
+    @app.workflow
+    async def fulfil(flow: fdn.Flow) -> None:
+        if "DEPOT" in os.environ:
+            raise ValueError("no such depot")
+        await flow.step(shop.do, "pack", undo=restock)
+        await flow.step(shop.do, "label", undo=restock)
+        raise ValueError("sold out")
+
+    async with Cluster(1, app=app) as cluster:
+        run = await cluster[0].submit(fulfil)
+        assert "has failed" in (await rests(run)).error
+        monkeypatch.setenv("DEPOT", "north")
+        await run.resume()
+        with pytest.raises(fdn.Error, match="had begun its undos") as raised:
+            await run.result(30)
+        assert "no such depot" in raised.value.hint
