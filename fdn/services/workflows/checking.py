@@ -23,7 +23,7 @@ from fdn.services.tasks.values import pack_value
 from fdn.services.workflows.cursor import FlowCursor
 from fdn.services.workflows.flow import Flow
 from fdn.services.workflows.playing import Pass
-from fdn.services.workflows.rehearsal import Rehearsal
+from fdn.services.workflows.rehearsal import Prelude, Rehearsal
 
 __all__ = ("HistoryVerdict", "check_history", "read_export", "workflow_of")
 
@@ -90,8 +90,11 @@ async def check_history(
         return await workflow.function(*args, **kwargs)
 
     given = {name: pack_value(f"the result of step {name}", it) for name, it in results.items()}
-    rehearsal = Rehearsal(Pass(stored.name, stored.id, "check", FlowCursor(head, stored.steps, "check")), given)
-    await rehearsal.run(play)
+    real = Pass(stored.name, stored.id, "check", FlowCursor(head, stored.steps, "check"))
+    await (rehearsal := Rehearsal(real, given)).run(play)
+    if rehearsal.any_misfit():  # perhaps in a branch that a stored outcome cancels first
+        await Prelude(real).run(play)
+        await (rehearsal := Rehearsal(real, given)).run(play)
     if node.is_used:
         return HistoryVerdict(doubt="the workflow's own code uses the node")
     misfit = rehearsal.missing_undo()

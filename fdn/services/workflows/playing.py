@@ -2,6 +2,7 @@
 
 import asyncio
 import dataclasses
+import functools
 import heapq
 import math
 import sys
@@ -43,6 +44,7 @@ class Pass:
 
     Attributes:
         flow: The object that the code uses, once the function has been called.
+        dead_ends: The keys of the new calls whose branch was cancelled before their start.
         undos: The calls that have a compensation.
         raised: The errors that stored outcomes have raised into the workflow, by key.
         handling: For each update whose handler has begun, by id: its answer if the handler goes no further.
@@ -68,6 +70,7 @@ class Pass:
         "_turns",
         "_turns_taken",
         "build",
+        "dead_ends",
         "flow",
         "handling",
         "history",
@@ -85,6 +88,7 @@ class Pass:
         self.build = build
         self.history = history
         self.flow: Flow | None = None
+        self.dead_ends: set[str] = set()
         self.undos: dict[Call, Undo] = {}
         self.raised: dict[str, BaseException] = {}
         self.handling: dict[str, FlowAnswer] = {}
@@ -239,6 +243,18 @@ class Pass:
             await future
         finally:
             del self._futures[future]
+
+    async def _until_start(self, call: Call, future: "asyncio.Future[None]") -> None:
+        try:
+            await self._until(future)
+        except asyncio.CancelledError:
+            if (task := asyncio.current_task()) is not None and not self._is_unloaded:
+                task.add_done_callback(functools.partial(self._note_dead_end, call.row.key))
+            raise
+
+    def _note_dead_end(self, key: str, task: "asyncio.Task[Any]") -> None:
+        if task.cancelled() and not self._is_unloaded:  # a branch outlives its own time limit
+            self.dead_ends.add(key)
 
     async def _take_turn(self, place: float, sequence: int) -> None:
         self._queue_turn(place, sequence, future := self._future())

@@ -1,12 +1,13 @@
 """A pass through a workflow's code without effects. It shows what changed code would do with a history."""
 
 import asyncio
+import contextvars
 import inspect
 import math
 import traceback
 import types
 from collections.abc import Iterable, Mapping
-from typing import Final
+from typing import Final, NoReturn
 
 import msgspec
 
@@ -15,10 +16,11 @@ from fdn.services.workflows.calls import Call, function_of
 from fdn.services.workflows.cursor import FlowCursor
 from fdn.services.workflows.playing import Body, Pass, is_broken_code, undo_key
 
-__all__ = ("Rehearsal",)
+__all__ = ("Prelude", "Rehearsal")
 
 _STAND_INS_MAX: Final = 1000  # the code may loop until a step's result changes
 _FALSE: Final = msgspec.msgpack.encode(False)
+_is_past_dead_end: contextvars.ContextVar[bool] = contextvars.ContextVar("fdn_flow_dead_end", default=False)
 
 
 class Rehearsal(Pass):
@@ -40,6 +42,8 @@ class Rehearsal(Pass):
         super().__init__(real.name, real.id, real.build, cursor)
         self.adopted: dict[str, str] = {}
         self.new: dict[str, Call] = {}
+        self.dead_ends = real.dead_ends
+        self._unreal: set[str] = set()  # the new calls behind a dead end, which only a stand-in leads to
         self._results = {(it.kind, it.name): it.packed for it in history.steps.values() if it.state == "succeeded"}
         self._given = results
         self.doubt = ""
@@ -92,7 +96,8 @@ class Rehearsal(Pass):
     def any_misfit(self) -> str:
         """Return why the code will not fit its history, now or after its new steps."""
         trouble = self._trouble if self._is_certain or self._is_broken else ""
-        return next(filter(None, map(self.misfit, self.new.values())), trouble)
+        calls = (it for key, it in self.new.items() if key not in self._unreal)
+        return next(filter(None, map(self.misfit, calls)), trouble)
 
     def missing_undo(self) -> str:
         """Return why a failure or a cancellation would not find an undo."""
@@ -117,8 +122,12 @@ class Rehearsal(Pass):
         known = history.match(call, self.adopted.get(key, key))
         if known is None and not self._has_begun(call):
             self.new[key] = call
+            if _is_past_dead_end.get():
+                self._unreal.add(key)
+            elif key in self.dead_ends:
+                _is_past_dead_end.set(True)
             self._pending.append(key)
-            self._certain += [call] * self._is_certain
+            self._certain += [call] * (self._is_certain and key not in self._unreal)
         elif known is not None and known.key in self._unreached:
             self._inserted.update(self._pending)
             self._pending.clear()
@@ -159,6 +168,20 @@ class Rehearsal(Pass):
         self._is_certain &= call.returns_nothing and "/" not in row.key.removeprefix(BEFORE)  # outside a race
         packed = _FALSE if row.key.startswith(MARKER) else self._results.get((row.kind, row.name), b"")
         return msgspec.structs.replace(row, state="succeeded", packed=packed)
+
+
+class Prelude(Rehearsal):
+    """Gives the code the stored outcomes alone, as a real pass does before it starts a new call.
+
+    That fills the `dead_ends` of a pass that does not run.
+    """
+
+    async def admit(self, call: Call) -> NoReturn:
+        await self._until_start(call, self._future())
+        raise AssertionError
+
+    async def wait(self, call: Call) -> NoReturn:
+        await self.stall()
 
 
 def _lies_in(race: str, keys: Iterable[str]) -> bool:

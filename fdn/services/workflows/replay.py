@@ -95,7 +95,7 @@ class Replay(Pass):
         if not self._is_next():
             # Waits that a race has removed come here in one order in the first run, and in another in a replay.
             bisect.insort(self._starts, (call, future := self._future()), key=lambda it: it[0].number)
-            await self._until(future)
+            await self._until_start(call, future)
         if key not in self._adopted:
             return None
         known = self.find(call)

@@ -15,3 +15,7 @@ def test_edits_meet_workflows_that_have_failed():
 def test_a_check_foresees_a_race_that_a_removed_step_decides():
     """The winner ends with stored results alone, so the loser's open wait gets no stand-in."""
     assert [it.failure for it in run_seeds(PROGRAMS, [905992])] == [None]
+
+
+def test_a_check_names_no_call_in_a_branch_that_a_stored_failure_cancels():
+    assert [it.failure for it in run_seeds(PROGRAMS, [907696])] == [None]
