@@ -92,9 +92,9 @@ async def check_history(
     given = {name: pack_value(f"the result of step {name}", it) for name, it in results.items()}
     real = Pass(stored.name, stored.id, "check", FlowCursor(head, stored.steps, "check"))
     await (rehearsal := Rehearsal(real, given)).run(play)
-    if rehearsal.any_misfit():  # perhaps in a branch that a stored outcome cancels first
-        await Prelude(real).run(play)
-        await (rehearsal := Rehearsal(real, given)).run(play)
+    if rehearsal.any_misfit():  # look again, with all that a real pass knows at its first new call
+        await (prelude := Prelude(real)).run(play)
+        await (rehearsal := Rehearsal(prelude, given)).run(play)
     if node.is_used:
         return HistoryVerdict(doubt="the workflow's own code uses the node")
     misfit = rehearsal.missing_undo()

@@ -166,8 +166,11 @@ class FlowCursor:
             return f"the code lacks the marker {marker.name}, and does not call the steps behind it"
         return ""
 
-    def cut_short(self, *, restarts: bool) -> str:
-        """Return why the code must not end here: it would drop a signal, strand an effect, or repeat a step."""
+    def cut_short(self, *, restarts: bool, goes_on: bool = False) -> str:
+        """Return why the code must not end here: it would drop a signal, strand an effect, or repeat a step.
+
+        `goes_on` says that the code receives an outcome before its end that is younger than the whole history.
+        """
         called = {(it.row.kind, it.row.name) for it in self.calls.values()}
         skipped = self._unmatched_after(self._passed)
         # Code that has only lost a step still reaches the wait after it, or goes on with new steps.
@@ -177,7 +180,7 @@ class FlowCursor:
             is_lost = (is_looped or restarts) if it.kind == "signal" else (is_looped and restarts)
             is_done = it.has_effect or (it.is_owed_if_done and it.is_open)
             is_effect = it.kind in _EFFECTS and not it.key.startswith(MARKER) and not self._has_lost(it)
-            is_stranded = is_effect and (leaves_wait or (it.has_undo and it.sequence > self.reached))
+            is_stranded = is_effect and (leaves_wait or (it.has_undo and it.sequence > self.reached and not goes_on))
             if is_done and (is_lost or is_stranded):
                 return f"the code {'restarts' if restarts else 'ends'} before the {it.kind} {it.name} of its history"
         return ""

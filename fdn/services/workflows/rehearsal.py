@@ -69,7 +69,9 @@ class Rehearsal(Pass):
                 self._trouble = self._parking or self._bug(error)
                 self._is_broken = error is None or (is_broken_code(error) and not isinstance(error, UnboundLocalError))
             elif task.done() or self._restart is not None:
-                self._trouble = self.history.cut_short(restarts=self._restart is not None)
+                # A real pass parks at once if the end is certain. Otherwise it runs the last new calls.
+                goes_on = not (self._is_certain or self._admitted.isdisjoint(self._pending))
+                self._trouble = self.history.cut_short(restarts=self._restart is not None, goes_on=goes_on)
             elif not self._futures and self.history.unmatched:
                 self.doubt = "the code awaits something other than an operation of fdn.Flow"
             if self._trouble and self.new:
@@ -171,10 +173,7 @@ class Rehearsal(Pass):
 
 
 class Prelude(Rehearsal):
-    """Gives the code the stored outcomes alone, as a real pass does before it starts a new call.
-
-    That fills the `dead_ends` of a pass that does not run.
-    """
+    """Gives the code the stored outcomes alone, as a real pass does before it starts a new call."""
 
     async def admit(self, call: Call) -> NoReturn:
         await self._until_start(call, self._future())

@@ -19,3 +19,7 @@ def test_a_check_foresees_a_race_that_a_removed_step_decides():
 
 def test_a_check_names_no_call_in_a_branch_that_a_stored_failure_cancels():
     assert [it.failure for it in run_seeds(PROGRAMS, [907696])] == [None]
+
+
+def test_a_check_has_no_doubt_about_new_steps_behind_a_removed_last_step():
+    assert [it.failure for it in run_seeds(PROGRAMS, [908830])] == [None]

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 import fdn
+from fdn.services.workflows.checking import HistoryVerdict, check_history, read_export
 from fdn.testing import Cluster, until, virtual
 
 
@@ -341,3 +342,24 @@ async def test_code_that_fails_before_its_history_keeps_its_error_in_the_hint(mo
         with pytest.raises(fdn.Error, match="had begun its undos") as raised:
             await run.result(30)
         assert "no such depot" in raised.value.hint
+
+
+@virtual
+async def test_a_check_takes_a_running_step_for_no_change_of_a_removed_namesake():
+    app, is_edited = fdn.App(), False
+
+    async def hold(what: str) -> None:
+        await asyncio.sleep(60 if what == "last" else 0)
+
+    @app.workflow
+    async def fulfil(flow: fdn.Flow) -> None:
+        if not is_edited:
+            await flow.step(hold, "first")
+        await flow.sleep(0.1)
+        await flow.step(hold, "last", undo_before=restock)
+
+    async with Cluster(1, app=app) as cluster:
+        run = await cluster[0].submit(fulfil)
+        await asyncio.sleep(1)
+        history, is_edited = await run.export(), True
+        assert await check_history(app.tasks["fulfil"], read_export(history)) == HistoryVerdict()
