@@ -43,7 +43,7 @@ class Rehearsal(Pass):
         self.adopted: dict[str, str] = {}
         self.new: dict[str, Call] = {}
         self.dead_ends = real.dead_ends
-        self._unreal: set[str] = set()  # the new calls behind a dead end, which only a stand-in leads to
+        self._unreal: set[str] = set()  # the new calls from a dead end on, which never start
         self._results = {(it.kind, it.name): it.packed for it in history.steps.values() if it.state == "succeeded"}
         self._given = results
         self.doubt = ""
@@ -124,9 +124,8 @@ class Rehearsal(Pass):
         known = history.match(call, self.adopted.get(key, key))
         if known is None and not self._has_begun(call):
             self.new[key] = call
-            if _is_past_dead_end.get():
+            if key in self.dead_ends or _is_past_dead_end.get():
                 self._unreal.add(key)
-            elif key in self.dead_ends:
                 _is_past_dead_end.set(True)
             self._pending.append(key)
             self._certain += [call] * (self._is_certain and key not in self._unreal)

@@ -363,3 +363,25 @@ async def test_a_check_takes_a_running_step_for_no_change_of_a_removed_namesake(
         await asyncio.sleep(1)
         history, is_edited = await run.export(), True
         assert await check_history(app.tasks["fulfil"], read_export(history)) == HistoryVerdict()
+
+
+@virtual
+async def test_a_check_names_no_call_whose_branch_the_history_cancels():
+    app, shop, is_edited = fdn.App(), Shop(), False
+
+    async def hold(what: str) -> None:
+        await asyncio.sleep(60 if what == "cancelled" else 0)
+
+    @app.workflow
+    async def fulfil(flow: fdn.Flow) -> None:
+        branch = asyncio.create_task(flow.step(hold, "cancelled"))
+        await flow.step(shop.do, "pack")
+        branch.cancel()
+        if not is_edited:
+            await flow.step(hold, "removed")
+        await flow.signal("paid")
+
+    async with Cluster(1, app=app) as cluster:
+        await rests(run := await cluster[0].submit(fulfil))
+        history, is_edited = await run.export(), True
+        assert await check_history(app.tasks["fulfil"], read_export(history)) == HistoryVerdict()
