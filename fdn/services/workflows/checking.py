@@ -92,15 +92,17 @@ async def check_history(
     given = {name: pack_value(f"the result of step {name}", it) for name, it in results.items()}
     real = Pass(stored.name, stored.id, "check", FlowCursor(head, stored.steps, "check"))
     await (rehearsal := Rehearsal(real, given)).run(play)
-    if rehearsal.any_misfit():  # look again, with all that a real pass knows at its first new call
-        await (prelude := Prelude(real)).run(play)
+    prelude = Prelude(real)
+    if rehearsal.any_misfit() or rehearsal.doubt:  # look again, with all that a real pass knows at its first new call
+        await prelude.run(play)
         await (rehearsal := Rehearsal(prelude, given)).run(play)
     if node.is_used:
         return HistoryVerdict(doubt="the workflow's own code uses the node")
     misfit = rehearsal.missing_undo()
     if only_undoes:
         return HistoryVerdict(misfit)
-    misfit = rehearsal.any_misfit() or _unheard_signal(rehearsal) or _unknown_name(workflow.function) or misfit
+    parks = rehearsal.any_misfit() or (rehearsal.doubt and prelude.certain_misfit())
+    misfit = parks or _unheard_signal(rehearsal) or _unknown_name(workflow.function) or misfit
     return HistoryVerdict(misfit, "" if misfit else rehearsal.doubt)
 
 

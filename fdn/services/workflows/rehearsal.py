@@ -174,6 +174,10 @@ class Rehearsal(Pass):
 class Prelude(Rehearsal):
     """Gives the code the stored outcomes alone, as a real pass does before it starts a new call."""
 
+    def certain_misfit(self) -> str:
+        """Return why the code has ended, if it has needed no new call for that."""
+        return self._trouble
+
     async def admit(self, call: Call) -> NoReturn:
         await self._until_start(call, self._future())
         raise AssertionError

@@ -23,3 +23,7 @@ def test_a_check_names_no_call_in_a_branch_that_a_stored_failure_cancels():
 
 def test_a_check_has_no_doubt_about_new_steps_behind_a_removed_last_step():
     assert [it.failure for it in run_seeds(PROGRAMS, [908830])] == [None]
+
+
+def test_a_check_names_an_early_return_behind_a_cancelled_branch():
+    assert [it.failure for it in run_seeds(PROGRAMS, [911234])] == [None]
