@@ -1,13 +1,15 @@
 """`sim cluster`: a few fixed seeds on real nodes. `tools sim mutants` shows that its oracles can fail."""
 
 import json
+import logging
 import os
 import subprocess
 import sys
 
 import pytest
 
-from tools.sim.cluster.run import WORKLOADS
+import fdn
+from tools.sim.cluster.run import WORKLOADS, _is_harmless
 from tools.sim.mutants import ROOT
 
 pytestmark = pytest.mark.slow
@@ -33,3 +35,13 @@ def test_each_workload_holds_under_faults(features):
 def test_a_seed_replays_in_another_process_with_another_hash_seed():
     first, second = (simulate("--seed", "9", hash_seed=hash_seed)[0] for hash_seed in "12")
     assert first["digests"] == second["digests"]
+
+
+def test_only_a_refused_event_without_frames_is_no_traceback():
+    lost, other = (logging.makeLogRecord({"msg": it}) for it in ("1 event(s) of clients are lost", "1 cast(s) failed"))
+    with pytest.raises(fdn.DeadlineExceeded) as raised:
+        raise fdn.DeadlineExceeded("late")
+    assert _is_harmless(lost, fdn.DeadlineExceeded("late"))
+    assert not _is_harmless(lost, raised.value)
+    assert not _is_harmless(lost, KeyError("late"))
+    assert not _is_harmless(other, fdn.DeadlineExceeded("late"))
