@@ -391,13 +391,19 @@ class Publisher:
         link = self._data_links.link(errand.node, Channel.EVENTS)
         if self._failing.get(errand.node) is link and self._still_fails(errand.node, link):
             raise Unreachable(f"the events link to node {errand.node} cannot be opened: {link.last_failure}")
-        async with self._until(ends_at, f"the events link to node {errand.node} did not open", errand.node):
-            try:
+        try:
+            async with asyncio.timeout_at(ends_at):
                 connection = await link.wait_open()
-            except Unreachable:
-                self._failing[errand.node] = link
-                link.insist()  # events skip the node until the link is open
-                raise
+        except Unreachable:
+            self._failing[errand.node] = link
+            link.insist()  # events skip the node until the link is open
+            raise
+        except TimeoutError:
+            raise DeadlineExceeded(
+                f"the events link to node {errand.node} did not open before the deadline",
+                hint="the node may be down or cut off; see `fdn members`. The other nodes received the event",
+                node=errand.node,
+            ) from None
         self._links[errand.node] = link
         async with self._until(ends_at, f"node {errand.node} granted no credit", errand.node):
             size = 0 if event.body is None else len(event.body)

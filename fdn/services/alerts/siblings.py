@@ -7,14 +7,14 @@ select the suspects. A suspect is then compared with what its siblings did durin
 import math
 import shlex
 import statistics
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
 from msgspec.structs import replace
 
 from fdn.problems import Problem
 from fdn.runtime.parts.trends import counted
-from fdn.services.alerts.trends import BURN_WINDOWS_S
+from fdn.services.alerts.trends import BURN_WINDOWS_S, QUIET_SPANS_S
 from fdn.services.alerts.vitals import CallBatch, ServiceErrors, Vitals, broken_callees, error_age_s
 from fdn.values.units import format_duration
 
@@ -24,6 +24,7 @@ WORSE_FACTOR: Final = 3.0
 _SLOWER_MIN_S: Final = 0.02
 _MORE_ERRORS_MIN: Final = 0.05
 _EXPECTED_ERRORS_MIN: Final = 3
+_MISSED_ERRORS_MIN: Final = 8  # that a sibling would have had since its last error, if its fault went on
 _CATCH_UP_S: Final = 15.0  # from the start of a batch, for which its predecessor must agree
 _SPAN_MAX_S: Final = 30.0  # to which a long spell extends the span of a batch
 _SAMPLE_S: Final = 2.5
@@ -35,17 +36,48 @@ def worse_instances(methods: Mapping[str, Mapping[str, CallBatch]], vitals: Mapp
     for method, batches in methods.items():
         if len(batches) < 2:
             continue
-        # Without the worst value, these are the medians of the siblings of any instance that is above them.
-        usual_s = statistics.median_low(sorted(it.median_s for it in batches.values())[:-1])
-        usual_ratio = statistics.median_low(sorted(it.errors / it.calls for it in batches.values())[:-1])
+        usual_s = _usual(it.median_s for it in batches.values())
+        usual_ratio = _usual(it.errors / it.calls for it in batches.values())
+        # After a common fault, the batches of the siblings are outdated.
+        latest_s = _usual(map(_latest_s, batches.values()))
+        is_over = not _usual(not _has_recovered(it, vitals[name]) for name, it in batches.items())
         for node, batch in batches.items():
             found = None
             if _fails_more(batch, usual_ratio):
                 found = _failing(method, node, batches, vitals)
-            if found is None and _is_slower(batch, usual_s):
+            if found is None and is_over and batch.errors and _fails_more(present := _present(batch, vitals[node]), 0):
+                found = _failing(method, node, {**batches, node: present}, vitals)
+            if found is None and _is_slower(batch, latest_s if 2 * _latest_s(batch) > batch.median_s else usual_s):
                 found = _slower(method, node, batches, vitals)
             if found is not None:
                 yield _of_key(found, batch.key) if batch.key else found
+
+
+def _usual(values: Iterable[float]) -> float:
+    """Return the median without the worst value. It is the median of the siblings of any instance above it."""
+    return statistics.median_low(sorted(values)[:-1])
+
+
+def _latest_s(batch: CallBatch) -> float:
+    return min([batch.median_s, *(median_s for _, _, median_s in batch.spells[-1:])])
+
+
+def _has_recovered(batch: CallBatch, vitals: Vitals) -> bool:
+    """Return whether an instance still serves, and its errors have stopped for longer than chance explains."""
+    return any(
+        it.quiet[0] * it.quiet[2][0] / QUIET_SPANS_S[0][0] >= _MISSED_ERRORS_MIN
+        for it in _handled(batch.service, vitals)
+        if it.quiet and it.quiet[2] and it.present and it.present[1]
+    )
+
+
+def _present(batch: CallBatch, vitals: Vitals) -> CallBatch:
+    """Return the calls of the last few seconds in the place of a batch."""
+    for report in _handled(batch.service, vitals):
+        if report.present and report.present[1] >= 1:
+            span_s, calls, errors = report.present
+            return replace(batch, calls=round(calls), errors=errors, age_s=0.0, span_s=span_s)
+    return batch
 
 
 def _fails_more(batch: CallBatch, usual_ratio: float) -> bool:
@@ -85,7 +117,7 @@ def _failing(method: str, node: str, batches: Mapping[str, CallBatch], vitals: M
 
 def _error_share(sibling: CallBatch, vitals: Vitals, began_s: float, span_s: float) -> float:
     """Return a sibling's error share in a span, as if all errors of the shortest window around it fell into it."""
-    share = sibling.errors / sibling.calls
+    share = 0.0 if _has_recovered(sibling, vitals) else sibling.errors / sibling.calls
     index = next((index for index, it in enumerate(BURN_WINDOWS_S) if it >= began_s), -1)
     for report in _handled(sibling.service, vitals):
         (calls, errors), window_s = report.windows[index], min(BURN_WINDOWS_S[index], report.covered_s)

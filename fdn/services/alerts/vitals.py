@@ -177,6 +177,10 @@ class _Onset:
         """Take the `new` calls. `usual` are recent calls. Return the calls since the onset, if enough are bad."""
         calls, failed = self._calls, errors - self._errors
         was_slow = (calls.quantile(0.0) or 0.0) > self._slow_s
+        has_eased = calls.count >= _BATCH_CALLS and 2 * (new.quantile(1.0) or math.inf) < (calls.quantile(0.5) or 0.0)
+        if was_slow and has_eased and not failed:  # one of two faults has ended
+            self._began, calls = self._bad_at, Distribution()
+            self._calls = calls
         calls.merge(new)
         is_slow = (calls.quantile(0.0) or 0.0) > self._slow_s
         if new.count > 0 and (is_slow or errors > self._seen_errors):
@@ -415,14 +419,14 @@ class VitalsTracker:
                 method.batch = None
             method.after_batch, method.errors, method.batch_at = Distribution(), errors, now
         onset = method.onset.add(now, self._services[target], new, errors, method.batch_calls or durations)
+        age_s = now - method.batch_at
         if (
             onset
             and self._batch_min_s <= onset.span_s
             and now - self.sampled_at <= GAP_MAX_S
-            and not _shows(method.batch, onset)
+            and not _is_replaced(onset, method.batch, age_s)
         ):
             return msgspec.structs.replace(onset, spells=method.spells.ages(now))
-        age_s = now - method.batch_at
         if method.batch is None or age_s >= _BATCH_STALE_S:
             return None
         return msgspec.structs.replace(method.batch, age_s=age_s, spells=method.spells.ages(now))
@@ -531,10 +535,12 @@ def _has_no_descriptor_left() -> bool:
     return False
 
 
-def _shows(batch: CallBatch | None, onset: CallBatch) -> bool:
-    """Return whether a full batch shows the fault of an onset."""
+def _is_replaced(onset: CallBatch, batch: CallBatch | None, age_s: float) -> bool:
+    """Return whether a full batch that ended `age_s` ago shows the fault of an onset, or its end."""
     if batch is None:
         return False
+    if onset.age_s > age_s + batch.span_s / 2:
+        return True
     return bool(batch.usual_s) if onset.usual_s else 2 * batch.errors / batch.calls >= onset.errors / onset.calls
 
 

@@ -96,6 +96,17 @@ def test_instances_are_compared_over_the_same_span_of_time(rates, trouble, hit, 
     assert {it.node for _, found in looks for it in found if it.kind == "instance_worse"} == blamed
 
 
+@pytest.mark.parametrize("rates", [(1.5, 1.5), (1.5, 1.5, 1.5)])
+@pytest.mark.parametrize(("common", "own", "listed_at"), [(None, None, 52), (1.0, 0.3, 50), (None, 0.3, 58)])
+def test_a_bad_instance_shows_soon_after_a_common_fault_has_ended(rates, common, own, listed_at):
+    def call(index, now):
+        return common if 22 < now < 44 else own if index == 0 and now > 22 else 0.01
+
+    looks = {now: [it.node for it in found if it.kind == "instance_worse"] for now, found in watch(rates, 100, call)}
+    assert [now for now in range(listed_at, 100, 2) if looks[now] != ["n0"]] == []
+    assert {node for nodes in looks.values() for node in nodes} == {"n0"}
+
+
 @pytest.mark.parametrize("rates", [(0.2,), (0.07,) * 3, (3,), (0.05, 3)])
 def test_errors_that_are_over_stay_over(rates):
     looks = watch(rates, 640, lambda index, now: None if 60 < now < 260 else 0.002)
