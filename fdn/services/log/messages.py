@@ -41,6 +41,7 @@ class SealedLog(_BetweenCopies, tag=2, frozen=True):
     end: tuple[int, int]
     boot: int
     trust: int = 0  # a `fdn.consensus.storage.mark.Trust`
+    is_unchecked: bool = False  # whether the copy has restarted, and no leader has looked at it since
 
 
 class Replicate(_BetweenCopies, tag=3, frozen=True):

@@ -30,6 +30,7 @@ _RESEND_S: Final = 0.3
 _RESEND_S_MAX: Final = 2.0
 _SLOW_BYTES_PER_S: Final = 1024 * 1024  # a large message gets this much more time before a probe
 _TURN_S: Final = 1.0  # between the attempts of one copy and the next to seal a log
+_DOUBT_S: Final = 6.0  # for which a seal that rests on a restarted copy waits for the other fit copies
 _GROWTH_PAUSE_S: Final = 1.5  # the longest pause of appends while a log gains the copies that survive a failure
 _TAIL_MAX: Final = 8  # batches that a leader holds in memory
 _SMALL_TAIL_MAX: Final = 64  # replaces `_TAIL_MAX` while the batches are small
@@ -139,6 +140,7 @@ class StreamCopy:
         self._writes_done = 0
         self._replies: dict[str, tuple[int, CopyMessage]] = {}  # each waits for a number of writes
         self._seals: dict[str, SealedLog] = {}
+        self._first_seal_at = 0.0
         self._acts_at: float | None = None
         self._followers: dict[str, _Follower] = {}
         self._tail: list[EventBatch] = []
@@ -236,13 +238,10 @@ class StreamCopy:
             self._on_replicated(message, now)
         elif isinstance(message, SealLog):
             if message.weighs_trust or not self.trust:
-                self._reply(message.sender, SealedLog(*self._header(), self._place(self.last), self._boot, self.trust))
+                end, is_unchecked = self._place(self.last), self._greets_at is not None
+                self._reply(message.sender, SealedLog(*self._header(), end, self._boot, self.trust, is_unchecked))
         elif not self.row.leader and message.sender in self.row.copies:
-            is_repeated, self._seals[message.sender] = message.sender in self._seals, message
-            # A fit copy gets one round to answer, because a sealed one may have gone back in time unknowingly.
-            has_heard_all = all(it in self._seals for it in self.row.copies if it in self._health.fit)
-            if (has_heard_all or is_repeated) and (best := self._longest_sealed()):
-                self._name_leader(best)
+            self._on_sealed(message, now)
 
     def on_synced(self) -> None:
         """Note that the oldest write under way is on the disk."""
@@ -428,6 +427,17 @@ class StreamCopy:
                 for copy in row.copies:
                     self._host.send(copy, SealLog(*self._header(), row, True))
         return True
+
+    def _on_sealed(self, message: SealedLog, now: float) -> None:
+        """Give each fit copy time to answer, because a sealed one may have gone back in time unknowingly."""
+        if not self._seals:
+            self._first_seal_at = now
+        has_waited, self._seals[message.sender] = message.sender in self._seals, message
+        if not is_majority([it.sender for it in self._seals.values() if not it.is_unchecked], self.row.copies):
+            has_waited &= now >= self._first_seal_at + _DOUBT_S
+        has_heard_all = all(it in self._seals for it in self.row.copies if it in self._health.fit)
+        if (has_heard_all or has_waited) and (best := self._longest_sealed()):
+            self._name_leader(best)
 
     def _longest_sealed(self) -> SealedLog | None:
         """Return the next leader, once a majority is sealed. Its log holds every committed batch."""

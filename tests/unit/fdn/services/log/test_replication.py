@@ -4,6 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from fdn.consensus.storage.mark import Trust
 from fdn.services.log.messages import Replicate, Replicated, SealedLog, SealLog
 from fdn.services.log.placement import CopyHealth
 from fdn.services.log.records import EventBatch, StreamRow
@@ -36,6 +37,21 @@ def test_a_seal_waits_one_round_for_a_fit_copy(third, leader, sealed):
     for sender in ("a", "b", third):
         host.propose.assert_not_called()
         copy.on_message(SealedLog("s", "u", 3, sender, (2, 9 if sender == "c" else 4), 7), 0.0)
+    host.propose.assert_called_once_with(ROW.changed(leader=leader, boot=7, sealed=sealed))
+
+
+@pytest.mark.parametrize(("last", "at_s", "leader", "sealed"), [("c", 5.0, "c", 9), ("b", 6.0, "a", 4)])
+def test_a_seal_that_needs_a_restarted_copy_waits_longer_for_a_fit_copy(last, at_s, leader, sealed):
+    copy = StreamCopy(host := Mock(), "a", 7, ROW, {0: 0, 2: 4}, 0)
+    copy.on_restart(Trust.CURRENT)
+    copy.tend(CopyHealth(up=frozenset("abc"), fit=frozenset("abc")), 0.0)
+    copy.on_message(SealLog("s", "u", 3, "a", ROW), 0.0)
+    own, other = host.send.call_args.args[1], SealedLog("s", "u", 3, "b", (2, 4), 7)
+    for now in (0.0, 0.3, 4.0):
+        copy.on_message(own, now)
+        copy.on_message(other, now)
+    host.propose.assert_not_called()
+    copy.on_message(SealedLog("s", "u", 3, last, (2, sealed), 7), at_s)
     host.propose.assert_called_once_with(ROW.changed(leader=leader, boot=7, sealed=sealed))
 
 
