@@ -77,7 +77,7 @@ class LeaseKeeper:
         self._clock = clock
         self._is_well = is_well
         self._kept: dict[tuple[float, float], asyncio.Future[HeldLease]] = {}  # by ttl and delay
-        self._timers: dict[int, asyncio.TimerHandle] = {}
+        self._timers: dict[HeldLease, asyncio.TimerHandle] = {}  # also of those that `_kept` has replaced
 
     async def take(self, ttl_s: float, delay_s: float, timeout_s: float) -> HeldLease:
         """Return a session for a claim. It is kept while claims use it, and a while longer.
@@ -107,13 +107,11 @@ class LeaseKeeper:
 
     async def close(self) -> None:
         """End them all, if that can be done at once. Idempotent."""
-        for timer in self._timers.values():
+        for held, timer in self._timers.items():
             timer.cancel()
-        sessions = list(self._timers)
+            held.lease = held.lease.ended()
+        sessions = [held.session for held in self._timers]
         self._timers.clear()
-        for known in self._kept.values():
-            if known.done() and not known.exception():
-                known.result().lease = known.result().lease.ended()
         self._kept.clear()
         ended = [self._loop.create_future() for _ in sessions]
         for session, future in zip(sessions, ended, strict=True):
@@ -133,7 +131,7 @@ class LeaseKeeper:
                 return
             assert isinstance(answer.result, int)
             held = HeldLease(answer.result, Lease(ttl_s, sent_at), self._clock)
-            self._timers[held.session] = self._loop.call_later(ttl_s / _RENEWALS, self._renew, held, self._clock())
+            self._timers[held] = self._loop.call_later(ttl_s / _RENEWALS, self._renew, held, self._clock())
             opened.set_result(held)
 
         opening = OpenSession(self._name, ttl_s, delay_s, new_handle())
@@ -144,18 +142,18 @@ class LeaseKeeper:
     def _renew(self, held: HeldLease, used_at: float) -> None:
         ttl_s, now = held.lease.ttl_s, self._clock()
         if held.state is LeaseState.EXPIRED:
-            del self._timers[held.session]
+            del self._timers[held]
             if held.users:
                 _log.warning("a session has ended with %d locks on it", held.users)
             return
         if held.users:
             used_at = now
         elif now - used_at > ttl_s:
-            del self._timers[held.session]
+            del self._timers[held]
             held.lease = held.lease.ended()
             self._end(held.session, lambda answer: None)
             return
-        self._timers[held.session] = self._loop.call_later(ttl_s / _RENEWALS, self._renew, held, used_at)
+        self._timers[held] = self._loop.call_later(ttl_s / _RENEWALS, self._renew, held, used_at)
         if not self._is_well():
             return
 

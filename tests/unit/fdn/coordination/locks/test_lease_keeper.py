@@ -69,6 +69,20 @@ async def test_a_session_that_nobody_needs_is_closed() -> None:
 
 
 @virtual
+async def test_a_replaced_session_expires_before_a_stopping_node_closes_it() -> None:
+    cluster = Cluster()
+    old = await cluster.keeper.take(9.0, 0.0, 5.0)
+    old.users += 1
+    cluster.answers = False
+    await asyncio.sleep(old.next_change_s())
+    cluster.answers = True
+    new = await cluster.keeper.take(9.0, 0.0, 5.0)
+    assert (old.state, new.state) == ("jeopardy", "safe")
+    await cluster.keeper.close()
+    assert (old.state, new.state, cluster.count(CloseSession)) == ("expired", "expired", 2)
+
+
+@virtual
 async def test_what_is_not_confirmed_expires() -> None:
     cluster = Cluster()
     held = await cluster.keeper.take(10.0, 0.0, 5.0)
