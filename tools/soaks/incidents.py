@@ -1,4 +1,4 @@
-"""`soak incidents`: the planted faults in real clusters with the default timings, and thirty simulated quiet days.
+"""`soak incidents`: the planted faults in real clusters with the default timings, and simulated quiet days.
 
 Each cluster has three shop nodes and one edge node, which sends 20 orders a second and keeps its own count. For each
 fault, the soak gives the seconds from its start until the headline names it and until the notification arrives, and the
@@ -359,7 +359,7 @@ def run(arguments: Sequence[str]) -> int:
     names = [*FAULTS, *_QUIET]
     parser.add_argument("--only", action="append", choices=names, metavar="FAULT", help=f"one of {', '.join(names)}")
     parser.option("--clusters", 2, "for each of the two apps; each takes a third of a core", least=1)
-    parser.option("--days", 30.0, "of simulated quiet", least=0.01)
+    parser.option("--days", 180.0, "of simulated quiet", least=0.01)
     options = parser.parse_args(arguments)
     chosen, began = [name for name in names if name in (options.only or names)], time.monotonic()
     for number in (signal.SIGINT, signal.SIGTERM):
