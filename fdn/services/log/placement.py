@@ -58,7 +58,8 @@ def ranked(name: str, copies: Iterable[str]) -> list[str]:
 def wanted_copies(row: StreamRow, health: CopyHealth) -> tuple[str, ...]:
     """Return the copies that a led stream should have.
 
-    A lost copy stays until another node can replace it. A retiring copy stays only if no other copy is fit.
+    A lost copy stays until another node can replace it, or its own node has a new store. A retiring copy stays only if
+    no other copy is fit.
     """
     count = row.policy.copies or COPIES_DEFAULT
     heirs = health.fit.intersection([row.heir])
@@ -74,6 +75,8 @@ def wanted_copies(row: StreamRow, health: CopyHealth) -> tuple[str, ...]:
         *row.copies,
     )
     wanted = [copy for copy in dict.fromkeys(preferred) if copy not in health.retiring][:count]
+    names = {_store_of(copy)[0] for copy in wanted if copy in health.fit} - {""}
+    wanted = [copy for copy in wanted if copy not in health.lost or _store_of(copy)[0] not in names]
     if not health.retiring.isdisjoint(row.copies) and not is_majority(health.fit, wanted):
         wanted = [copy for copy in wanted if copy in health.fit]
     return tuple(ranked(row.name, wanted)) or row.copies

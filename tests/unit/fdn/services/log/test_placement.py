@@ -22,6 +22,13 @@ def test_only_a_lost_copy_is_replaced_and_the_leader_stays(count, copies, fit, l
     assert set(wanted_copies(row, CopyHealth(fit=frozenset(fit), lost=frozenset(lost)))) == set(wanted)
 
 
+@pytest.mark.parametrize(("lost", "stays"), [("n2-x/old", False), ("n2-y/old", False), ("n3-x/old", True)])
+def test_a_lost_copy_goes_without_a_replacement_if_its_node_has_a_new_store(lost, stays):
+    fit = ("n1-x/one", "n2-x/new")
+    row = StreamRow("s", leader=fit[0], copies=(*fit, lost))
+    assert set(wanted_copies(row, CopyHealth(fit=frozenset(fit), lost=frozenset([lost])))) == {*fit, *[lost] * stays}
+
+
 def test_streams_spread_evenly():
     firsts = collections.Counter(ranked(f"s{number}", "abc")[0] for number in range(300))
     assert all(75 < firsts[copy] < 125 for copy in "abc")
