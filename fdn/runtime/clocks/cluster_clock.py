@@ -13,7 +13,14 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import Error
-from fdn.runtime.clocks.cluster_time import TOLERANCE_S, VOTING, ClockReading, agreed_offset, references_of
+from fdn.runtime.clocks.cluster_time import (
+    TOLERANCE_S,
+    VOTING,
+    ClockReading,
+    agreed_offset,
+    offset_between,
+    references_of,
+)
 from fdn.runtime.membership.view import Member, View
 from fdn.transports.channel import Channel
 
@@ -204,10 +211,9 @@ class ClusterClock:
         ended = monotonic() + self._skipped_s
 
         def offset_of(time: object) -> float | None:
-            """The answer was made between `began` and `ended`. A slow answer is no reason to move the time."""
             if not isinstance(time, float) or not math.isfinite(time):
                 return None
-            return min(max(known_s, time - ended), time - began)
+            return offset_between(time - ended, time - began, known_s)
 
         if not isinstance(info, dict) or (machine_s := offset_of(info.get("time"))) is None:
             return None

@@ -10,7 +10,7 @@ import msgspec
 
 from fdn.runtime.membership.view import Member, View
 
-__all__ = ("TOLERANCE_S", "VOTING", "ClockReading", "agreed_offset", "references_of")
+__all__ = ("TOLERANCE_S", "VOTING", "ClockReading", "agreed_offset", "offset_between", "references_of")
 
 TOLERANCE_S: Final = 0.25  # a smaller difference from the own clock is left alone
 VOTING: Final = ("leader", "voter", "witness")
@@ -44,6 +44,15 @@ def references_of(view: View) -> list[Member]:
             others.append(member)
     others.sort(key=lambda it: (not (it.standing and it.standing.role), it.name))
     return voters + others[: max(0, _REFERENCES_MIN - len(voters))]
+
+
+def offset_between(low_s: float, high_s: float, known_s: float) -> float:
+    """Return a clock's offset, given the bounds that the round trip of its answer leaves.
+
+    A slow answer is no reason to move the known time. If that time is wrong, the middle errs least.
+    """
+    nearest_s = min(max(known_s, low_s), high_s)
+    return nearest_s if abs(nearest_s - known_s) <= TOLERANCE_S else (low_s + high_s) / 2
 
 
 def agreed_offset(readings: Sequence[ClockReading], known_s: float | None) -> tuple[float, bool]:

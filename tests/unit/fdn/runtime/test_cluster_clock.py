@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 import fdn
+from fdn.runtime.clocks.cluster_time import offset_between
 from fdn.settings import ConsensusSettings
 from fdn.testing import Cluster, until, virtual
 
@@ -199,3 +200,8 @@ async def test_a_cron_timer_and_an_override_follow_the_correction_of_a_lone_node
         runs.clear()
         await cluster.advance(80)
         assert (config.now.rebate, len(runs) >= 14) == (0, True)
+
+
+@pytest.mark.parametrize(("known_s", "offset_s"), [(-YEAR_S, 11), (YEAR_S, 11), (10.5, 10.5), (9.9, 10), (12.1, 12)])
+def test_a_wrong_time_moves_to_the_middle_of_the_round_trip_and_a_right_one_stays(known_s, offset_s):
+    assert offset_between(10, 12, known_s) == offset_s
