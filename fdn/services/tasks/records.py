@@ -357,6 +357,7 @@ class FlowRow(msgspec.Struct, omit_defaults=True):
         swept_at: When the old ids of signals were last deleted.
         reopened: The number of the signals that have begun this run, and the last one's sequence number.
         timers: The last sequence number before the end of each fired timer of `asyncio`, and its delay, by key.
+        intact: The entries up to this sequence number are older than each outcome that led to `rewound`.
     """
 
     submitted_at: float = 0.0
@@ -393,6 +394,7 @@ class FlowRow(msgspec.Struct, omit_defaults=True):
     swept_at: float = 0.0
     reopened: tuple[int, int] = (0, 0)
     timers: dict[str, tuple[int, float]] = {}
+    intact: int = 0
 
     @property
     def is_workflow(self) -> bool:

@@ -118,7 +118,9 @@ class FlowCursor:
 
     def is_doubtful(self, call: Call) -> bool:
         """Return whether a new call needs a rehearsal. Other branches may have passed the entries that follow it."""
-        return bool(self._unmatched_after(call.position) or self.namesakes(call))
+        after = max(call.position, self.head.accepted)
+        is_before_intact = any(after < it.sequence <= self.head.intact for it in self.unmatched.values())
+        return bool(is_before_intact or self._unmatched_after(call.position) or self.namesakes(call))
 
     def namesakes(self, call: Call) -> list[StepRow]:
         """Return the unmatched entries with a call's name, and with its kind or one that it may have had."""

@@ -303,7 +303,8 @@ class FlowHistories:
                 former = msgspec.structs.replace(step, key=f"{FORMER}{step.sequence}/{step.key}")
                 former.origin = head.origin_of(step)
                 self._put(task_id, head, former, step.finished_at, None)
-        if kept and any(it.kind != "undo" and it.sequence < kept[-1].sequence for it in removed):
+        if gaps := [it.sequence for it in removed if kept and it.kind != "undo" and it.sequence < kept[-1].sequence]:
+            head.intact = min(min(gaps) - 1, head.intact if head.rewound > head.restarted else head.sequence)
             head.rewound = head.sequence
         renewed = undone | {it.key.removeprefix(BEFORE) for it in steps if it.key in undone}
         renewed |= {it.key for it in named if it.state == "succeeded"}

@@ -549,3 +549,35 @@ async def test_a_second_cancellation_skips_no_undo_that_a_draining_node_runs():
         await run.cancel()
         await stopping
         assert effects == ["charge", "refund payment"]
+
+
+async def draw(fails_at: int) -> int:
+    effects.append("draw")
+    if effects.count("draw") == fails_at:
+        raise ValueError
+    return 1
+
+
+CLEANED = "try: await flow.step(draw, {}, retries=0); finally: await flow.step(do, 'end')"
+BILL = "async def bill(amount): await charge(1); bill, 1"
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "fails_at", "reason", "added"),
+    [
+        ("charge, 1; screen", "charge, 1; charge, 1; screen", 1, "one more call", []),
+        (f"{BILL}; screen", "pay, 1; screen", 1, "in place of bill", []),
+        ("charge, 1", "screen; charge, 1", 1, "", ["screen", "draw"]),
+        ("draw, 2", "draw, 2; mended = True", 2, "", ["draw"]),  # the repeated call equals a stored one
+    ],
+)
+@virtual
+async def test_a_retry_excuses_no_edit_before_the_failed_step(old, new, fails_at, reason, added):
+    async with rollout(*(f"{it}; {CLEANED.format(fails_at)}" for it in (old, new))) as (cluster, run):
+        assert (await run.info()).state == "failed"
+        effects.append("retry")
+        await run.retry()
+        await cluster.advance(2)
+        error = (await run.info()).error
+        assert effects[effects.index("retry") + 1 :] == added
+        assert reason in error if reason else not error
