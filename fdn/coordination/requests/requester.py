@@ -312,7 +312,7 @@ class Requester:
                 error = NotLeader(error.message, leader="")
             if isinstance(error, NotLeader):
                 self._hint = error.leader if error.leader != asked.sent_to else ""
-            if isinstance(error, NotLeader | NoQuorum | Overloaded) or error.facts.get("maybe_carried_out"):
+            if error.transient or error.facts.get("maybe_carried_out"):  # a refusal says nothing of earlier sends
                 asked.sent_to = ""  # asked again, soon: what changes state carries its number
                 self._look_later()
                 if self._hint and isinstance(error, NotLeader) and asked.times <= _HINTS_MAX:

@@ -20,7 +20,7 @@ from fdn.consensus.machine import (
 )
 from fdn.coordination.requests.messages import Answer, Question, QuestionKind
 from fdn.coordination.requests.requester import Requester, new_handle
-from fdn.errors import Conflict, Error, NoQuorum, NotLeader, Overloaded, to_wire
+from fdn.errors import Conflict, Error, NoQuorum, NotLeader, Overloaded, Unreachable, to_wire
 from fdn.testing import until, virtual
 
 SET = Txn(then=(Put("k", b"v"),))
@@ -217,3 +217,17 @@ async def test_a_waiting_watch_needs_no_timer_and_is_repeated_soon_after_a_lost_
     await until(lambda: len(played.asked) == 2, "a repetition for a holder that has dropped it", timeout_s=2.2)
     await until(lambda: played.outcomes, timeout_s=57.1)
     assert len(played.asked) == 2
+
+
+@pytest.mark.parametrize("refusal", [NotLeader("no"), NoQuorum("no"), Overloaded("no"), Unreachable("this node stops")])
+@virtual
+async def test_a_passing_refusal_does_not_hide_the_result_of_an_earlier_send(refusal) -> None:
+    played = Played()
+    played.requester.do(SET, 5.0, played.outcomes.append)
+    await played.open()
+    _, question = await played.next()
+    played.answer(question, Error("leadership ended", maybe_carried_out=True))
+    played.answer((await played.next())[1], refusal)
+    assert not played.outcomes
+    played.answer((await played.next())[1], DONE)
+    assert [it.result for it in played.outcomes] == [DONE]
