@@ -92,7 +92,7 @@ async def check_history(
     given = {name: pack_value(f"the result of step {name}", it) for name, it in results.items()}
     real = Pass(stored.name, stored.id, "check", FlowCursor(head, stored.steps, "check"))
     await (rehearsal := Rehearsal(real, given)).run(play)
-    prelude = Prelude(real)
+    prelude = Prelude(real, rehearsal.adopted)
     if rehearsal.any_misfit() or rehearsal.doubt:  # look again, with all that a real pass knows at its first new call
         await prelude.run(play)
         await (rehearsal := Rehearsal(prelude, given)).run(play)

@@ -172,7 +172,17 @@ class Rehearsal(Pass):
 
 
 class Prelude(Rehearsal):
-    """Gives the code the stored outcomes alone, as a real pass does before it starts a new call."""
+    """Gives the code the stored outcomes alone, as a real pass does before it starts a new call.
+
+    Like that pass, it adopts only the entries that a whole rehearsal has adopted. A later call may own any other.
+    """
+
+    def __init__(self, real: Pass, adopted: Mapping[str, str]) -> None:
+        super().__init__(real)
+        self.adopted.update(adopted)
+
+    def find(self, call: Call) -> StepRow | None:
+        return self.history.match(call, self.adopted.get(call.row.key, call.row.key))
 
     def certain_misfit(self) -> str:
         """Return why the code has ended, if it has needed no new call for that."""

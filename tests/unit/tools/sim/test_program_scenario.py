@@ -31,3 +31,7 @@ def test_a_check_names_an_early_return_behind_a_cancelled_branch():
 
 def test_a_retried_workflow_parks_where_the_check_says():
     assert [it.failure for it in run_seeds(PROGRAMS, [915317])] == [None]
+
+
+def test_a_check_gives_a_cancelled_call_no_entry_of_a_later_one():
+    assert [it.failure for it in run_seeds(PROGRAMS, [917039])] == [None]
