@@ -23,6 +23,7 @@ _HOLD_S: Final = (2.0, 4.0)  # the bounds of a span with the remedy
 _LAST_HOLD_S: Final = 10.0
 _PATIENCE_S: Final = 10.0
 _BASELINE_BAD: Final = 8
+_ENDED_CHANCE: Final = 0.01
 _CALLS_MIN: Final = 3
 _MORE_ERRORS: Final = 0.05
 _CONTROL_WORTH: Final = 3  # in rounds without a control group
@@ -92,19 +93,25 @@ class RemedyExperiment:
 
     async def finds_fault(self) -> bool:
         """Measure without the remedy, and return whether calls are bad. Choose the control group."""
+        ages_s: dict[int, float] = {}  # of the span, when it first had each number of bad calls
+
+        def has_ended(bad: int, age_s: float) -> bool:
+            """Whether a lasting fault would hardly have put all its bad calls so early."""
+            return bad < _BASELINE_BAD and (ages_s.setdefault(bad, age_s) / age_s) ** bad < _ENDED_CHANCE
 
         def is_enough(span: _Span, age_s: float) -> bool:
             bad, calls = max((it.bad, it.calls) for it in self._counts(span))
-            return bad >= _BASELINE_BAD or (
-                age_s >= _PATIENCE_S and (bad >= _CALLS_MIN or (not bad and calls >= _BASELINE_BAD))
-            )
+            is_clear = bad >= _CALLS_MIN or (not bad and calls >= _BASELINE_BAD)
+            return has_ended(bad, age_s) or bad >= _BASELINE_BAD or (age_s >= _PATIENCE_S and is_clear)
 
         if self._gauges[0].known.bad:  # the callers may avoid a bad instance, so that new bad calls come rarely
             self._treated.update(self._gauges[0].nodes)
             return True
         began = self._now()
         span = await self._watch((), _HOLD_S[0], self._settings.check_s, is_enough)
-        gap_s = (self._now() - began) / max(1, *(it.bad for it in self._counts(span)))  # between two bad calls
+        if has_ended(bad := max(it.bad for it in self._counts(span)), self._now() - began):
+            return False
+        gap_s = (self._now() - began) / max(1, bad)  # between two bad calls
         self._limit_s = min(self._settings.check_s, max(_PATIENCE_S, 2 * _BASELINE_BAD * gap_s))
         failing = [gauge for gauge, it in zip(self._gauges, self._counts(span), strict=True) if it.bad >= _CALLS_MIN]
         self._gauges = [_on_failing_nodes(it, span) for it in failing] or self._gauges

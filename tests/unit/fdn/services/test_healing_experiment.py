@@ -88,3 +88,23 @@ async def test_a_suspect_that_did_not_help_alone_is_the_first_to_return():
 
     assert await convicted(0, 1, fails, (1, 3, 2)) == (3,)
     assert [ran[it] for it in (1, 2, 3)] == [{2, 3}, set(), {1}]
+
+
+@virtual
+async def test_a_trouble_that_ends_during_the_first_count_gets_no_switch():
+    seen = set()
+
+    def fails(at_s, node, running, switches):
+        seen.add(switches)
+        return 0.0 if at_s > 1.9 else float(next(calls) < 5)
+
+    for seed in range(10):
+        calls = itertools.count()
+        assert await convicted(seed, 1, fails, per_s=10.0) == ()
+    assert seen == {0}
+
+
+@virtual
+async def test_a_release_with_rare_failures_is_not_taken_for_an_ended_trouble():
+    found = [await convicted(seed, 1, lambda at_s, node, running, _: 0.2 * bool(running)) for seed in range(40)]
+    assert found.count((1,)) >= 30
