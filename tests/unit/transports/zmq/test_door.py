@@ -15,6 +15,7 @@ from fdn.transports.wire.batch import encode_batch
 from fdn.transports.zmq.connection import ZmqConnection
 from fdn.transports.zmq.door import Door
 from fdn.transports.zmq.transport import ZmqTransport
+from fdn.transports.zmq.unread import Unread
 from tests.unit.transports.harness import Dialled, Inbox, Rig, cast, scenario
 
 LIMITS = Limits(introduction_s=3600, strangers_max=4)
@@ -82,11 +83,13 @@ def test_whoever_introduces_itself_stays_and_others_go(scheme, tmp_path):
 
 
 @scenario
-async def test_nobody_gets_in_while_too_much_is_unread(rig: Rig):
+async def test_nobody_gets_in_while_too_much_is_unread(rig: Rig, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(Unread, "flooding", lambda *_: [])  # else the watchdog's next look clears `is_full`
     host = Host(rig)
     first = Dialled(rig.transport(), host.listener.endpoint)
     await host.hears(first, 1)
     host.transport._unread.is_full = True
+    host.transport.relieve({})  # as the watchdog may, at any moment
     late = Dialled(rig.transport(), host.listener.endpoint)
     await late.events.until(lambda: bool({EventKind.CLOSED, EventKind.FAILED} & {*late.events.kinds}))
     await host.hears(first, 2)
