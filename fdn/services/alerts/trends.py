@@ -185,15 +185,19 @@ class UsualSpeed:
         self._medians: collections.deque[tuple[float, float]] = collections.deque()  # each after its time
         self._added_at = -math.inf
 
-    def add(self, now: float, median_s: float) -> float:
-        """Take the latest median. Return the usual median if the latest is far above it, and otherwise 0."""
+    def add(self, now: float, median_s: float, is_sound: bool = True) -> float:
+        """Take the latest median. Return the usual median if the latest is far above it, and otherwise 0.
+
+        Args:
+            is_sound: Whether most of its calls have succeeded. The speed of failures never becomes usual.
+        """
         if now - self._added_at > _SLOW_BECOMES_USUAL_S:
             self._medians.clear()
         if len(ordered := sorted(it for _, it in self._medians)) >= _USUAL_COUNT_MIN:
             high_s = ordered[(len(ordered) - 1) * 3 // 4]
             if median_s > max(_SLOW_FACTOR * high_s, high_s + _SLOWER_MIN_S):
                 return max(1e-6, ordered[len(ordered) // 2])
-        if now - self._added_at >= _USUAL_EVERY_S:
+        if is_sound and now - self._added_at >= _USUAL_EVERY_S:
             self._medians.append((now, median_s))
             while len(self._medians) > _USUAL_KEPT_MIN and now - self._medians[0][0] > _USUAL_SPAN_S:
                 self._medians.popleft()

@@ -209,7 +209,7 @@ class _Method:
         self.errors = 0  # the total at the end of the last batch
         self.batch: CallBatch | None = None
         self.batch_at = began
-        self.batch_calls: Distribution | None = None
+        self.sound_calls: Distribution | None = None  # the last batch in which most calls succeeded
         self.onset = _Onset(began)
         self.speed = UsualSpeed()
         self.spells = SpeedSpells(began)
@@ -410,15 +410,17 @@ class VitalsTracker:
             method.spells.add(now, method.after_spell.quantile(0.5) or 0.0)
             method.after_spell = Distribution()
         if calls >= _BATCH_CALLS and span_s >= self._batch_min_s:
-            method.batch_calls = method.after_batch
-            median_s = method.batch_calls.quantile(0.5) or 0.0
-            usual_s, failed = method.speed.add(now, median_s), errors - method.errors
+            median_s, failed = method.after_batch.quantile(0.5) or 0.0, errors - method.errors
+            if is_sound := 2 * failed < calls:
+                method.sound_calls = method.after_batch
+            usual_s = method.speed.add(now, median_s, is_sound)
             earlier_s = method.batch.median_s if method.batch else 0.0
             method.batch = CallBatch(self._services[target], calls, failed, median_s, usual_s, 0.0, span_s, earlier_s)
             if now - self.sampled_at > GAP_MAX_S:  # its calls may be long past
                 method.batch = None
             method.after_batch, method.errors, method.batch_at = Distribution(), errors, now
-        onset = method.onset.add(now, self._services[target], new, errors, method.batch_calls or durations)
+        usual = method.sound_calls or (durations if 2 * errors < durations.count else Distribution())
+        onset = method.onset.add(now, self._services[target], new, errors, usual)
         age_s = now - method.batch_at
         if (
             onset
@@ -441,16 +443,24 @@ class VitalsTracker:
         return key if key and key[0] else None
 
     def _restore_methods(self, history: Iterable[MetricSeries], services: Collection[str]) -> None:
-        for series in history:
+        errors: dict[tuple[str, float], float] = collections.defaultdict(float)  # by target and step
+        for series in sorted(history, key=lambda it: it.kind == "histogram"):
             key = self._key_of_series(series, services)
-            if key and series.kind == "histogram" and (series.labels["kind"], key[1]) == ("call", "in"):
-                method = self._methods.setdefault(series.labels["target"], _Method(self.sampled_at))
-                method.speed, batch = UsualSpeed(), Distribution()
+            if not key or (series.labels["kind"], key[1]) != ("call", "in"):
+                continue
+            target = series.labels["target"]
+            if "error" in series.labels and _counts(series.labels["error"], key):
+                for point in series.points:
+                    errors[target, point.at] += point.value
+            elif series.kind == "histogram":
+                method = self._methods.setdefault(target, _Method(self.sampled_at))
+                method.speed, batch, failed = UsualSpeed(), Distribution(), 0.0
                 for point in series.points:
                     batch.merge(point.distribution or Distribution())
+                    failed += errors[target, point.at]
                     if batch.count >= _BATCH_CALLS:
-                        method.speed.add(point.at, batch.quantile(0.5) or 0.0)
-                        batch = Distribution()
+                        method.speed.add(point.at, batch.quantile(0.5) or 0.0, 2 * failed < batch.count)
+                        batch, failed = Distribution(), 0.0
 
     def _restore_windows(
         self,

@@ -4,6 +4,7 @@ import types
 import pytest
 
 from fdn.metrics.distribution import Distribution
+from fdn.metrics.query import MetricPoint, MetricSeries
 from fdn.services.alerts.ledger import AlertLedger, finding_of
 from fdn.services.alerts.settings import AlertSettings
 from fdn.services.alerts.symptoms import symptoms
@@ -69,6 +70,34 @@ def test_an_alert_begins_only_while_its_cause_lasts(fault, lasts_s, rate):
     fired = {it.alert.id: it.at - begins for it in ledger.history.values() if it.event == "firing"}
     assert all(at <= lasts_s + 6 for at in fired.values()), fired
     assert fired or lasts_s < 200 or (fault == "retries" and rate < 20)
+
+
+@pytest.mark.parametrize(("begins", "ends"), [(0, 6), (0, 600), (100, 130), (100, 900)])
+@pytest.mark.parametrize(("later_s", "is_slow"), [(0.1, False), (2.0, True)])
+def test_quick_failures_do_not_become_the_usual_speed(begins, ends, later_s, is_slow):
+    tracker, meter, usual = VitalsTracker(0, 5), meter_of("call.in", "pay", 0), set()
+    for now in range(2, ends + 60, 2):
+        fails = begins < now <= ends
+        meter.read.__self__.add(0.0001 if fails else later_s if now > ends + 30 else 0.1, 8)
+        meter.errors["KeyError"] = meter.errors.get("KeyError", 0) + 8 * fails
+        batches = tracker.sample(now, [meter], {}, ["pay"], {}).batches
+        usual |= {round(it.usual_s, 1) for it in batches.values() if it.usual_s}
+    assert usual == ({0.1} if is_slow else set())
+
+
+@pytest.mark.parametrize(("failed", "is_slow"), [(0, True), (50, False)])
+def test_quick_failures_in_the_history_do_not_become_the_usual_speed(failed, is_slow):
+    labels, quick = {"kind": "call", "direction": "in", "target": "pay"}, meter_of("", "", 50).read()
+    durations = [MetricPoint(at=at, value=50, distribution=quick) for at in range(0, 600, 60)]
+    errors = [MetricPoint(at=it.at, value=failed) for it in durations]
+    history = [
+        MetricSeries(at=0, name="fdn_message_duration_seconds", kind="histogram", labels=labels, points=durations),
+        MetricSeries(
+            at=0, name="fdn_message_errors_total", kind="counter", labels=labels | {"error": "KeyError"}, points=errors
+        ),
+    ]
+    vitals = VitalsTracker(600).sample(610, [meter_of("call.in", "pay", 50, median_s=0.1)], {}, ["pay"], {}, history)
+    assert bool(vitals.batches["pay"].usual_s) == is_slow
 
 
 def test_resources_of_this_process(tmp_path):
