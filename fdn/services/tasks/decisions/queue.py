@@ -204,9 +204,11 @@ class TaskQueue:
             elif record.pull == pull.number:  # the pull is repeated, because its answer was lost
                 if record.state == "running":
                     answer.grants.append(grant_of(record, self._settings))
+                else:  # the answer ends the pull, and the next one releases the task
+                    answer.revoked.append(record.stamp)
             elif record.stamp not in listed:
                 self._release(record, "waiting", now)
-        answer.revoked = [token for token in pull.running if not self._is_valid(node, token)]
+        answer.revoked += [token for token in pull.running if not self._is_valid(node, token)]
         self.granter.open(node, Puller(pull, answer, now), now)
         return True
 

@@ -244,3 +244,23 @@ async def test_a_header_in_per_that_tasks_lack_warns_once(caplog, per, count):
             runs = [await cluster[0].submit(reindex, page, after=1) for page in "ab"]
         assert [await it.result(timeout=10) for it in runs] == ["a", "b"]
     assert sum(f'per="{per}", but a submission lacks' in it for it in caplog.messages) == count
+
+
+@pytest.mark.parametrize("is_retried", [False, True])
+def test_a_repeated_pull_ends_if_its_lost_grant_was_cancelled(is_retried):
+    leader = Leader(concurrency=1)
+    queue = leader.queue
+    leader.submit("a", 1)
+    leader.submit("b", 2)
+    assert leader.pull() == ["a"]
+    lost, [token] = queue.pullers["n1"].pull, queue.ledger.held
+    queue.cancel("a", NOW)
+    if is_retried:
+        queue.retry("a", NOW)
+    queue.pull("n1", lost, NOW)
+    assert (queue.pullers["n1"].answer.grants, queue.pullers["n1"].answer.revoked) == ([], [token])
+    assert token in queue.ledger.held  # the repetition may be a late copy, and the run may go on
+    queue.pull("n1", msgspec.structs.replace(lost, number=lost.number + 1), NOW)
+    queue.step(NOW)
+    assert [it.id for it in queue.pullers["n1"].answer.grants] == ["b"]
+    assert queue.ledger.get("a").state == ("waiting" if is_retried else "cancelled")
