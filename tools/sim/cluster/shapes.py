@@ -212,11 +212,13 @@ class ShapeNemesis(Nemesis):
 
     async def retire(self, blow: Blow) -> None:
         """Retire a state node, and discard its disk if that succeeds. Other faults go on meanwhile."""
-        # A wiped node's copies are missing until a third node replaces them, and the list of problems rightly says so.
-        stores_min = 3 if self.cluster._wipes else 1
         if self._is_recent("wrong_clock", 0):
             raise Skipped
-        if len(self._stores()) <= stores_min or self._flipped or not await self._has_consensus(self._nodes()[0]):
+        if len(self._stores()) <= 1 or self._flipped or not await self._has_consensus(self._nodes()[0]):
+            raise Skipped
+        # A wiped node's copies are missing until a third node replaces them, and the list of problems rightly says so.
+        leaving = {it.names[0] for it in self.injected if it.kind == "retire" and it.ended_at is None}
+        if self.cluster._wipes and len(set(self._stores()) - leaving) <= 3:
             raise Skipped
         name = self._take(blow, self._stores())
         self._note(blow, name)
