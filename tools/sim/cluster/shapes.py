@@ -110,6 +110,7 @@ class SimCluster(Cluster):
     async def stop(self, which: Which) -> None:
         process = self.processes[self._find(which).name]
         self.world.note(f"{process.id} stops")
+        process.stops_at = self.world.now
         # A program ends its own work first, and then leaves `async with fdn.Node(...)`.
         if drivers := self._drivers.pop(process, []):
             for task in drivers:

@@ -17,7 +17,19 @@ import fdn
 from fdn.testing.nemesis import Injected
 from tools.sim.history import History, Outcome
 
-__all__ = ("FINISH_S", "PASSING", "RESTARTS", "SEVERING", "STOPS", "Answer", "Injected", "Process", "Workload", "World")
+__all__ = (
+    "DRAIN_S",
+    "FINISH_S",
+    "PASSING",
+    "RESTARTS",
+    "SEVERING",
+    "STOPS",
+    "Answer",
+    "Injected",
+    "Process",
+    "Workload",
+    "World",
+)
 
 _T = TypeVar("_T")
 FINISH_S: Final = 180.0  # for the work that is left after the healing, such as suspects that begin one at a time
@@ -25,6 +37,7 @@ STOPS: Final = ("restart", "retire", "crash_stopping")
 RESTARTS: Final = (*STOPS, "full_disk", "failing_disk")  # the operator stops a node with a broken disk too
 SEVERING: Final = ("partition", "cut", "one_way_cut", "loss", "slow_link", "pause")
 # Any request may raise these errors while faults last.
+DRAIN_S: Final = 10.0  # the default of `drain_timeout_s`
 PASSING: Final = (fdn.DeadlineExceeded, fdn.Unreachable, fdn.NoQuorum, fdn.NotLeader, fdn.Overloaded)
 
 
@@ -38,6 +51,7 @@ class Process:
         kind: A state node stores data, and a worker stores none. Both run the app.
         rng: The source of this process's random choices.
         api: The node or the client. A handler that runs during the start may already use it.
+        stops_at: The time at which its orderly stop began.
         ended_at: The time at which the process crashed or finished its stop.
     """
 
@@ -46,6 +60,7 @@ class Process:
     kind: Literal["state", "worker", "client"]
     rng: random.Random
     api: "fdn.Node | fdn.Client" = dataclasses.field(init=False, repr=False)
+    stops_at: float | None = None
     ended_at: float | None = None
 
     @property
@@ -185,7 +200,7 @@ class World:
         return Answer(outcome=Outcome.OK, value=value, began_at=began_at, ended_at=self.now)
 
     def _met_a_stop(self, error: fdn.Error, began_at: float) -> bool:
-        """reference/api.md, `Node.drain`: a stop cancels the handler of a call that has come after the drain."""
+        """reference/api.md, `Node.drain`: a stop cancels a call that has come after the drain, or outlasts it."""
         cuts = [(it.began_at, it.ended_at or self.now) for it in self.faults if it.kind in (*SEVERING, "reset")]
 
         def may_precede(stop: Injected) -> bool:  # a cut may hold an earlier call up
@@ -193,6 +208,8 @@ class World:
 
         stops = [it for it in self.faults if it.kind in RESTARTS and may_precede(it)]
         names = [name for it in stops if it.ended_at is None or it.ended_at >= began_at for name in it.names]
+        drained = (it for it in self.processes if it.stops_at is not None and it.stops_at + DRAIN_S <= self.now)
+        names += [it.name for it in drained if it.ended_at is None or it.ended_at >= began_at]
         return isinstance(error, fdn.Cancelled) and error.message.endswith(tuple(f" on {name}" for name in names))
 
     def _check_alive(self, process: Process) -> None:

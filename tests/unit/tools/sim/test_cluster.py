@@ -1,5 +1,6 @@
 """`sim cluster`: a few fixed seeds on real nodes. `tools sim mutants` shows that its oracles can fail."""
 
+import asyncio
 import json
 import logging
 import os
@@ -10,6 +11,7 @@ import pytest
 
 import fdn
 from tools.sim.cluster.run import WORKLOADS, _is_harmless
+from tools.sim.cluster.world import Process, World
 from tools.sim.mutants import ROOT
 
 pytestmark = pytest.mark.slow
@@ -45,3 +47,19 @@ def test_only_a_refused_event_without_frames_is_no_traceback():
     assert not _is_harmless(lost, raised.value)
     assert not _is_harmless(lost, KeyError("late"))
     assert not _is_harmless(other, fdn.DeadlineExceeded("late"))
+
+
+@pytest.mark.parametrize(("stopping_s", "node", "is_allowed"), [(10, "n1", True), (9, "n1", False), (10, "n2", False)])
+def test_a_stop_may_cancel_an_earlier_call_only_after_the_whole_drain(tmp_path, stopping_s, node, is_allowed):
+    async def run():
+        world = World(0, tmp_path, 1, 0, asyncio.get_running_loop(), lambda loop: 0.0)
+        process = Process(name="n1", id="n1/1", kind="state", rng=world.rng, stops_at=world.now - stopping_s)
+        world.processes.append(process)
+
+        async def call():
+            raise fdn.Cancelled(f"pay was cancelled on {node}")
+
+        await world.ask(process, "call", call())
+        return world.violations
+
+    assert bool(asyncio.run(run())) != is_allowed

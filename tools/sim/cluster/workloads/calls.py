@@ -8,7 +8,7 @@ from typing import Any
 
 import fdn
 from tools.sim.cluster.workloads._traffic import Bursts, draw_timeout, living_nodes, was_hit
-from tools.sim.cluster.world import Answer, Process, Workload, World
+from tools.sim.cluster.world import DRAIN_S, Answer, Process, Workload, World
 from tools.sim.history import Outcome
 
 __all__ = ("Calls",)
@@ -18,7 +18,6 @@ _EXPECTED = (fdn.NotFound,)
 # A client waits this much longer than its timeout for the node's own error.
 _GRACE_S = 1.0
 _DIAL_S = 0.1  # a cast that took longer may have waited for a connection
-_DRAIN_S = 10.0  # the default of `drain_timeout_s`
 _GONE_S = 1.0  # in which the members learn that a node has ended
 _ITEMS = 6
 
@@ -239,7 +238,7 @@ class Calls(Workload):
         is_denied = isinstance(answer.error, fdn.Error) and answer.error.retryable
         world.require(not is_denied, "calls: a call with a retryable error ran", evidence)
         is_cancelled = answer.error is not None and isinstance(answer.error.__cause__, fdn.Cancelled)
-        may_outlast_drain = answer.ended_at - answer.began_at >= _DRAIN_S
+        may_outlast_drain = answer.ended_at - answer.began_at >= DRAIN_S
         is_excused = request.is_late or may_outlast_drain
         world.require(is_excused or not is_cancelled, "calls: a stop cancelled a running call", evidence)
         if answer.outcome is Outcome.UNKNOWN:
