@@ -113,10 +113,11 @@ class LeaseKeeper:
         sessions = [held.session for held in self._timers]
         self._timers.clear()
         self._kept.clear()
-        ended = [self._loop.create_future() for _ in sessions]
-        for session, future in zip(sessions, ended, strict=True):
-            self._end(session, lambda answer, future=future: future.set_result(None))  # type: ignore[misc]
-        await asyncio.gather(*ended)
+        answers = asyncio.Queue[Answer | Error]()
+        for session in sessions:
+            self._end(session, answers.put_nowait)
+        for _ in sessions:
+            await answers.get()
 
     def _open(self, ttl_s: float, delay_s: float) -> "asyncio.Future[HeldLease]":
         sent_at = self._clock()

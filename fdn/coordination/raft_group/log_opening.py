@@ -79,6 +79,8 @@ async def _read_state(thread: StorageThread[Write, Opened], snapshot: Snapshot) 
     read: asyncio.Future[MachineState] = asyncio.get_running_loop().create_future()
 
     def done(state: MachineState | StorageError) -> None:
+        if read.cancelled():
+            return
         if isinstance(state, StorageError):
             read.set_exception(state)
         else:

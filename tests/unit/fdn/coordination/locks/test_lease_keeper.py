@@ -138,3 +138,15 @@ async def test_each_waits_for_a_session_for_as_long_as_he_said() -> None:
     cluster.loop.call_at(began_at + 30.0, setattr, cluster, "answers", True)
     assert 30.0 < await other < 40.0, "a session that took longer than it lives is of no use"
     assert await long == await other
+
+
+@virtual
+async def test_the_answer_to_a_cancelled_close_raises_nothing_in_the_loop() -> None:
+    cluster, faults = Cluster(), []
+    cluster.loop.set_exception_handler(lambda loop, fault: faults.append(fault))
+    await cluster.keeper.take(9.0, 0.0, 5.0)
+    cluster.answers = False
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(cluster.keeper.close(), 0.1)
+    await asyncio.sleep(1.0)
+    assert (cluster.count(CloseSession), faults) == (1, [])

@@ -1,8 +1,11 @@
+import asyncio
 import os
 import stat
+import types
 
 import pytest
 
+from fdn.coordination.raft_group.log_opening import _read_state
 from fdn.errors import ConfigError
 from fdn.testing import Cluster, virtual
 
@@ -40,3 +43,16 @@ async def test_stored_files_are_private_whatever_the_umask_and_their_former_mode
                 path.chmod(0o644)
         await cluster.start(0)
         assert exposed() == []
+
+
+@virtual
+async def test_a_state_that_is_read_after_a_cancelled_start_is_dropped():
+    answers = []
+    thread = types.SimpleNamespace(on_files=lambda read, done: answers.append(done))
+    reading = asyncio.create_task(_read_state(thread, types.SimpleNamespace(size=1)))
+    await asyncio.sleep(0)
+    reading.cancel()
+    [done] = answers
+    done(object())
+    await asyncio.wait([reading])
+    assert reading.cancelled()
