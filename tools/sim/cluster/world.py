@@ -36,8 +36,8 @@ FINISH_S: Final = 180.0  # for the work that is left after the healing, such as 
 STOPS: Final = ("restart", "retire", "crash_stopping")
 RESTARTS: Final = (*STOPS, "full_disk", "failing_disk")  # the operator stops a node with a broken disk too
 SEVERING: Final = ("partition", "cut", "one_way_cut", "loss", "slow_link", "pause")
-# Any request may raise these errors while faults last.
 DRAIN_S: Final = 10.0  # the default of `drain_timeout_s`
+# Any request may raise these errors while faults last.
 PASSING: Final = (fdn.DeadlineExceeded, fdn.Unreachable, fdn.NoQuorum, fdn.NotLeader, fdn.Overloaded)
 
 
@@ -208,8 +208,10 @@ class World:
 
         stops = [it for it in self.faults if it.kind in RESTARTS and may_precede(it)]
         names = [name for it in stops if it.ended_at is None or it.ended_at >= began_at for name in it.names]
-        drained = (it for it in self.processes if it.stops_at is not None and it.stops_at + DRAIN_S <= self.now)
-        names += [it.name for it in drained if it.ended_at is None or it.ended_at >= began_at]
+        for process in self.processes:
+            ended_at = process.ended_at or self.now
+            if process.stops_at is not None and ended_at >= max(began_at, process.stops_at + DRAIN_S):
+                names.append(process.name)
         return isinstance(error, fdn.Cancelled) and error.message.endswith(tuple(f" on {name}" for name in names))
 
     def _check_alive(self, process: Process) -> None:
