@@ -206,11 +206,14 @@ class SimulatedDisk:
         damaged = self._rng.choices([*files], k=count if files else 0)
         for path in damaged:
             content = files[path]
+            is_synced = content in self.synced.values()
             at = self._rng.randrange(len(content.rstrip(b"\0")))
             at += len(content[at:]) - len(content[at:].lstrip(b"\0"))
             content[at] ^= 1 << self._rng.randrange(8)
             if self._survivors is None:
                 path.write_bytes(content)
+                if is_synced:  # damage is no write: a power cut does not undo it, nor the sync before it
+                    self.synced[path] = bytes(content)
             else:
                 self._survivors[path] = bytes(content)
         return damaged

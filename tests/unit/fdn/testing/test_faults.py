@@ -160,6 +160,17 @@ async def test_directories_can_be_put_back_damaged_and_wiped():
 
 
 @virtual
+async def test_a_crash_undoes_neither_flipped_bits_nor_the_sync_before_them():
+    async with Cluster(1) as cluster:
+        file = folder_of(cluster[0]) / "note"
+        replace_file(file, b"synced under another name")
+        assert file in cluster.flip_bits(0, 100)
+        damaged = file.read_bytes()
+        cluster.crash(0)
+        assert cluster.copy_directory(0)[file] == damaged
+
+
+@virtual
 async def test_links_of_nodes_and_clients_fail():
     app, calls = fdn.App(), []
 
