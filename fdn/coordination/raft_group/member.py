@@ -77,6 +77,7 @@ _log = logging.getLogger("fdn.coordination.seat")
 _LEASE_BEATS: Final = 2  # so that it holds until the next heartbeat is answered, however late that is
 _GOODBYE_S: Final = 0.5
 _FOUNDING_S: Final = 0.5
+_ADMIT_LOSS_S: Final = 0.5  # after a lost link, so that a failing one causes no busy loop
 _DIRECT: Final = "\0"  # before a requester's id: its answers go over its direct link
 _UNUSED: Final = "it has not begun: consensus starts at its first use, such as `fdn kv put KEY VALUE`"
 _VOLATILE: Final = "; if they have ended without a data_dir, stop all nodes and start them again"
@@ -331,13 +332,17 @@ class ConsensusMember:
             self._copy.on_news(message)
             return
         self._detours.heard(sender)
-        if isinstance(message, Answers):
+        if not isinstance(message, Answers):
+            self._on_questions(sender, message.questions, _DIRECT + sender if message.is_direct else sender)
+        elif message.answers:
             self.requester.on_answers(message.answers)
         else:
-            self._on_questions(sender, message.questions, _DIRECT + sender if message.is_direct else sender)
+            self.requester.ask_again(sender)
 
     def on_lost(self, node: str, detail: str) -> None:
         """The connection to a member ended, or it is held dead."""
+        if self.group is not None:
+            self._loop.call_later(_ADMIT_LOSS_S, self._admit_loss, node)
         if detail == UNDELIVERED:  # Raft and the commands have timers of their own
             self.requester.ask_again(node)
             return
@@ -346,6 +351,11 @@ class ConsensusMember:
                 self._rollback.share()
             self.group.lost(NodeId(node), detail)
         self.requester.on_lost(node)
+
+    def _admit_loss(self, node: str) -> None:
+        """Tell a member that answers may be lost. They take this node's link, so the member has noticed nothing."""
+        if not self._closed and self._is_up(node):
+            self._detours.send(node, PROTOCOL, encode(Answers(())))
 
     def on_view(self) -> None:
         """The cluster looks different."""

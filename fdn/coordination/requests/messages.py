@@ -225,7 +225,7 @@ class Questions(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Answers(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """A batch of answers."""
+    """A batch of answers. An empty one says that earlier answers may be lost, so the receiver asks again."""
 
     answers: tuple[Answer, ...]
 

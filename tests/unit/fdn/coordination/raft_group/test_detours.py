@@ -3,6 +3,7 @@ import asyncio
 import pytest
 
 from fdn.errors import DeadlineExceeded, NoQuorum
+from fdn.runtime.control.control_links import UNDELIVERED
 from fdn.settings import ConsensusSettings, RelaySettings
 from fdn.testing import Cluster, until, virtual
 from tests.unit.fdn.coordination.voters import in_role, leader_and
@@ -46,6 +47,23 @@ async def test_a_waiter_gets_its_lock_across_the_cut_and_survives_its_relay():
         await waiting
         cluster.kill(next(it for it in cluster.nodes if it.id == next_hop(node, leader)))
         await node.kv.put("k", "after")
+
+
+@pytest.mark.parametrize("why", [UNDELIVERED, "closed"])
+@virtual
+async def test_a_watch_goes_on_when_only_its_holder_knows_that_the_answer_is_lost(why, monkeypatch):
+    async with Cluster(4, consensus=THREE_VOTE) as cluster:
+        leader, node = await leader_and(cluster, "")
+        change = asyncio.ensure_future(anext(aiter(node.kv.watch("k"))))
+        await cluster.advance(1.0)
+        holder, send = leader._consensus.awake, leader._consensus.awake._detours.send
+        with monkeypatch.context() as patch:
+            patch.setattr(holder._detours, "send", lambda peer, *message: peer == node.id or send(peer, *message))
+            await leader.kv.put("k", "v")
+            await cluster.advance(0.1)
+        assert not change.done()
+        holder.on_lost(node.id, why)
+        assert (await asyncio.wait_for(change, 1.0)).key == "k"
 
 
 @pytest.mark.parametrize("why", ["relaying is off", "the only relay is restricted"])
