@@ -169,7 +169,7 @@ def ls(invocation: Invocation, /, prefix: str, consistency: str) -> None:
 def watch(invocation: Invocation, /, prefix: str, since: int) -> None:
     """Print each change of keys that begin with PREFIX, until Ctrl-C."""
     with connected(invocation, reconnect=True) as client:
-        wanted = {"key": prefix, "since": since, "wait_s": min(_WAIT_S, invocation.timeout_s / 2)}
+        wanted = {"key": prefix, "since": since, "wait_s": 0.0}  # the first answer fixes the start for every node
         while True:
             try:
                 changes = ask(client, "fdn.kv.watch", wanted)
@@ -183,7 +183,7 @@ def watch(invocation: Invocation, /, prefix: str, since: int) -> None:
                     f"changes from revision {wanted['since']} on are not kept any more",
                     hint=f"read the current keys with `fdn kv ls`, and watch from revision {changes['compacted']} on",
                 )
-            wanted["since"] = changes["next"]
+            wanted |= {"since": changes["next"], "wait_s": min(_WAIT_S, invocation.timeout_s / 2)}
             rows = [
                 {
                     "revision": it["revision"],

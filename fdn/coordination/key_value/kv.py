@@ -412,6 +412,8 @@ class Kv(Handle):
             while True:
                 self._check()
                 try:
+                    # A poll that is repeated after a failover must start at the same revision.
+                    since = since or (await self._ask_changes(WatchFor(key, prefix, 0, 0.0))).next
                     changes = await self._ask_changes(WatchFor(key, prefix, since, _WAIT_S))
                 except Error as error:
                     if not error.transient and not isinstance(error, TimeoutError):

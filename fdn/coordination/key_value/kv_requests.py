@@ -195,6 +195,9 @@ class KvRequests:
         }
 
     async def _watch(self, wanted: _Watch) -> dict[str, Any]:
+        if not wanted.since and wanted.wait_s:  # a poll that is repeated must start at the same revision
+            now = await self._watch(msgspec.structs.replace(wanted, wait_s=0.0))
+            wanted = msgspec.structs.replace(wanted, since=now["next"])
         question = WatchFor(wanted.key, wanted.prefix, wanted.since, min(wanted.wait_s, wanted.timeout_s))
         answer = await self._ask(QuestionKind.WATCH, _encode(question), wanted.timeout_s)
         changes = answer.result

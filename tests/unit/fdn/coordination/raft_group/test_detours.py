@@ -54,7 +54,7 @@ async def test_a_waiter_gets_its_lock_across_the_cut_and_survives_its_relay():
 async def test_a_watch_goes_on_when_only_its_holder_knows_that_the_answer_is_lost(why, monkeypatch):
     async with Cluster(4, consensus=THREE_VOTE) as cluster:
         leader, node = await leader_and(cluster, "")
-        change = asyncio.ensure_future(anext(aiter(node.kv.watch("k"))))
+        change = asyncio.ensure_future(anext(node.kv.watch("k")))
         await cluster.advance(1.0)
         holder, send = leader._consensus.awake, leader._consensus.awake._detours.send
         with monkeypatch.context() as patch:
@@ -64,6 +64,22 @@ async def test_a_watch_goes_on_when_only_its_holder_knows_that_the_answer_is_los
         assert not change.done()
         holder.on_lost(node.id, why)
         assert (await asyncio.wait_for(change, 1.0)).key == "k"
+
+
+@pytest.mark.parametrize("is_request", [False, True])
+@virtual
+async def test_a_watch_from_now_keeps_its_start_when_its_first_poll_is_repeated(is_request):
+    async with Cluster(4, consensus=THREE_VOTE) as cluster:
+        leader, node = await leader_and(cluster, "")
+        wanted = {"key": "k", "wait_s": 10.0, "timeout_s": 20.0}
+        first = node.ask(node.id, "fdn.kv.watch", wanted, timeout=20) if is_request else anext(node.kv.watch("k"))
+        change = asyncio.ensure_future(first)
+        await cluster.advance(0.5)
+        cluster.cut(leader, node)
+        await leader.kv.put("k", "v")
+        cluster.kill(leader)
+        seen = await asyncio.wait_for(change, 15.0)
+        assert [it["key"] for it in seen["changes"]] == ["k"] if is_request else seen.key == "k"
 
 
 @pytest.mark.parametrize("why", ["relaying is off", "the only relay is restricted"])
