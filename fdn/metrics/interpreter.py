@@ -119,12 +119,12 @@ class GilWatch:
         used = {thread: now - self._threads.get(thread, 0.0) for thread, now in _thread_times().items()}
         main = threading.main_thread().ident
 
-        def suspicion(thread: int) -> tuple[bool, bool, float, bool]:
-            """A holder that has used no processor time stands in a call that the application's code has made."""
+        def suspicion(thread: int) -> tuple[bool, int, float, bool]:
+            """A holder that has used no processor time stands in a call of the application, likeliest of a handler."""
             is_own = not frames[thread].f_code.co_filename.startswith((*_STANDARD_LIBRARY, _FDN))
             return (
                 used.get(thread, 0.0) > seconds / 4,
-                is_own and seconds >= _FREEZE_S,
+                1 + _is_handler(frames[thread]) if is_own and seconds >= _FREEZE_S else 0,
                 used.get(thread, 0.0),
                 thread == main,
             )
@@ -185,6 +185,14 @@ def _thread_times() -> dict[int, float]:
                 # The kernel's id of the clock: `pthread_getcpuclockid` can crash on a thread that has ended.
                 times[thread.ident] = time.clock_gettime(~thread.native_id << 3 | 6)
     return times
+
+
+def _is_handler(innermost: FrameType) -> bool:
+    """Return whether fdn has called the function."""
+    frame: FrameType | None = innermost
+    while frame and not frame.f_code.co_filename.startswith(_FDN):
+        frame = frame_attribute(frame, "f_back")
+    return frame is not None
 
 
 def _handler(innermost: FrameType) -> str:
