@@ -80,6 +80,7 @@ class StreamGate:
         self._leaderless_until = -math.inf
         self._founders: set[str] = set()  # a dead member has no record that would name it as one
         self._members_min = 1  # of a whole cluster, as far as the settings tell
+        self._knows_others = False  # an only seed may fall silent between its handshake and its record
         self._redialled_at = 0.0  # the time by which every running member has dialled this node again
         self.sink: EventSink | None = None
         self.on_change: list[Callable[[], None]] = []
@@ -109,7 +110,7 @@ class StreamGate:
     @property
     def is_cut_off(self) -> bool:
         """Whether the node expects other members, and has met none that could know the cluster's streams."""
-        return not self._has_met and self._members_min > 1
+        return not self._has_met and (self._members_min > 1 or self._knows_others)
 
     @property
     def lacks_leader(self) -> bool:
@@ -180,6 +181,9 @@ class StreamGate:
                     self._alone = None
                 else:
                     self._lacks_records = True
+        self._knows_others = not self._has_met and any(
+            not it.me and it.status != "left" for it in view.members.values()
+        )
         if not self._has_met and self._shows_cluster(view):
             self._has_met = True
             self.changed()
@@ -201,7 +205,7 @@ class StreamGate:
     def close(self) -> None:
         """Fail the events that are held."""
         self._is_closed = True
-        if self._unplaced is not None and self._members_min > 1:
+        if self._unplaced is not None and (self._members_min > 1 or self._knows_others):
             self._unplaced.abandon()
         for timer in filter(None, (self._alone, self._stragglers)):
             timer.cancel()

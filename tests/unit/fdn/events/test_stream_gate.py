@@ -60,3 +60,11 @@ async def test_a_missing_record_holds_events_only_if_the_cluster_may_have_stream
     assert gate.captures("a")
     await asyncio.sleep(0.2)
     assert gate.captures("a") == is_held
+
+
+@pytest.mark.parametrize(("status", "is_uninformed"), [("suspect", True), ("dead", True), ("left", False)])
+@virtual
+async def test_a_node_whose_only_seed_fell_silent_before_its_record_denies_no_stream(status, is_uninformed):
+    gate = StreamGate(asyncio.get_running_loop(), Settings(join=("tcp://127.0.0.1:7400",)))
+    gate.joined(View({"n": Member("n", "n", status, (1, 0), {}, {})}, {}))
+    assert gate.is_uninformed == is_uninformed
