@@ -78,7 +78,9 @@ class ClusterClock:
             self._is_due = True
             with contextlib.suppress(RuntimeError):  # the loop is closed
                 self._loop.call_soon_threadsafe(self._compare_soon)
-        return (steady + own_s if has_stepped and not self._is_alone else wall) + correction_s
+        if not has_stepped:
+            return wall + correction_s
+        return wall if self._is_alone else steady + own_s + correction_s
 
     def skip(self, seconds: float) -> None:
         """Accept that a test has moved all nodes' clocks together."""
@@ -138,6 +140,7 @@ class ClusterClock:
         me = view.members[self._control.node].standing
         is_only_voter = me is not None and me.role in VOTING and len(me.voters) == 1
         is_first = all(it.me or it.status == "left" or it.is_stateless for it in view.members.values())
+        is_first &= me is None or not me.cluster_id  # the state nodes of a founded cluster may return
         self._is_alone = not others and (is_only_voter or is_first or not self.is_confirmed)
         self._confirm(is_only_voter)
         if (seen, self._is_alone) != self._seen:

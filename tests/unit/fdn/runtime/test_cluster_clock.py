@@ -121,6 +121,24 @@ async def test_a_copy_that_starts_alone_deletes_nothing_by_its_own_clock():
         assert await cluster[0].kv.get("offer") is None
 
 
+@pytest.mark.parametrize("last", ["n1", "worker"])
+@virtual
+async def test_a_node_keeps_the_clusters_time_after_the_other_state_nodes_have_left(last):
+    async with Cluster(3, app=shop([])) as cluster:
+        await cluster.start("worker", stateless=True)
+        await cluster[0].publish("orders.new", 0, durable=True)
+        await cluster[last].kv.put("offer", "tea")
+        skew(cluster, last, YEAR_S)
+        await asyncio.sleep(3)
+        for name in sorted({"n1", "n2", "n3"} - {last}):
+            await cluster[name].stop()
+        for skew_s in (YEAR_S, -YEAR_S, 0):
+            skew(cluster, last, skew_s)
+            for _ in range(2):  # before and after the comparison
+                assert cluster[last]._wall() == pytest.approx(cluster.now.timestamp(), abs=0.3)
+                await asyncio.sleep(3)
+
+
 @pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("restarts", [False, True])
 @virtual
