@@ -143,6 +143,7 @@ class StreamDeclarations:
         await self._part.settled()
         if replaces and catalog.row(name).policy == policy:
             return
+        await catalog.read_declarations()  # first wait for consensus: an outage would outdate the list of stores
         stores = await self._tell_members()
 
         def decide(row: StreamRow) -> StreamRow:

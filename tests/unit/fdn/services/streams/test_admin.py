@@ -62,3 +62,21 @@ async def test_events_after_the_recovery_of_a_lagging_copy_are_readable_on_every
         assert [event.payload async for event in node.replay("s")] == list(range(5))
         await node.stop()
         assert [event.payload async for event in other.replay("s")] == list(range(5))
+
+
+@virtual
+async def test_a_stream_that_waits_for_consensus_gets_its_copies_from_the_nodes_that_run_then():
+    async with Cluster(3) as cluster:
+        worker = await cluster.start("worker", stateless=True)
+        await worker.streams.create("first", "first.>")
+        for name in ("n2", "n3"):
+            cluster.kill(name)
+        await cluster.advance(3)
+        creating = asyncio.create_task(worker.streams.create("second", "second.>"))
+        await cluster.advance(0.5)
+        cluster.kill("n1")
+        for name in ("n2", "n3"):
+            await cluster.start(name, join=(worker.endpoint,))
+        await creating
+        await worker.publish("second.new", 1, durable=True)
+        assert [event.payload async for event in worker.replay("second.>")] == [1]
