@@ -511,9 +511,16 @@ class Nemesis:
         if len(self._stores()) < _COPIES_MIN or not await self._until_repaired(_SETTLE_S):
             raise Skipped
         name = self._take(blow, [it for it in self._stores() if wanted in ("", it)])
-        if await self.cluster[name]._parts.risks_of_stop():
+        if await self.cluster[name]._parts.risks_of_stop() or self._is_declaring():
             raise Skipped
         return name
+
+    def _is_declaring(self) -> bool:
+        """Return whether a node is creating a log. After an outage, the row under way may list only one copy."""
+        hosts = [self.cluster[name]._parts for name in self._nodes() if self.cluster.is_up(name)]
+        turns = [part._declarations._turn for it in hosts if (part := it.get("streaming"))]
+        turns += [part._steward._turn for it in hosts if (part := it.get("partitions"))]
+        return any(it.locked() for it in turns)
 
     async def _until_repaired(self, timeout_s: float) -> bool:
         ends_at = self._loop.time() + timeout_s

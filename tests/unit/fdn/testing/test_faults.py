@@ -14,6 +14,7 @@ import fdn
 from fdn.consensus.storage.database import open_database
 from fdn.consensus.storage.files import replace_file
 from fdn.testing import Cluster, under_faults, until, virtual
+from fdn.testing.nemesis import Nemesis
 from fdn.transports.offload import offload
 
 
@@ -168,6 +169,19 @@ async def test_a_crash_undoes_neither_flipped_bits_nor_the_sync_before_them():
         damaged = file.read_bytes()
         cluster.crash(0)
         assert cluster.copy_directory(0)[file] == damaged
+
+
+@virtual
+async def test_the_nemesis_knows_of_a_stream_whose_row_is_under_way():
+    async with Cluster(3) as cluster:
+        await cluster[0].streams.create("first", "first.>")
+        nemesis = Nemesis(cluster, [])
+        assert not nemesis._is_declaring()
+        cluster.crash(1)
+        cluster.crash(2)
+        creating = asyncio.create_task(cluster[0].streams.create("second", "second.>"))
+        await until(nemesis._is_declaring)
+        creating.cancel()
 
 
 @virtual
