@@ -516,7 +516,7 @@ class Nemesis:
         return name
 
     def _is_declaring(self) -> bool:
-        """Return whether a node is creating a log. After an outage, the row under way may list only one copy."""
+        """Return whether a node is creating a log. A row that waits for consensus may list only one copy."""
         hosts = [self.cluster[name]._parts for name in self._nodes() if self.cluster.is_up(name)]
         turns = [part._declarations._turn for it in hosts if (part := it.get("streaming"))]
         turns += [part._steward._turn for it in hosts if (part := it.get("partitions"))]

@@ -396,6 +396,14 @@ class LogsPart(Part, Generic[Led]):
             peak=holder.disk.pace.peak if holder else 0,
         )
 
+    def disk_processes(self) -> set[tuple[str, int]]:
+        """Return the running members that may have a store. A list of stores is outdated when they change."""
+        return {
+            (it.node, it.incarnation[0])
+            for it in self.kernel.view().members.values()
+            if it.status == "alive" and it.standing and it.standing.storage == "disk" and not it.is_stateless
+        }
+
     def is_crowd(self) -> bool:
         """Whether the cluster has so many members that each must spare the others its messages."""
         return len(self.kernel.view().members) > _MANY

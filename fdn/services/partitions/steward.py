@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, Final
 
 from fdn.errors import Denied, Error, NoQuorum
-from fdn.services.log.placement import recovered
+from fdn.services.log.placement import COPIES_DEFAULT, recovered
 from fdn.services.log.records import StreamRow
 from fdn.services.partitions.led import LedPartition
 from fdn.services.partitions.placement import first_row, is_wrecked, next_hand_over
@@ -113,6 +113,7 @@ class PartitionSteward:
         if (allows := part.kernel.allows) is not None and not allows(part.kernel.identity.node, "write", _ROWS):
             raise Denied(f"this node may not write {_ROWS}")
         members = (lambda it: not it.is_stateless) if part.is_crowd() else None
+        processes = part.disk_processes()
         asked = await part.ask_all(AwaitPartitions(self._catalog.serial), members=members, timeout_s=_ASK_S)
         stores = [copy for copy in asked.answers.values() if copy and isinstance(copy, str)]
         if part.has_disks() or not all(map(is_volatile, stores)):
@@ -124,9 +125,13 @@ class PartitionSteward:
                 f"and the cluster has {len(stores)}",
                 hint="start nodes with --data-dir, or upgrade them",
             )
-        await self._catalog.declare_each(
-            NAMES, lambda row: row if row.uid else first_row(row, random_bytes(8).hex(), stores, copies)
-        )
+
+        def decide(row: StreamRow) -> StreamRow:
+            # Consensus may have answered after an outage, and the few stores from before it may be gone.
+            is_outdated = len(stores) < (copies or COPIES_DEFAULT) and processes != part.disk_processes()
+            return row if row.uid or is_outdated else first_row(row, random_bytes(8).hex(), stores, copies)
+
+        await self._catalog.declare_each(NAMES, decide)
 
     async def _step(self) -> bool:
         """Take the next step. Returns whether a further look is needed."""

@@ -143,10 +143,11 @@ class StreamDeclarations:
         await self._part.settled()
         if replaces and catalog.row(name).policy == policy:
             return
-        await catalog.read_declarations()  # first wait for consensus: an outage would outdate the list of stores
-        stores = await self._tell_members()
+        asked, stores = self._part.disk_processes(), await self._tell_members()
+        is_outdated = False
 
         def decide(row: StreamRow) -> StreamRow:
+            nonlocal is_outdated
             if row.policy == policy:
                 return row
             self._check_subjects(name, policy)
@@ -159,6 +160,10 @@ class StreamDeclarations:
                 return row.changed(policy=policy)
             if name not in catalog and len(catalog) >= limit:
                 raise Overloaded(f"the cluster has streaming.streams_max={limit} streams", hint="delete a stream")
+            wanted = policy.copies or COPIES_DEFAULT
+            # Consensus may have answered after an outage, and the few stores from before it may be gone.
+            if is_outdated := len(stores) < wanted and asked != self._part.disk_processes():
+                return row
             # One copy less than an odd number has the same majority, so the last node may come later.
             if len(stores) < max(1, policy.copies // 2 * 2):
                 raise NoQuorum(
@@ -166,11 +171,13 @@ class StreamDeclarations:
                     f"and the cluster has {len(stores)}",
                     hint="start nodes with --data-dir, or lower `copies`",
                 )
-            copies = tuple(ranked(name, stores)[: policy.copies or COPIES_DEFAULT])
+            copies = tuple(ranked(name, stores)[:wanted])
             return StreamRow(name, random_bytes(8).hex(), row.version + 1, policy, epoch=1, copies=copies)
 
         async with self._turn:
             await catalog.declare(name, decide)
+        if is_outdated:
+            await self._create(name, policy, replaces=replaces)
 
     async def _purge(self, name: str) -> None:
         uid = self._catalog.row(name).uid
