@@ -160,9 +160,9 @@ class StreamDeclarations:
                 return row.changed(policy=policy)
             if name not in catalog and len(catalog) >= limit:
                 raise Overloaded(f"the cluster has streaming.streams_max={limit} streams", hint="delete a stream")
-            wanted = policy.copies or COPIES_DEFAULT
+            count = policy.copies or COPIES_DEFAULT
             # Consensus may have answered after an outage, and the few stores from before it may be gone.
-            if is_outdated := len(stores) < wanted and asked != self._part.disk_processes():
+            if is_outdated := len(stores) < count and asked != self._part.disk_processes():
                 return row
             # One copy less than an odd number has the same majority, so the last node may come later.
             if len(stores) < max(1, policy.copies // 2 * 2):
@@ -171,7 +171,7 @@ class StreamDeclarations:
                     f"and the cluster has {len(stores)}",
                     hint="start nodes with --data-dir, or lower `copies`",
                 )
-            copies = tuple(ranked(name, stores)[:wanted])
+            copies = tuple(ranked(name, stores)[:count])
             return StreamRow(name, random_bytes(8).hex(), row.version + 1, policy, epoch=1, copies=copies)
 
         async with self._turn:
