@@ -159,7 +159,9 @@ class _Writer:
             label = self._label(turn)
             test = f"if str(await flow.step(charge, run, {label}, 0, False, name='if-' + {label})) < '8':"
             return [("", test), *one, ("", "else:"), *two]
-        branches = [("", f"async def {name}a():"), *one, ("", f"async def {name}b():"), *two]
+        # A branch can outlive its turn of a loop, and must keep that turn's labels.
+        bound = ", ".join(f"{it}={it}" for it in re.findall(r"\w+", turn))
+        branches = [("", f"async def {name}a({bound}):"), *one, ("", f"async def {name}b({bound}):"), *two]
         if kind == "tree":
             composed = f"({name} := Composed(flow, {rng.randrange(10**6)}, {name}a, {name}b))"
             return [*branches, ("", f"await {composed}.main({name}.tree)")]
