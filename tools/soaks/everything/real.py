@@ -99,16 +99,21 @@ class _ClusterFaults:
         return done.stdout
 
     def roll(self) -> None:
-        """Restart all nodes in turn, except the first of each kind."""
-        for node in (*self.stores[1:], *self.workers[1:]):
-            node.restart()
-            self.mend()
+        """Restart all nodes in turn, except the first of each kind.
+
+        The workers come last, because the number of handovers varies. So each census meets them at the same age.
+        """
+        self._restart(self.stores[1:])
         for _ in range(_HANDOVERS_MAX):  # a leader keeps the events' ids, so each census needs the same one
             with self.stores[0].client() as client:
                 leaders = {stream.leader for stream in client.streams.list()}
-            for node in (it for it in self.stores[1:] if it.name in leaders):
-                node.restart()
-                self.mend()
+            self._restart([it for it in self.stores[1:] if it.name in leaders])
+        self._restart(self.workers[1:])
+
+    def _restart(self, nodes: Sequence[NodeProcess]) -> None:
+        for node in nodes:
+            node.restart()
+            self.mend()
 
     def _kill(self, node: NodeProcess) -> None:
         node.kill()
@@ -173,7 +178,7 @@ class _ClusterFaults:
 
 
 def run_real(minutes: float, operations: int, scale: float, seed: int, *, has_keys: bool = True) -> dict[str, Any]:
-    """Cause faults for whole laps, until both `minutes` and `operations` are reached.
+    """Cause faults for the whole laps that fill `minutes`, or until `operations` are reached.
 
     The working directory gets logs, records and data.
     """
@@ -206,14 +211,16 @@ def run_real(minutes: float, operations: int, scale: float, seed: int, *, has_ke
                     caused[kind] += 1
                     time.sleep(_CALM_S)
                     _sample(record, faults.stores[0], faults.workers[0])
+                    if census_at and traffic.tried.total() >= census_at[0]:
+                        del census_at[0]
+                        censuses.append(_take_census(faults, cluster.nodes, traffic))
+                        Path("censuses.json").write_text(json.dumps([it._asdict() for it in censuses]))
+                        if not census_at:
+                            break
                 with faults.stores[0].client() as client:
                     record.note_actions(client.healing.history(limit=300))
                 record.end_lap((time.monotonic() - began) / 3600, traffic)
                 print(f"soak: {record.laps[-1]}", file=sys.stderr)
-                if census_at and traffic.tried.total() >= census_at[0]:
-                    del census_at[0]
-                    censuses.append(_take_census(faults, cluster.nodes, traffic))
-                    Path("censuses.json").write_text(json.dumps([it._asdict() for it in censuses]))
         time.sleep(_CALM_S)  # for the handlers of the last events
     found = {
         "faults": dict(caused),
