@@ -10,6 +10,7 @@ import atexit
 import contextlib
 import functools
 import os
+import threading
 import weakref
 from collections.abc import (
     AsyncGenerator,
@@ -21,7 +22,7 @@ from collections.abc import (
     Iterable,
     Mapping,
 )
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from fdn.client.agreement import ClientVerbs
 from fdn.client.alarms import Alarms, delay_s
@@ -53,6 +54,7 @@ if TYPE_CHECKING:
 __all__ = ("Client", "ClientService")
 
 T = TypeVar("T")
+_EXIT_S: Final = 1.0  # for which an exit waits for a client's loop on another thread
 _open: weakref.WeakSet[Client] = weakref.WeakSet()
 
 
@@ -592,9 +594,21 @@ def _failed_items(error: Exception) -> Error:
 def _forsake() -> None:
     """A program ended without closing its clients: nothing may hang its exit."""
     for client in list(_open):
-        if client._pid == os.getpid():
-            client._loop = None
-            client._wires.push()
-            client._core.close()
-            client._wires.push()
-            client._wires.close()
+        if client._pid != os.getpid():
+            continue
+        loop, done = client._loop, threading.Event()
+        if loop is not None and loop.is_running():  # on a daemon thread, and ZeroMQ's sockets are not thread-safe
+            with contextlib.suppress(RuntimeError):  # the loop has just closed
+                loop.call_soon_threadsafe(_hang_up, client, done)
+            if done.wait(_EXIT_S) or loop.is_running():
+                continue
+        client._loop = None
+        _hang_up(client, done)
+
+
+def _hang_up(client: Client, done: threading.Event) -> None:
+    client._wires.push()
+    client._core.close()
+    client._wires.push()
+    client._wires.close()
+    done.set()

@@ -264,3 +264,48 @@ def test_a_program_that_ends_without_closing_neither_hangs_nor_complains(
     lines = [each for each in done.stderr.strip().splitlines() if not each.startswith("Executing <")]
     assert lines[-1:] == ([said] if said else [])
     assert done.stderr.count("Traceback") == (1 if said else 0), done.stderr
+
+
+ON_A_DAEMON_THREAD = """
+import asyncio, os, sys, threading
+import fdn, zmq
+
+def close(socket, linger=None, original=zmq.Socket.close):
+    os.write(1, f"{{threading.current_thread().name}} ".encode())
+    original(socket, linger)
+
+async def call_forever():
+    while True:
+        try:
+            await client.call("math.add", [1, 2])
+        except fdn.Error:
+            await asyncio.sleep(0)
+
+async def main():
+    await client.connect()
+    ready.set()
+    {work}
+
+zmq.Socket.close = close
+client, ready = fdn.Client(sys.argv[1], cluster="test"), threading.Event()
+threading.Thread(target=asyncio.run, args=[main()], name="loop", daemon=True).start()
+ready.wait()
+"""
+
+
+@pytest.mark.parametrize(
+    ("work", "closers"),
+    [
+        ("await asyncio.Event().wait()", {"loop"}),
+        ("await asyncio.gather(*(call_forever() for _ in range(20)))", {"loop"}),
+        ("threading.Event().wait()", set()),
+    ],
+    ids=["idle", "busy", "blocked"],
+)
+def test_only_the_thread_of_a_running_loop_closes_its_client_at_the_exit(home, work, closers):
+    patience = "import fdn.client.client as module; module._EXIT_S = 30" if closers else ""  # for a busy machine
+    program = patience + ON_A_DAEMON_THREAD.format(work=work)
+    command = [sys.executable, "-c", program, home.nodes[0].endpoint]
+    done = subprocess.run(command, env=home.environment, capture_output=True, text=True, timeout=60, check=False)
+    assert (done.returncode, done.stderr) == (0, "")
+    assert set(done.stdout.split()) == closers
