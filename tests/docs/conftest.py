@@ -60,7 +60,7 @@ class Stage:
             env=self._environment(command),
             capture_output=True,
             text=True,
-            timeout=60,
+            timeout=200,  # it ends a hang; 13 s of processor time take 50 s beside other tests
             check=False,
         )
         is_expected = bool(done.returncode) == command.endswith(" || true")

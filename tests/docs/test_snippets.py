@@ -8,7 +8,7 @@ import pytest
 from tests.docs.conftest import Stage
 from tests.docs.snippets import DOCUMENTS, blocks, commands, matches, name_of
 
-pytestmark = [pytest.mark.slow]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(480)]
 
 BESIDE = Path(__file__).parent / "beside"
 RUNNABLE = [document for document in DOCUMENTS if any(block.mark for block in blocks(document))]
