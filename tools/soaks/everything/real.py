@@ -215,7 +215,7 @@ def run_real(minutes: float, operations: int, scale: float, seed: int, *, has_ke
                         del census_at[0]
                         censuses.append(_take_census(faults, cluster.nodes, traffic))
                         Path("censuses.json").write_text(json.dumps([it._asdict() for it in censuses]))
-                        if not census_at:
+                        if not census_at and record.laps:  # the first lap causes every kind of fault
                             break
                 with faults.stores[0].client() as client:
                     record.note_actions(client.healing.history(limit=300))
