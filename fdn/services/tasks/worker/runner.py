@@ -102,6 +102,7 @@ class TaskRunner:
         self._is_empty = asyncio.Event()
         self._is_empty.set()
         self._reports: list[RunReport] = []
+        self._reporting: asyncio.Task[None] | None = None
         self._pulling: asyncio.Task[None] | None = None
         self._background: set[asyncio.Task[None]] = set()
         self._is_closed = False
@@ -162,8 +163,10 @@ class TaskRunner:
             async with asyncio.timeout(timeout_s / 2):
                 await self._is_empty.wait()
         self._held.clear()  # a blocked thread ends with the process
-        with contextlib.suppress(Error):
-            await self._host.ask(self._next_pull(), timeout_s / 2)
+        with contextlib.suppress(Error, TimeoutError):
+            async with asyncio.timeout(timeout_s / 2):
+                await self._flush_reports()  # the pull returns each task whose result it overtakes
+                await self._host.ask(self._next_pull(), timeout_s / 2)
 
     async def close(self) -> None:
         """Stop everything without a report."""
@@ -284,8 +287,14 @@ class TaskRunner:
 
     def _report(self, report: RunReport) -> None:
         if not self._reports:
-            self._spawn(self._send_reports())
+            self._reporting = self._spawn(self._send_reports())
         self._reports.append(report)
+
+    async def _flush_reports(self) -> None:
+        """Send the waiting reports at once. After an outage, their request may be in a long pause."""
+        if self._reporting is not None and self._reporting.cancel():
+            self._reporting = self._spawn(self._send_reports())
+            await asyncio.wait([self._reporting])
 
     async def _send_reports(self) -> None:
         """Send one request at a time, so that the reports of its round trip form the next batch."""

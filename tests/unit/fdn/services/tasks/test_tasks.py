@@ -13,7 +13,9 @@ import msgspec
 import pytest
 
 import fdn
+from fdn.services.tasks.messages import ReportRuns
 from fdn.services.tasks.outbox import task_entry
+from fdn.services.tasks.part import TasksPart
 from fdn.testing import Cluster, until, virtual
 
 
@@ -195,6 +197,31 @@ async def test_a_live_node_keeps_its_task_and_a_dead_or_stopped_node_loses_it():
         await until(lambda: len(starts) == 3, timeout_s=2)
         info = await cluster[starts[0]].tasks.get(run.id)
         assert (info.attempts, info.crashes) == (1, 1)
+
+
+@pytest.mark.parametrize(("lost_reports", "runner"), [(1, "w1"), (2, "w2")])
+@virtual
+async def test_a_stopping_node_repeats_a_lost_report_before_it_returns_its_tasks(monkeypatch, lost_reports, runner):
+    app, send, lost = fdn.App(), TasksPart._send, []
+
+    async def lose_reports(part, message, timeout_s=None):
+        if isinstance(message, ReportRuns) and len(lost) < lost_reports:
+            lost.append(message)
+            await asyncio.Event().wait()
+        return await send(part, message, timeout_s)
+
+    @app.task
+    async def where(node: fdn.Node) -> str:
+        return node.name
+
+    monkeypatch.setattr(TasksPart, "_send", lose_reports)
+    async with Cluster(1, drain_timeout_s=1) as cluster:
+        await cluster.start("w1", app, data_dir="")
+        run = await cluster[0].submit(where)
+        await until(lambda: lost)
+        await cluster["w1"].stop()
+        await cluster.start("w2", app, data_dir="")
+        assert (await run.result(), (await run.info()).crashes) == (runner, 0)
 
 
 @virtual
