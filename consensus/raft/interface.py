@@ -82,6 +82,7 @@ class Cause(enum.Enum):
     STORAGE_HANGS = "the disk finishes nothing"
     STORAGE_FAILED = "the disk failed"
     LOG_CONTRADICTED = "a leader contradicted what is committed"
+    LOG_FORKED = "the node has led alone on an older copy, although the cluster has further voters"
 
 
 class RequestOutcome(enum.Enum):
@@ -195,9 +196,10 @@ class Restored(msgspec.Struct, frozen=True):
 
 
 class PersistFailed(msgspec.Struct, frozen=True):
-    """A write failed. Nothing is known of the disk any more."""
+    """The log is unusable, as after a failed write. Nothing is known of the disk any more."""
 
     reason: str
+    cause: Cause = Cause.STORAGE_FAILED
 
 
 class ConnectionLost(msgspec.Struct, frozen=True):

@@ -186,7 +186,7 @@ class Raft:
                 if self._leadership is not None:
                     self._leadership.void_lease()
             case PersistFailed():
-                self._stop(Cause.STORAGE_FAILED, item.reason)
+                self._stop(item.cause, item.reason)
             case _:
                 assert_never(item)
         self._settle()

@@ -30,6 +30,7 @@ from fdn.consensus.machine import (
 )
 from fdn.consensus.raft import (
     Apply,
+    Cause,
     Changed,
     ChangeMembers,
     ClockJumped,
@@ -100,6 +101,7 @@ class Group:
 
     Attributes:
         electable: The only candidates that this member helps to elect while its log is in doubt; otherwise None.
+        may_lead_alone: Asked before the only voter elects itself or replicates, while its log is in doubt.
         malformed: The number of malformed messages.
         ages: How long locks have been held, and items have waited.
         on_line: Told of lines that have changed; see `fdn.consensus.claims.ClaimTable`.
@@ -159,6 +161,7 @@ class Group:
         self._confirmed_at = -math.inf
         self._me = me
         self.electable: Collection[str] | None = None
+        self.may_lead_alone: Callable[[], bool] = lambda: True
         self.malformed = 0
 
     def start(self, state: MachineState | None = None, *, is_founder: bool = False) -> None:
@@ -200,6 +203,10 @@ class Group:
         self._give(Received(sender, message))
         if type(message) is Heartbeat and not self._closed:
             self._look_early()
+
+    def give_up(self) -> None:
+        """Stop for good, because this log has forked from the group's."""
+        self._give(PersistFailed("", Cause.LOG_FORKED))
 
     def lost(self, peer: NodeId, detail: str = "") -> None:
         """The connection to a peer ended, or it is held dead."""
@@ -379,6 +386,11 @@ class Group:
         return self._raft.configuration
 
     @property
+    def is_only_voter(self) -> bool:
+        """Whether this member's log names no other voter."""
+        return self.configuration.halves == ((self._me,),)
+
+    @property
     def is_stopped(self) -> bool:
         """Whether this member has stopped for good, as after a failed write."""
         return self._raft.role is RaftRole.STOPPED
@@ -472,6 +484,13 @@ class Group:
 
     # -- the core
 
+    def _is_held_back(self) -> bool:
+        return self.electable is not None and self.is_only_voter and not self.may_lead_alone()
+
+    def _transmit(self, send: Send) -> None:
+        if self.electable is None or self._raft.role is not RaftRole.LEADER or not self._is_held_back():
+            self._send(send.peer, encode(send.message))
+
     def _give(self, item: Input) -> None:
         if self._closed:
             return
@@ -486,7 +505,7 @@ class Group:
             effects = self._persist(first, effects[1:])
         for effect in effects:
             if isinstance(effect, Send):
-                self._send(effect.peer, encode(effect.message))
+                self._transmit(effect)
             elif isinstance(effect, Apply):
                 self._apply(effect)
             elif isinstance(effect, RequestResult):
@@ -514,7 +533,7 @@ class Group:
     def _send_leading(self, effects: list[Effect]) -> None:
         while effects and type(send := effects[0]) is Send:
             del effects[0]
-            self._send(send.peer, encode(send.message))
+            self._transmit(send)
 
     def _apply(self, effect: Apply) -> None:
         for entry in effect.entries:
@@ -603,6 +622,8 @@ class Group:
                 self._arm(now + grace_s)
                 return
             self._is_late = False
+            if self._raft.role is RaftRole.FOLLOWER and self._is_held_back():
+                self._raft.campaign_at(now + self._settings.heartbeat_interval_s)
             self._give(Tick())
         self._rearm(now)
 

@@ -18,6 +18,7 @@ from typing import Annotated, Final
 import msgspec
 
 from fdn.consensus.identity import NodeId
+from fdn.consensus.raft import RaftRole
 from fdn.consensus.raft.messages import NUMBER_MAX
 from fdn.consensus.storage.files import replace_file, verified, with_checksum
 from fdn.coordination.raft_group.group import Group
@@ -49,12 +50,14 @@ class _Exchange(msgspec.Struct, frozen=True, array_like=True):
     wants_answer: bool
     last_entry: tuple[_Number, _Number]  # of the sender's log
     is_rolled_back: bool
+    halves: tuple[tuple[str, ...], ...] = ()  # the voters that the sender's log names
 
 
 class _Saved(msgspec.Struct, frozen=True):
     starts: _Number | None  # of this directory; None while unknown, as after an upgrade
     reached: dict[str, _Reached]
     format: Annotated[int, msgspec.Meta(le=1)] = 1
+    has_forked: bool = False
 
 
 class RollbackGuard:
@@ -96,6 +99,7 @@ class RollbackGuard:
         self._asked_at: dict[str, float] = {}
         self._waits_until = math.inf
         self._lost_entry = (0, 0)  # acknowledged here, and missing in the whole group
+        self._has_forked = False
         self._saving: asyncio.Task[None] | None = None
         self._catching_up: asyncio.Task[None] | None = None
         self._timer = loop.call_later(_TICK_S, self._tick)
@@ -109,6 +113,10 @@ class RollbackGuard:
             self._saved = msgspec.json.decode(verified(self._file.read_bytes()), type=_Saved)
         self._starts = 0 if is_new else self._saved.starts
         self._group.electable = ()
+        self._group.may_lead_alone = self._may_lead_alone
+        self._has_forked = self._saved.has_forked
+        if self._has_forked:
+            self._loop.call_soon(self._group.give_up)  # the group has not started yet
         self._merge(self._saved.reached)
         self.ask()
 
@@ -131,6 +139,9 @@ class RollbackGuard:
             ValueError: The message is malformed.
         """
         message = msgspec.msgpack.decode(body, type=_Exchange)
+        if self._shows_fork(sender, message):
+            self._has_forked = True
+            self._group.give_up()
         self._sample()
         self._merge(message.reached)
         self._save_soon()
@@ -181,7 +192,7 @@ class RollbackGuard:
     # -- the verdict
 
     def _judge(self, mine: _Reached) -> None:
-        if self.evidence or self._is_witness() or self._timer.cancelled():
+        if self.evidence or self._has_forked or self._is_witness() or self._timer.cancelled():
             return
         if mine.entry > self._lost_entry and not self._group.holds(*mine.entry):
             self.evidence = f"it lacks entry {mine.entry[1]}, which it had acknowledged"
@@ -205,24 +216,56 @@ class RollbackGuard:
             self._lost_entry = entry
             _log.error("acknowledged writes are lost: the leader's log lacks entry %d of term %d", entry[1], entry[0])
         self.evidence = ""
-        self._admit()
+        if self._answers or not self._group.is_only_voter:  # a read from itself proves nothing
+            self._admit()
         self._on_changed()
 
     def _last_resort(self) -> tuple[str, ...]:
         """The voters with the newest log, if all voters have answered and the intact ones are no majority.
 
         Waiting cannot bring a newer log then, as after a restore of the whole cluster.
+        The newest log says who the voters are.
         """
-        configuration = self._group.configuration
-        others = {*configuration.voters, *configuration.outgoing} - {self._me}
+        logs = [(it.last_entry, it.halves) for it in self._answers.values() if it.halves]
+        _, halves = max([*logs, (self._group.last_entry, self._group.configuration.halves)])
+        others = {node for half in halves for node in half} - {self._me}
         if not others or not others <= self._answers.keys():
             return ()
         intact = {node for node in others if not self._answers[node].is_rolled_back}
-        if all(2 * len(intact.intersection(half)) > len(half) for half in configuration.halves):
+        if all(2 * len(intact.intersection(half)) > len(half) for half in halves):
             return ()
         ends: dict[str, tuple[int, int]] = {node: self._answers[node].last_entry for node in sorted(others)}
         ends[self._me] = self._group.last_entry
         return tuple(node for node, end in ends.items() if end == max(ends.values()))
+
+    def _may_lead_alone(self) -> bool:
+        """Whether no running holder knows of further voters. The only voter needs no vote, so `electable` misses it."""
+        voters = self._running_voters()
+        if self.evidence:
+            return not voters and not any(map(self._names_others, self._answers.values()))
+        for node in voters:
+            self.ask(node)
+        return not voters
+
+    def _shows_fork(self, sender: str, message: _Exchange) -> bool:
+        """Whether this member has led alone on a log that predates the other voters. No leader can mend that log."""
+        group = self._group
+        if not group.is_only_voter or not (self._names_others(message) or sender in self._running_voters()):
+            return False
+        missing = [it.entry for it in message.reached.values() if any(it.entry) and not group.holds(*it.entry)]
+        status = group.status()
+        if status.role is RaftRole.FOLLOWER:
+            return any(entry < group.last_entry for entry in missing)
+        # Both sides may have begun the same term, and then their entries look alike.
+        is_first_contact = group.electable is not None and sender not in self._answers
+        return bool(missing) or (is_first_contact and message.last_entry[0] >= status.term)
+
+    def _names_others(self, message: _Exchange) -> bool:
+        return any(node != self._me for half in message.halves for node in half)
+
+    def _running_voters(self) -> list[str]:
+        roles = {it.node: it.standing.role for it in self._consensus.members.values() if it.standing is not None}
+        return [node for node in self._holders() if roles.get(node) in ("leader", "voter")]
 
     def _admit(self) -> None:
         self._group.electable = None
@@ -255,7 +298,8 @@ class RollbackGuard:
         self._reached = merged
 
     def _tell(self, node: str, *, wants_answer: bool) -> bool:
-        message = _Exchange(self._reached, wants_answer, self._group.last_entry, bool(self.evidence))
+        end = (0, 0) if self._has_forked else self._group.last_entry  # a forked log is never the newest
+        message = _Exchange(self._reached, wants_answer, end, bool(self.evidence), self._group.configuration.halves)
         return self._send(node, ACKNOWLEDGED, msgspec.msgpack.encode(message))
 
     def _tell_all(self) -> None:
@@ -263,13 +307,16 @@ class RollbackGuard:
         for node in self._holders():
             self._tell(node, wants_answer=bool(self.evidence))
 
+    def _to_save(self) -> _Saved:
+        return _Saved(self._starts, self._reached, has_forked=self._has_forked)
+
     def _save_soon(self) -> None:
         is_idle = self._saving is None or self._saving.done()
-        if is_idle and self._file is not None and self._saved != _Saved(self._starts, self._reached):
+        if is_idle and self._file is not None and self._saved != self._to_save():
             self._saving = self._loop.create_task(self._save())
 
     async def _save(self) -> None:
-        while self._file is not None and (saved := _Saved(self._starts, self._reached)) != self._saved:
+        while self._file is not None and (saved := self._to_save()) != self._saved:
             try:
                 await offload(replace_file, self._file, with_checksum(msgspec.json.encode(saved)))
             except OSError as error:  # the next tick tries again

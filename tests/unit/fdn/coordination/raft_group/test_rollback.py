@@ -87,3 +87,96 @@ async def test_crashes_and_a_damaged_file_of_facts_are_no_rollback(caplog):
                 await cluster.start(node.name)
             assert await cluster[0].counter("c").add(1) == number
     assert "older than it was" not in caplog.text
+
+
+async def outgrow_and_restore(cluster, folder):
+    """Leave n1 down, with a directory from the time when it was the only voter."""
+    await cluster[0].kv.put("k", "old")
+    await back_up(cluster, cluster[0], folder)
+    await cluster.start("n2")
+    await cluster.start("n3")
+    await leader_and(cluster, "voter")
+    await cluster[0].kv.put("k", "acknowledged")
+    await cluster.advance(1.5)
+    cluster.kill("n1")
+    restore(cluster[0], folder)
+
+
+@virtual
+async def test_a_log_that_predates_the_other_voters_does_not_elect_itself(tmp_path):
+    async with Cluster(1) as cluster:
+        await outgrow_and_restore(cluster, tmp_path)
+        await crash(cluster, cluster["n3"])
+        restored = await cluster.start("n1")
+        with pytest.raises(NoQuorum):
+            await restored.kv.get("k", timeout=4)
+        await cluster.start("n3")
+        await until(lambda: not problems(restored), "it has caught up")
+        assert (await restored.kv.get("k")).value == b"acknowledged"
+
+
+@pytest.mark.parametrize("has_majority", [True, False])
+@virtual
+async def test_a_restored_node_that_has_led_alone_stops_when_it_meets_the_voters(tmp_path, has_majority):
+    async with Cluster(1) as cluster:
+        await outgrow_and_restore(cluster, tmp_path)
+        if not has_majority:
+            cluster.kill("n3")
+        await cluster.advance(3)
+        for name in ("n2", "n3"):
+            cluster.cut("n1", name)
+        alone = await cluster.start("n1", join=())
+        for _ in range(30):  # its log outgrows the true one
+            await alone.kv.put("k", "forked")
+        await cluster.advance(2.5)
+        cluster.heal()
+        await until(lambda: "has led alone" in str(problems(cluster["n2"])), "the fork shows")
+        await cluster.advance(0.5)
+        await crash(cluster, cluster["n1"])
+        await cluster.start("n1", join=None)
+        if not has_majority:
+            await cluster.start("n3")
+        await cluster.advance(3)
+        assert [(await it.kv.get("k")).value for it in cluster.nodes] == [b"acknowledged"] * 3
+        assert list(problems(cluster["n2"])) == ["n1"]
+        assert "has led alone" in problems(cluster["n2"])["n1"]["storage"]
+
+        await crash(cluster, cluster["n1"])
+        shutil.rmtree(cluster["n1"]._identity.folder / "consensus")
+        renewed = await cluster.start("n1")
+        assert (await renewed.kv.get("k")).value == b"acknowledged"
+        await until(lambda: renewed in in_role(cluster, "voter"), "it votes again")
+
+
+@virtual
+async def test_restored_voters_wait_for_the_voters_that_came_after_their_backups(tmp_path):
+    async with Cluster(3, expect=3) as cluster:
+        leader, behind = await leader_and(cluster, "voter")
+        restored = [it for it in cluster.nodes if it is not behind]
+        for node in restored:
+            await back_up(cluster, node, tmp_path)
+        late = [await cluster.start(name) for name in ("n4", "n5")]
+        await until(lambda: len(in_role(cluster, "voter")) == 4, "five members vote")
+        await cluster.advance(1.5)
+        await crash(cluster, behind)
+        await leader.kv.put("k", "acknowledged")
+        await crash(cluster, *restored, *late)
+        behind = await cluster.start(behind.name)
+        for node in restored:
+            restore(node, tmp_path)
+            await cluster.start(node.name)
+        with pytest.raises(NoQuorum):
+            await behind.kv.get("k", timeout=5)
+        for node in late:
+            await cluster.start(node.name)
+        assert (await behind.kv.get("k")).value == b"acknowledged"
+
+
+@virtual
+async def test_the_only_voter_leads_again_beside_a_learner_and_without_it():
+    async with Cluster(2) as cluster:
+        await cluster[0].kv.put("k", "kept")
+        await until(lambda: in_role(cluster, "learner"), "one member learns")
+        for count in (1, 2):
+            await crash(cluster, *cluster.nodes[:count])
+            assert (await (await cluster.start("n1")).kv.get("k")).value == b"kept"
