@@ -556,7 +556,7 @@ class TaskQueue:
     ) -> str:
         """Store a new task, or merge it into an unfinished one. Return the id of the task that stands for it."""
         ledger, policy, is_upgraded = self.ledger, self.policy, self._is_upgraded()
-        now = ledger.moment(now)
+        received_at, now = now, ledger.moment(now)
         priority = policy.priority if task.priority is None else task.priority
         record = TaskRecord(task.id, "waiting", 0, priority, task.packed, task.file, task.trace, now)
         record.has_bare_keys = is_upgraded
@@ -569,7 +569,8 @@ class TaskQueue:
         if policy.shapes_submissions or (task.needs_upgrade and (is_upgraded or not is_promised)):
             record.canonical = self.unique.complete(task)
             twin = self.unique.twin_of(task) if task.unique and may_merge else None
-            record.expires_at = expiry_of(task, twin, now)
+            # A batch expires at one instant. Otherwise one task's expiry would start the next, for microseconds.
+            record.expires_at = expiry_of(msgspec.structs.replace(task, at=record.start_at), twin, received_at)
             if twin is not None:
                 self._merge(task, twin, record.expires_at)
                 if task.debounce_s is None:
