@@ -579,6 +579,8 @@ class ConsensusMember:
             changed.cause.value,
             extra={"role": changed.role.value, "term": changed.term, "leader": changed.leader},
         )
+        if changed.leader == self._me and self._rollback is not None:
+            self._rollback.on_elected()
         if changed.leader != self._told_leader:
             self._told_leader = changed.leader
             leader = changed.leader or ""

@@ -26,6 +26,7 @@ from fdn.coordination.raft_group.lazy_consensus import LazyConsensus
 from fdn.errors import Error
 from fdn.runtime.membership.identity import ACKNOWLEDGED_FILE
 from fdn.transports.offload import offload
+from fdn.values.entropy import wall_ms
 
 __all__ = ("ACKNOWLEDGED", "RollbackGuard")
 
@@ -39,10 +40,11 @@ _Number = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)]
 
 
 class _Reached(msgspec.Struct, frozen=True, array_like=True):
-    """How far one holder is known to have come. Both fields only grow."""
+    """How far one holder is known to have come. Its fields only grow."""
 
     starts: _Number = 0
     entry: tuple[_Number, _Number] = (0, 0)  # term and index
+    led_alone_at: _Number = 0  # Unix milliseconds, on the holder's own clock
 
 
 class _Exchange(msgspec.Struct, frozen=True, array_like=True):
@@ -58,6 +60,8 @@ class _Saved(msgspec.Struct, frozen=True):
     reached: dict[str, _Reached]
     format: Annotated[int, msgspec.Meta(le=1)] = 1
     has_forked: bool = False
+    alone_since: tuple[_Number, _Number] | None = None
+    led_alone_at: _Number = 0
 
 
 class RollbackGuard:
@@ -100,6 +104,8 @@ class RollbackGuard:
         self._waits_until = math.inf
         self._lost_entry = (0, 0)  # acknowledged here, and missing in the whole group
         self._has_forked = False
+        self._alone_since: tuple[int, int] | None = None  # after this entry, the log has named no other voter
+        self._led_alone_at = 0  # shared only after the admission, so that a fork cannot vouch for itself
         self._saving: asyncio.Task[None] | None = None
         self._catching_up: asyncio.Task[None] | None = None
         self._timer = loop.call_later(_TICK_S, self._tick)
@@ -115,8 +121,11 @@ class RollbackGuard:
         self._group.electable = ()
         self._group.may_lead_alone = self._may_lead_alone
         self._has_forked = self._saved.has_forked
+        self._led_alone_at = self._saved.led_alone_at
         if self._has_forked:
             self._loop.call_soon(self._group.give_up)  # the group has not started yet
+        if self._group.is_only_voter and not is_new:
+            self._alone_since = self._saved.alone_since or self._group.last_entry
         self._merge(self._saved.reached)
         self.ask()
 
@@ -175,6 +184,12 @@ class RollbackGuard:
             is_due = now - self._asked_at.get(node, -math.inf) >= settings.heartbeat_interval_s
             if is_due and self._tell(node, wants_answer=True):
                 self._asked_at[node] = now
+
+    def on_elected(self) -> None:
+        """Store the time of an election that no other holder has seen. It tells a forked log from an old one."""
+        if self._alone_since is not None:
+            self._led_alone_at = max(self._led_alone_at + 1, wall_ms())
+            self._save_soon()
 
     def share(self) -> None:
         """Store the facts that have changed. The leader also sends them to the other holders."""
@@ -252,6 +267,9 @@ class RollbackGuard:
         group = self._group
         if not group.is_only_voter or not (self._names_others(message) or sender in self._running_voters()):
             return False
+        known = message.reached.get(self._me, _Reached())
+        if self._has_missed_voters(message) and self._led_alone_at > known.led_alone_at:
+            return True
         missing = [it.entry for it in message.reached.values() if any(it.entry) and not group.holds(*it.entry)]
         status = group.status()
         if status.role is RaftRole.FOLLOWER:
@@ -259,6 +277,11 @@ class RollbackGuard:
         # Both sides may have begun the same term, and then their entries look alike.
         is_first_contact = group.electable is not None and sender not in self._answers
         return bool(missing) or (is_first_contact and message.last_entry[0] >= status.term)
+
+    def _has_missed_voters(self, message: _Exchange) -> bool:
+        """Whether the sender's log has gained voters where this log has none. An unfinished change proves nothing."""
+        is_finished = self._names_others(message) and (self._me,) not in message.halves
+        return is_finished and self._alone_since is not None and message.last_entry > self._alone_since
 
     def _names_others(self, message: _Exchange) -> bool:
         return any(node != self._me for half in message.halves for node in half)
@@ -269,8 +292,10 @@ class RollbackGuard:
 
     def _admit(self) -> None:
         self._group.electable = None
+        self._alone_since = None
         self._answers.clear()
         self._starts = max(self._starts or 0, self._reached.get(self._me, _Reached()).starts) + 1
+        self._merge({self._me: _Reached(led_alone_at=self._led_alone_at)})
         self._save_soon()
 
     # -- the facts
@@ -285,13 +310,17 @@ class RollbackGuard:
         )
 
     def _sample(self) -> None:
+        if not self._group.is_only_voter:
+            self._alone_since = None
         self._merge({node: _Reached(entry=entry) for node, entry in self._group.acknowledged().items()})
 
     def _merge(self, reached: dict[str, _Reached]) -> None:
         merged = {}
         for node in sorted({*self._group.configuration.members, self._me}):
             known, told = self._reached.get(node, _Reached()), reached.get(node, _Reached())
-            merged[node] = _Reached(max(known.starts, told.starts), max(known.entry, told.entry))
+            merged[node] = _Reached(
+                max(known.starts, told.starts), max(known.entry, told.entry), max(known.led_alone_at, told.led_alone_at)
+            )
             if node == self._me:
                 self._judge(known)
                 self._judge(told)
@@ -308,7 +337,13 @@ class RollbackGuard:
             self._tell(node, wants_answer=bool(self.evidence))
 
     def _to_save(self) -> _Saved:
-        return _Saved(self._starts, self._reached, has_forked=self._has_forked)
+        return _Saved(
+            self._starts,
+            self._reached,
+            has_forked=self._has_forked,
+            alone_since=self._alone_since,
+            led_alone_at=self._led_alone_at,
+        )
 
     def _save_soon(self) -> None:
         is_idle = self._saving is None or self._saving.done()

@@ -4,6 +4,7 @@ import shutil
 import pytest
 
 from fdn.errors import NoQuorum
+from fdn.settings import ConsensusSettings
 from fdn.testing import Cluster, until, virtual
 from tests.unit.fdn.coordination.voters import in_role, leader_and, problems
 
@@ -89,10 +90,18 @@ async def test_crashes_and_a_damaged_file_of_facts_are_no_rollback(caplog):
     assert "older than it was" not in caplog.text
 
 
-async def outgrow_and_restore(cluster, folder):
+async def restart_alone(cluster, times):
+    for _ in range(times):
+        await crash(cluster, cluster["n1"])
+        await (await cluster.start("n1", join=())).kv.get("k")
+
+
+async def outgrow_and_restore(cluster, folder, restarts=0):
     """Leave n1 down, with a directory from the time when it was the only voter."""
     await cluster[0].kv.put("k", "old")
+    await restart_alone(cluster, restarts)
     await back_up(cluster, cluster[0], folder)
+    await restart_alone(cluster, restarts)
     await cluster.start("n2")
     await cluster.start("n3")
     await leader_and(cluster, "voter")
@@ -102,12 +111,13 @@ async def outgrow_and_restore(cluster, folder):
     restore(cluster[0], folder)
 
 
+@pytest.mark.parametrize("restarts", [0, 1])
 @virtual
-async def test_a_log_that_predates_the_other_voters_does_not_elect_itself(tmp_path):
+async def test_a_log_that_predates_the_other_voters_does_not_elect_itself(tmp_path, restarts):
     async with Cluster(1) as cluster:
-        await outgrow_and_restore(cluster, tmp_path)
+        await outgrow_and_restore(cluster, tmp_path, restarts)
         await crash(cluster, cluster["n3"])
-        restored = await cluster.start("n1")
+        restored = await cluster.start("n1", join=None)
         with pytest.raises(NoQuorum):
             await restored.kv.get("k", timeout=4)
         await cluster.start("n3")
@@ -146,6 +156,47 @@ async def test_a_restored_node_that_has_led_alone_stops_when_it_meets_the_voters
         renewed = await cluster.start("n1")
         assert (await renewed.kv.get("k")).value == b"acknowledged"
         await until(lambda: renewed in in_role(cluster, "voter"), "it votes again")
+
+
+@pytest.mark.parametrize(("before", "after", "writes"), [(0, 0, 60), (1, 0, 1), (0, 3, 150)])
+@virtual
+async def test_neither_a_restart_nor_a_snapshot_hides_that_a_node_has_led_alone(tmp_path, before, after, writes):
+    async with Cluster(1, consensus=ConsensusSettings(log_entries=100)) as cluster:
+        await outgrow_and_restore(cluster, tmp_path, before)
+        await cluster.advance(3)
+        for name in ("n2", "n3"):
+            cluster.cut("n1", name)
+        alone = await cluster.start("n1", join=())
+        for _ in range(writes):
+            await alone.kv.put("k", "forked")
+        await restart_alone(cluster, after)
+        await crash(cluster, cluster["n1"])
+        cluster.heal()
+        await cluster.start("n1")
+        await until(lambda: "has led alone" in str(problems(cluster["n2"])), "the fork shows")
+        assert [(await it.kv.get("k")).value for it in cluster.nodes] == [b"acknowledged"] * 3
+
+
+@virtual
+async def test_a_former_voter_that_returns_does_not_stop_the_only_voter(tmp_path):
+    async with Cluster(1) as cluster:
+        await cluster[0].kv.put("k", "old")
+        await crash(cluster, cluster[0])
+        for name in ("n1", "n2", "n3"):
+            await cluster.start(name)
+        await leader_and(cluster, "voter")
+        await back_up(cluster, cluster["n2"], tmp_path)
+        for name in ("n3", "n2"):
+            await cluster[name].retire()
+            await cluster.stop(name)
+        await until(lambda: cluster[0]._consensus.awake.group.is_only_voter, "one voter is left")
+        await crash(cluster, cluster[0])
+        await (await cluster.start("n1")).kv.put("k", "kept")
+        restore(cluster["n2"], tmp_path)
+        await cluster.start("n2")
+        await cluster.advance(5)
+        assert (await cluster[0].kv.get("k")).value == b"kept"
+        assert "n1" not in problems(cluster[0])
 
 
 @virtual
