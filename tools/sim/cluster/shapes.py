@@ -152,6 +152,7 @@ class SimCluster(Cluster):
     def _new_process(self, name: str, kind: Literal["state", "worker", "client"]) -> Process:
         id = f"{name}/{1 + sum(it.name == name for it in self.world.processes)}"
         process = self.processes[name] = Process(name=name, id=id, kind=kind, rng=random.Random(f"{self._seed} {id}"))
+        process.wipes = self._wipes[name]
         self.world.processes.append(process)
         self.world.note(f"{id} starts")
         return process

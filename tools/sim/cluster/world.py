@@ -50,6 +50,7 @@ class Process:
         id: Unique in the run, such as `n1/2`.
         kind: A state node stores data, and a worker stores none. Both run the app.
         rng: The source of this process's random choices.
+        wipes: How often the node's directory was emptied before this start.
         api: The node or the client. A handler that runs during the start may already use it.
         stops_at: The time at which its orderly stop began.
         ended_at: The time at which the process crashed or finished its stop.
@@ -59,6 +60,7 @@ class Process:
     id: str
     kind: Literal["state", "worker", "client"]
     rng: random.Random
+    wipes: int = 0
     api: "fdn.Node | fdn.Client" = dataclasses.field(init=False, repr=False)
     stops_at: float | None = None
     ended_at: float | None = None

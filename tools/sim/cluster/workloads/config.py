@@ -337,6 +337,9 @@ class Config(Workload):
                 self.world.require(is_meant, "config: a merge dropped a value in silence", f"{value}: {merge}")
 
     def _kept_disk(self, process: Process, since: float) -> bool:
+        former = [it for it in self.world.processes if it.name == process.name and it.wipes < process.wipes]
+        if any(it.ended_at is None or it.ended_at >= since for it in former):
+            return False  # a damaged directory may be replaced long after its fault
         return process.kind == "state" and not was_hit(self.world, process, _DISK_FAULTS, since)
 
     def _judge_snapshots(self, node: Process, states: dict[int, dict[str, Any]]) -> None:
