@@ -297,6 +297,7 @@ class DataLinks:
     def make(self, node: str, channel: Channel, endpoint: str, lane: int = 0) -> Link:
         """Make a link to an endpoint, over the route in use to its node."""
         link = self._new_link(node, channel, endpoint, lane, self._transport_to(node))
+        link.is_relayed = lambda: node in self._routes
         if not lane:
             self.first[node, channel] = link
         return link

@@ -90,6 +90,7 @@ class Link:
         credit: (messages, bytes) that the peer lets us have under way; (0, 0) is no limit.
         retransmitted: Messages that had to be sent again; the governor takes the count away.
         patience: Returns the factor by which a handshake may exceed `links.handshake_timeout_s`.
+        is_relayed: Returns whether the link leads over relays.
         was_connected: Whether the newest attempt has reached a listener.
     """
 
@@ -122,6 +123,7 @@ class Link:
         self.credit = (0, 0)
         self.retransmitted = 0
         self.patience: Callable[[], float] = lambda: 1
+        self.is_relayed: Callable[[], bool] = bool
         self.was_connected = False
         self._dialled_at = self._timeout_s = 0.0
         self._key: bytes | None = None  # of the peer that answered
@@ -141,6 +143,7 @@ class Link:
         self._epoch = rng.getrandbits(32)
         self._attempts = 0  # since the link was last open
         self._insists = False
+        self._is_second_try = False
         self._timer: asyncio.TimerHandle | Patience | None = None
         self._waiters: list[asyncio.Future[None]] = []
         self._pending: collections.deque[Envelope] = collections.deque()
@@ -370,7 +373,7 @@ class Link:
         connection, self._key = self._dialled, key
         assert connection is not None
         self.state, self.connection = LinkState.OPEN, connection
-        self._attempts, self._insists = 0, False
+        self._attempts, self._insists, self._is_second_try = 0, False, False
         self.opened_count += 1
         connection.agree(welcome.features)
         if self._compresses and ZLIB in welcome.features:
@@ -428,6 +431,17 @@ class Link:
         if self.state is LinkState.DRAINING:
             self.reconnect(f"the former route did not confirm its last messages: {detail}")
             return
+        if (
+            kind is EventKind.CLOSED
+            and self.state is LinkState.DIALING
+            and self.is_relayed()
+            and not self._is_second_try
+        ):
+            # Nothing was sent, and a relay's refusal brings another route. The senders wait for it.
+            self._hang_up("")
+            self.state, self._is_second_try = LinkState.WAITING, True
+            self._timer = self._loop.call_later(self._settings.redial_min_s, self._dial)
+            return
         was_open = self.state is LinkState.OPEN
         dropped = self._end_attempt(f"{kind.value}{': ' if detail else ''}{detail}")
         self._owner.on_link_lost(self, ConnectionEvent(kind, self.endpoint, detail), was_open, dropped)
@@ -444,6 +458,7 @@ class Link:
             dropped += stats.dropped + stats.queued_messages
         self._hang_up("")
         self._attempts += 1
+        self._is_second_try = False
         pause = self._rng.uniform(0.5, 1.0) * min(
             self._settings.redial_max_s, self._settings.redial_min_s * 2.0 ** min(self._attempts - 1, 16)
         )

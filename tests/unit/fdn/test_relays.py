@@ -273,3 +273,21 @@ async def test_calls_are_answered_once_or_fail_while_ways_come_and_go(seed: int)
                 await talk(caller, callee)
         stats = [(await node.stats()).data for node in nodes]
         assert all(each.relaying.malformed == each.handler_faults == 0 for each in stats)
+
+
+@pytest.mark.parametrize("has_route", [True, False])
+@virtual
+async def test_an_unsent_call_outlasts_one_refusal_of_a_relay(has_route):
+    async with World() as world:
+        n1, n2, n3 = await world.cluster(3, app)
+        links = n1._data.links
+        links.choose_way(n3.id, (n2.id,))
+        n2._data.links.choose_way(n3.id, (n1.id,))  # the relay has lost its own direct route
+        if has_route:
+            links.on_undeliverable = lambda node, _: asyncio.get_running_loop().call_later(
+                0.001, links.choose_way, node, ()
+            )
+            await talk(n1, n3)
+        else:
+            with pytest.raises(fdn.Unreachable, match="no direct route"):
+                await talk(n1, n3)
