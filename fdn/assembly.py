@@ -69,6 +69,7 @@ from fdn.transports.limits import Limits
 from fdn.transports.transport import Transport
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.handshake import Identity
+from fdn.warnings.log import WarningLog
 
 if TYPE_CHECKING:
     from fdn.access import Access
@@ -127,6 +128,7 @@ class Assembly:
         self._rng = rng
         self._clock = ClusterClock(wall)
         self._wall = self._clock.now
+        self._warnings = WarningLog(is_strict=settings.strict, off=settings.warnings_off, clock=self._wall)
         self._injected = injected
         # What is sent without options has to look for its lane, too, where there are several.
         self._no_options = NO_OPTIONS if settings.data.parallelism > 1 else None
@@ -515,7 +517,8 @@ class Assembly:
         workers.settings = self.settings.workers
 
         async def problems(plane: str) -> "list[Problem]":
-            return [*await parts.problems(plane), *(workers.problems(kept.name) if plane == "data" else ())]
+            found = await parts.problems(plane)
+            return [*found, *(workers.problems(kept.name) if plane == "data" else self._warnings.problems())]
 
         self._clock.on_jump = parts.on_clock
         self._closers.append(lambda: self._host.run(self._clock.close()))
@@ -534,6 +537,7 @@ class Assembly:
                 started_at=self._loop.time(),
                 recorder=self._recorder,
                 journal=self._journal,
+                warnings=self._warnings,
                 audit=None if self._access is None else self._access.audit,
                 loop_lag=self._loop_lag,
                 load=parts.load,

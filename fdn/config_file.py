@@ -29,7 +29,7 @@ from fdn.settings import TABLES, Settings, check_value, setting_fields
 from fdn.settings.environments import ENVIRONMENTS
 from fdn.settings.fields import is_path, read_field
 from fdn.settings.node import part_sections
-from fdn.values.text import split_list, unprintable, unquote
+from fdn.values.text import TRUTH_WORDS, split_list, unprintable, unquote
 from fdn.values.toml_file import read_toml
 
 __all__ = (
@@ -74,16 +74,6 @@ _SEPARATORS: Final = {
     "alerts.rules": _NAMED,
     "alerts.patterns": _NAMED,
     "discovery.sources": re.compile(r"""\n|,(?=\s*(?:["'\[]|[\w.-]+:|$))"""),
-}
-_WORDS: Final = {
-    "1": True,
-    "true": True,
-    "yes": True,
-    "on": True,
-    "0": False,
-    "false": False,
-    "no": False,
-    "off": False,
 }
 
 
@@ -379,7 +369,7 @@ def _converted(found: _Found, kind: object) -> object:
     if kind is int and not found.typed and re.fullmatch(r"[+-]?[0-9]{1,18}", raw.strip()):
         return int(raw)
     if kind is bool and not found.typed:
-        return _WORDS.get(raw.strip().lower(), raw)
+        return TRUTH_WORDS.get(raw.strip().lower(), raw)
     return raw
 
 

@@ -132,6 +132,8 @@ class SettingOverrides(TypedDict, total=False):
     role: Any
     tags: Any
     topology: Any
+    strict: Any
+    warnings_off: Any
     links: Any
     data: Any
     calls: Any

@@ -24,6 +24,7 @@ import msgspec
 from fdn.errors import BadRequest, Error
 from fdn.parts import Permission
 from fdn.values.durations import Duration, to_seconds
+from fdn.warnings.log import WarningLog
 
 __all__ = ("A", "Port", "Request", "plain", "request")
 
@@ -144,11 +145,13 @@ class Port(abc.ABC):
 
     Attributes:
         blocks: Whether the face is blocking. If it is not, a handle may also use the running event loop.
+        warnings: The warnings of the node or client.
     """
 
     blocks = True
 
-    def __init__(self) -> None:
+    def __init__(self, warnings: WarningLog | None = None) -> None:
+        self.warnings = warnings or WarningLog()
         self._kept: dict[object, Any] = {}
 
     def kept(self, key: object, make: Callable[[Self], A]) -> A:

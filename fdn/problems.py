@@ -4,11 +4,13 @@
 """
 
 from collections.abc import Iterator
-from typing import Literal
+from typing import Final, Literal
 
 import msgspec
 
-__all__ = ("Problem", "ProblemList")
+__all__ = ("CODE_WARNING", "Problem", "ProblemList")
+
+CODE_WARNING: Final = "code_warning"  # the kind of each notice of `fdn.warnings`
 
 
 class Problem(msgspec.Struct, frozen=True, kw_only=True):
@@ -71,6 +73,8 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
 class ProblemList(msgspec.Struct, frozen=True):
     """The cluster's problems at one moment. It iterates like a list, and is false while nothing is wrong.
 
+    A notice of the kind `code_warning` does not make the list true, so that a warning fails no check of health.
+
     Attributes:
         problems: The worst first. Each problem is followed by the problems that it explains.
         omitted: The number of further problems, which the list has no room for.
@@ -88,3 +92,6 @@ class ProblemList(msgspec.Struct, frozen=True):
 
     def __len__(self) -> int:
         return len(self.problems)
+
+    def __bool__(self) -> bool:
+        return any(problem.kind != CODE_WARNING for problem in self.problems)

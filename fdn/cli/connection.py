@@ -55,6 +55,8 @@ def connected(invocation: Invocation, *, reconnect: bool = False) -> Iterator["C
             timeout=max(share_s, 0.01),
             reconnect=reconnect,
             key_file=settings.key_file,
+            strict=settings.strict,
+            warnings_off=settings.warnings_off,
         )
         try:
             client.connect()

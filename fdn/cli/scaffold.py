@@ -75,6 +75,7 @@ strict = true
 cluster = "$name"
 bind = "tcp://127.0.0.1:$port+"  # the + means: if taken, the next free group of ports
 join = ["tcp://127.0.0.1:$port"]  # the first node finds itself there, and waits for nobody
+strict = true  # refuse a request of which fdn would ignore a part, instead of warning
 """,
     "$package/__init__.py": '"""$name."""\n',
     "$package/contracts.py": '''"""What can be called: services implement these, callers give them to `node.proxy`."""

@@ -1,18 +1,20 @@
 """The base of both clients: the protocol core, its verbs, and the facts about the connected node."""
 
+import functools
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
 from fdn.client.core import Core
-from fdn.client.environment import DEFAULT_CLUSTER, cluster_of, key_file_of, seeds_of
+from fdn.client.environment import DEFAULT_CLUSTER, cluster_of, key_file_of, seeds_of, strict_of, warnings_off_of
 from fdn.client.verbs import Verbs
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.entropy import random_bits, random_bytes
 
 if TYPE_CHECKING:
     from fdn.client.keys import ClientKeys
+    from fdn.warnings.log import WarningLog
 
 __all__ = ("Driver", "converter")
 
@@ -26,18 +28,29 @@ class Driver:
         timeout: Seconds for the handshake, and for verbs that are given no timeout.
         reconnect: Whether to go on when the node is lost.
         key_file: Our secret key, or empty; None reads the environment.
+        strict: Whether to refuse instead of warning; None reads the environment.
+        warnings_off: The ids of unwanted warnings; None reads the environment.
     """
 
     _BLOCKS = False
 
     def __init__(
-        self, seeds: tuple[str, ...], cluster: str | None, timeout: Duration, reconnect: bool, key_file: str | None = ""
+        self,
+        seeds: tuple[str, ...],
+        cluster: str | None,
+        timeout: Duration,
+        reconnect: bool,
+        key_file: str | None = "",
+        strict: bool | None = None,
+        warnings_off: Iterable[str] | None = None,
     ) -> None:
         may_be_default = bool(seeds) and cluster is DEFAULT_CLUSTER
         has_seeds, seeds = bool(seeds), seeds_of(seeds, os.environ)
         timeout = to_seconds("timeout", timeout, required=True)
         self.cluster = cluster = cluster_of(cluster, os.environ)
         self.key_file = key_file = key_file_of(key_file, os.environ, seeds if has_seeds else ())
+        self._is_strict = strict_of(strict, os.environ)
+        self._warnings_off = warnings_off_of(warnings_off, os.environ)
         self._in_memory = seeds[0].startswith("memory://")
         self._clock: Callable[[], float] = time.monotonic
         chance: Callable[[], float] = _chance
@@ -62,6 +75,12 @@ class Driver:
         if may_be_default and cluster != DEFAULT_CLUSTER:  # a program's own `fdn.Node()` reads no variable
             self._core.connection.other_cluster = str(DEFAULT_CLUSTER)
         self._verbs = Verbs(self._core, self._clock, chance, timeout)
+
+    @functools.cached_property
+    def _warnings(self) -> "WarningLog":
+        from fdn.warnings.log import WarningLog  # here, because `logging` would slow the start of a script
+
+        return WarningLog(is_strict=self._is_strict, off=self._warnings_off)
 
     def _wall(self) -> float:
         """Return the seconds since 1970; for an in-memory cluster, by that cluster's clock."""

@@ -2,13 +2,13 @@
 
 import re
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
-from fdn.errors import BadRequest
-from fdn.values.text import full_address, unquote
+from fdn.errors import BadRequest, ConfigError
+from fdn.values.text import TRUTH_WORDS, full_address, unquote
 
-__all__ = ("DEFAULT_CLUSTER", "NO_KEY", "cluster_of", "key_file_of", "seeds_of")
+__all__ = ("DEFAULT_CLUSTER", "NO_KEY", "cluster_of", "key_file_of", "seeds_of", "strict_of", "warnings_off_of")
 
 
 class _Default(str):
@@ -27,11 +27,7 @@ def seeds_of(given: Sequence[str], env: Mapping[str, str]) -> tuple[str, ...]:
     Raises:
         BadRequest: There is no address, or an address is not text.
     """
-    if not given:
-        listed = unquote(env.get("FDN_JOIN", ""))
-        if re.fullmatch(r"""\[\s*(["'].*)?\]""", listed, re.DOTALL):  # as in TOML or JSON
-            listed = listed[1:-1]
-        given = [*filter(None, map(unquote, re.split(r"[,\s]", listed)))]
+    given = given or _entries(env.get("FDN_JOIN", ""))
     if not given:
         raise BadRequest(
             "Client() needs an address", hint="name a node: Client('tcp://127.0.0.1:7400'), or set FDN_JOIN"
@@ -64,3 +60,37 @@ def key_file_of(given: str | None, env: Mapping[str, str], seeds: Sequence[str] 
         if own.issuperset(seeds):
             return ""
     return named
+
+
+def strict_of(given: bool | None, env: Mapping[str, str]) -> bool:
+    """Return the given `strict`, or else `FDN_STRICT`.
+
+    Raises:
+        ConfigError: The value is neither true nor false.
+    """
+    source, value = ("FDN_STRICT", env.get("FDN_STRICT", "")) if given is None else ("strict", given)
+    is_strict = TRUTH_WORDS.get(unquote(str(value)).lower() or "false")
+    if is_strict is None:
+        raise ConfigError(f"{source} is {value!r}", hint="expected true or false", key="strict")
+    return is_strict
+
+
+def warnings_off_of(given: Iterable[str] | None, env: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the given ids of warnings, or else those of `FDN_WARNINGS_OFF`.
+
+    Raises:
+        ConfigError: An entry names no warning.
+    """
+    ids = _entries(env.get("FDN_WARNINGS_OFF", "")) if given is None else given
+    if not ids:
+        return ()
+    from fdn.warnings.kinds import checked_ids  # here, because most clients do not need it
+
+    return checked_ids(ids)
+
+
+def _entries(variable: str) -> list[str]:
+    listed = unquote(variable)
+    if re.fullmatch(r"""\[\s*(["'].*)?\]""", listed, re.DOTALL):  # as in TOML or JSON
+        listed = listed[1:-1]
+    return [*filter(None, map(unquote, re.split(r"[,\s]", listed)))]

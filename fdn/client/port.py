@@ -16,7 +16,7 @@ class ClientPort(Port):
     """Serves both clients. On the blocking client, its coroutines never suspend."""
 
     def __init__(self, client: "AgreeingDriver[Any]") -> None:
-        super().__init__()
+        super().__init__(client._warnings)
         self.client = client
         self.blocks = client._BLOCKS
 

@@ -34,6 +34,7 @@ from fdn.settings.workers import WorkerSettings
 from fdn.transports.channel import Channel
 from fdn.values.addresses import Bind, parse_advertise, parse_bind, parse_join, parse_listen
 from fdn.values.sources import parse_source
+from fdn.warnings.kinds import checked_ids
 
 __all__ = ("TABLES", "FactSettings", "LogSettings", "Settings", "part_sections", "setting_fields", "value_of")
 
@@ -168,6 +169,12 @@ class Settings:
     # `fdn topology set` changes a running cluster.
     topology: str = one_of(_TOPOLOGY_UNSET, "hyparview", "client-server", "static", "auto")
 
+    # Refuse a request that would cause a warning, where fdn can do so before any effect. Stored work is never refused.
+    strict: bool = False
+
+    # The ids of warnings that this node neither reports nor refuses.
+    warnings_off: tuple[str, ...] = ()
+
     links: LinkSettings = dataclasses.field(default_factory=LinkSettings)
     data: DataSettings = dataclasses.field(default_factory=DataSettings)
     calls: CallSettings = dataclasses.field(default_factory=CallSettings)
@@ -209,6 +216,7 @@ class Settings:
         object.__setattr__(self, "federation", checked_links(self.federation, self.cluster))
         object.__setattr__(self, "streams", checked_streams(self.streams))
         object.__setattr__(self, "parts", _checked_sections(self.parts))
+        object.__setattr__(self, "warnings_off", checked_ids(self.warnings_off))
         check_section(self, self.KEY, (*TABLES, "parts"))
         object.__setattr__(self, "join", tuple(parse_join(address) for address in self.join))
         if self.stateless:

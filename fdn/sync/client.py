@@ -76,6 +76,9 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
             seeds.
         key_file: The client's secret key from `fdn keys issue`. The file `authorized` beside it lists the trusted
             nodes. `FDN_KEY_FILE` replaces the default; an empty path means no key.
+        strict: Refuse a request that would cause a warning, where the client can do so before any effect. None reads
+            `FDN_STRICT`.
+        warnings_off: The ids of warnings that the client neither logs nor refuses. None reads `FDN_WARNINGS_OFF`.
 
     Attributes:
         id: This client's id.
@@ -93,8 +96,10 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         timeout: Duration = 5.0,
         reconnect: bool = True,
         key_file: str | None = NO_KEY,
+        strict: bool | None = None,
+        warnings_off: Iterable[str] | None = None,
     ) -> None:
-        super().__init__(seeds, cluster, timeout, reconnect, key_file)
+        super().__init__(seeds, cluster, timeout, reconnect, key_file, strict, warnings_off)
         self._lock = threading.Lock()  # around everything below, and the core
         self._watched: set[int] = set()
         self._watch_changes = 0

@@ -13,7 +13,7 @@ class BlockingPort(Port):
     """Passes requests to a node's port. Its coroutines never suspend."""
 
     def __init__(self, run: Run, port: Port) -> None:
-        super().__init__()
+        super().__init__(port.warnings)
         self._run, self._port = run, port
 
     async def send(self, name: str, payload: Any, timeout_s: float | None = None) -> Any:

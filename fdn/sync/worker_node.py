@@ -2,12 +2,13 @@
 
 import time
 from collections.abc import Callable
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NoReturn, cast
 
 from fdn.errors import Error
 from fdn.node import HANDLES
 from fdn.port import Port
 from fdn.sync.node import Node
+from fdn.warnings.log import WarningLog
 from fdn.workers.child import NodeProxy
 
 __all__ = ("WorkerNode",)
@@ -36,7 +37,7 @@ class _WorkerPort(Port):
     """Passes the requests of handles to the node's port. Its coroutines never suspend."""
 
     def __init__(self, port: _Member, timeout_s: float) -> None:
-        super().__init__()
+        super().__init__(cast(WarningLog, port.warnings))
         self._port = port
         self._timeout_s = timeout_s
 

@@ -154,13 +154,14 @@ class Cluster(Hardware):
         Args:
             *nodes: The client's seeds. The default is all running nodes, and all nodes under `under_faults`.
             name: The name of the client's machine, for faults. The default is the next of c1, c2 and so on.
-            **options: The keyword arguments of `fdn.Client`.
+            **options: The keyword arguments of `fdn.Client`. `strict` and `warnings_off` default to the nodes' values.
         """
         seeds = [*map(self._find, nodes)] or (self._running() if self._trial is None else self.nodes)
         assert seeds, "no node runs"
         if name in self._machines:
             raise BadRequest(f"a node or client is named {name!r} already", hint="pass another name")
         defaults: dict[str, Any] = {"cluster": seeds[0].settings.cluster, "key_file": ""}
+        defaults |= {name: getattr(seeds[0].settings, name) for name in ("strict", "warnings_off")}
         client = Client(*map(self._address, seeds), **defaults | options)
         self._clients.append(client)
         machine = SimulatedMachine(name or f"c{len(self.network.clients) + 1}")

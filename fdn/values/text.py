@@ -7,8 +7,28 @@ import codecs
 import re
 from typing import Final
 
-__all__ = ("check_encoding", "decode", "full_address", "indented", "split_list", "trim", "unprintable", "unquote")
+__all__ = (
+    "TRUTH_WORDS",
+    "check_encoding",
+    "decode",
+    "full_address",
+    "indented",
+    "split_list",
+    "trim",
+    "unprintable",
+    "unquote",
+)
 
+TRUTH_WORDS: Final = {
+    "1": True,
+    "true": True,
+    "yes": True,
+    "on": True,
+    "0": False,
+    "false": False,
+    "no": False,
+    "off": False,
+}
 # UTF-32 comes first: its little-endian mark begins with that of UTF-16.
 _MARKS: Final = {
     "utf-32": (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE),

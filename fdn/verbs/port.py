@@ -21,7 +21,7 @@ class NodePort(Port):
     blocks = False
 
     def __init__(self, node: "Assembly") -> None:
-        super().__init__()
+        super().__init__(node._warnings)
         self._node = node
 
     async def send(self, name: str, payload: Any, timeout_s: float | None = None) -> Any:

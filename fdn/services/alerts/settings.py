@@ -27,7 +27,7 @@ KINDS: Final = (
     *("task_paused", "task_schedule_late", "task_run_long", "task_crashes", "task_deadlock", "task_misfit"),
     *("task_name_conflict", "task_options_differ"),
     *("workflow_parked", "workflow_retrying", "workflow_history", "workflow_undo_skipped", "workflow_timer"),
-    "workflow_signal",
+    *("workflow_signal", "code_warning"),
     *("outbox_backlog", "outbox_refused", "outbox_unreadable", "outbox_without_relay"),
     *("model_load_failed", "model_load_slow", "model_run_slow", "model_fallback"),
     *("node_frozen", "config_drift", "healing_stopped", "healing_action", "worker_start_failed"),

@@ -71,5 +71,5 @@ def _print(found: ProblemList) -> None:
         facts = f"since {clock(each.since).rpartition('.')[0]}", *marks, "silenced" * each.silenced
         echo(f"{each.level}  {each.id}  {', '.join(filter(None, facts))}", f"  {each.sentence}")
         echo(*(f"  {label} {text}" for label, text in (("why: ", each.reason), ("look:", each.look)) if text))
-    if not found:
+    if not found.problems:
         echo("no problems among the members that answered" if found.missing else "no problems")

@@ -241,7 +241,7 @@ class _OwnPort(Port):
     """The port of the node's own subscriptions. It works until the part closes, and copies no batch of events."""
 
     def __init__(self, part: ConsumersPart) -> None:
-        super().__init__()
+        super().__init__(part.kernel.warnings)
         self._part, self._kernel = part, part.kernel
 
     async def ask(self, request: Request[A], timeout: Duration | None = None) -> A:

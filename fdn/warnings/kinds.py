@@ -1,0 +1,54 @@
+"""The declaration of a kind of warning, and the list of all kinds."""
+
+import importlib
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+from fdn.errors import ConfigError
+from fdn.values.text import split_list
+
+__all__ = ("AREAS", "WarningKind", "checked_ids", "kinds_of")
+
+# The modules of this package that declare kinds, with their headings in the reference.
+AREAS: Final = {
+    "messages": "Calls and events",
+    "state": "Streams and shared state",
+    "work": "Tasks, workflows and actors",
+}
+
+
+class WarningKind(NamedTuple):
+    """One way in which fdn does something else than a program has asked for.
+
+    Attributes:
+        id: The stable name, which `warnings_off` takes. A released id is never changed or removed.
+        harm: The condition and its effect, in whole sentences, for the reference.
+        remedy: The way to say what was meant: an imperative in lower case, without a full stop.
+        is_refused: Whether `strict` refuses the request.
+    """
+
+    id: str
+    harm: str
+    remedy: str
+    is_refused: bool = False
+
+
+def kinds_of(area: str) -> list[WarningKind]:
+    """Return the kinds of one of `AREAS`, sorted by id."""
+    declared = vars(importlib.import_module(f"{__package__}.{area}")).values()
+    return sorted(kind for kind in declared if isinstance(kind, WarningKind))
+
+
+def checked_ids(given: str | Iterable[str]) -> tuple[str, ...]:
+    """Return the entries of `warnings_off` in the spelling of the ids. A text holds ids between commas.
+
+    Raises:
+        ConfigError: An entry names no warning.
+    """
+    entries = split_list(given) if isinstance(given, str) else given if isinstance(given, Iterable) else [given]
+    ids = tuple(str(entry).strip().lower().replace("-", "_") for entry in entries)
+    known = sorted(kind.id for area in AREAS for kind in kinds_of(area)) if ids else []
+    if unknown := [it for it in ids if it not in known]:
+        hint = f"there are {', '.join(known)}"
+        raise ConfigError(f"warnings_off names the unknown warning {unknown[0]!r}", hint=hint, key="warnings_off")
+    return ids

@@ -1,0 +1,3 @@
+"""The warnings about calls and events."""
+
+__all__ = ()

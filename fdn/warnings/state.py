@@ -1,0 +1,3 @@
+"""The warnings about streams and shared state."""
+
+__all__ = ()

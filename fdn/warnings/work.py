@@ -1,0 +1,3 @@
+"""The warnings about tasks, workflows and actors."""
+
+__all__ = ()
