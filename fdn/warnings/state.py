@@ -1,3 +1,68 @@
 """The warnings about streams and shared state."""
 
-__all__ = ()
+from typing import Final
+
+from fdn.warnings.kinds import WarningKind
+
+__all__ = (
+    "DEAD_LETTER_WITHOUT_PAYLOAD",
+    "EVENT_ID_REUSED",
+    "GROUP_SKIPS_EVENTS",
+    "LOOP_ACKNOWLEDGES",
+    "MAP_IGNORES_OPTIONS",
+    "OUTBOX_NAME_SHARED",
+    "STREAM_OPTION_REPLACED",
+    "UPDATE_DROPS_EXPIRY",
+)
+
+LOOP_ACKNOWLEDGES: Final = WarningKind(
+    id="loop_acknowledges",
+    harm="An exception or `break` has left a loop over a subscription, and a new loop begins. "
+    "The new loop acknowledges the last event, although its handling may have failed.",
+    remedy="call mark_handled() before the new loop; after an error, call mark_failed(error) on a durable "
+    "subscription, or let the error leave the subscription's block",
+    is_refused=True,
+)
+STREAM_OPTION_REPLACED: Final = WarningKind(
+    id="stream_option_replaced",
+    harm="An app's declaration of a stream replaces a value that another app or an operator has set. "
+    "A lower limit removes events at once. `strict` refuses only a new declaration that contradicts another app.",
+    remedy="omit the option in app.stream, or declare the stored value; `fdn stream update` changes that value",
+    is_refused=True,
+)
+EVENT_ID_REUSED: Final = WarningKind(
+    id="event_id_reused",
+    harm="A stream drops an event as a duplicate, because an event of another subject has used its `id` "
+    "within `dedup_window`.",
+    remedy="make the subject a part of id=",
+    is_refused=True,
+)
+DEAD_LETTER_WITHOUT_PAYLOAD: Final = WarningKind(
+    id="dead_letter_without_payload",
+    harm="An event above 256 KiB becomes a dead letter, and the stream's retention will remove its payload.",
+    remedy="retry the dead letter in time, or publish a reference to large data",
+)
+GROUP_SKIPS_EVENTS: Final = WarningKind(
+    id="group_skips_events",
+    harm="A durable group gets a narrower pattern while it lags. It never handles the waiting events outside "
+    "the new pattern.",
+    remedy="change the pattern when the group has no lag; `fdn stream replay` reads the skipped events",
+)
+UPDATE_DROPS_EXPIRY: Final = WarningKind(
+    id="update_drops_expiry",
+    harm="`kv.update` without `ttl` makes an expiring key permanent.",
+    remedy="pass ttl=, or ttl=math.inf for a permanent key",
+)
+MAP_IGNORES_OPTIONS: Final = WarningKind(
+    id="map_ignores_options",
+    harm="`map`, an executor or joblib runs a task's function without storing a task. "
+    "Options such as `rate`, `concurrency` and `retries` do not apply.",
+    remedy="submit the task, or pass a function without these options",
+    is_refused=True,
+)
+OUTBOX_NAME_SHARED: Final = WarningKind(
+    id="outbox_name_shared",
+    harm="Two running relays use one outbox name for different database addresses. "
+    "Different databases then share their receipts, so a crash can store a row's task twice.",
+    remedy="pass name= to relay: one name for each database",
+)
