@@ -16,6 +16,7 @@ HERE = Path(__file__).parent
 SECOND = HERE / "2b81f31b"
 THIRD = HERE / "453d22a0"
 FOURTH = HERE / "7d94a01a"
+FIFTH = HERE / "ac953b2b"
 
 
 def assert_passes(*script):
@@ -53,7 +54,15 @@ def test_workflows_in_mid_run_histories_and_the_outbox_open_whole(part):
     assert_passes(FOURTH / "open_stored.py", part)
 
 
-@pytest.mark.parametrize("kit", [HERE, SECOND, THIRD, FOURTH], ids=["30fc6cd", "2b81f31b", "453d22a0", "7d94a01a"])
+@pytest.mark.long(keep_one_in=4)
+@pytest.mark.parametrize("part", ["killed", "stopped", "backup", "settings", "histories"])
+def test_ended_timers_spellings_of_keys_and_answers_to_orders_open_whole(part):
+    assert_passes(FIFTH / "open_stored.py", part)
+
+
+@pytest.mark.parametrize(
+    "kit", [pytest.param(HERE, id="30fc6cd"), SECOND, THIRD, FOURTH, FIFTH], ids=lambda it: it.name
+)
 def test_released_program_runs(kit):
     assert_passes(kit / "api_program.py")
 
@@ -77,6 +86,7 @@ def test_no_name_request_route_or_metric_of_453d22a0_changed(tmp_path):
     assert_passes(THIRD / "make_api.py", "--compare", tmp_path / "api.txt")
 
 
-def test_no_name_request_route_or_problem_of_7d94a01a_changed():
-    assert len((FOURTH / "api.txt").read_text().splitlines()) == 710
-    assert_passes(FOURTH / "make_api.py", "--compare", FOURTH / "api.txt")
+def test_no_name_request_route_or_problem_of_0_3_0_changed():
+    files = [FOURTH / "api.txt", FIFTH / "api.txt"]
+    assert [len(file.read_text().splitlines()) for file in files] == [710, 121]
+    assert_passes(FIFTH / "make_api.py", "--compare", files[0], "--compare", files[1])
