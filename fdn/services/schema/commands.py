@@ -1,17 +1,20 @@
 """`fdn schema`: exports signatures."""
 
+import contextlib
 import json
 from pathlib import Path
 from typing import Any
 
 import click
 
-from fdn.cli.connection import connected
+from fdn.cli.connection import connected, member_client, members_of
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.gathered import ask_members
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import note, printable
+from fdn.errors import Error
+from fdn.runtime.membership.view import rank
 from fdn.services.schema.requests import DescribeCluster
 
 __all__ = ("command",)
@@ -71,6 +74,13 @@ def _of_apps(names: tuple[str, ...]) -> dict[str, Any]:
 def _of_cluster(invocation: Invocation) -> tuple[dict[str, Any], list[str]]:
     with connected(invocation) as client:
         found = ask_members(client, DescribeCluster())
+        if found.mixed:  # a node of 0.3.0 takes another version's description for other code
+            with contextlib.suppress(Error):
+                living = [it for it in members_of(client) if it["status"] == "alive" or it["me"]]
+                newest = max(living, key=lambda it: (rank(it["version"]), it["me"]))
+                if not newest["me"]:
+                    with member_client(client, newest) as own:
+                        found = ask_members(own, DescribeCluster())
     doubts = [f"no answer from {name} ({why}), so its signatures are missing" for name, why in found.missing.items()]
     doubts += [f"the members differ in {name}; this is the youngest member's signature" for name in found.mixed]
     return found.document, doubts

@@ -6,13 +6,14 @@ with one parameter takes that value itself. Every other input is an object of th
 """
 
 import inspect
+import itertools
 import typing
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from fdn.declarations import AppContents
 from fdn.services.code.contracts import Contract, contracts_of
-from fdn.services.schema.json_schema import Schema, TypeDescriber, needed, renamed, summary_of
+from fdn.services.schema.json_schema import REF, Schema, TypeDescriber, needed, renamed, summary_of
 from fdn.values import annotations
 
 __all__ = ("SECTIONS", "describe_apps", "merge", "mixed_names", "published")
@@ -64,17 +65,50 @@ def published(document: Schema) -> Schema:
     return document | {key: {name: opened(it) for name, it in document[key].items()} for key in sections}
 
 
-def mixed_names(documents: Sequence[Schema]) -> list[str]:
-    """Return the names whose signatures differ between the documents."""
-    first: dict[tuple[str, str], Any] = {}
+def mixed_names(by_version: Mapping[str, Sequence[Schema]]) -> list[str]:
+    """Return the names whose signatures differ between the documents, which are listed by their version of fdn.
+
+    Two versions may describe one type in different detail, so only a contradiction counts between them.
+    """
+    seen: dict[tuple[str, str], dict[str, Schema]] = {}
     mixed = set()
-    for document in (it for at, it in enumerate(documents) if it not in documents[:at]):
-        for section in SECTIONS:
+    for version, documents in by_version.items():
+        distinct = [it for at, it in enumerate(documents) if it not in documents[:at]]
+        for document, section in itertools.product(distinct, (it for it in SECTIONS if it != "events")):
             for name, signature in document.get(section, {}).items():
-                whole = signature["input"], signature["result"], needed(signature, document["$defs"])
-                if section != "events" and first.setdefault((section, name), whole) != whole:
+                definitions = needed(signature, document["$defs"])
+                whole = {"input": signature["input"], "result": signature["result"], "$defs": definitions}
+                first = seen.setdefault((section, name), {})
+                if first.setdefault(version, whole) != whole or any(_contradict(it, whole) for it in first.values()):
                     mixed.add(name)
     return sorted(mixed)
+
+
+def _contradict(one: Schema, other: Schema) -> bool:
+    """Return whether two signatures have different fields or JSON types in one place.
+
+    A result's classes do not count, because the release 7d94a01a describes a model's result in the form of its input.
+    """
+    waiting = [(one["input"], other["input"], True), (one["result"], other["result"], False)]
+    followed = set()
+    while waiting:
+        mine, theirs, is_input = waiting.pop()
+        if not (isinstance(mine, dict) and isinstance(theirs, dict)):
+            continue
+        if "$ref" in mine and "$ref" in theirs:
+            names = mine["$ref"].removeprefix(REF), theirs["$ref"].removeprefix(REF)
+            if is_input and names not in followed:
+                followed.add(names)
+                waiting.append((one["$defs"][names[0]], other["$defs"][names[1]], True))
+        types = mine.get("type"), theirs.get("type")
+        if all(isinstance(it, str) for it in types) and types[0] != types[1]:
+            return True
+        fields = mine.get("properties", {})
+        if fields.keys() != theirs.get("properties", {}).keys():
+            return True
+        waiting += ((it, theirs["properties"][name], is_input) for name, it in fields.items())
+        waiting += ((mine.get(key), theirs.get(key), is_input) for key in ("items", "additionalProperties"))
+    return False
 
 
 def _new_names(definitions: Mapping[str, Schema], taken: Mapping[str, Schema]) -> dict[str, str]:

@@ -28,7 +28,12 @@ class SchemaPart(Part):
     @answers(DescribeCluster)
     async def _cluster(self, request: DescribeCluster) -> ClusterSchema:
         asked = await self.ask_all(DescribeMember(), timeout_s=request.timeout_s)
-        answered = sorted(map(DescribeMember().read_answer, asked.answers.values()), key=lambda it: -it[0])
-        documents = [document for _, document in answered]
+        answered = {name: DescribeMember().read_answer(it) for name, it in asked.answers.items()}
+        documents = [document for _, document in sorted(answered.values(), key=lambda it: -it[0])]
+        view = self.kernel.view()
+        by_version: dict[str, list[dict[str, Any]]] = {}
+        for name, (_, document) in answered.items():
+            member = view.named(name)
+            by_version.setdefault(member.version if member else "", []).append(document)
         missing = {name: str(why.reason) for name, why in asked.missing.items() if why.reason not in ("left", "dead")}
-        return ClusterSchema(await offload(merge, documents), missing, await offload(mixed_names, documents))
+        return ClusterSchema(await offload(merge, documents), missing, await offload(mixed_names, by_version))

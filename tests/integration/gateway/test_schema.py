@@ -13,7 +13,7 @@ import pytest
 
 import fdn
 from fdn.cli.root import run
-from fdn.services.schema.document import describe_apps, merge
+from fdn.services.schema.document import describe_apps, merge, mixed_names
 from fdn.services.schema.requests import DescribeCluster
 from fdn.testing import Cluster, virtual
 from tests.integration.gateway import shop
@@ -120,6 +120,29 @@ def test_a_signature_is_json_schema(tmp_path, arguments, is_valid):
 @pytest.mark.slow
 def test_the_cluster_has_the_signatures_of_its_apps(gateway, tmp_path):
     assert export(tmp_path / "a", "--join", gateway.node.endpoint) == export(tmp_path / "b", APP)
+
+
+@pytest.mark.parametrize(
+    ("fields", "result", "is_other_code"),
+    [
+        ({"count": {"type": "integer"}}, "string", False),  # as 7d94a01a describes it: without the range
+        ({"count": {"type": "string"}}, "string", True),
+        ({"amount": {"type": "integer"}}, "string", True),
+        ({"count": {"type": "integer"}}, "boolean", True),
+    ],
+)
+def test_only_a_contradiction_counts_between_versions_of_fdn(fields, result, is_other_code):
+    app = fdn.App("shop")
+    line = msgspec.defstruct("Line", [("count", int)])
+
+    @app.task
+    async def bill(lines: list[line]) -> str: ...
+
+    new, old = describe_apps([app], {}), describe_apps([app], {})
+    old["$defs"]["Line"]["properties"] = fields
+    old["tasks"]["bill"]["result"] = {"type": result}
+    assert mixed_names({"0.3.0": [old], "0.4.0": [new]}) == ["bill"] * is_other_code
+    assert mixed_names({"0.4.0": [old, new]}) == ["bill"]
 
 
 @virtual
