@@ -2,6 +2,7 @@
 
 `fdn upgrade run` drives every restart. Three nodes make calls, write keys, work off a job queue, publish to a stream
 with a consumer group, submit tasks and workflows, and call busy actors that set alarms. A client calls with `retry`.
+Two clients serve one name, and move when their nodes restart. Between the restarts, the status must be `mixed`.
 Across each direction, workflows wait for a signal, and an actor's call is repeated under its id. The configuration gets
 a release after each direction. The last upgrade is confirmed, and followed by one more restart.
 """
@@ -50,7 +51,7 @@ verdict: Final = Targets(
 def run(arguments: Sequence[str]) -> int:
     """Run the soak and print its figures. Returns 1 for a loss, anything stored or done twice, or a failed call."""
     parser = RunParser("soak upgrade", __doc__)
-    parser.option("--against", "453d22a0", "the commit of the former version")
+    parser.option("--against", "ac953b2b", "the commit of the former version")
     parser.option("--seconds", 2.0, "that health is watched after each restart")
     parser.add_argument("--ignore", action="append", default=[], metavar="ID", help="passed to `fdn upgrade run`")
     parser.new_folder()
@@ -72,6 +73,8 @@ class _Rollout:
         self._answered = 0
         self._failures: list[str] = []
         self._waiting: list[str] = []
+        self._upgraded: set[str] = set()
+        self._half_way: list[str] = []
 
     def run(self) -> dict[str, Any]:
         cluster = self._cluster
@@ -88,7 +91,7 @@ class _Rollout:
             eventually("odd orders fail", lambda: _PLANTED in {it.id for it in client.problems.ls()}, _WAIT_S)
         states = [self._state()]
         former = states[0].split()[0]
-        with self._calling():
+        with self._serving(), self._calling():
             for tree, version in (("new", fdn.__version__), ("old", former), ("new", fdn.__version__)):
                 with self._waiting_across():
                     self._roll(tree, "--to", version)
@@ -103,7 +106,14 @@ class _Rollout:
         result = self._tally()
         self._command("raft", "verify")
         calls = {"failed_calls": len(self._failures), "client_calls": self._answered, "failures": self._failures[:5]}
-        return result | calls | {"restarts": self._restarts, "states": states}
+        return result | calls | {"restarts": self._restarts, "states": states, "half_way": self._half_way}
+
+    @contextlib.contextmanager
+    def _serving(self) -> Iterator[None]:
+        with self._client(self._cluster[1]) as one, self._client(self._cluster[2]) as other:
+            for client in (one, other):
+                client.serve("prices", lambda item: len(item))
+            yield
 
     @contextlib.contextmanager
     def _calling(self) -> Iterator[None]:
@@ -115,8 +125,8 @@ class _Rollout:
                 except fdn.Error as error:
                     self._failures.append(repr(error))
 
-        is_over, endpoints = threading.Event(), [node.endpoint for node in self._cluster.nodes]
-        with Client(*endpoints, cluster=self._cluster.name, timeout=20, key_file="") as client:
+        is_over = threading.Event()
+        with self._client(*self._cluster.nodes) as client:
             (thread := threading.Thread(target=call, args=(client,))).start()
             try:
                 yield
@@ -165,6 +175,10 @@ class _Rollout:
         self._check_traffic(cluster[0])
 
     def _restart(self, node: NodeProcess, tree: str) -> None:
+        if 0 < len(self._upgraded) < len(self._cluster.nodes):
+            self._half_way.append(state := self._state())
+            assert state.endswith(" mixed"), f"half way, the status is {state}"
+        self._upgraded = self._upgraded | {node.name} if tree == "new" else self._upgraded - {node.name}
         say(f"soak: {node.name} restarts with the {tree} version")
         assert node.stop() == 0, f"{node.name} did not stop in order"
         self._cluster.environment["PYTHONPATH"] = self._trees[tree]
@@ -176,6 +190,7 @@ class _Rollout:
         before = {kind: len(self._lines(f"{kind}.acknowledged")) for kind in _KINDS}
         self._command("config", "set", f"rollout.step={self._restarts}")
         with node.client() as client:
+            assert client.call("prices", "tea") == len("tea"), "the service of the clients has answered wrongly"
             eventually(
                 "every node runs the release",
                 lambda: all(client.call(f"echo.step@{it.name}") == self._restarts for it in self._cluster.nodes),
@@ -192,6 +207,9 @@ class _Rollout:
         with self._cluster[0].client() as client:
             eventually("three vote", lambda: len(client.call("fdn.raft.peers", {}, channel="coordination")) == 3)
             eventually("the stream has all copies", lambda: _is_whole(client.streams.info("orders")), _WAIT_S)
+
+    def _client(self, *nodes: NodeProcess) -> Client:
+        return Client(*(it.endpoint for it in nodes), cluster=self._cluster.name, timeout=20, key_file="")
 
     def _state(self) -> str:
         status = json.loads(self._command("upgrade", "status", "--json"))

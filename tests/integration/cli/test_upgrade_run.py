@@ -24,6 +24,14 @@ import pathlib
 import fdn
 
 app = fdn.App("shop")
+
+
+@app.lifespan
+async def serve_a_function(node: fdn.Node):
+    await node.serve("own", lambda item: 1)
+    yield
+
+
 if not pathlib.Path("broken").exists():
 
     @app.service("echo")
@@ -62,6 +70,24 @@ def test_only_what_is_new_counts_as_worse():
     assert [*worse.regressions(WELL.baseline())] == ["node:c", "service:shop@w", "error_budget:echo"]
     assert not worse.regressions(WELL.baseline(), ["node:*", "service:shop", "error_budget"])
     assert not WELL.regressions(replace(WELL, problems=None).baseline())  # an old release lists no problems
+
+
+@pytest.mark.parametrize(
+    ("own", "of_clients", "now", "lost"),
+    [
+        ("", "a", "b", ""),
+        ("", "ab", "b", ""),
+        ("", "ab", "", "ab"),
+        ("a", "", "b", ""),
+        ("ab", "", "b", "a"),
+        ("ab", "", "c", "ab"),
+        ("a", "b", "cw", "a"),
+        ("a", "b", "a", "b"),
+    ],
+)
+def test_an_instance_that_has_moved_is_not_lost(own, of_clients, now, lost):
+    before = replace(WELL.baseline(), services={"s": [*own, *of_clients]}, client_services={"s": [*of_clients]})
+    assert [*replace(WELL, services={"s": {*now}}).regressions(before)] == [f"service:s@{it}" for it in lost]
 
 
 @pytest.mark.parametrize("name", ["-f", "a b", "a;b", "$(a)", ""])
@@ -111,3 +137,11 @@ def test_a_run_halts_at_a_broken_version_survives_ctrl_c_and_resumes(tmp_path):
         assert (status, run["done"]) == (0, ["n2", "n3"])
         with keeper.client() as client:
             assert client.call("echo.say@n2", "back") == "back"
+
+        # The client of n2 moves to a node that has an instance already.
+        with keeper.client() as client, cluster["n2"].client() as moving, cluster["n3"].client() as staying:
+            for it in (client, moving, staying):
+                it.serve("prices", lambda item: 7)
+            assert upgrade("run", "--node", "n2", "--watch", "0", "--grace", "30s")[0] == 0
+            stored = json.loads(client.kv.get("fdn.upgrade/run").value)["baseline"]["client_services"]
+            assert {name: {*nodes} for name, nodes in stored.items()} == {"prices": {"n1", "n2", "n3"}}

@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
 import click
+import msgspec
 
 from fdn.cli.confirmation import confirm
 from fdn.cli.connection import ask, connected, versioned_members
@@ -208,7 +209,8 @@ def _record(
         )
     first = former.current if former is not None and former.current in health.members else ""
     names = _chosen(observer, health, given["patterns"], given["stateless"], given["to"], first)
-    return RestartRecord(names, health.baseline(), to=given["to"])
+    baseline = msgspec.structs.replace(health.baseline(), client_services=observer.client_services())
+    return RestartRecord(names, baseline, to=given["to"])
 
 
 def _chosen(

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 from fdn.cli.cluster_problems import cluster_problems
 from fdn.cli.connection import ask, connected, find_member, member_client, members_of, versioned_members
 from fdn.cli.options import Invocation
+from fdn.cli.output import note, printable
 from fdn.errors import DeadlineExceeded, Error, NoQuorum, NotFound, NotLeader, Unreachable
 from fdn.runtime.membership.view import FIRST_VERSION, rank
 from fdn.services.upgrade.commands.rolling.restart_order import ClusterHealth, MemberHealth, ReplicatedLog
@@ -91,6 +92,14 @@ class ClusterObserver:
         members = self.members()
         logs = self.use(lambda it: [*_consensus(it), *_streams(it), *_partitions(it)]) if self.has_consensus else []
         return ClusterHealth(members, logs, self.use(_services), self.use(_problems))
+
+    def client_services(self) -> dict[str, list[str]]:
+        """Return the names of the nodes through which clients serve, by service."""
+        try:
+            return self.use(_client_services)
+        except Error as error:
+            note(printable(f"note: the services of clients count as their nodes' own: {error.message}"))
+            return {}
 
     def _connect(self) -> "Client":
         from fdn.sync import Client
@@ -179,9 +188,26 @@ def _log(name: str, info: dict[str, Any]) -> ReplicatedLog:
 def _services(client: "Client") -> dict[str, set[str]]:
     found: dict[str, set[str]] = {}
     for row in ask(client, "fdn.node.services"):
-        if row.get("health") != "critical" and row.get("ready", True) and not row.get("clusters"):
+        if _is_working(row) and not row.get("clusters"):
             found.setdefault(row["service"], set()).add(row["node"])
     return found
+
+
+def _client_services(client: "Client") -> dict[str, list[str]]:
+    """An offer does not say who serves it. But since 0.2.0, each node lists the handlers that are its own."""
+    rows = ask(client, "fdn.node.services")
+    functions = [it for it in rows if not (it["methods"] or it.get("external") or it.get("clusters"))]
+    nodes = ask(client, "fdn.code.apps", {})["rows"] if functions else []
+    own = {it["node"]: {each["name"] for each in it["contracts"] if each["kind"] == "service"} for it in nodes}
+    found: dict[str, list[str]] = {}
+    for row in functions:
+        if row["node"] in own and row["service"] not in own[row["node"]] and _is_working(row):
+            found.setdefault(row["service"], []).append(row["node"])
+    return found
+
+
+def _is_working(instance: dict[str, Any]) -> bool:
+    return instance.get("health") != "critical" and instance.get("ready", True)
 
 
 def _problems(client: "Client") -> dict[str, tuple[str, str]] | None:

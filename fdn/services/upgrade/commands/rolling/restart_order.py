@@ -46,11 +46,18 @@ class ReplicatedLog(msgspec.Struct, frozen=True):
 
 
 class HealthBaseline(msgspec.Struct, frozen=True):
-    """The health of the cluster before the first restart. `problems` is None if no node could list them."""
+    """The health of the cluster before the first restart.
+
+    Attributes:
+        services: The names of the nodes with a working instance, by service.
+        problems: The ids of the problems; None if no node could list them.
+        client_services: The part of `services` that clients serve.
+    """
 
     serving: list[str]
     services: dict[str, list[str]]
     problems: list[str] | None
+    client_services: dict[str, list[str]] = {}
 
 
 class ClusterHealth(msgspec.Struct, frozen=True):
@@ -121,8 +128,8 @@ class ClusterHealth(msgspec.Struct, frozen=True):
             if name not in serving:
                 fault = self.members[name].fault if name in self.members else "it is no member"
                 yield f"node:{name}", f"{name} does not serve: {fault}"
-        for service, nodes in before.services.items():
-            for name in serving.intersection(nodes).difference(self.services.get(service, ())):
+        for service in before.services:
+            for name in sorted(serving & self._lost_instances(service, before)):
                 yield f"service:{service}@{name}", f"{name} has no working instance of {service}"
         # Without a former list, a warning may be as old as the cluster.
         levels = ("critical",) if before.problems is None else ("critical", "warning")
@@ -131,6 +138,20 @@ class ClusterHealth(msgspec.Struct, frozen=True):
             was_gone = kind == "node_gone" and subject not in before.serving  # a restart can undo its acknowledgement
             if level in levels and key not in (before.problems or ()) and not was_gone:
                 yield key, sentence
+
+    def _lost_instances(self, service: str, before: HealthBaseline) -> set[str]:
+        """Return the nodes whose instance has ended, and has not moved.
+
+        A node's own instance moves with a supervised child or a leadership, and needs one new instance in its place.
+        The clients of one node share an instance, so one instance can stand for all clients.
+        """
+        of_clients = {*before.client_services.get(service, ())}
+        own = {*before.services[service]} - of_clients
+        working = {*self.services.get(service, ())}
+        elsewhere = working - own
+        if of_clients:
+            return (own - working) | (set() if elsewhere else of_clients)
+        return own - working if len(working) < len(own) else set()
 
     def _serving(self) -> set[str]:
         return {name for name, it in self.members.items() if not it.fault}
