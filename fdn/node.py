@@ -577,6 +577,8 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             except TimeoutError:
                 _log.error("node %s did not stop within stop_timeout_s=%g", self.name, self.settings.stop_timeout_s)
         flush_failure_logs(self._loop)
+        if hasattr(self, "_recorder"):  # a start may fail before the node has one
+            self._recorder.drops.flush()
         self._facts.close()
         self._directory.watches.close()
         if self._identity is not None:

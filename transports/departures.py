@@ -20,7 +20,7 @@ import asyncio
 import logging
 import math
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from fdn.transports.bulk import Bulk, OnExpired, Transfer
 from fdn.transports.credit import SendWindow
@@ -44,6 +44,7 @@ logger = logging.getLogger("transports.outbox")
 _CAST = int(Kind.CAST)
 _RUN = int(Kind.RUN)
 _SENT = int(Kind.SENT)
+_EXPIRED = "its deadline has passed in the send queue"
 _CLOCK_S = 0.005  # between two clock stamps, for a peer that measures the age of messages
 
 # Each quarter of the answers of one pass leaves as its own batch, if it has at least this many. Otherwise a caller with
@@ -150,6 +151,7 @@ class Departures(abc.ABC):
         self._on_idle: Callable[[], None] | None = None
         self._left_in = 0  # the turn in which a message left by itself
         self._left_at = 0.0
+        self.on_dropped: Callable[[Envelope, str], None] = lambda envelope, reason: None
         self.full = False
 
     @abc.abstractmethod
@@ -210,6 +212,8 @@ class Departures(abc.ABC):
         self._messages_queued -= len(dropped)
         self._bytes_queued -= freed
         self._n_shed += len(dropped)
+        for envelope in dropped:
+            self.on_dropped(envelope, "a more urgent message has taken its place in the send queue")
         return dropped
 
     def compress(self) -> None:
@@ -325,6 +329,8 @@ class Departures(abc.ABC):
 
     def _end(self) -> None:
         """End the connection: drop the queued messages and wake all waiting senders. Idempotent."""
+        for envelope in self._unsent():
+            self.on_dropped(envelope, "the connection has ended")
         self._dropped += self._messages_queued + self._open.messages + self._transfers.clear()
         self._bulk = None
         if self._bulk_timer is not None:
@@ -344,6 +350,16 @@ class Departures(abc.ABC):
         if self._linger_timer is not None:
             self._linger_timer.cancel()
         self._wake()
+
+    def _unsent(self) -> Iterator[Envelope]:
+        """Yield the queued envelopes that need credit."""
+        for batch in (*self._sealed, self._open):
+            yield from batch.envelopes
+        for ranked in self._ranked or ():
+            yield ranked.envelope
+        for transfer in self._transfers:
+            yield transfer.envelope
+            yield from (follower[0] for follower in transfer.followers)
 
     def _go_on(self) -> None:
         """Resume sending after a wait for credit, pacing or the network."""
@@ -515,6 +531,7 @@ class Departures(abc.ABC):
         for late in bulk.expire(now):
             self._expired += 1
             self._after_transfer(late)
+            self.on_dropped(late.envelope, _EXPIRED)
             if late.on_expired is not None:
                 late.on_expired(late.envelope)
         if not self._window.open_for_bulk:
@@ -580,6 +597,7 @@ class Departures(abc.ABC):
             return batch.envelopes
         self._expired += len(expired)
         for envelope, callback in expired.values():
+            self.on_dropped(envelope, _EXPIRED)
             if callback is not None:
                 callback(envelope)
         return [envelope for envelope in batch.envelopes if id(envelope) not in expired]

@@ -9,7 +9,7 @@ be put off for ever where names are updated faster than the queue moves.
 """
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from fdn.transports.parcel import Buffer
@@ -69,6 +69,9 @@ class RankedQueue:
 
     def __len__(self) -> int:
         return self._count
+
+    def __iter__(self) -> Iterator[_Waiting]:
+        return (waiting for ranked in self._classes.values() for waiting in ranked)
 
     def put(
         self,

@@ -189,7 +189,12 @@ class Connection(Protocol):
 
     Order: envelopes sent with `send` arrive in that order, those sent with `send_exempt` likewise; between the
     two nothing is promised.
+
+    Attributes:
+        on_dropped: Called with each queued envelope that will never leave, and the reason. Must not raise or send.
     """
+
+    on_dropped: Callable[[Envelope, str], None]
 
     @property
     def endpoint(self) -> str: ...

@@ -34,7 +34,7 @@ from fdn.runtime.data.outlets import LinkOutlet, does_not_fit_frame
 from fdn.runtime.data.send_options import SendOptions, node_of_key
 from fdn.runtime.links.plane_limits import data_limits
 from fdn.runtime.loops.pausing import pause
-from fdn.scopes.context import Scope, get_callees, get_scope, inherited_meta
+from fdn.scopes.context import Scope, expiry_of, get_callees, get_scope, inherited_meta
 from fdn.settings import Settings
 from fdn.transports.channel import Channel
 from fdn.transports.errors import OversizedEnvelope
@@ -177,7 +177,7 @@ class Caller(PendingCalls):
         self._n_casts = casts = self._n_casts + 1
         (self._cast_meters.known.get(target) or self._cast_meters[target]).untimed += 1
         if scope is not None:
-            connection.send(Envelope(_CAST, route.to, 0, 0, inherited_meta(scope), body), scope.deadline_at)
+            connection.send(Envelope(_CAST, route.to, 0, 0, inherited_meta(scope), body), expiry_of(scope))
         else:
             run = connection.send_cast(route.to, body)
             if run.room and route.only:
@@ -227,18 +227,18 @@ class Caller(PendingCalls):
         route = self.route(target, options)
         body = self.checked_body(target, payload)
         scope = get_scope()
-        deadline_at = 0.0 if scope is None else scope.deadline_at
+        expires_at = 0.0 if scope is None else expiry_of(scope)
         meta = None if scope is None else inherited_meta(scope)
         envelope = Envelope(_CAST, route.to, 0, 0, options.add_to(meta), body)
         self._n_casts += 1
-        ends_at = deadline_at or self._loop.time() + self._timeout_s
+        ends_at = (scope and scope.deadline_at) or self._loop.time() + self._timeout_s
         first = route.next() if options.key is None else node_of_key(options.key, route.nodes)  # which keeps the order
         node, connection = await self._connector.reach(route, first, (), ends_at)
         if connection is None:
-            self.here.send(envelope, deadline_at)
+            self.here.send(envelope, expires_at)
         else:
             _, sender = await self._connector.lane(node, options, body, ends_at)
-            sender.send(envelope, deadline_at)
+            sender.send(envelope, expires_at)
         if self._n_casts >= self._turn_at:
             await self._give_turn()
 
@@ -291,7 +291,7 @@ class Caller(PendingCalls):
             while True:
                 route = (self._routes.get(target) if options is None else None) or self.route(target, options)
                 # A call outside any trace begins one where it arrives: it need not travel.
-                meta = None if scope is None else inherited_meta(scope)
+                meta = None if scope is None else inherited_meta(scope, True)
                 node = route.next_but(tried) if tried else route.only or route.next()
                 if options is not None and options.key is not None and not tried:
                     node = route.of_key(options.key)
@@ -510,22 +510,22 @@ class Caller(PendingCalls):
 
     async def _cast_late(self, route: Route, node: str, body: Any, scope: Scope | None) -> None:
         envelope = Envelope(_CAST, route.to, 0, 0, None if scope is None else inherited_meta(scope), body)
-        deadline_at = 0.0 if scope is None else scope.deadline_at
+        expires_at = 0.0 if scope is None else expiry_of(scope)
         link = self._links.get(node)
         connection = None if link is None else link.connection
         meter, began = self._cast_meters.known.get(route.to) or self._cast_meters[route.to], self._now()
-        wait_until = deadline_at or began + self._timeout_s
+        wait_until = (scope and scope.deadline_at) or began + self._timeout_s
         self._n_casts += 1
         try:
             if connection is None:
                 node, connection = await self._connector.reach(route, node, (), wait_until)
             if connection is None:
-                self.here.send(envelope, deadline_at)
+                self.here.send(envelope, expires_at)
             else:
                 if connection.full or connection.bulk_full:
                     await self._connector.wait_room(connection, node, wait_until, body)
                 try:
-                    connection.send(envelope, deadline_at)
+                    connection.send(envelope, expires_at)
                 except OversizedEnvelope as error:
                     raise does_not_fit_frame(error, node) from error
         except BaseException as error:

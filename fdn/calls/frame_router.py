@@ -35,6 +35,7 @@ class FrameRouter:
         data.links.on_rerouted = self._on_rerouted
         data.on_peer_redialled = self._fail_repeated
         data.on_caller_gone = self._dispatcher.on_caller_gone
+        data.links.on_dropped = self._dispatcher.recorder.drops.report
         data.links.on_refused = self._caller.on_refused
 
     def _on_item(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:

@@ -4,6 +4,9 @@ A client's CALL or CAST is made again by this node, balanced like its own, with 
 headers. Payloads and the items of streams pass through as they are, each stream within the windows of both sides.
 A call of an actor has one answer, so it goes on as a plain call.
 
+A cast waits for room without a timeout, and keeps its batch's credit meanwhile, which slows its client down.
+The node logs a cast that it must drop. It sends no ERROR, because that would make a released client's `flush` raise.
+
 A call belongs to the session that it came in on, and not to the client's id: a client chooses its own id, so two may
 have the same.
 """
@@ -31,7 +34,7 @@ from fdn.parts import DATA_REQUESTS, MEMBERS_ONLY
 from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.runtime.data.send_options import NO_OPTIONS, SendOptions, options_from_wire
 from fdn.runtime.links.sessions import Session
-from fdn.scopes.context import forwarded_scope, scope_var
+from fdn.scopes.context import forwarded_scope, patient_scope, scope_var
 from fdn.settings import Settings
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
@@ -42,10 +45,10 @@ _TRIES_MAX = 3  # at nodes that are about to stop
 
 
 class _Forwarded:
-    """One CALL or CAST of a client.
+    """One CALL of a client.
 
     Attributes:
-        sender: Of the streamed reply; None for a CAST.
+        sender: Of the streamed reply.
         incoming: The request stream, or None.
         watched: Whether the client is probed as long as this is under way.
     """
@@ -56,7 +59,7 @@ class _Forwarded:
         self.origin = origin
         self.envelope = envelope
         self._ticket: Ticket | None = None
-        self.sender: StreamSender | None = None
+        self.sender: StreamSender
         self.incoming: StreamReceiver | None = None
         self.watched = False
         self.task: asyncio.Task[None]
@@ -74,10 +77,12 @@ class _Forwarded:
 
 
 class Gateway:
-    """Forwards for clients; at most `calls.in_flight_max` at once, and `calls.client_calls_max` for one.
+    """Forwards for clients; at most `calls.in_flight_max` calls at once, and `calls.client_calls_max` for one.
+
+    Casts count apart from calls, up to `calls.in_flight_max`, so that a stuck service blocks no other client's calls.
 
     Attributes:
-        dropped: Casts past that bound.
+        dropped: Casts past their bound.
         overruns: Items of clients' request streams past what was granted.
     """
 
@@ -109,37 +114,37 @@ class Gateway:
         self._window: Window = (settings.calls.stream_window_items, settings.calls.stream_window_bytes)
         self._forwarded: dict[tuple[Origin, int], _Forwarded] = {}
         self._no_options = NO_OPTIONS if settings.data.parallelism > 1 else None
-        self._serial = 0  # names casts, which have no id
+        self._casts: dict[asyncio.Task[None], None] = {}
+        self._drops = caller.recorder.drops
+        self._n_calls = 0
         self.dropped = 0
         self.overruns = 0
 
     @property
     def count(self) -> int:
         """Calls and casts of clients under way."""
-        return len(self._forwarded)
+        return len(self._forwarded) + len(self._casts)
 
     def forward(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """Take a client's CALL or CAST."""
-        is_call = envelope.kind == Kind.CALL
+        if envelope.kind != Kind.CALL:
+            self._take_cast(envelope, ticket)
+            return
         owner = _owner(origin)
         if (
             len(self._forwarded) >= self._in_flight_max
             or self._by_client[origin] >= self._client_max
             or self._by_owner[owner] >= self._owner_max
         ):
-            if is_call:
-                self._fail(origin, envelope.id, self._full(origin))
-            else:
-                self.dropped += 1
+            self._fail(origin, envelope.id, self._full(origin))
             return
-        self._serial -= 1
-        key = (origin, envelope.id if is_call else self._serial)
+        self._n_calls += 1
+        key = (origin, envelope.id)
         if key in self._forwarded:
             self._fail(origin, envelope.id, BadRequest(f"call {envelope.id} is under way", hint="choose another id"))
             return
         forwarded = _Forwarded(origin, envelope)
-        if is_call:
-            self._give_streams(forwarded)
+        self._give_streams(forwarded)
         forwarded.hold(ticket)
         forwarded.task = self._loop.create_task(self._forward(forwarded), name="fdn-gateway")
         self._forwarded[key] = forwarded
@@ -169,39 +174,64 @@ class Gateway:
         """A client's CREDIT for a streamed reply."""
         forwarded = self._forwarded.get((origin, envelope.id))
         window = read_window(envelope.body)
-        if forwarded is not None and forwarded.sender is not None and window is not None:
+        if forwarded is not None and window is not None:
             forwarded.sender.grant(window)
 
     def session_closed(self, session: Session) -> None:
         """Cancel the calls of a client whose session has ended. Its casts continue, because they have no waiting
         caller.
         """
-        for key in [key for key in self._forwarded if key[0] is session and key[1] >= 0]:
+        for key in [key for key in self._forwarded if key[0] is session]:
             self._forwarded[key].task.cancel()
 
     def judge_again(self, object_to: Callable[[str, str, str], Error | None]) -> None:
         """Other rules are in force now: end the calls, and so the streams, that clients may not make any more."""
         for (origin, number), forwarded in list(self._forwarded.items()):
             target = forwarded.envelope.to.partition("@")[0]
-            if (
-                number >= 0
-                and forwarded.envelope.to not in DATA_REQUESTS
-                and (denied := object_to(origin.peer, "call", target))
-            ):
+            if forwarded.envelope.to not in DATA_REQUESTS and (denied := object_to(origin.peer, "call", target)):
                 forwarded.task.cancel()
                 self._fail(origin, number, denied)
 
     async def drain(self) -> None:
         """Return when nothing is under way; bound it with a timeout."""
-        while self._forwarded:
-            await asyncio.wait([forwarded.task for forwarded in self._forwarded.values()])
+        while tasks := self._tasks():
+            await asyncio.wait(tasks)
 
     async def close(self) -> None:
         """Give up everything under way."""
-        tasks = [forwarded.task for forwarded in self._forwarded.values()]
+        tasks = self._tasks()
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+
+    def _tasks(self) -> list[asyncio.Task[None]]:
+        return [*(forwarded.task for forwarded in self._forwarded.values()), *self._casts]
+
+    def _take_cast(self, envelope: Envelope, ticket: Ticket) -> None:
+        if len(self._casts) >= self._in_flight_max:
+            self.dropped += 1
+            self._drops.report("cast", envelope.to, f"{len(self._casts)} casts of clients wait (calls.in_flight_max)")
+            return
+
+        def on_done(task: asyncio.Task[None]) -> None:
+            del self._casts[task]
+            ticket.release()
+            if reason := "the node has stopped" if task.cancelled() else task.exception():
+                self._drops.report("cast", envelope.to, reason)
+
+        ticket.held += 1
+        task = self._loop.create_task(self._forward_cast(envelope), name="fdn-gateway")
+        self._casts[task] = None
+        task.add_done_callback(on_done)
+
+    async def _forward_cast(self, envelope: Envelope) -> None:
+        _check_public(envelope.to)
+        scope_var.set(patient_scope(envelope.meta, envelope.deadline_ms, self._loop.time()))
+        options = options_from_wire(envelope.meta) or self._no_options
+        if options is None:
+            await self._cast(envelope.to, envelope.body)
+        else:
+            await self._cast_with(envelope.to, envelope.body, options)
 
     def _full(self, origin: Origin) -> Overloaded:
         count, whose, bound = self._owner_max, "clients of one name", "half of calls.in_flight_max"
@@ -243,19 +273,8 @@ class Gateway:
         timeout_s = envelope.deadline_ms / 1000 or self._default_timeout_s
         scope_var.set(forwarded_scope(envelope.meta, self._loop.time() + timeout_s))
         options = options_from_wire(envelope.meta) or self._no_options
-        if envelope.to.startswith(MEMBERS_ONLY):
-            if sender is not None:
-                denied = Denied(f"only members may call {envelope.to}", hint="call the public name of the service")
-                self._fail(forwarded.origin, envelope.id, denied)
-            return
-        if sender is None:
-            with contextlib.suppress(Error):  # a cast has no caller to tell
-                if options is None:
-                    await self._cast(envelope.to, envelope.body)
-                else:
-                    await self._cast_with(envelope.to, envelope.body, options)
-            return
         try:
+            _check_public(envelope.to)
             if envelope.to in DATA_REQUESTS:
                 answer = await self._ask_part(forwarded, sender, timeout_s)
             elif options is self._no_options and self._is_plain(forwarded):
@@ -317,7 +336,7 @@ class Gateway:
                     continue  # that node went away just then, and surely has not done it
                 pause = None
                 if incoming is None:
-                    calls, now = -self._serial, self._loop.time()
+                    calls, now = self._n_calls, self._loop.time()
                     pause = self._retries.pause_before(tried, error, None, calls, now, self._caller.rng)
                 if pause is None:
                     raise
@@ -325,6 +344,11 @@ class Gateway:
 
     def _fail(self, origin: Origin, call_id: int, error: Error) -> None:
         origin.answer(Envelope(Kind.ERROR, "", call_id, 0, None, encode(to_wire(error, node=self._node))))
+
+
+def _check_public(target: str) -> None:
+    if target.startswith(MEMBERS_ONLY):
+        raise Denied(f"only members may call {target}", hint="call the public name of the service")
 
 
 def _owner(origin: Origin) -> object:

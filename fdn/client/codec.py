@@ -84,6 +84,7 @@ class Meta:
     REPLY_MS: Final = 24
     RETRIES: Final = 27
     MATCH: Final = 28
+    EXPIRES_MS: Final = 29
 
 
 class ReceivedEnvelope(NamedTuple):

@@ -35,6 +35,7 @@ from fdn.errors import (
     may_have_run,
     to_wire,
 )
+from fdn.messages.drops import EXPIRED, DropLog
 
 __all__ = ("Core", "Effect", "StartJob", "Stop", "closed_meanwhile")
 
@@ -51,6 +52,7 @@ _BRIEF: Final = ("fdn.kv.", "fdn.line.", "fdn.session.", "fdn.quorum.", "fdn.eve
 _REST_S: Final = 1.0  # how long new work is kept back from a node that drains, while what is under way comes to its end
 _TO_CALLEE: Final = "request"  # `to` of what belongs to a request stream
 _TO_CALLER: Final = "reply"
+_CLOSED: Final = "the client was closed"
 _WARNINGS_MAX: Final = 64  # told in all; a program that tries everything must not fill its log
 
 
@@ -125,6 +127,9 @@ class Core(Owner):
         self.stream_changes = 0
         self.denied: Error | None = None
         self._warnings: set[str] = set()  # that are in the log
+        self._ticked_at = 0.0
+        self._logs_drops_at = 0.0
+        self._drops = DropLog(self.warn, self._log_drops_after)
 
     @property
     def reconnects(self) -> bool:
@@ -161,6 +166,9 @@ class Core(Owner):
     def tick(self, now: float) -> None:
         """Time has passed."""
         self.connection.tick(now)
+        self._ticked_at = now
+        if self._logs_drops_at and now >= self._logs_drops_at:
+            self._log_drops()
         if self._members_at and now >= self._members_at:
             self._ask_members(now)
         if self._serves_again_at and now >= self._serves_again_at:
@@ -176,10 +184,8 @@ class Core(Owner):
     def next_deadline(self) -> float | None:
         """When to `tick` at the latest."""
         leaves_at = self._rests_until or self.failover.due_at
-        times = [
-            at for at in (self.connection.next_deadline(), self._members_at, self._serves_again_at, leaves_at) if at
-        ]
-        return min(times, default=None)
+        times = self.connection.next_deadline(), self._members_at, self._serves_again_at, leaves_at, self._logs_drops_at
+        return min(filter(None, times), default=None)
 
     def close(self) -> None:
         """Give up everything, and say goodbye. It can be used again."""
@@ -193,9 +199,9 @@ class Core(Owner):
         self._end_jobs()
         for service in self._services.values():
             service.end(error)
+            self._drops.report("cast", service.name, _CLOSED, service.clear())
         self._services.clear()
-        for link in self.connection.links.values():
-            link.outbox.clear()
+        self._clear_outboxes(_CLOSED)
         self._members_at = self._rests_until = self._serves_again_at = 0.0
         self.failover.reset()
         self.connection.hang_up()
@@ -371,7 +377,7 @@ class Core(Owner):
     def reply(self, job: ClientJob, value: Any, now: float) -> None:
         """The handler has returned."""
         try:
-            body = encode(value)
+            body = encode(value if job.number else None)  # the result of a cast goes nowhere
         except BadRequest as error:
             self.fail(job, error, now)
             return
@@ -379,8 +385,13 @@ class Core(Owner):
 
     def fail(self, job: ClientJob, error: BaseException, now: float) -> None:
         """The handler has raised."""
-        from fdn.failures import release_frames
+        from fdn.failures import message_of, release_frames
 
+        if not job.number and not job.done:
+            from fdn.runtime.diagnostics.redaction import redacted
+
+            failure = redacted(f"{type(error).__name__}: {message_of(error)}")
+            self._drops.report("cast", job.service.name, f"the handler has failed with {failure}")
         body = encode(to_wire(may_have_run(error) if job.streamed else error))
         release_frames(error)
         # Behind items it must not be an ERROR, which needs no credit and would overtake them.
@@ -467,8 +478,8 @@ class Core(Owner):
                 self._on_answer(channel, received, now)
             case Kind.EVENT:
                 inbox = self._inboxes.get(received.id)
-                if inbox is not None:
-                    inbox.put(event_of(received))
+                if inbox is not None and not inbox.put(event_of(received)):
+                    self._drops.report("event", inbox.pattern, "the program reads too slowly")
             case Kind.CALL | Kind.CAST if channel == "data":
                 self._on_call(received, now)
             case Kind.CREDIT if received.to == _TO_CALLEE and received.id in self._calls:
@@ -580,6 +591,8 @@ class Core(Owner):
         if service is None:
             if received.kind == Kind.CALL:
                 self._refuse(received.id, NotFound(f"this client does not serve {received.to!r} any more"))
+            else:
+                self._drops.report("cast", received.to, "the client does not serve it any more")
             return
         job = ClientJob(service, received, self.connection.links["data"].epoch, now)
         misfit = service.misfit(job)
@@ -593,6 +606,7 @@ class Core(Owner):
             )
         else:
             service.dropped += 1
+            self._drops.report("cast", service.name, misfit or "too many requests wait for the handler")
 
     def _on_cancel(self, job: ClientJob) -> None:
         if job.service.answers_cancelled:
@@ -615,6 +629,9 @@ class Core(Owner):
     def _run_next(self, service: ServedName, now: float) -> None:
         while (job := service.next_job(now)) is not None:
             self._effects.append(StartJob(job))
+        if service.expired:
+            self._drops.report("cast", service.name, EXPIRED, service.expired)
+            service.expired = 0
 
     def _answer(self, job: ClientJob, kind: int, body: bytes, now: float) -> None:
         """End a job, whether or not its caller still waits. Idempotent."""
@@ -709,8 +726,21 @@ class Core(Owner):
         for service in self._services.values():
             service.end(Unreachable(f"{error.message}: {service.name} is not served any more", hint="serve it again"))
         self._services.clear()
+        self._clear_outboxes(error.message)
+
+    def _clear_outboxes(self, reason: str) -> None:
         for link in self.connection.links.values():
-            link.outbox.clear()
+            for unsent in link.outbox.clear():
+                if not unsent.number:  # a message with a number has a waiting sender
+                    self._drops.report("cast" if unsent.kind == Kind.CAST else "event", unsent.to, reason)
+        self._log_drops()
+
+    def _log_drops_after(self, seconds: float) -> None:
+        self._logs_drops_at = self._ticked_at + seconds
+
+    def _log_drops(self) -> None:
+        self._logs_drops_at = 0.0
+        self._drops.flush()
 
     def _put(self, channel: str, outgoing: QueuedEnvelope) -> None:
         self.connection.links[channel].outbox.put(outgoing)

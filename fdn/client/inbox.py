@@ -157,9 +157,10 @@ class Inbox:
         """Count an undecodable event, and the `missed` events before it."""
         self._missed = _sum(self._missed, 1, missed if isinstance(missed, int) else 0)
 
-    def put(self, event: ClientEvent) -> None:
-        """One came in."""
-        if len(self._waiting) >= _WAITING_MAX:
+    def put(self, event: ClientEvent) -> bool:
+        """Queue an event. Return False if the oldest event had to make room."""
+        has_room = len(self._waiting) < _WAITING_MAX
+        if not has_room:
             dropped = self._waiting.popleft()
             oldest = self._waiting.popleft()
             self._waiting.appendleft(oldest._changed(missed=_sum(dropped.missed, 1, oldest.missed)))
@@ -168,6 +169,7 @@ class Inbox:
             self._missed = 0
         self._waiting.append(event)
         self.signal.fire()
+        return has_room
 
     def take(self) -> ClientEvent:
         """The oldest; there must be one."""

@@ -155,13 +155,15 @@ class ClientOutbox:
         self._paid_bytes = sum(len(each.body) for each in self._paid)
         self.room.fire()
 
-    def clear(self) -> None:
-        """Send nothing of it."""
+    def clear(self) -> list[QueuedEnvelope]:
+        """Empty both queues. Return the envelopes that have waited for credit."""
         self.go_on()
+        unsent = list(self._paid)
         self._paid.clear()
         self._exempt.clear()
         self._paid_bytes = 0
         self.room.fire()
+        return unsent
 
     def _batch(
         self, queue: "collections.deque[QueuedEnvelope]", now: float, credit: Credit | None = None

@@ -21,7 +21,7 @@ _UNSCOPED = contextlib.nullcontext()
 
 
 def meta_of(key: str | bytes | None, priority: int, match: str | None = None) -> dict[int, Any]:
-    """Return the meta of a message sent now: key, priority, match, trace and the headers of `fdn.headers` blocks.
+    """Return the meta of a message sent now: key, priority, match, trace, expiry and the headers of `fdn.headers`.
 
     The headers of a handled message are not inherited, because a client may talk to another cluster.
     """
@@ -32,6 +32,10 @@ def meta_of(key: str | bytes | None, priority: int, match: str | None = None) ->
         meta[Meta.MATCH] = match_of(match).text
     if scope is not None and (added := getattr(scope, "added", None)):
         meta[Meta.HEADERS] = added
+    if scope is not None and (scope.expires_at or scope.inherited_expiry_at):
+        from fdn.scopes.context import expiry_ms
+
+        meta[Meta.EXPIRES_MS] = expiry_ms(scope)
     if scope is not None and scope.trace_id:
         meta[Meta.TRACE] = scope.trace_id, scope.span_id, scope.flags
         if scope.tracestate:

@@ -88,6 +88,7 @@ class ServedName:
         running: Jobs under way.
         refusals: The refusals of nodes in a row.
         dropped: Casts that came while `WAITING_MAX` waited.
+        expired: Casts that have expired in the queue, and that the core has not reported yet.
         signal: Fires when `confirmed` or `error` changes.
         answers_cancelled: Whether a cancelled job is answered too, as section 4.24 demands of a worker.
     """
@@ -119,7 +120,7 @@ class ServedName:
         self.error: Error | None = None
         self.withdrawn = False
         self.running = 0
-        self.dropped = self.refusals = 0
+        self.dropped = self.expired = self.refusals = 0
         self._was_confirmed = False
         self.signal = Signal()
         self._waiting: collections.deque[ClientJob] = collections.deque()
@@ -138,9 +139,15 @@ class ServedName:
         return self.answers_cancelled and isinstance(refusal, Conflict | Overloaded) and self.refusals < seed_count
 
     def on_lost(self) -> None:
-        """Handle a lost connection: no answer can reach its caller any more."""
+        """Handle a lost connection: no answer can reach its caller any more. Casts need none, so they stay."""
         self.confirmed = False
+        self._waiting = collections.deque(job for job in self._waiting if not job.number)
+
+    def clear(self) -> int:
+        """Empty the queue, and return the number of casts that it held."""
+        casts = sum(not job.number for job in self._waiting)
         self._waiting.clear()
+        return casts
 
     def end(self, error: Error) -> None:
         """The node does not offer it any more, or never did."""
@@ -168,6 +175,7 @@ class ServedName:
             job = self._waiting.popleft()
             if job.over or (job.deadline_at and job.deadline_at <= now):
                 job.over = True  # the caller no longer waits
+                self.expired += not job.number
                 continue
             self.running += 1
             return job

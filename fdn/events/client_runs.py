@@ -20,14 +20,14 @@ from fdn.runtime.links.sessions import Session
 from fdn.scopes.context import Scope, scope_var
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
-__all__ = ("ClientRuns",)
+__all__ = ("ClientRuns", "WaitingEvent")
 
 _EVENTS_MAX: Final = 512
 _BYTES_MAX: Final = 128 * 1024  # a run ends with the event that passes this size
 _DEADLINE_SPREAD: Final = 1.02  # a run has the timeout of its first event; later events may have asked for this more
 _ACK, _DEDUP_ID = int(Kind.ACK), int(MetaKey.DEDUP_ID)  # members of an enum are slow to look up
 _STORED, _DUPLICATE = encode((0, False)), encode((0, True))  # bodies of an ACK: the receivers, and whether it was known
-_Waiting = tuple[Envelope, Ticket]
+WaitingEvent = tuple[Envelope, Ticket, float]  # with the loop time of its arrival
 
 
 class ClientRuns:
@@ -57,7 +57,7 @@ class ClientRuns:
         self._refuse = refuse
         self.waiting = 0
 
-    def take(self, session: Session, waiting: collections.deque[_Waiting]) -> bool:
+    def take(self, session: Session, waiting: collections.deque[WaitingEvent]) -> bool:
         """Remove a run from the head of a client's queue, and store it. Return False if no run begins there."""
         sink, first = self._events.gate.sink, waiting[0][0]
         stream = self._events.gate.sure_stream(first.to)
@@ -76,12 +76,12 @@ class ClientRuns:
         self._start(self._finish(session, [waiting.popleft() for _ in events], storing, scope, began))
         return True
 
-    def _gather(self, stream: str, waiting: collections.deque[_Waiting]) -> list[RunEvent]:
+    def _gather(self, stream: str, waiting: collections.deque[WaitingEvent]) -> list[RunEvent]:
         events: list[RunEvent] = []
         shortest_ms = waiting[0][0].deadline_ms
         longest_ms, size, subject = shortest_ms * _DEADLINE_SPREAD, 0, None
         with contextlib.suppress(BadRequest):
-            for envelope, _ in waiting:
+            for envelope, _, _ in waiting:
                 meta = envelope.meta or {}
                 key = key_of(meta) if len(meta) == 2 else None
                 if len(meta) != 1 + (key is not None) or not shortest_ms <= envelope.deadline_ms <= longest_ms:
@@ -101,18 +101,18 @@ class ClientRuns:
         return bool(route.nodes or route.groups)
 
     async def _finish(
-        self, session: Session, run: list[_Waiting], storing: Awaitable[Collection[int]], scope: Scope, began: float
+        self, session: Session, run: list[WaitingEvent], storing: Awaitable[Collection[int]], scope: Scope, began: float
     ) -> None:
         scope_var.set(scope)
         try:
             duplicates = frozenset(await storing)
         except Error as error:
-            for envelope, _ in run:
+            for envelope, _, _ in run:
                 self._fail(session, envelope, error, scope, began)
         else:
             meters, publisher = self._meters, self._events.publisher
-            wanted = set(filter(self._is_wanted, {envelope.to for envelope, _ in run}))  # since the run began
-            for position, (envelope, _) in enumerate(run):
+            wanted = set(filter(self._is_wanted, {envelope.to for envelope, _, _ in run}))  # since the run began
+            for position, (envelope, _, _) in enumerate(run):
                 receipt = _DUPLICATE if position in duplicates else _STORED
                 if receipt is _STORED and envelope.to in wanted:
                     options = options_from_wire(envelope.meta) or NO_OPTIONS
@@ -129,7 +129,7 @@ class ClientRuns:
                     session.answer(Envelope(_ACK, "", envelope.id, 0, None, receipt))
         finally:
             self.waiting -= len(run)
-            for _, ticket in run:
+            for _, ticket, _ in run:
                 ticket.release()
 
     def _fail(self, session: Session, envelope: Envelope, error: Error, scope: Scope, began: float) -> None:

@@ -1,8 +1,11 @@
 """The event gateway: it publishes and subscribes on behalf of clients.
 
-A client's events are published by this node, in their order, with the client's deadline and trace. Its subscriptions
+A client's events are published by this node, in their order, with the client's expiry and trace. Its subscriptions
 are this node's own, with queues that drop their oldest: a client that does not read must cost bounded memory, and must
 not hold up publishers. What it missed is told with the next event.
+
+An event that wants no ACK waits for room without a timeout. It keeps its batch's credit, which slows its client down.
+The deadline of an event for a stream limits only the wait for its ACK, because clients derive it from their timeout.
 """
 
 import asyncio
@@ -15,7 +18,7 @@ import msgspec
 from fdn.calls.client_probe import ClientProbe
 from fdn.errors import BadRequest, Error, Overloaded, to_wire
 from fdn.events.client_receipts import ClientReceipts
-from fdn.events.client_runs import ClientRuns
+from fdn.events.client_runs import ClientRuns, WaitingEvent
 from fdn.events.delivery.classes import Promise
 from fdn.events.delivery.courier import Courier
 from fdn.events.delivery.frames import HANDLED, read_message_id
@@ -25,17 +28,17 @@ from fdn.events.subscriptions import Subscription, meta_to_forward
 from fdn.messages.observers import observed
 from fdn.messages.payloads import encode
 from fdn.messages.published import Published
-from fdn.messages.reporting import FailureLog
 from fdn.messages.subjects import valid_event_id
-from fdn.runtime.data.data_plane import Origin, Ticket
+from fdn.runtime.data.data_plane import NoTicket, Origin, Ticket
 from fdn.runtime.data.send_options import NO_OPTIONS, SendOptions, options_from_wire
 from fdn.runtime.links.sessions import Session
-from fdn.scopes.context import forwarded_scope, scope_var
+from fdn.scopes.context import forwarded_scope, patient_scope, scope_var
 from fdn.settings import Settings
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
 __all__ = ("EventGateway", "Wanted")
 
+_GIVEN_UP = "a subscriber had no room until the node stopped, or until links.sessions_max departed clients waited"
 _raw = msgspec.msgpack.Decoder(msgspec.Raw)
 
 
@@ -83,13 +86,16 @@ class EventGateway:
         )  # a client that connects often leaves room for others
         self._default_timeout_s = settings.calls.timeout_s
         self._no_options = NO_OPTIONS if settings.events.parallelism > 1 else None
-        self._publishing: dict[Session, collections.deque[tuple[Envelope, Ticket]]] = {}
+        self._publishing: dict[Session, collections.deque[WaitingEvent]] = {}
         self._forwarding: dict[tuple[Session, int], asyncio.Task[None]] = {}
         self._patterns: dict[tuple[Session, int], str] = {}  # of what is in `_forwarding`
         self._tasks: set[asyncio.Task[None]] = set()
         self._storing = 0
         self._runs = ClientRuns(events, self._default_timeout_s, loop, self._start, self._refuse)
-        self._lost = FailureLog(loop, "%d event(s) of clients are lost, the last of %s: %s")
+        self._drops = events.recorder.drops
+        self._publishers: dict[Session, asyncio.Task[None]] = {}  # the tasks that empty `_publishing`
+        self._departed: dict[Session, None] = {}  # the closed sessions in `_publishing`, oldest first
+        self._departed_max = settings.links.sessions_max
 
     # -- what a client publishes
 
@@ -99,12 +105,15 @@ class EventGateway:
         waiting = self._publishing.get(origin)
         if waiting is None:
             waiting = self._publishing[origin] = collections.deque()
-            self._start(self._publish_all(origin, waiting))
-        if len(waiting) < self._waiting_max:  # only a client that exceeds its credit sends more
-            ticket.held += 1
-            waiting.append((envelope, ticket))
+            self._publishers[origin] = self._start(self._publish_all(origin, waiting))
+        # The last batch within the credit may pass the limit.
+        if len(waiting) >= self._waiting_max and isinstance(ticket, NoTicket):
+            self._refuse(origin, envelope, Overloaded("the client has sent more than its credit"))
+            return
+        ticket.held += 1
+        waiting.append((envelope, ticket, self._loop.time()))
 
-    async def _publish_all(self, session: Session, waiting: "collections.deque[tuple[Envelope, Ticket]]") -> None:
+    async def _publish_all(self, session: Session, waiting: "collections.deque[WaitingEvent]") -> None:
         """One task a client, for as long as it has something to publish: that keeps the order."""
         gate = self._events.gate
         try:
@@ -113,9 +122,7 @@ class EventGateway:
                 has_room = self._storing + self._runs.waiting < self._waiting_max
                 if gate.is_active and may_run and has_room and self._runs.take(session, waiting):
                     continue
-                envelope, ticket = waiting.popleft()
-                timeout_s = envelope.deadline_ms / 1000 or self._default_timeout_s
-                scope_var.set(forwarded_scope(envelope.meta, self._loop.time() + timeout_s))
+                envelope, ticket, arrived_at = waiting.popleft()
                 try:
                     options = options_from_wire(envelope.meta) or self._no_options
                     if (gate.is_active or envelope.id) and await self._begin_storing(session, envelope, ticket):
@@ -123,19 +130,28 @@ class EventGateway:
                         continue
                     if envelope.id and envelope.meta is not None and MetaKey.DELIVERY in envelope.meta:
                         await self._publish_surely(session, envelope, envelope.meta, options or NO_OPTIONS)
-                    elif options is None:
+                        continue
+                    scope_var.set(patient_scope(envelope.meta, envelope.deadline_ms, arrived_at))
+                    if options is None:
                         await self._publish(envelope.to, envelope.body)
                     else:
                         await self._publish_with(envelope.to, envelope.body, options)
                 except Error as error:
                     self._refuse(session, envelope, error)
+                except asyncio.CancelledError:
+                    for unsent in (envelope, *(each[0] for each in waiting)):
+                        self._drops.report("event", unsent.to, _GIVEN_UP)
+                    raise
                 finally:
                     ticket.release()
         finally:
-            del self._publishing[session]
+            del self._publishing[session], self._publishers[session]
+            self._departed.pop(session, None)
 
     async def _begin_storing(self, session: Session, envelope: Envelope, ticket: Ticket) -> bool:
         """Publish a stream's event in a task, so that many share one sync. Returns False for an ordinary event."""
+        timeout_s = envelope.deadline_ms / 1000 or self._default_timeout_s
+        scope_var.set(forwarded_scope(envelope.meta, self._loop.time() + timeout_s))
         await self._events.gate.settled()
         if not self._events.gate.stores(envelope.to) and _id_of(envelope) is None:
             return False
@@ -167,7 +183,7 @@ class EventGateway:
         if envelope.id:
             self._fail(session, envelope.id, error)
         else:
-            self._lost.report(session.peer, error.with_traceback(None))  # a refusal, and no fault of this node
+            self._drops.report("event", envelope.to, error)
 
     async def _publish_surely(
         self, session: Session, envelope: Envelope, meta: dict[int, Any], options: SendOptions
@@ -251,6 +267,12 @@ class EventGateway:
         """A client's session has ended, and with it what it wanted. What it published is still sent."""
         for key in [key for key in self._forwarding if key[0] is session]:
             self._forwarding[key].cancel()
+        if session in self._publishing:
+            self._departed[session] = None
+            if len(self._departed) > self._departed_max:
+                oldest = next(iter(self._departed))
+                del self._departed[oldest]
+                self._publishers[oldest].cancel()
 
     def judge_again(self, object_to: Callable[[str, str, str], Error | None]) -> None:
         """Other rules are in force now: end what clients may not hear any more."""
@@ -285,6 +307,7 @@ class EventGateway:
         async for event in subscription:
             if isinstance(event, Gap):
                 missed += event.count
+                self._drops.report("event", subscription.pattern, "a client reads too slowly", event.count)
                 continue
             meta: dict[int, Any] = {int(MetaKey.ORIGIN): event.origin, **meta_to_forward(event)}
             if event.redelivered:
@@ -297,7 +320,8 @@ class EventGateway:
             try:
                 while not outlet.try_send(envelope):
                     await outlet.wait_room()  # what comes meanwhile waits in the subscription's queue, or is dropped
-            except BadRequest:  # larger than a client can be sent
+            except BadRequest as too_large:
+                self._drops.report("event", event.subject, too_large)
                 missed += 1
             else:
                 missed = 0

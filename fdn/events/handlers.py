@@ -187,8 +187,10 @@ class HandledSubscription(Subscription[Any]):
 
     async def cancel(self) -> None:
         """The node stops: cancel what is being handled, and wait for its end."""
+        unbegun = [*self._queue.items, *self._drop_taken()]
+        lost = sum(type(each) is Delivery and each.receipt is None for each in unbegun)
+        self._drops.report("event", self.pattern, "the node has stopped", lost)
         self._queue.clear()
-        self._drop_taken()
         await self._workers.close()
         if self._closing is not None:
             await self._closing
@@ -197,12 +199,15 @@ class HandledSubscription(Subscription[Any]):
         if self._idle_waiters and not self.busy:
             wake(self._idle_waiters)
 
-    def _drop_taken(self) -> None:
-        """Drop what was taken from the queue and has not begun."""
+    def _drop_taken(self) -> list[Delivery]:
+        """Drop and return the events that were taken from the queue and have not begun."""
+        dropped = []
         for turn in (*self._workers.refuse(), *(() if self._order is None else self._order.clear())):
             if turn.delivery is not None:
                 self._unfinished -= 1
                 turn.delivery.give_back()
+                dropped.append(turn.delivery)
+        return dropped
 
     def _close_when_idle(self) -> None:
         # Not awaited by `close`: a handler may well close its own subscription.
@@ -214,7 +219,7 @@ class HandledSubscription(Subscription[Any]):
     def _run_inline(self, delivery: Delivery, ticket: Ticket) -> None:
         envelope = delivery.envelope
         if delivery.deadline_at and self._loop.time() >= delivery.deadline_at:
-            self.expired += 1
+            self._report_expired()
             delivery.handled()
             return
         meter, scope = self._meters.known.get(envelope.to) or self._meters[envelope.to], None
@@ -287,7 +292,7 @@ class HandledSubscription(Subscription[Any]):
                 if delivery.receipt is not None and not delivery.receipt.begin():
                     pass  # another member has it
                 elif delivery.deadline_at and self._loop.time() >= delivery.deadline_at:
-                    self.expired += 1
+                    self._report_expired()
                 elif fast_decode is not None and envelope.meta is None and not delivery.deadline_at:
                     if turn.arguments is None:
                         coroutine = function(fast_decode(envelope.body))
@@ -389,9 +394,11 @@ class HandledSubscription(Subscription[Any]):
         else:
             meter.failed(turn.began, turn.scope, delivery.origin, error)
         if expired:
-            self.expired += 1
+            self._report_expired()
         elif error is not None and not isinstance(error, asyncio.CancelledError):
             self._fail(delivery.envelope.to, error)
+        elif error is not None and delivery.receipt is None:
+            self._drops.report("event", self.pattern, "the handler was cancelled")
         if self._order is None:
             self._unfinished -= 1
         else:

@@ -27,7 +27,7 @@ from fdn.runtime.data.outlets import does_not_fit_frame
 from fdn.runtime.data.send_options import NO_OPTIONS, Key, SendOptions, node_of_key
 from fdn.runtime.links.link import Link, LinkState
 from fdn.runtime.membership.view import View
-from fdn.scopes.context import get_scope, inherited_meta
+from fdn.scopes.context import expiry_of, get_scope, inherited_meta
 from fdn.settings import Settings
 from fdn.transports.channel import Channel
 from fdn.transports.errors import OversizedEnvelope
@@ -72,6 +72,7 @@ class Publisher:
     ) -> None:
         self._meters = recorder.tables["event.out"]
         self._now = recorder.now
+        self._drops = recorder.drops
         self.publish_with = recorder.timed("event.out", self._publish_with)
         self._node = node
         self._data_links = links
@@ -129,7 +130,7 @@ class Publisher:
         meta: dict[int, Any] | None = None
         deadline_at = 0.0
         if scope is not None:
-            deadline_at = scope.deadline_at
+            deadline_at = expiry_of(scope)
             meta = inherited_meta(scope)
         self.published = published = self.published + 1
         link = self._links.get(route.only)
@@ -182,7 +183,7 @@ class Publisher:
             return self._sent_to_none
         scope = get_scope()
         meta = None if scope is None else inherited_meta(scope)
-        deadline_at = 0.0 if scope is None else scope.deadline_at
+        deadline_at = 0.0 if scope is None else expiry_of(scope)
         event = Envelope(_EVENT, subject, 0, 0, meta if options is None else options.add_to(meta), body)
         return self._send_to_all(route, event, deadline_at, options)
 
@@ -328,13 +329,18 @@ class Publisher:
             try:
                 await self._wait_and_send(errand, event, deadline_at)
                 reached.add(errand.node)
-            except Unreachable:
+            except Unreachable as error:
                 self.unreachable += 1
+                is_lost = errand.plain
                 for group in errand.groups:
                     other = group.next_but(tried)
-                    if other is not None:
+                    if other is None:
+                        is_lost = True
+                    else:
                         tried.add(other)
                         errands.append(_Errand(other, False, (group,), errand.options))
+                if is_lost:
+                    self._drops.report("event", event.to, error)
 
     def _errands(self, route: SubjectRoute, subject: str, options: SendOptions | None) -> "list[_Errand]":
         picked: dict[str, list[QueueGroup]] = {}
@@ -380,7 +386,8 @@ class Publisher:
         return True
 
     async def _wait_and_send(self, errand: "_Errand", event: Envelope, deadline_at: float) -> None:
-        ends_at = deadline_at or self._loop.time() + self._timeout_s
+        scope = get_scope()
+        ends_at = (scope and scope.deadline_at) or self._loop.time() + self._timeout_s
         if errand.node == self._node:
             targets = errand.here or self._targets_here(event.to, errand)
             async with self._until(ends_at, "a subscription on this node took nothing in", errand.node):

@@ -93,6 +93,7 @@ class EventQueue:
         full: Whether an event that came now would wait or be dropped.
         dropped: Events dropped so far.
         on_more: Called when there is more to read than before, if it is set. Must not raise.
+        on_overrun: Called for an event that is dropped although the policy is `wait`. Must not raise.
         on_room: Called when it is not full any more, if it is set. Must not raise.
     """
 
@@ -106,6 +107,7 @@ class EventQueue:
         "full",
         "items",
         "on_more",
+        "on_overrun",
         "on_room",
         "size",
     )
@@ -121,6 +123,7 @@ class EventQueue:
         self.dropped = 0
         self.full = False
         self.on_more: Callable[[], None] | None = None
+        self.on_overrun: Callable[[], None] = lambda: None
         self.on_room: Callable[[], None] | None = None
 
     @property
@@ -194,6 +197,7 @@ class EventQueue:
     def _drop_newest(self) -> None:
         self.dropped += 1
         if self._policy is OverflowPolicy.WAIT:
+            self.on_overrun()
             return
         last = self.items[-1]
         if type(last) is not Dropped:

@@ -9,6 +9,7 @@ No clock and no task: the caller passes the time.
 import dataclasses
 import math
 from collections import OrderedDict
+from collections.abc import Callable
 from typing import Final, Generic, TypeVar
 
 from fdn._dataclass import dataclass
@@ -40,6 +41,7 @@ class EventSequence(Generic[T]):
     Attributes:
         lost: Numbers that were given up.
         late: Events that came after that, and were dropped.
+        on_lost: Called with a publisher, and the number of its events that were given up.
     """
 
     def __init__(self, gap_s: float, held_max: int) -> None:
@@ -49,6 +51,7 @@ class EventSequence(Generic[T]):
         self._waiting: set[str] = set()  # publishers with a gap
         self._held = 0
         self.lost = self.late = 0
+        self.on_lost: Callable[[str, int], None] = lambda publisher, count: None
 
     def take(self, publisher: str, generation: int, number: int, event: T, now: float) -> list[T]:
         """An event is here, for the first time. Returns those that may be handed over now, in order.
@@ -104,6 +107,7 @@ class EventSequence(Generic[T]):
     def _skip(self, publisher: str, known: _Publisher[T], now: float) -> list[T]:
         first = min(known.held)
         self.lost += first - known.next
+        self.on_lost(publisher, first - known.next)
         known.next = first
         return self._run(publisher, known, now)
 
@@ -117,4 +121,5 @@ class EventSequence(Generic[T]):
         publisher, known = self._publishers.popitem(last=False)
         self._held -= len(known.held)
         self.lost += len(known.held)
+        self.on_lost(publisher, len(known.held))
         self._waiting.discard(publisher)

@@ -248,6 +248,8 @@ class Events:
             targets = self._named(local, envelope.meta[_GROUPS])
         if not targets:
             self._n_unwanted += 1
+            if self._closed or _GROUPS in (envelope.meta or ()):  # no other member of the group gets the event
+                self.recorder.drops.report("event", envelope.to, "the subscription has ended")
         for subscription in targets:
             deliver = subscription.deliver  # CPython calls a local faster than a function that is an attribute
             deliver(delivery, ticket)

@@ -5,6 +5,7 @@
 
 import asyncio
 import contextvars
+import functools
 import sys
 import types
 from collections.abc import Awaitable, Callable, Mapping
@@ -15,6 +16,7 @@ import msgspec
 from fdn.errors import BadRequest, ConfigError
 from fdn.events.queue import Delivery, Dropped, EventQueue, Gap, OverflowPolicy
 from fdn.handlers.handler_tasks import loop_pass
+from fdn.messages.drops import EXPIRED
 from fdn.messages.meters import Recorder
 from fdn.messages.observers import Observer, instant
 from fdn.messages.payloads import MISFITS, decode, open_parcel
@@ -36,6 +38,7 @@ I_co = TypeVar("I_co", covariant=True)  # what iterating gives: `Event[T]`, or `
 _NO_HEADERS: Final[Mapping[str, str]] = types.MappingProxyType({})
 _CLUSTERS: Final = int(MetaKey.CLUSTERS)
 _TRACE, _TRACESTATE, _HEADERS = int(MetaKey.TRACE), int(MetaKey.TRACESTATE), int(MetaKey.HEADERS)
+_OVERRUN: Final = "the queue is full, and the event came along a tree or without credit; raise queue_max"
 _EVENTS_PER_PASS_MAX: Final = 256  # read without waiting before the loop gets its turn
 # The task that last read an at-least-once event. A task that it starts, as `asyncio.wait_for` does, reads for it.
 _reader_var: "contextvars.ContextVar[asyncio.Task[Any] | None]" = contextvars.ContextVar("fdn_reader", default=None)
@@ -136,7 +139,9 @@ class Subscription(Generic[I_co]):
         observer: Observer | None = None,
         recorder: Recorder | None = None,
     ) -> None:
-        self._meters = (recorder or Recorder(loop)).tables["event.in"]
+        recorder = recorder or Recorder(loop)
+        self._drops = recorder.drops
+        self._meters = recorder.tables["event.in"]
         self.pattern = valid_pattern(pattern)
         self._meters.declare(self.pattern)
         self.queue = valid_queue(queue)
@@ -147,6 +152,7 @@ class Subscription(Generic[I_co]):
         self.failed = self.expired = 0
         self._queue = EventQueue(policy, events_max, bytes_max)
         self._queue.on_room = self._on_room
+        self._queue.on_overrun = functools.partial(self._drops.report, "event", self.pattern, _OVERRUN)
         self._decode = decoder.decode
         self._decoder = decoder
         self._loop = loop
@@ -318,7 +324,7 @@ class Subscription(Generic[I_co]):
         if receipt is not None and not receipt.begin():
             return None
         if delivery.deadline_at and self._loop.time() >= delivery.deadline_at:
-            self.expired += 1
+            self._report_expired()
             delivery.handled()
             return None
         body = envelope.body
@@ -358,6 +364,10 @@ class Subscription(Generic[I_co]):
         assert self._observer is not None
         instant(self._observer, "event.in", delivery.envelope.to, delivery.envelope, delivery.origin)
         self._queue.put(delivery, ticket)
+
+    def _report_expired(self) -> None:
+        self.expired += 1
+        self._drops.report("event", self.pattern, EXPIRED)
 
     def _report_misfit(self, delivery: Delivery) -> None:
         self.failed += 1

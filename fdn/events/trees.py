@@ -87,6 +87,7 @@ class EventTrees:
         self._deliver = deliver
         self._core = plumtree.Plumtree(self._node, generation, _SETTINGS)
         self._sequence: EventSequence[tuple[str, Spread]] = EventSequence(settings.gap_s, _SETTINGS.missing_max)
+        self._sequence.on_lost = self._report_lost
         self._pump = CorePump(loop, lambda: None)
         self._driven = self._pump.drive(self._core, self._carry_out)
         self._pump.drive(_Gaps(self._sequence), lambda event: self._deliver(*event))
@@ -144,6 +145,10 @@ class EventTrees:
             finally:
                 for each in waiting:
                     each.cancel()
+
+    def _report_lost(self, publisher: str, count: int) -> None:
+        """Report a gap, whose subjects are unknown."""
+        self._data_links.on_dropped("event", ">", f"the broadcast tree of {publisher} has not brought them", count)
 
     def _connections(self) -> list[Connection]:
         found = []

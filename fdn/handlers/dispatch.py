@@ -236,7 +236,7 @@ class Dispatcher(QueuedJobs):
         if origin.is_client and self.for_clients is not None:
             self.for_clients.forward(origin, envelope, ticket)
         elif method is None or not self._accepting:
-            self._n_not_found += 1
+            self._drop_unserved(envelope.to, 1)
         elif method.inline:
             if method.fast_decode is None or envelope.meta is not None:
                 self._cast_inline(method, origin, envelope)
@@ -322,7 +322,7 @@ class Dispatcher(QueuedJobs):
                 origin.peer,
             )
             meter.ran(self._now() - began, begun - failures)
-            self._n_not_found += len(arguments) - begun
+            self._drop_unserved(method.target, len(arguments) - begun)
             return True
 
         def job() -> Job:
@@ -430,6 +430,7 @@ class Dispatcher(QueuedJobs):
             queued=sum(workers.queued for workers in self._workers.values()),
             running=len(self._calls),
             overruns=self._n_overruns,
+            dropped=self.recorder.drops.count,
         )
 
     async def _close_service(self, service: Service, workers: Workers) -> None:
@@ -489,6 +490,11 @@ class Dispatcher(QueuedJobs):
                 raise
 
     # -- answers
+
+    def _drop_unserved(self, target: str, casts: int) -> None:
+        self._n_not_found += casts
+        reason = "the node does not serve it" if self._accepting else "the node has stopped"
+        self.recorder.drops.report("cast", target, reason, casts)
 
     def _no_method(self, target: str) -> Error:
         self._n_not_found += 1

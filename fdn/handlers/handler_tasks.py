@@ -231,6 +231,10 @@ class Workers:
         waiting = self._running.get(job)
         return waiting is not None and waiting.cancel()
 
+    def runs(self) -> list[Run]:
+        """Return the queued runs."""
+        return [job for job in self._jobs if isinstance(job, Run)]
+
     def refuse(self) -> list[Any]:
         """Take no more jobs, and return those that have not begun. Runs are dropped, because no caller
         waits for casts.

@@ -79,12 +79,13 @@ class CallJob(Job, eq=False):
 def scope_of(envelope: Envelope, deadline_at: float) -> Scope:
     """The scope in which an incoming message is handled: its trace with a span of our own, deadline and headers.
 
-    A CALL that belongs to no trace begins one.
+    A CALL that belongs to no trace begins one. The deadline of a cast or event is its expiry.
     """
     meta = envelope.meta
     arrived_at = deadline_at - envelope.deadline_ms / 1000 if envelope.deadline_ms else None
     if not meta:
         if envelope.kind == _CALL:
             return Scope(new_trace(), new_span(), deadline_at, None, 0.0, b"", 0, "", envelope.id, arrived_at)
-        return Scope(b"", b"", deadline_at) if deadline_at else _NO_CONTEXT
-    return received_scope(meta, deadline_at, envelope.kind == _CALL, envelope.id, arrived_at)
+        return Scope(b"", b"", deadline_at, inherited_expiry_at=deadline_at) if deadline_at else _NO_CONTEXT
+    is_call = envelope.kind == _CALL
+    return received_scope(meta, deadline_at, is_call, envelope.id, arrived_at, 0.0 if is_call else deadline_at)

@@ -24,6 +24,7 @@ from fdn.handlers.results import Results
 from fdn.handlers.runner import JobRunner
 from fdn.handlers.services import Method
 from fdn.handlers.stream_flow import REPLY_STREAM, StreamSender, Window, read_window
+from fdn.messages.drops import EXPIRED
 from fdn.messages.meters import Recorder
 from fdn.messages.observers import Observer, observed_items
 from fdn.messages.payloads import MISFITS, does_not_fit
@@ -125,9 +126,13 @@ class QueuedJobs:
         return [job for (peer, _), job in self._calls.items() if peer == caller]
 
     async def _close_workers(self, workers: Workers, why: str) -> None:
+        for run in workers.runs():
+            self.recorder.drops.report("cast", run.target, f"the node {why}", run.left)
         for job in workers.refuse():
             if job.receipt is not None:
                 job.receipt.give_back()
+            elif not job.is_call:
+                self._report_dropped(job, f"the node {why}")
             job.ticket.release()
             self._finish(job)
             if job.is_call and not job.cancelled:
@@ -175,7 +180,10 @@ class QueuedJobs:
             del self._calls[job.origin.peer, job.envelope.id]
             self._answer_error(job.origin, job.envelope.id, self._overloaded(job.method))
         else:
-            self.results.report_failed_cast(job.envelope.to, self._overloaded(job.method))
+            self._report_dropped(job, self._overloaded(job.method))
+
+    def _report_dropped(self, cast: Job, reason: object) -> None:
+        self.recorder.drops.report("cast", cast.envelope.to, reason)
 
     def _give_streams(self, job: CallJob) -> Error | None:
         """What a call with streams needs beside its job; an error if caller and handler do not agree on them."""
@@ -245,6 +253,8 @@ class QueuedJobs:
         if left_s <= 0.0 or (left_s < _BEGIN_S and method.workers.queued > _LONG):
             method.counts.expired += 1
             method.admission.on_missed(job.began)
+            if not job.is_call:
+                self._report_dropped(job, EXPIRED)
             if self._all_observers is not None:  # the caller has its own timer
                 job.report_unbegun(self._all_observers, DeadlineExceeded(f"{envelope.to} expired in the mailbox"))
         elif type(job) is CallJob and method.service.sheds and not job.admits(job.began):
@@ -314,6 +324,8 @@ class QueuedJobs:
             )
             if is_call:
                 self._answer_error(job.origin, job.envelope.id, late)
+            else:
+                self._report_dropped(job, EXPIRED)
         elif isinstance(error, asyncio.CancelledError):
             self._n_cancelled += 1
             job.method.counts.cancelled += 1
@@ -321,6 +333,8 @@ class QueuedJobs:
                 self._answer_error(
                     job.origin, job.envelope.id, Cancelled(f"{job.envelope.to} was cancelled on {self._node_name}")
                 )
+            elif job.receipt is None:
+                self._report_dropped(job, "the handler was cancelled")
         elif is_call:
             self._answer_error(job.origin, job.envelope.id, job.method.failure(error), job.envelope.to)
             end_deadline(job.scope)

@@ -36,3 +36,4 @@ class DispatchStats:
     running: int  # calls taken in and not answered yet
     overruns: int  # items of request streams beyond the granted credit
     services: dict[str, ServiceCounts] = dataclasses.field(default_factory=dict, hash=False)  # counters by service name
+    dropped: int = 0  # accepted casts and events that this node has dropped; its log gives the reasons

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, Final, TypeVar, cast, get_args
 
 from fdn.errors import Cancelled
+from fdn.messages.drops import DropLog
 from fdn.messages.observers import Activity, Observer, combined
 from fdn.messages.spans import SpanRing, group_key
 from fdn.messages.subject_shapes import SubjectShapes, has_digit
@@ -286,12 +287,16 @@ class Recorder(Observer):
 
     Attributes:
         now: The loop's clock, without the method call around it where that is possible.
+        drops: Takes the casts and events that this node drops, also while the recorder is off.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, targets_max: int = 0, spans: SpanRing | None = None) -> None:
         self.is_on = targets_max > 0
         self.spans = spans if spans is not None and self.is_on else SpanRing()
         self.now = _clock_of(loop)
+        self.drops: DropLog = DropLog(
+            logging.getLogger("fdn.messaging.drops").warning, lambda seconds: loop.call_later(seconds, self.drops.flush)
+        )
         self.tables = {
             activity: MeterTable(activity, targets_max, self.now, self.spans) for activity in get_args(Activity)
         }

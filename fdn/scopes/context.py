@@ -2,6 +2,9 @@
 
 They live in one context variable, so that they follow the work through `await`, tasks and threads started with
 `asyncio.to_thread`, and over the wire to the next node.
+
+A scope has two time limits. Its *deadline* limits waiting, and any timeout sets it. Its *expiry* limits the handling of
+casts and events, for which no sender waits. Only a `deadline` block sets an expiry, here or at a caller.
 """
 
 import asyncio
@@ -36,6 +39,8 @@ __all__ = (
     "current_scope",
     "deadline",
     "end_deadline",
+    "expiry_ms",
+    "expiry_of",
     "forwarded_scope",
     "get_callees",
     "get_scope",
@@ -46,6 +51,7 @@ __all__ = (
     "nested",
     "new_span",
     "new_trace",
+    "patient_scope",
     "plain_scope",
     "received_scope",
     "scope_var",
@@ -59,6 +65,7 @@ __all__ = (
 DEADLINE_S_MAX = NO_LIMIT_S
 _TRACE_BYTES, _SPAN_BYTES = 16, 8  # W3C Trace Context, section 3.2
 _TRACE, _TRACESTATE, _HEADERS = int(MetaKey.TRACE), int(MetaKey.TRACESTATE), int(MetaKey.HEADERS)
+_EXPIRES_MS: Final = int(MetaKey.EXPIRES_MS)
 HEADERS_BYTES_MAX: Final = 8192  # of names and values together, as UTF-8: they travel with every message
 _NONE: Final[Mapping[str, str]] = {}
 _force_setattr = msgspec.structs.force_setattr
@@ -74,12 +81,13 @@ class Scope(msgspec.Struct, frozen=True):  # made for every call: a frozen datac
         span_id: 8 bytes, this piece of work; empty when there is no trace.
         deadline_at: Loop time in seconds, or 0.0 for none.
         headers: None for none; never changed.
-        expires_at: Loop time at which at-least-once messages expire, or 0.0. Only `deadline` sets it.
+        expires_at: Loop time at which casts and events expire, or 0.0. Only `deadline` sets it.
         parent_id: 8 bytes, the span of the sender; empty at the root.
         flags: The W3C trace flags.
         tracestate: The W3C `tracestate` header, or empty.
         call_id: The id of the message that is being handled, or 0.
         arrived_at: Loop time at which a message with a deadline entered the mailbox, or None.
+        inherited_expiry_at: The expiry of the handled message, or 0.0. At-least-once messages do not inherit it.
     """
 
     trace_id: bytes = b""
@@ -92,6 +100,7 @@ class Scope(msgspec.Struct, frozen=True):  # made for every call: a frozen datac
     tracestate: str = ""
     call_id: int = 0
     arrived_at: float | None = None
+    inherited_expiry_at: float = 0.0
 
 
 class NestedScope(Scope, frozen=True):
@@ -144,7 +153,23 @@ def plain_scope() -> Scope | None:
     if (scope := scope_var.get()) is None:
         return None
     plain = Scope(*(getattr(scope, name) for name in Scope.__struct_fields__))
-    return msgspec.structs.replace(plain, headers=dict(scope.headers)) if scope.headers else plain
+    baggage = dict(scope.headers) if scope.headers else None
+    return msgspec.structs.replace(plain, headers=baggage, inherited_expiry_at=expiry_of(scope))
+
+
+def expiry_of(scope: Scope) -> float:
+    """Return the loop time at which the at-most-once casts and events of a scope expire, or 0.0."""
+    if inherited := scope.inherited_expiry_at:
+        call = scope.call if type(scope) is NestedScope else scope
+        if call is not None and call.deadline_at:  # a call's answer lifts both limits
+            return min(inherited, scope.expires_at or inherited)
+    return scope.expires_at
+
+
+def expiry_ms(scope: Scope) -> int:
+    """Return the value of `MetaKey.EXPIRES_MS` for a message that is sent now, or 0 without an expiry."""
+    expires_at = expiry_of(scope)
+    return max(1, int((expires_at - loop_time()) * 1000)) if expires_at else 0
 
 
 def end_deadline(scope: Scope | None) -> None:
@@ -218,7 +243,7 @@ def deadline(seconds: Duration) -> Iterator[None]:
     """Set a deadline for all calls inside the block, including the calls that their handlers make.
 
     A nested deadline can only shorten the outer deadline. On expiry, the waiting call raises `DeadlineExceeded`, and
-    its handler is cancelled. Deadlines work on any thread.
+    its handler is cancelled. Casts and events that are not handled by then are dropped. Deadlines work on any thread.
 
     Raises:
         ValueError: `seconds` is not a duration above 0.
@@ -259,12 +284,12 @@ def headers(added: Mapping[str, str]) -> Iterator[None]:
 
 
 def current_meta() -> dict[int, Any]:
-    """Return the trace and headers of the running code as meta."""
+    """Return the trace, headers and expiry of the running code as meta."""
     scope = scope_var.get()
-    return (None if scope is None else inherited_meta(scope)) or {}
+    return (None if scope is None else inherited_meta(scope, True)) or {}
 
 
-def inherited_meta(scope: Scope) -> dict[int, Any] | None:
+def inherited_meta(scope: Scope, is_call: bool = False) -> dict[int, Any] | None:
     """Return the meta of a message sent in `scope`, whose span becomes the parent of the receiver's."""
     meta: dict[int, Any] = {}
     if scope.trace_id:
@@ -273,6 +298,8 @@ def inherited_meta(scope: Scope) -> dict[int, Any] | None:
             meta[_TRACESTATE] = scope.tracestate
     if scope.headers:
         meta[_HEADERS] = scope.headers
+    if is_call and (scope.expires_at or scope.inherited_expiry_at) and (left_ms := expiry_ms(scope)):
+        meta[_EXPIRES_MS] = left_ms
     return meta or None
 
 
@@ -282,27 +309,44 @@ def received_scope(
     starts_trace: bool = False,
     call_id: int = 0,
     arrived_at: float | None = None,
+    expiry_at: float = 0.0,
 ) -> Scope:
     """Return the scope of a message's handler: a new span whose parent is the sender's.
 
     Args:
         starts_trace: Whether a message without a trace starts one.
+        expiry_at: The message's expiry, unless `meta` states it.
     """
+    if _EXPIRES_MS in meta and type(left_ms := meta[_EXPIRES_MS]) is int and left_ms > 0:
+        expiry_at = (arrived_at or loop_time()) + min(left_ms / 1000, DEADLINE_S_MAX)
     baggage = unpack_headers(meta[_HEADERS]) if _HEADERS in meta else None
     trace_id, parent_id = unpack_trace(meta.get(_TRACE))
     if trace_id:
         state = unpack_tracestate(meta[_TRACESTATE]) if _TRACESTATE in meta else ""
         flags = meta[_TRACE][2] & 0xFF
-        return Scope(trace_id, new_span(), deadline_at, baggage, 0.0, parent_id, flags, state, call_id, arrived_at)
+        return Scope(
+            trace_id, new_span(), deadline_at, baggage, 0.0, parent_id, flags, state, call_id, arrived_at, expiry_at
+        )
     if starts_trace:
-        return Scope(new_trace(), new_span(), deadline_at, baggage, 0.0, b"", 0, "", call_id, arrived_at)
-    return Scope(b"", b"", deadline_at, baggage)
+        return Scope(new_trace(), new_span(), deadline_at, baggage, 0.0, b"", 0, "", call_id, arrived_at, expiry_at)
+    return Scope(b"", b"", deadline_at, baggage, inherited_expiry_at=expiry_at)
 
 
 def forwarded_scope(meta: Mapping[int, Any] | None, deadline_at: float) -> Scope:
     """Return the scope of a gateway that forwards a message. The sender's span stays the parent."""
     scope = received_scope(meta or {}, deadline_at)
     return msgspec.structs.replace(scope, span_id=scope.parent_id, parent_id=b"")
+
+
+def patient_scope(meta: Mapping[int, Any] | None, deadline_ms: int, arrived_at: float) -> Scope:
+    """Return the scope in which a gateway forwards a cast or event that gets no answer.
+
+    The client's verb has returned, so a timeout could only lose the message. It waits for room until its expiry.
+    """
+    expiry_at = arrived_at + deadline_ms / 1000 if deadline_ms else 0.0
+    scope = received_scope(meta or {}, 0.0, False, 0, arrived_at, expiry_at)
+    deadline_at = scope.inherited_expiry_at or arrived_at + DEADLINE_S_MAX
+    return msgspec.structs.replace(scope, deadline_at=deadline_at, span_id=scope.parent_id, parent_id=b"")
 
 
 def client_scope(meta: Mapping[int, Any], deadline_at: float) -> Scope:

@@ -134,8 +134,8 @@ class CallSettings:
     # Overloaded.
     in_flight_max: int = within(65536, 1, 10_000_000)
 
-    # Calls and casts that one client may have in flight at this node. Higher lets one client use more of the node's
-    # time and memory. At the limit, calls raise Overloaded, and casts are dropped and counted.
+    # Calls that one client may have in flight at this node. Higher lets one client use more of the node's
+    # time and memory. At the limit, calls raise Overloaded. `data.credit_messages` limits a client's casts.
     client_calls_max: int = within(16384, 1, 10_000_000)
 
     # Default number of worker tasks per service. Higher overlaps more I/O; it adds no CPU.

@@ -21,7 +21,8 @@ from fdn.messages.observers import observed, observed_eagerly
 from fdn.messages.payloads import PLAIN, decode, decoder_for
 from fdn.registry.matching import match_of
 from fdn.runtime.data.send_options import NO_OPTIONS, Key, SendOptions
-from fdn.scopes.context import deadline
+from fdn.scopes.context import nested, scope_var
+from fdn.scopes.scope_blocks import ScopeBlock
 from fdn.settings.policy import Policy
 from fdn.values.durations import Duration, to_seconds
 from fdn.verbs.options import T, WhenFull, check_timeout, send_options, with_headers
@@ -408,7 +409,10 @@ class RequestVerbs(Assembly):
         options: SendOptions | None,
     ) -> Any:
         timeout_s = self.settings.calls.timeout_s if timeout is None else timeout
-        with deadline(timeout_s):
+        outer = nested(scope_var.get())
+        ends_at = self._loop.time() + timeout_s
+        # Unlike `fdn.deadline`, a timeout gives no expiry to the casts and events of the handler and of `items`.
+        with ScopeBlock(scope_var, outer, nested(outer, until=min(ends_at, outer.until or ends_at))):
             call = await self._open_call(target, payload, items, timeout_s, options)
             try:
                 return decode(await call.only_body(timeout_s), decoder)

@@ -71,6 +71,7 @@ class MetaKey(enum.IntEnum):
     PARENT_SPAN = 26
     RETRIES = 27
     MATCH = 28
+    EXPIRES_MS = 29
 
 
 class Envelope(msgspec.Struct, array_like=True, gc=False):

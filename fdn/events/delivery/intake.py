@@ -14,6 +14,7 @@ from fdn.events.delivery.ledger import HandlingLedger
 from fdn.events.delivery.receiver import Arrival, Outcome, Receiver
 from fdn.events.service import Events
 from fdn.handlers.dispatch import Dispatcher
+from fdn.messages.drops import EXPIRED
 from fdn.messages.payloads import encode
 from fdn.messages.receipt import Receipt
 from fdn.runtime.data.data_plane import Origin, Ticket
@@ -156,6 +157,8 @@ class DeliveryIntake:
         receipt = self._receipt(item)
         if item.deadline_at and self._loop.time() >= item.deadline_at:
             self.expired += 1
+            kind = "cast" if item.envelope.kind == Kind.CAST else "event"
+            self._events.recorder.drops.report(kind, item.envelope.to, EXPIRED)
             if receipt is not None:
                 receipt.handled()
             return Outcome.ACCEPTED

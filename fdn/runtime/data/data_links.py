@@ -31,7 +31,7 @@ from fdn.transports.transport import (
     Listener,
     Transport,
 )
-from fdn.transports.wire.envelope import Envelope
+from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.handshake import Refused, Welcome
 
 __all__ = ("DATA_CHANNELS", "DataLinks")
@@ -57,6 +57,7 @@ class DataLinks:
         relaying: What goes over others, and what we pass on for them.
         strays: Envelopes that came back on links of ours, where nothing should.
         on_close: Callbacks that `close` calls first.
+        on_dropped: Called with the arguments of `DropLog.report` for lost casts and events.
         on_peer_lost: Called with a node id and a reason when calls in flight to it cannot be answered any more.
         on_refused: Called with a node id, the CALL, CAST, EVENT or ITEM (of a request stream) that it did not take
             because it had no room for large messages, and an error.
@@ -107,6 +108,7 @@ class DataLinks:
         self.closed = False
         self.strays = 0
         self.on_relayed_batch = on_relayed_batch
+        self.on_dropped: Callable[[str, str, str, int], None] = lambda kind, target, reason, count: None
         self.on_peer_lost: Callable[[str, str], None] = lambda node, reason: None
         self.on_refused: Callable[[str, Envelope, Error], None] = lambda node, envelope, error: None
         self.staging: StagingBudget | None = None
@@ -452,6 +454,8 @@ class DataLinks:
     def on_link_open(self, link: Link, welcome: Welcome) -> None:
         self._hurry()
         self.on_opened()
+        if link.connection is not None:
+            link.connection.on_dropped = self.report_dropped
         if SHARED_MEMORY in welcome.features and link.connection is not None:
             lender = self.lender(link.peer)
             if lender is not None:
@@ -462,6 +466,12 @@ class DataLinks:
         if link.channel is Channel.DATA and (self._trials.get(link.peer) is link or link.peer not in self._routes):
             self._routes.attempted(link.peer, True)
         self._publish(LinkUp(self._loop.time(), link.peer, link.channel.value, link.endpoint))
+
+    def report_dropped(self, envelope: Envelope, reason: str) -> None:
+        """Report a lost message, unless it has an id: its sender then repeats it, or notices the missing answer."""
+        if not envelope.id and envelope.kind in (Kind.CAST, Kind.RUN, Kind.EVENT):
+            count = len(envelope.body) if type(envelope.body) is list else 1  # an unsent run
+            self.on_dropped("event" if envelope.kind == Kind.EVENT else "cast", envelope.to, reason, count)
 
     def on_link_refused(self, link: Link, refused: Refused) -> None:
         self._publish(HandshakeRefused(self._loop.time(), link.endpoint, refused.code, refused.reason, inbound=False))

@@ -393,6 +393,7 @@ class DataPlane:
         for envelope in envelopes:
             if late is not None and envelope.deadline_ms and late.judge(envelope):
                 self._expired += 1
+                self.links.report_dropped(envelope, "its deadline has passed in transit")
                 self._missed_at = self._loop.time()
                 continue
             handler = handlers.get(envelope.kind)
@@ -501,6 +502,7 @@ class DataPlane:
             if message.kind == Kind.ITEM and on_cancel is not None:  # the producer of further items can stop
                 on_cancel(origin, Envelope(Kind.CANCEL, "", message.id), _NO_TICKET)
         else:
+            self.links.report_dropped(message, error.message)
             self.links.on_refused(origin.peer, message, error)
 
     # -- sessions

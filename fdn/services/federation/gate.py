@@ -25,7 +25,8 @@ from fdn.settings.federation import FederationSettings
 __all__ = ("Here", "ReverseGateway", "WayBack", "gate_of")
 
 _ONCE: Final = Retry(0)
-_CAST_S: Final = 30.0  # the timeout of a cast, which has no waiting caller
+_CAST_S: Final = 30.0  # limits the sending of a cast at the gate
+_IS_CAST: Final = "cast"  # in the meta of a question; a gate before 0.4.0 ignores it, and makes a call
 
 
 class Here(Protocol):
@@ -74,6 +75,8 @@ class ReverseGateway:
             return self._here.tell(payload)
         options = self._enter(target, meta, left_s)
         with self._ours():
+            if isinstance(meta, dict) and meta.get(_IS_CAST):
+                return await self._here.caller.cast_with(target, payload, options)
             return await self._here.caller.call(target, payload, left_s, PLAIN, _ONCE, options)
 
     async def converse(
@@ -142,9 +145,9 @@ class WayBack:
         return _Answer(self, f"{self._gate}.converse", question, items, left_s)
 
     async def tell(self, target: str, payload: Any, meta: Mapping[int, Any]) -> None:
-        """Send a cast. The remote side gets a call whose answer is not awaited."""
+        """Send a cast."""
         async with self._lost():
-            await self._here.caller.cast(f"{self._gate}.ask", [target, payload, meta, _CAST_S])
+            await self._here.caller.cast(f"{self._gate}.ask", [target, payload, {**meta, _IS_CAST: True}, _CAST_S])
 
     async def leave(self, patience_s: float) -> None:
         """There is nothing to close."""

@@ -374,13 +374,16 @@ class FederationLink:
         async with subscription as events:
             async for event in events:
                 if isinstance(event, Gap):
-                    self.events_lost += event.count
+                    self._report_lost(pattern, "the events come too fast", event.count)
                     continue
                 try:
                     await self._pass_event(event)
                 except Error as error:
-                    self.events_lost += 1
-                    _log.debug("an event of %s did not go over link %s: %s", event.subject, self.name, error)
+                    self._report_lost(pattern, error, 1)
+
+    def _report_lost(self, pattern: str, reason: object, count: int) -> None:
+        self.events_lost += count
+        self._host.caller.recorder.drops.report("event", pattern, f"link {self.name}: {reason}", count)
 
     async def _pass_event(self, event: Event[Any]) -> None:
         try:

@@ -55,6 +55,7 @@ def test_the_queue_is_bounded():
     assert all(service.admit(job(service, number)) for number in range(WAITING_MAX))
     assert not service.admit(job(service))
     service.on_lost()
+    assert service.next_job(0).number == 0  # a cast needs no connection
     assert service.next_job(0) is None
 
 
