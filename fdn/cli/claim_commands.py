@@ -1,6 +1,7 @@
 """The shared code of the commands for locks, semaphores, elections, barriers and queues."""
 
 import contextlib
+import math
 import os
 import signal
 import subprocess
@@ -17,7 +18,7 @@ from fdn.cli.options import Invocation, duration, output_options, target_options
 from fdn.cli.output import Column, note, printable
 from fdn.coordination.locks.lease import LeaseState
 from fdn.errors import Conflict, DeadlineExceeded, Error, NotFound
-from fdn.hosting.processes import leash
+from fdn.hosting.processes.command_tree import CommandTree, run_tree, send_signal
 from fdn.values.units import format_duration
 
 if TYPE_CHECKING:
@@ -30,6 +31,7 @@ _SHARE: Final = 0.9  # of --timeout for the cluster, so that its answer says mor
 _LOOK_S: Final = 0.05
 _AGAIN_S: Final = 1.0  # after an outage
 _GRACE_S: Final = 2.0  # for a command whose lock was taken away, between SIGTERM and SIGKILL
+_CLEAN_UP_S: Final = 5.0  # for the processes of a stopped command, between two signals, while the lock is held
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
 _HOLDERS: Final = (
@@ -217,28 +219,43 @@ def _run(
         "FDN_LOCK_TOKEN": str(claim.token),
         **variables,
     }
-    child = subprocess.Popen(leash.command("fdn.hosting.processes.execute", *command), env=environment)
-    with signals.passed_on(child):
-        while child.poll() is None:
-            try:
-                child.wait(_LOOK_S)
-            except subprocess.TimeoutExpired:
-                if claim.state is not LeaseState.SAFE:
-                    _end(claim, child, f'{kind} "{name}"')
-    return child.returncode if child.returncode >= 0 else 128 - child.returncode
+    with run_tree(command, environment) as tree, signals.passed_on(tree.root):
+        while tree.root.returncode is None:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                tree.root.wait(_LOOK_S)
+            tree.reap()
+            if claim.state is not LeaseState.SAFE and tree.root.returncode is None:
+                note(f'{kind} "{name}" is about to be lost, or was taken away: the command is ended')
+                _end(claim, tree)
+        status = tree.root.wait()
+        if signal.SIGINT in signals.received:  # the descendants have got Ctrl-C too, and may be cleaning up
+            _wait(tree, _CLEAN_UP_S, lambda: claim.state is LeaseState.SAFE)
+        # A command that ends by itself may have started a daemon on purpose.
+        if status < 0 or signals.has_stopped_command:
+            _end(claim, tree)
+    return status if status >= 0 else 128 - status
 
 
-def _end(claim: "ClientClaim", child: "subprocess.Popen[bytes]", what: str) -> None:
-    """Ask the command to end while no other holder can have the lock yet. After that, kill it."""
-    note(f"{what} is about to be lost, or was taken away: the command is ended")
-    child.terminate()
-    ends_at = time.monotonic() + _GRACE_S
-    while child.poll() is None and (claim.state is LeaseState.JEOPARDY or time.monotonic() < ends_at):
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            child.wait(_LOOK_S)
-    if child.poll() is None:
-        child.kill()
-        child.wait()
+def _end(claim: "ClientClaim", tree: CommandTree) -> None:
+    """Ask all processes to end while no other holder can have the lock yet. After that, kill them."""
+    send_signal(tree.living(), signal.SIGTERM)
+    if claim.state is LeaseState.EXPIRED:
+        _wait(tree, _GRACE_S)
+    else:
+        _wait(tree, _CLEAN_UP_S, lambda: claim.state is not LeaseState.EXPIRED)
+        _wait(tree, math.inf, lambda: claim.state is LeaseState.JEOPARDY)
+    if refused := send_signal(tree.living(), signal.SIGKILL):
+        note(f"note: waiting for the command's process {refused[0]}, which belongs to another user")
+    while living := tree.living():  # a process may have forked meanwhile
+        send_signal(living, signal.SIGKILL)
+        time.sleep(_LOOK_S)
+
+
+def _wait(tree: CommandTree, seconds: float, may_wait: Callable[[], bool] = lambda: True) -> None:
+    """Wait up to `seconds` for the end of all processes."""
+    ends_at = time.monotonic() + seconds
+    while may_wait() and time.monotonic() < ends_at and tree.living():
+        time.sleep(_LOOK_S)
 
 
 class _StopSignals:
@@ -261,6 +278,11 @@ class _StopSignals:
         for number, handler in self._before.items():
             signal.signal(number, handler)
 
+    @property
+    def has_stopped_command(self) -> bool:
+        """Whether a signal has reached the command."""
+        return signal.SIGINT in self.received or self.received.count(signal.SIGTERM) > self._drains
+
     @contextlib.contextmanager
     def ending_the_wait(self) -> Iterator[None]:
         """Let a signal end the process inside the block."""
@@ -274,7 +296,7 @@ class _StopSignals:
 
     @contextlib.contextmanager
     def passed_on(self, child: "subprocess.Popen[bytes]") -> Iterator[None]:
-        """Pass SIGTERM on to the command inside the block."""
+        """Pass SIGTERM on to the command inside the block. The command may stop its children in its own order."""
         self._child = child
         self._tell_child()
         try:

@@ -26,8 +26,8 @@ def run(invocation: Invocation, /, name: str, command: tuple[str, ...], ttl: flo
     """Run COMMAND while this machine holds lock NAME; its exit status becomes that of fdn.
 
     FDN_LOCK_TOKEN holds the fencing token. Pass it to the protected resource, and make the resource reject smaller
-    tokens. If the cluster becomes unreachable, the command gets SIGTERM, then SIGKILL before another holder gets the
-    lock.
+    tokens. If the cluster becomes unreachable, the command and its descendants get SIGTERM, then SIGKILL before
+    another holder gets the lock.
     """
     return run_held(invocation, "lock", name, command, ttl=ttl, wait=wait, shared=shared)
 

@@ -7,19 +7,22 @@ On Linux the kernel sends SIGKILL when the parent is gone, which also ends a pro
 Elsewhere a thread waits for the end of the pipe, which the kernel closes with the parent; it needs the GIL to act.
 """
 
+import contextlib
 import ctypes
 import os
 import runpy
 import signal
 import sys
 import threading
+from collections.abc import Iterator
 from typing import Final, NoReturn
 
-__all__ = ("command", "die_with", "die_with_pipe")
+__all__ = ("adopting_orphans", "command", "die_with", "die_with_pipe")
 
 # The name that every release knows: after a roll-back, a running parent starts children of the former version.
 _PROGRAM: Final = "fdn.processes.leash"
 _PR_SET_PDEATHSIG: Final = 1  # prctl(2)
+_PR_SET_CHILD_SUBREAPER: Final = 36
 
 
 def command(module: str, *arguments: str) -> list[str]:
@@ -45,6 +48,18 @@ def die_with(parent: int) -> None:
 def die_with_pipe(descriptor: int) -> None:
     """End this process, by SIGKILL, as soon as a pipe's last writer has gone."""
     threading.Thread(target=_wait_for_end, args=(descriptor,), name="fdn-leash", daemon=True).start()
+
+
+@contextlib.contextmanager
+def adopting_orphans() -> Iterator[None]:
+    """Become the parent of each descendant whose parent ends within the block. Only Linux can do that."""
+    prctl = ctypes.CDLL(None, use_errno=True).prctl
+    if prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0):
+        raise OSError(ctypes.get_errno(), "prctl")
+    try:
+        yield
+    finally:
+        prctl(_PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
 
 
 def _wait_for_end(descriptor: int) -> None:

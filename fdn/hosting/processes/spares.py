@@ -5,7 +5,6 @@ Only the first start of a group uses spares. A later start runs a new interprete
 
 import asyncio
 import contextlib
-import ctypes
 import json
 import os
 import signal
@@ -21,7 +20,6 @@ from fdn.hosting.processes.spawning import end_group, spawn
 __all__ = ("ChildProcess", "NodeSpawner")
 
 _FORK_FROM: Final = 4  # nodes; fewer start as quickly side by side
-_PR_SET_CHILD_SUBREAPER: Final = 36  # prctl(2)
 
 
 class _Spare:
@@ -124,8 +122,7 @@ class NodeSpawner:
             reading, writing = os.pipe()  # Python notes at its start that its standard streams are pipes
             stack.callback(os.close, reading)
             stack.callback(os.close, writing)
-            _adopt_orphans(1)
-            stack.callback(_adopt_orphans, 0)
+            stack.enter_context(leash.adopting_orphans())
             command = leash.command("fdn.hosting.processes.prefork", *map(str, numbers))
             forker = await spawn(command, stdin=reading, stdout=writing, stderr=writing, pass_fds=numbers)
             try:
@@ -139,8 +136,3 @@ class NodeSpawner:
                 ours.setblocking(False)
                 with contextlib.suppress(BlockingIOError):  # the fork has failed
                     self._spares.append(_Spare(int(ours.recv(32)), ours.dup()))
-
-
-def _adopt_orphans(is_on: int) -> None:
-    if ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_CHILD_SUBREAPER, is_on, 0, 0, 0):
-        raise OSError(ctypes.get_errno(), "prctl")
