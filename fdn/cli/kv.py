@@ -111,7 +111,7 @@ def put(invocation: Invocation, /, key: str, value: str, revision: int | None, t
 @command.command("del")
 @output_options
 @target_options
-@click.option("--prefix", is_flag=True, help="All keys that begin with KEY.")
+@click.option("--prefix", is_flag=True, help="All keys that begin with KEY. Spares fdn's own unless KEY names them.")
 @click.argument("key")
 @click.pass_obj
 def delete(invocation: Invocation, /, key: str, prefix: bool) -> None:

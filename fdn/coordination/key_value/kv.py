@@ -26,6 +26,7 @@ from fdn.consensus.machine import (
 )
 from fdn.coordination.key_value.expiry import without_expiry
 from fdn.coordination.key_value.kv_requests import transaction_of
+from fdn.coordination.key_value.own_keys import covers_own_keys, spare_own_keys
 from fdn.coordination.key_value.paging import Pager, is_oversized
 from fdn.coordination.key_value.resting import Rest, RestingWatches
 from fdn.coordination.key_value.rows import Storable, cas_condition, guard_of, is_shown, stored, ttl_seconds
@@ -308,6 +309,8 @@ class Kv(Handle):
     ) -> int:
         """Delete `key`, or with `prefix` all keys that begin with it. Return the number of deleted keys.
 
+        A prefix spares fdn's own keys, unless it begins with `fdn.` or `fdn/`.
+
         `client.kv.delete` returns the revision instead. On both, `txn(then=[fdn.Delete(key)])` returns `count` and
         `revision`.
 
@@ -495,6 +498,10 @@ class Kv(Handle):
         self._check()
         if ttl is not None and (ttl_s := ttl_seconds(ttl)) is not None:
             return without_expiry(operation, await self._do(await self._bridge.expiring(operation, ttl_s), timeout))
+        if covers_own_keys(operation):
+            read = functools.partial(self._read, consistency="linearizable", max_age=None, timeout=timeout)
+            commit = functools.partial(self._do, timeout=timeout)
+            return await spare_own_keys(operation, read, commit, commit)
         answer = await self._bridge.do(operation, self._timeout(timeout))
         return answer.txn_result()
 

@@ -5,6 +5,7 @@ session, and numbers its transactions: then it may ask again through any other n
 """
 
 import asyncio
+import functools
 from collections.abc import Callable, Iterable, Mapping
 from typing import Annotated, Any, Final, Literal, NamedTuple, TypeAlias
 
@@ -27,9 +28,11 @@ from fdn.consensus.machine import (
     Property,
     Put,
     Txn,
+    TxnResult,
     encode_command,
 )
 from fdn.coordination.key_value.expiry import without_expiry
+from fdn.coordination.key_value.own_keys import covers_own_keys, spare_own_keys
 from fdn.coordination.key_value.rows import condition_maps, is_shown, operation_maps
 from fdn.coordination.requests.messages import Answer, Changes, QuestionKind, WatchFor
 from fdn.coordination.requests.requester import Requester, error_of, new_handle, settle
@@ -176,6 +179,26 @@ class KvRequests:
             tuple(Guard(guard.kind, guard.name, guard.token) for guard in wanted.guards),
         )
         operation = asked if wanted.ttl_s is None else self._expiring(asked, wanted.ttl_s)
+        if covers_own_keys(operation):
+            result = await self._commit_sparing(wanted, operation)
+        else:
+            result = await self._commit(wanted, operation)
+        result = without_expiry(asked, result)
+        return {
+            "succeeded": result.succeeded,
+            "rows": list(map(_rows, result.rows)),
+            "count": sum(result.totals),
+            "revision": result.revision,
+        }
+
+    async def _commit_sparing(self, wanted: _Txn, operation: Txn) -> TxnResult:
+        async def read_rows(get: Get) -> tuple[KeyValue, ...]:
+            return (await self._ask(QuestionKind.READ, _encode(get), wanted.timeout_s)).txn_result().rows[0]
+
+        commit_unnumbered = functools.partial(self._commit, _Txn(wanted.timeout_s))
+        return await spare_own_keys(operation, read_rows, functools.partial(self._commit, wanted), commit_unnumbered)
+
+    async def _commit(self, wanted: _Txn, operation: Txn) -> TxnResult:
         if wanted.session:
             command = Do(wanted.session, wanted.sequence, wanted.acknowledged, operation)
             answer = await self._ask(QuestionKind.COMMAND, encode_command(command), wanted.timeout_s)
@@ -183,16 +206,9 @@ class KvRequests:
             answered = self._loop.create_future()
             self._requester.do(operation, bounded(wanted.timeout_s), lambda answer: settle(answered, answer))
             answer = await answered
-        result = answer.result
-        if isinstance(result, Failure):
-            raise error_of(result)
-        result = without_expiry(asked, answer.txn_result())
-        return {
-            "succeeded": result.succeeded,
-            "rows": list(map(_rows, result.rows)),
-            "count": sum(result.totals),
-            "revision": result.revision,
-        }
+        if isinstance(answer.result, Failure):
+            raise error_of(answer.result)
+        return answer.txn_result()
 
     async def _watch(self, wanted: _Watch) -> dict[str, Any]:
         if not wanted.since and wanted.wait_s:  # a poll that is repeated must start at the same revision
