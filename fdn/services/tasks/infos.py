@@ -99,6 +99,7 @@ class TaskInfo(msgspec.Struct, frozen=True, kw_only=True):
         node: The name of the node that runs the task, or ran it last.
         submitted_at: When the task was stored.
         start_at: The earliest start that the submitter gave as `at`.
+        scheduled_at: When a scheduled task entered that state.
         due_at: When a scheduled task becomes ready.
         started_at: When the last run began.
         finished_at: When the task ended.
@@ -126,6 +127,7 @@ class TaskInfo(msgspec.Struct, frozen=True, kw_only=True):
     node: str = ""
     submitted_at: float = 0.0
     start_at: float = 0.0
+    scheduled_at: float = 0.0
     due_at: float = 0.0
     started_at: float = 0.0
     finished_at: float = 0.0

@@ -248,7 +248,7 @@ class TaskLeader:
                     info_of(self.queues[it].ledger, record, is_full=True) for it, record in found if record is not None
                 ]
             case messages.ScanTasks():
-                return scan_tasks((each.ledger for each in selected), message.query)
+                return scan_tasks((each.ledger for each in selected), message.query, now)
             case messages.CountQueues():
                 return [counts_of(each, now) for each in selected]
             case messages.SteerTasks():

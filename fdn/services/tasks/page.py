@@ -15,6 +15,7 @@ from fdn.services.tasks.face.definition import read_span
 from fdn.services.tasks.face.groups import progress_of, size_of
 from fdn.services.tasks.face.steering import steer_all
 from fdn.services.tasks.face.submission import new_task_id
+from fdn.services.tasks.periods import PERIOD_PAGE_MAX, spared_text
 from fdn.services.tasks.requests import (
     PAGE_MAX,
     STATES,
@@ -184,12 +185,14 @@ async def change_all(kind: type[CancelTasks | RetryTasks], ask: SystemAsk, field
     query = _query(
         {key: value for key, value in fields.items() if value} | {"name": fields.get("task") or ""}, PAGE_MAX
     )
-    await steer_all(functools.partial(ask_typed, ask), kind, query, _CHANGED_PAGES_MAX)
+    count, spared = await steer_all(functools.partial(ask_typed, ask), kind, query, time.time(), _CHANGED_PAGES_MAX)
     if query.before:
         raise BadRequest(
-            f"only the newest {_CHANGED_PAGES_MAX * PAGE_MAX:,} tasks were looked at and changed",
+            f"only the newest {_CHANGED_PAGES_MAX * query.limit:,} tasks were looked at and changed",
             hint="`fdn task retry` and `fdn task cancel` have no limit",
         )
+    if spared:
+        raise BadRequest(f"the order has changed {count:,} of the listed tasks, and {spared_text(spared)}")
 
 
 def _named(parameters: Parameters) -> dict[str, str]:
@@ -205,6 +208,7 @@ def _query(parameters: Parameters, limit: int) -> ListTasks:
     if key and not sign:
         raise BadRequest(f"the label {key!r} has no value", hint="write NAME=VALUE")
     labels = {key: value} if sign else {}
+    limit = min(limit, PERIOD_PAGE_MAX) if since else limit
     return ListTasks.from_payload(texts | bounds | {"states": states, "limit": limit, "labels": labels})
 
 

@@ -28,6 +28,7 @@ from fdn.services.tasks.face.definition import TaskDefinition, read_timing, vali
 from fdn.services.tasks.face.submission import new_task_id, valid_task_id
 from fdn.services.tasks.leader import TaskLeader
 from fdn.services.tasks.messages import TENANT
+from fdn.services.tasks.periods import Period
 from fdn.services.tasks.problems import deadlock_problem, queue_problems, refusal_problem
 from fdn.services.tasks.records import UPDATE
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, STATES, NewTask, TaskCounts, TaskEnd, TaskInfo, TaskPage
@@ -327,24 +328,29 @@ class TasksPart(Part):
         numbers = [partition_of(valid_task_name(request.name))] if request.name else [*range(PARTITIONS)]
         if not await self._exists():
             return TaskPage()
-        cursors, found = dict.fromkeys(numbers, request.before), dict[str, TaskInfo]()
+        queries = self._queries_for(request)
+        scans = list(itertools.product(numbers, range(len(queries))))
+        cursors, found = dict.fromkeys(scans, request.before), dict[str, TaskInfo]()
+        period = Period(request.since, request.until, self.kernel.wall())
         now = asyncio.get_running_loop().time
         ends_at = now() + _LIST_S
 
-        async def read_page(number: int) -> None:
-            message = messages.ScanTasks(request.name, msgspec.structs.replace(request, before=cursors.pop(number)))
+        async def read_page(scan: tuple[int, int]) -> None:
+            number, place = scan
+            query = msgspec.structs.replace(queries[place], before=cursors.pop(scan))
+            message = messages.ScanTasks(request.name, query)
             page = _decode_scan(await self._partitions.ask(number, TENANT, _encode(message)))
-            found.update((cursor, info) for cursor, info in page if info is not None)
+            found.update((cursor, info) for cursor, info in page if info and period.lists(info, request.limit))
             if len(page) == request.limit:
-                cursors[number] = page[-1][0]
+                cursors[scan] = page[-1][0]
 
         for rounds in itertools.count(1):
-            await _all_of(map(read_page, numbers))
+            await _all_of(map(read_page, scans))
             edge = max(cursors.values(), default="")
             merged = sorted((it for it in found if it >= edge), reverse=True)[: request.limit]
             if len(merged) == request.limit or not edge or rounds == _LIST_ROUNDS or now() > ends_at:
                 break
-            numbers = [max(cursors, key=cursors.__getitem__)]
+            scans = [max(cursors, key=cursors.__getitem__)]
         return TaskPage([found[it] for it in merged], merged[-1] if len(merged) == request.limit else edge)
 
     @answers(requests.CountTasks)
@@ -413,6 +419,16 @@ class TasksPart(Part):
             pass
 
     # -- how
+
+    def _queries_for(self, request: requests.ListTasks) -> list[requests.ListTasks]:
+        """Ask a leader of version 0.3.0 for all scheduled tasks, because it would bound only one of their times."""
+        states = request.states or STATES
+        if not (request.since or request.until) or "scheduled" not in states or self.may_use("0.4.0"):
+            return [request]
+        queries = [msgspec.structs.replace(request, states=["scheduled"], since=0.0, until=0.0)]
+        if others := [it for it in states if it != "scheduled"]:
+            queries.append(msgspec.structs.replace(request, states=others))
+        return queries
 
     def _order(self, request: requests.TaskOrder[Any]) -> str:
         return request.order or self._partitions.new_order()

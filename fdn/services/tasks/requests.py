@@ -258,7 +258,7 @@ class ListTasks(Request[TaskPage]):
 
     `since` and `until` bound that time, with 0 for no bound. `error` selects by a part of the error's text, and `node`
     by the node's name. A page may be short or empty although `next` is set. `is_full` adds what `GetTask` adds.
-    `labels` selects the workflows that have all these labels.
+    `labels` selects the workflows that have all these labels. `periods` has the rules for scheduled tasks.
     """
 
     name: str = ""

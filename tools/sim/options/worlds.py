@@ -212,6 +212,7 @@ class _DirectPart(TasksPart):
 
     def __init__(self, world: _DirectWorld) -> None:
         self._world = world
+        self.kernel: Any = world
         self._settings = TaskSettings()
         self._partitions: Any = types.SimpleNamespace(ask=self._ask)
 

@@ -23,6 +23,7 @@ from fdn.cli.options import Invocation, long_duration, output_options, target_op
 from fdn.cli.output import Column, jsonable, note, printable
 from fdn.errors import Conflict, Denied, Error, NotFound
 from fdn.port import plain
+from fdn.services.tasks.periods import PERIOD_PAGE_MAX, Period, spared_text
 from fdn.services.tasks.requests import STATES, StepInfo, TaskInfo
 from fdn.values.units import format_duration, format_size
 
@@ -225,7 +226,8 @@ def command() -> None:
 def ls(invocation: Invocation, /, named: str, limit: int, **options: Any) -> None:
     """List tasks, the newest first.
 
-    --since and --until bound the time at which a task entered its state. A scheduled task counts with its due time.
+    --since and --until bound the time at which a task entered its state. A scheduled task also matches
+    by its due time. A time in the future bounds only the due time.
     """
     if named and options["name"] not in ("", named):
         raise click.UsageError(f"NAME is {named}, and --name is {options['name']}; give one of them")
@@ -472,6 +474,8 @@ def retry(invocation: Invocation, /, **options: Any) -> None:
     """Run failed, cancelled or scheduled tasks now.
 
     Give ids, or filters. Without --state, the filters select failed tasks. A workflow keeps its finished steps.
+    --since and --until must match both times of a scheduled task: when it became scheduled, and when it is due.
+    A time in the future bounds only the due time.
     """
     if options["step"] and not options["ids"]:
         raise click.UsageError("--step needs the ids of the workflows")
@@ -486,6 +490,8 @@ def cancel(invocation: Invocation, /, **options: Any) -> None:
     """Cancel scheduled, waiting or running tasks.
 
     Give ids, or filters. A running task is stopped; a thread in a blocking call stops when that call returns.
+    --since and --until must match both times of a scheduled task: when it became scheduled, and when it is due.
+    A time in the future bounds only the due time.
     """
     _change(invocation, "cancel", "cancelled", _CHANGEABLE["cancel"], **options)
 
@@ -525,10 +531,9 @@ def _change(
             count = len(runs) - len(kept)
         else:
             filters, kept = {"state": usual} | _filters(client, options), []
-            queues = [options["name"], *_other_queues(client, options["name"])]
-            sample = [
-                it for each in queues for it in client.tasks.list(limit=_SAMPLE_MAX + 1, **filters | {"name": each})
-            ]
+            sample, spared = _sample(client, options["name"], filters)
+            if spared and (dry_run or not sample):  # otherwise the order logs this
+                note(f"note: {spared_text(spared)}")
             if dry_run:
                 if len(sample) > _SAMPLE_MAX:
                     note(f"note: the newest {_SAMPLE_MAX} of the selected tasks are shown")
@@ -545,6 +550,17 @@ def _change(
     if kept:
         states = ", ".join(kept)
         raise Conflict(f"not {done}: {states}", hint=f"a task can be {done} while it is {' or '.join(possible)}")
+
+
+def _sample(client: "Client", name: str, filters: dict[str, Any]) -> tuple[list[TaskInfo], int]:
+    """Return the newest tasks that an order would change, and the number of tasks that its time filter spares."""
+    period = Period(filters.get("since", 0.0), filters.get("until", 0.0), time.time())
+    may_spare = (period.since or period.until) and "scheduled" in filters["state"]
+    limit = None if may_spare else _SAMPLE_MAX + 1
+    queues = [name, *_other_queues(client, name)]
+    listed = [it for each in queues for it in client.tasks.list(limit=limit, **filters | {"name": each})]
+    sample = [it for it in listed if not period.spares(it)]
+    return sample, len(listed) - len(sample)
 
 
 @examples("fdn task forget old_report")

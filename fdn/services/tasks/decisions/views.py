@@ -11,6 +11,7 @@ from fdn.errors import RemoteError, from_wire
 from fdn.services.tasks.decisions.ledger import TaskLedger
 from fdn.services.tasks.decisions.queue import TaskQueue
 from fdn.services.tasks.decisions.timetable import StoredSchedule, timing_of
+from fdn.services.tasks.periods import Period
 from fdn.services.tasks.records import (
     HEADER,
     NEVER,
@@ -73,6 +74,7 @@ def info_of(ledger: TaskLedger, record: TaskRecord, *, is_full: bool) -> TaskInf
         node=record.node,
         submitted_at=record.submitted_at,
         start_at=record.start_at,
+        scheduled_at=record.entered / 1e6 if record.state == "scheduled" else 0.0,
         due_at=_due_at(record),
         started_at=record.started_at,
         finished_at=record.finished_at,
@@ -129,20 +131,22 @@ def error_text(packed: bytes) -> str:
     return f"{kind or type(raised).__name__}{message}"[:500]
 
 
-def scan_tasks(ledgers: Iterable[TaskLedger], query: ListTasks) -> list[tuple[str, TaskInfo | None]]:
+def scan_tasks(ledgers: Iterable[TaskLedger], query: ListTasks, now: float) -> list[tuple[str, TaskInfo | None]]:
     """Return the newest `query.limit` cursors before `query.before`, each with its task if the filters accept it."""
-    start = position_of(stamp_of(query.since))
-    end = position_of(stamp_of(query.until) + 1) if query.until else "~"
+    period = Period(query.since, query.until, now)
     before, _, before_name = query.before.partition(SEPARATOR)
     states = set(query.states or STATES)
     indexes: list[tuple[TaskLedger, TaskState, str]] = []
     for ledger in ledgers:
-        stop = min(end, before + SEPARATOR * (ledger.name < before_name)) if before else end
+        stop = before + SEPARATOR * (ledger.name < before_name) if before else "~"
         is_held = any(record.state in states for record in ledger.held.values())
         kept = (it for it in STATES if (is_held if it == "running" else it in states and ledger.count(it)))
         indexes += [(ledger, state, stop) for state in kept]
 
     def newest_first(ledger: TaskLedger, state: TaskState, stop: str) -> Iterator[tuple[str, TaskLedger]]:
+        since, until = (0.0, period.latest_entry) if state == "scheduled" else (query.since, query.until)
+        start = position_of(stamp_of(since))
+        stop = min(stop, position_of(stamp_of(until) + 1)) if until else stop
         count = query.limit // len(indexes) + 1
         while positions := ledger.listed(state, count, start, stop):
             yield from ((f"{position}{SEPARATOR}{ledger.name}", ledger) for position in positions)
@@ -157,7 +161,8 @@ def scan_tasks(ledgers: Iterable[TaskLedger], query: ListTasks) -> list[tuple[st
         if record is None or record.state not in states or not _is_selected(ledger, record, query):
             page.append((cursor, None))
         else:
-            page.append((cursor, info_of(ledger, record, is_full=query.is_full)))
+            info = info_of(ledger, record, is_full=query.is_full)
+            page.append((cursor, info if period.lists(info, query.limit) else None))
     return page
 
 

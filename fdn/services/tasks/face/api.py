@@ -23,6 +23,7 @@ from fdn.services.tasks.face.sending import TaskSender
 from fdn.services.tasks.face.steering import steer_all
 from fdn.services.tasks.face.submission import StartTime, new_task, read_call, valid_arguments, valid_task_id
 from fdn.services.tasks.face.task_run import TaskRun
+from fdn.services.tasks.periods import PERIOD_PAGE_MAX, spared_text
 from fdn.services.tasks.requests import (
     PAGE_MAX,
     STATES,
@@ -301,7 +302,8 @@ class Tasks(NameControls):
             name: The task's function or name.
             limit: The greatest number of tasks. None returns all.
             **filters: `state` is one state or several. `since` and `until` bound the time, such as `"2h"` for two
-                hours ago. `error` is a part of the error's text. `node` is the name of the last node to run the task.
+                hours ago. A scheduled task also matches by its due time, and a future bound means only that time.
+                `error` is a part of the error's text. `node` is the name of the last node to run the task.
                 `labels` selects the workflows that have all these labels of `flow.label`.
         """
         found: builtins.list[TaskInfo] = []
@@ -331,7 +333,10 @@ class Tasks(NameControls):
         return await self.run(name or (await self.get(id)).name, id).retry()
 
     async def cancel_all(self, name: Callable[..., Any] | str = "", **filters: Unpack[_TaskFilters]) -> int:
-        """Cancel the unfinished tasks that the filters of `list` select, and return their number."""
+        """Cancel the unfinished tasks that the filters of `list` select, and return their number.
+
+        `since` and `until` must match both times of a scheduled task. The number of spared tasks is logged.
+        """
         # A task moves through the states in this order, so none escapes between two pages.
         states = _states_of(filters.get("state") or ("scheduled", "waiting", "running"))
         return await self._steer_all(CancelTasks, name, [filters | {"state": it} for it in states])
@@ -339,7 +344,7 @@ class Tasks(NameControls):
     async def retry_all(self, name: Callable[..., Any] | str = "", **filters: Unpack[_TaskFilters]) -> int:
         """Retry the tasks that the filters of `list` select, by default the failed ones, and return their number.
 
-        The tasks become ready in the order of their submission.
+        The tasks become ready in the order of their submission. `since` and `until` spare tasks as in `cancel_all`.
         """
         return await self._steer_all(RetryTasks, name, [filters])
 
@@ -355,10 +360,15 @@ class Tasks(NameControls):
     async def _steer_all(
         self, kind: type[CancelTasks | RetryTasks], name: Callable[..., Any] | str, filters: Sequence[_TaskFilters]
     ) -> int:
-        count = 0
+        count = spared = 0
         for each, selection in itertools.product(await self._queues(name) if name else [""], filters):
-            count += await steer_all(self._sender.ask, kind, self._query(each, selection, ("failed",), PAGE_MAX))
-        if not count:
+            query = self._query(each, selection, ("failed",), PAGE_MAX)
+            changed, left = await steer_all(self._sender.ask, kind, query, self._port.wall())
+            count += changed
+            spared += left
+        if spared:
+            _log.warning("%s has %s", "cancel_all" if kind is CancelTasks else "retry_all", spared_text(spared))
+        elif not count:
             await self._warn_if_unknown(name)
         return count
 
@@ -390,6 +400,7 @@ class Tasks(NameControls):
             raise BadRequest(f"labels={given!r:.80} is not a mapping", hint='such as labels={"customer": "ann"}')
         labels = {key: str(value) for key, value in given.items()}
         limit = PAGE_MAX if error or node or labels else limit
+        limit = min(limit, PERIOD_PAGE_MAX) if since or until else limit
         return ListTasks(_name_of(name), chosen, since, until, error, node, limit, labels=labels)
 
     def _time(self, key: str, value: Any) -> float:

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from fdn.port import Request
+from fdn.services.tasks.periods import Period
 from fdn.services.tasks.requests import CancelTasks, ListTasks, RetryTasks
 
 __all__ = ("steer_all",)
@@ -15,20 +16,26 @@ async def steer_all(
     ask: Callable[[Request[Any]], Awaitable[Any]],
     kind: type[CancelTasks | RetryTasks],
     query: ListTasks,
+    now: float,
     pages_max: float = math.inf,
-) -> int:
-    """Return the number of changed tasks. `query.before` stays set if `pages_max` has ended the search.
+) -> tuple[int, int]:
+    """Return the number of changed tasks, and the number of listed tasks that the time filter has spared.
 
+    `query.before` stays set if `pages_max` has ended the search.
     A retry first reads all pages, because the tasks must become ready in the order of their submission.
     """
     found = collections.defaultdict[str, list[tuple[float, int, str]]](list)
-    count = pages = 0
+    period = Period(query.since, query.until, now)
+    count = spared = pages = 0
     while True:
         page = await ask(query)
         pages += 1
         query.before = page.next
         for info in page.tasks:
-            found[info.name].append((info.submitted_at, -len(found[info.name]), info.id))
+            if period.spares(info):
+                spared += 1
+            else:
+                found[info.name].append((info.submitted_at, -len(found[info.name]), info.id))
         is_last = not page.next or pages >= pages_max
         while found and (is_last or kind is CancelTasks):
             name, tasks = found.popitem()
@@ -36,4 +43,4 @@ async def steer_all(
             for start in range(0, len(ids), query.limit):
                 count += len(await ask(kind(name, ids[start : start + query.limit])))
         if is_last:
-            return count
+            return count, spared

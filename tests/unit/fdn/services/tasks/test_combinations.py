@@ -165,7 +165,7 @@ def test_the_list_of_scheduled_tasks_recovers_from_an_older_leader():
     table["n/work"] = msgspec.msgpack.encode(msgspec.structs.replace(row, is_listed=False, is_lined_up=False))
     second = Leader(table=table)
     second.pull()
-    assert [info.id for _, info in scan_tasks([second.queue.ledger], ListTasks())] == ["c", "b", "a"]
+    assert [info.id for _, info in scan_tasks([second.queue.ledger], ListTasks(), NOW)] == ["c", "b", "a"]
 
 
 @virtual

@@ -1,0 +1,58 @@
+"""`since` and `until` on the two times of a scheduled task."""
+
+import pytest
+
+import fdn
+from fdn.services.tasks.part import TasksPart
+from fdn.testing import Cluster, virtual
+
+DAY = 86_400
+app = fdn.App("shop")
+
+
+@app.workflow
+async def order(flow: fdn.Flow) -> None:
+    await flow.signal("paid")
+
+
+@pytest.mark.parametrize("is_upgraded", [True, False])
+@pytest.mark.parametrize(
+    ("bounds", "listed", "taken"),
+    [
+        ({"until": -60}, "stuck open next-year tomorrow", "stuck"),
+        ({"since": -60}, "fresh open next-year tomorrow", "fresh"),
+        ({"since": -60, "until": 0.5}, "fresh", ""),
+        ({"until": 2 * DAY}, "fresh stuck tomorrow", "fresh stuck tomorrow"),
+        ({"since": -60, "until": 2 * DAY}, "fresh tomorrow", "fresh"),
+        ({"since": 2 * DAY, "until": 400 * DAY}, "next-year", "next-year"),
+    ],
+    ids=str,
+)
+@virtual
+async def test_a_list_needs_either_time_and_an_order_needs_both(
+    bounds, listed, taken, is_upgraded, caplog, monkeypatch
+):
+    monkeypatch.setattr(TasksPart, "may_use", lambda self, version: is_upgraded or version == "0.3.0")
+    async with Cluster(1, app=app) as cluster, cluster.client() as client:
+        await client.submit("remind", id="tomorrow", after="1d")
+        await client.submit("remind", id="next-year", after="365d")
+        await client.submit(order, id="open")
+        await cluster.advance(1)
+        await client.submit("remind", id="stuck")
+        await cluster.skip(90)
+        await client.submit("remind", id="fresh", after="1h")
+        times = {key: cluster.now.timestamp() + it for key, it in bounds.items()}
+
+        for limit in (1, None):
+            assert [it.id for it in await client.tasks.list(limit=limit, **times)] == listed.split()[:limit]
+        page_of_an_old_order = await client.call("fdn.task.ls", times | {"limit": 500}, channel="coordination")
+        assert [it["id"] for it in page_of_an_old_order["tasks"]] == taken.split()
+
+        if is_upgraded:
+            await client.tasks.cancel_all(**times)
+            assert {it.id for it in await client.tasks.list(state="cancelled")} == {*taken.split()}
+        else:
+            await cluster[0].tasks.retry_all(state="scheduled", **times)
+            assert {it.id for it in await client.tasks.list(state="waiting")} == {"stuck", *taken.split()}
+        spared = len(listed.split()) - len(taken.split())
+        assert f"spared {spared} scheduled" in caplog.text if spared else "spared" not in caplog.text
