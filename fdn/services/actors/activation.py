@@ -404,7 +404,9 @@ class Activation:
         now = self._host.peers.wall()
         version = self.record.version
         given = TurnInput(turn.method, turn.arguments, self.state, self._notes, version, now, chain, turn.context)
-        given.is_alarm = bool(turn.alarm)
+        if turn.alarm:
+            given.is_alarm = True
+            given.is_constrained = self.record.alarms[turn.alarm].is_constrained
         try:
             effects = await contained(self._instance(given))
         except asyncio.CancelledError:

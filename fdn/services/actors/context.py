@@ -36,6 +36,8 @@ class TurnEffects(msgspec.Struct):
         outbox: Requests to other tenants, each as partition, tenant and request.
         warnings: Problems of the state, each as its kind and detail.
         began_at: The start of the call, in monotonic time.
+        is_constrained: Whether pydantic's constraints apply to the tasks that the call submits. An alarm that is
+            older than those checks passes its exemption on to its tasks and alarms.
     """
 
     now: float
@@ -46,6 +48,7 @@ class TurnEffects(msgspec.Struct):
     notes: bytes = b""
     warnings: tuple[tuple[str, str], ...] = ()
     began_at: float = msgspec.field(default_factory=loop_time)
+    is_constrained: bool = True
 
     def time(self) -> float:
         """Return the present seconds since 1970. A delay counts from the line that asks for it."""
@@ -107,9 +110,11 @@ class ActorContext:
         if isinstance(after, str):
             _warn_of_months(self.name, after)
         packed = [pack(each, f"an argument of {declared.target}") for each in args]
-        declared.decode(declared.name_arguments(packed, {}))
+        declared.decode(declared.name_arguments(packed, {}), checks=False)  # as when the alarm rings
         headers = dict(scope.headers) if (scope := get_scope()) is not None and scope.headers else None
-        effects.alarms[name or called] = ActorAlarm(called, packed, max(due, effects.now), headers=headers)
+        effects.alarms[name or called] = ActorAlarm(
+            called, packed, max(due, effects.now), headers=headers, is_constrained=effects.is_constrained
+        )
 
     def cancel_alarm(self, name: Callable[..., Any] | str) -> None:
         """Cancel the alarm with this name, or the alarm that is named after this method. An unknown name is ignored."""
@@ -143,7 +148,17 @@ class ActorContext:
         options = {"id": id or None, "after": after, "at": at, "priority": priority}
         refuse_ambiguous(task, args, named, [key for key, it in options.items() if it is not None])
         id = id or random_bytes(12).hex()
-        entry = task_entry(task, args, named, id=id, after=after, at=at, priority=priority, now=effects.time())
+        entry = task_entry(
+            task,
+            args,
+            named,
+            id=id,
+            after=after,
+            at=at,
+            priority=priority,
+            now=effects.time(),
+            is_constrained=effects.is_constrained,
+        )
         effects.outbox.append((entry.partition, entry.tenant, entry.request))
         return id
 

@@ -41,6 +41,7 @@ class TurnInput(msgspec.Struct):
     chain: tuple[tuple[str, str, int], ...]
     context: Context
     is_alarm: bool = False
+    is_constrained: bool = True
 
 
 class ActorInstance:
@@ -63,6 +64,7 @@ class ActorInstance:
         """Run one method."""
         declared, method = self._declared, self._declared.methods[turn.method]
         arguments, effects = method.decode(turn.arguments, checks=not turn.is_alarm), TurnEffects(turn.now)
+        effects.is_constrained = turn.is_constrained
         if self._object is None:
             self._object = self._make()
         stored = turn.state, turn.notes

@@ -92,6 +92,7 @@ class ActorAlarm(msgspec.Struct, frozen=True, omit_defaults=True):
     failures: int = 0
     error: str = ""
     headers: dict[str, str] | None = None  # of the call that has set the alarm
+    is_constrained: bool = False  # as in `TurnEffects`; version 0.3.0 stores False
 
 
 class KeptReply(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):

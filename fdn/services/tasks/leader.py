@@ -212,7 +212,15 @@ class TaskLeader:
                 self._check(sender, "call", f"fdn.task.{name}")
                 is_promised = message.is_promised
                 queue, refusal = self._queue(name, is_promised), self._table.refusal
-                return queue.add(message.tasks, now, refusal, is_promised=is_promised, may_merge=True) or None
+                merged = queue.add(
+                    message.tasks,
+                    now,
+                    refusal,
+                    is_promised=is_promised,
+                    may_merge=True,
+                    is_constrained=message.is_constrained,
+                )
+                return merged or None
             case messages.AddTasksOnce():
                 self._check(sender, "call", f"fdn.task.{name}")
                 key = f"receipt/{name}{SEPARATOR}{message.outbox}"
@@ -338,6 +346,7 @@ class TaskLeader:
                 page = flows.page(message.id, message.after)
                 page.head.submitted_at = record.submitted_at
                 page.head.has_bare_keys = record.has_bare_keys
+                page.head.is_constrained = record.is_constrained
                 page.now = now
                 if message.has_arguments:
                     page.packed, page.file = record.packed, record.file
@@ -358,7 +367,7 @@ class TaskLeader:
                 for step in message.steps:
                     if step.kind == "child":
                         self._check(sender, "call", f"fdn.task.{step.name}")
-                return flows.record(record.id, message, now)
+                return flows.record(record.id, message, now, record.is_constrained)
             case messages.DeliverSignal():
                 self._check(sender, "call", f"fdn.task.{name}")
                 if (refusal := self._table.refusal) is not None:

@@ -70,6 +70,7 @@ class AddTasks(_Message, tag="add"):
     tasks: list[NewTask]
     is_promised: bool = False
     order: str = ""
+    is_constrained: bool = True
 
 
 class AddTasksOnce(_Message, tag="once"):
@@ -390,10 +391,11 @@ class RewindFlow(_Message, tag="rewind"):
 
 
 class AdoptChild(_Message, tag="adopt"):
-    """Stores a child task, or retries it for a new link."""
+    """Stores a child task, or retries it for a new link. The child inherits `is_constrained` from its parent."""
 
     task: NewTask
     link: ParentLink
+    is_constrained: bool = False
 
 
 class CancelChild(_Message, tag="orphan"):

@@ -30,6 +30,7 @@ def task_entry(
     at: StartTime | None = None,
     priority: int | None = None,
     now: float | None = None,
+    is_constrained: bool = True,
 ) -> OutboxEntry:
     """Return the entry that submits a task. No limit refuses it, and a repetition changes nothing.
 
@@ -38,13 +39,13 @@ def task_entry(
     """
     name, definition = definition_of(task)
     wall = time.time if now is None else lambda: now
-    new = new_task(name, definition, args, kwargs, wall, id=id, after=after, at=at, priority=priority)
+    new = new_task(name, definition, args, kwargs, wall, is_constrained, id=id, after=after, at=at, priority=priority)
     if len(new.packed) > _ARGUMENT_BYTES_MAX:
         raise BadRequest(
             f"the arguments of task {name} have {format_size(len(new.packed))}",
             hint=f"a task that commits with other state takes {format_size(_ARGUMENT_BYTES_MAX)}; use node.submit",
         )
-    message = AddTasks(name, [new], is_promised=True, order=new_task_id())
+    message = AddTasks(name, [new], is_promised=True, order=new_task_id(), is_constrained=is_constrained)
     return OutboxEntry(partition_of(name), TENANT, msgspec.msgpack.encode(message))
 
 

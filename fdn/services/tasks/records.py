@@ -358,6 +358,7 @@ class FlowRow(msgspec.Struct, omit_defaults=True):
         reopened: The number of the signals that have begun this run, and the last one's sequence number.
         timers: The last sequence number before the end of each fired timer of `asyncio`, and its delay, by key.
         intact: The entries up to this sequence number are older than each outcome that led to `rewound`.
+        is_constrained: The record's field, for the reader of an exported history. It is not stored.
     """
 
     submitted_at: float = 0.0
@@ -395,6 +396,7 @@ class FlowRow(msgspec.Struct, omit_defaults=True):
     reopened: tuple[int, int] = (0, 0)
     timers: dict[str, tuple[int, float]] = {}
     intact: int = 0
+    is_constrained: bool = False
 
     @property
     def is_workflow(self) -> bool:

@@ -83,7 +83,7 @@ async def check_history(
     context = Context(node="", node_id="", caller="", target=stored.name, trace_id="", span_id="", deadline_at=math.inf)
 
     async def play(replay: Pass) -> Any:
-        flow = replay.flow = Flow(replay, workflow, None, lambda kind: node)
+        flow = replay.flow = Flow(replay, workflow, None, lambda kind: node, stored.head.is_constrained)
         supplied = {Flow: flow, TaskContext: TaskContext(stored.id, stored.name), Context: context}
         values = signature.read(stored.packed) | {key: supplied.get(it, node) for key, it in signature.supplied.items()}
         args, kwargs = signature.call_with(values)

@@ -71,11 +71,17 @@ class Flow:
     """
 
     def __init__(
-        self, replay: Pass, workflow: TaskDefinition, workers: StepWorkers | None, supply: Callable[[type], object]
+        self,
+        replay: Pass,
+        workflow: TaskDefinition,
+        workers: StepWorkers | None,
+        supply: Callable[[type], object],
+        is_constrained: bool,
     ) -> None:
         self.id, self.name = replay.id, replay.name
         self._replay, self._workflow, self._workers, self._supply = replay, workflow, workers, supply
         self._history = replay.history
+        self._is_constrained = is_constrained
         self._markers: dict[str, bool] = {}
 
     def __repr__(self) -> str:
@@ -246,10 +252,14 @@ class Flow:
         undo = _pop_function(kwargs, "undo")
         call = self._next("child", name, definition.signature.bind(args, kwargs) if definition else (args, kwargs))
         call.function = definition.function if definition else None
-        child = new_task(name, definition, args, kwargs, time.time, id=self._stable_key(call.row))
+        # The arguments of a stored child were accepted once, and a replay must not judge them by later rules.
+        known = self._history.steps.get(call.row.key)
+        judge = definition if known is None or known.state == "waiting" else None
+        checks = self._is_constrained and known is None
+        child = new_task(name, judge, args, kwargs, time.time, checks, id=self._stable_key(call.row))
         _check_size(f"the arguments of the child {name}", child.packed, STEP_BYTES_MAX)
         call.row.child_id = child.id
-        if call.row.key not in self._history.steps:
+        if known is None:
             by_place = {str(place): it for place, it in enumerate(args)}
             call.row.arguments = shown_arguments(call.arguments if definition else by_place | kwargs)
         read = definition.signature.read_result if definition else PLAIN.decode

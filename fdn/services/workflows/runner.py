@@ -56,7 +56,7 @@ class WorkflowRunner(TaskRunner):
             def supply(kind: type) -> object:
                 return replay.flow if kind is Flow else self._supply(run, scope, kind)
 
-            replay.flow = Flow(replay, self._definition, self._steps, supply)
+            replay.flow = Flow(replay, self._definition, self._steps, supply, run.grant.is_constrained)
             try:
                 arguments = self._signature.read(packed, checks=run.grant.is_constrained)
             except BadRequest as error:

@@ -23,7 +23,7 @@ from fdn.cli.options import Invocation, long_duration, output_options, target_op
 from fdn.cli.output import Column, jsonable, note, printable
 from fdn.errors import Conflict, Denied, Error, NotFound
 from fdn.port import plain
-from fdn.services.tasks.periods import PERIOD_PAGE_MAX, Period, spared_text
+from fdn.services.tasks.periods import Period, spared_text
 from fdn.services.tasks.requests import STATES, StepInfo, TaskInfo
 from fdn.values.units import format_duration, format_size
 

@@ -33,6 +33,7 @@ def grant_of(record: TaskRecord, settings: TaskSettings) -> TaskGrant:
         priority=record.priority,
         submitted_at=record.submitted_at,
         start_at=record.start_at,
+        is_constrained=record.is_constrained,
     )
     if record.crashes:
         # A task that kills its node late passes each probation, until the probation has grown long enough.

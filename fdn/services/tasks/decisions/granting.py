@@ -328,7 +328,6 @@ class Granter:
         grant = grant_of(record, self._settings)
         grant.is_fresh = ledger.flows.find(record.id) is None
         grant.has_bare_keys = record.has_bare_keys
-        grant.is_constrained = record.is_constrained
         puller.answer.grants.append(grant)
         self.news[node] = None
         self._offer(node)

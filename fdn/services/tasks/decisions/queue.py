@@ -109,6 +109,7 @@ class TaskQueue:
         *,
         is_promised: bool = False,
         may_merge: bool = False,
+        is_constrained: bool = True,
     ) -> dict[str, str]:
         """Store the tasks whose ids are new: all of them, or none.
 
@@ -136,7 +137,8 @@ class TaskQueue:
         if new and not is_promised:
             self._admit(new.values(), refusal)
         stored = {
-            key: self._store(task, now, is_promised=is_promised, may_merge=may_merge) for key, task in new.items()
+            key: self._store(task, now, is_promised=is_promised, may_merge=may_merge, is_constrained=is_constrained)
+            for key, task in new.items()
         }
         return {key: task_id for key, task_id in stored.items() if task_id != key}
 
@@ -316,7 +318,7 @@ class TaskQueue:
         head.parent = message.link
         self.ledger.flows.save(task_id, head)
         if (record := self.ledger.get(task_id)) is None:
-            self.add([message.task], now, None, is_promised=True)
+            self.add([message.task], now, None, is_promised=True, is_constrained=message.is_constrained)
         elif record.state == "succeeded":
             tell_parent(self.ledger, record, head)
         elif record.state in ENDED:
@@ -551,6 +553,7 @@ class TaskQueue:
         *,
         is_promised: bool,
         may_merge: bool = False,
+        is_constrained: bool = True,
         schedule: str = "",
         error: Error | None = None,
     ) -> str:
@@ -560,7 +563,7 @@ class TaskQueue:
         priority = policy.priority if task.priority is None else task.priority
         record = TaskRecord(task.id, "waiting", 0, priority, task.packed, task.file, task.trace, now)
         record.has_bare_keys = is_upgraded
-        record.is_constrained = not schedule  # a stored schedule may be older than the check
+        record.is_constrained = is_constrained and not schedule  # a stored schedule may be older than the check
         record.schedule = schedule
         record.start_at = task.at
         record.group_size = task.group_size

@@ -134,7 +134,9 @@ class FlowHistories:
         steps = _bounded(_decode_step(self._rows.get(key) or b"") for key in keys)
         return messages.StepPage(self.head(task_id), steps, len(steps) == len(keys) < _PAGE_ROWS_MAX)
 
-    def record(self, task_id: str, message: messages.RecordSteps, now: float) -> list[StepRow]:
+    def record(
+        self, task_id: str, message: messages.RecordSteps, now: float, is_constrained: bool = True
+    ) -> list[StepRow]:
         """Store a run's steps, and return them as stored, followed by the awaited steps that can go on."""
         head, stored = self.head(task_id), []
         head.has_undo |= message.has_undo
@@ -160,7 +162,7 @@ class FlowHistories:
                 self._put(task_id, head, step, now, known)
                 if (child := message.children.get(step.key)) is not None:
                     link = ParentLink(self._name, task_id, step.key, step.sequence)
-                    self.outbox.append(messages.AdoptChild(step.name, child, link))
+                    self.outbox.append(messages.AdoptChild(step.name, child, link, is_constrained))
                 if step.kind == "race":
                     self._drop_losers(task_id, head, step.key)
                 if step.update_id and step.state != "waiting":

@@ -60,6 +60,8 @@ def new_task(
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
     wall: Callable[[], float],
+    checks: bool = True,
+    /,
     *,
     id: str | int | uuid.UUID | None = None,
     after: Duration | None = None,
@@ -71,18 +73,20 @@ def new_task(
 ) -> NewTask:
     """Check and encode one submission. Its `packed` may be too large for a request.
 
+    `checks` is that of `decoder_of`. It is positional, so that no option of a user can reach it.
+
     Raises:
         BadRequest: An option is invalid, or the arguments do not fit the definition.
     """
     task = NewTask(new_task_id() if id is None or id == "" else valid_task_id(id))
     task.packed = pack_arguments(name, args, kwargs)
     if definition is not None and len(task.packed) <= INLINE_BYTES_MAX:
-        definition.signature.read(task.packed, checks=True)
+        definition.signature.read(task.packed, checks=checks)
         task.is_checked = True
     elif definition is not None:
         definition.signature.bind(args, kwargs)
         with contextlib.suppress(BadRequest):  # a large argument of another type fails in the run
-            definition.signature.read(task.packed, checks=True)
+            definition.signature.read(task.packed, checks=checks)
             task.is_checked = True
     if (scope := scope_var.get()) is not None:
         task.trace = scope.trace_id + scope.span_id
