@@ -28,6 +28,7 @@ from fdn.services.actors.room import ActorRoom
 from fdn.services.actors.settings import ActorSettings
 from fdn.services.log.orders import OrderAnswers
 from fdn.services.partitions.tenant import ORDERS, OutboxEntry
+from fdn.warnings.log import WarningLog
 
 __all__ = ("LEADER", "ActorWorld")
 
@@ -74,6 +75,7 @@ class _ModelNode:
         self._world, self.node, self.name, self.rng = world, name, name, world.rng
         self.injected: Mapping[type, object] = {}
         self.runner = Runner()
+        self.warnings = WarningLog()
         self.host = ActorHost(world.declared, _SETTINGS, self)
         self.room = ActorRoom({world.declared.name: self.host}, _SETTINGS.active_max)
         self.host.commits.busy_from = 1  # the scenario has few actors

@@ -22,6 +22,7 @@ from fdn.services.actors.context import TurnEffects
 from fdn.services.actors.eager import start_eagerly
 from fdn.services.actors.instance import ActorInstance, IsolatedInstance, TurnInput
 from fdn.services.actors.messages import (
+    ActorAlarm,
     ActorCall,
     ActorGrant,
     ActorRecord,
@@ -32,6 +33,9 @@ from fdn.services.actors.messages import (
     pack,
 )
 from fdn.services.actors.replies import KeptReplies
+from fdn.warnings.work import (
+    ALARM_REPLACED,
+)
 
 if TYPE_CHECKING:
     from fdn.services.actors.host import ActorHost
@@ -429,6 +433,7 @@ class Activation:
         if effects.state == b"":
             alarms = {}
         elif effects.alarms or fired:
+            self._warn_of_replacement(effects, alarms, fired)
             merged = {**alarms, fired: None, **effects.alarms}
             alarms = {name: alarm for name, alarm in merged.items() if alarm is not None}
             self._check_size("alarms", len(pack(alarms)))
@@ -443,6 +448,15 @@ class Activation:
             self.record.version = self._host.declared.version
             if effects.notes != self._notes:
                 self._next.notes = self._notes = effects.notes
+
+    def _warn_of_replacement(self, effects: TurnEffects, stored: dict[str, ActorAlarm], fired: str) -> None:
+        """Warn of an alarm that a turn loses. `strict` fails a call before its commit, and never a stored alarm."""
+        lost = (name for name, it in effects.unnamed.items() if name != fired and it.displaces(stored.get(name)))
+        if method := next(lost, effects.replaced):
+            warnings = self._host.peers.warnings
+            place = f"actor {self._host.declared.name}.{method}"
+            detail = "an alarm without name= replaces a pending alarm with other arguments"
+            (warnings.warn if fired else warnings.warn_or_refuse)(ALARM_REPLACED, place, detail)
 
     async def _take_alarm(self, turn: ActorTurn) -> bytes:
         assert self.record is not None

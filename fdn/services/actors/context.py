@@ -33,6 +33,8 @@ class TurnEffects(msgspec.Struct):
         state: The new state. None means unchanged, and empty bytes mean deleted.
         notes: The notes on the types in `state`.
         alarms: The alarms that the call has set by name. None cancels an alarm.
+        unnamed: For each name in `alarms` that the call first set without `name=`, that first alarm.
+        replaced: The method of an alarm without `name=` that has replaced another alarm of this call, or empty.
         outbox: Requests to other tenants, each as partition, tenant and request.
         warnings: Problems of the state, each as its kind and detail.
         began_at: The start of the call, in monotonic time.
@@ -49,6 +51,8 @@ class TurnEffects(msgspec.Struct):
     warnings: tuple[tuple[str, str], ...] = ()
     began_at: float = msgspec.field(default_factory=loop_time)
     is_constrained: bool = True
+    unnamed: dict[str, ActorAlarm] = {}
+    replaced: str = ""
 
     def time(self) -> float:
         """Return the present seconds since 1970. A delay counts from the line that asks for it."""
@@ -93,6 +97,7 @@ class ActorContext:
             after: The delay.
             at: The time, with a time zone, instead of `after`.
             name: The alarm replaces an earlier alarm of this name. The default is the method's name.
+                Without a name, the replacement of other arguments causes the warning `alarm_replaced`.
 
         Raises:
             BadRequest: The method, an argument or the time is invalid.
@@ -112,9 +117,14 @@ class ActorContext:
         packed = [pack(each, f"an argument of {declared.target}") for each in args]
         declared.decode(declared.name_arguments(packed, {}), checks=False)  # as when the alarm rings
         headers = dict(scope.headers) if (scope := get_scope()) is not None and scope.headers else None
-        effects.alarms[name or called] = ActorAlarm(
+        alarm = ActorAlarm(
             called, packed, max(due, effects.now), headers=headers, is_constrained=effects.is_constrained
         )
+        if not name and called not in effects.alarms:
+            effects.unnamed[called] = alarm
+        elif not name and alarm.displaces(effects.alarms[called]):
+            effects.replaced = called
+        effects.alarms[name or called] = alarm
 
     def cancel_alarm(self, name: Callable[..., Any] | str) -> None:
         """Cancel the alarm with this name, or the alarm that is named after this method. An unknown name is ignored."""

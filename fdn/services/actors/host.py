@@ -52,6 +52,7 @@ from fdn.services.actors.room import ActorRoom
 from fdn.services.actors.saving import CommitBatcher
 from fdn.services.actors.settings import ActorSettings
 from fdn.services.partitions.tenant import partition_of
+from fdn.warnings.log import WarningLog
 
 __all__ = ("ActorHost", "ActorPeers")
 
@@ -79,6 +80,7 @@ class ActorPeers(Protocol):
     injected: Mapping[type, object]
     runner: Runner
     room: ActorRoom
+    warnings: WarningLog
 
     def wall(self) -> float:
         """Return the seconds since 1970."""

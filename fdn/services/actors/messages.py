@@ -94,6 +94,10 @@ class ActorAlarm(msgspec.Struct, frozen=True, omit_defaults=True):
     headers: dict[str, str] | None = None  # of the call that has set the alarm
     is_constrained: bool = False  # as in `TurnEffects`; version 0.3.0 stores False
 
+    def displaces(self, earlier: "ActorAlarm | None") -> bool:
+        """Return whether an earlier alarm is another call, which would be lost and not merely postponed."""
+        return earlier is not None and (earlier.method, earlier.args) != (self.method, self.args)
+
 
 class KeptReply(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """The outcome of a call, kept until `expires_at`.

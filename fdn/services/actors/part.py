@@ -94,6 +94,7 @@ class ActorsPart(Part):
 
     def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
         super().__init__(kernel, declared)
+        self.warnings = kernel.warnings
         self.node = kernel.identity.node
         self.name = kernel.identity.name
         self.rng = kernel.rng

@@ -120,14 +120,15 @@ class ClientTaskRunner(TaskRunner):
     def follow(self, *, is_ready: bool) -> None:
         """Adapt the options, the slots and the pull to the present workers."""
         self.offers = {it: offer for it, offer in self.offers.items() if it.running or not it.is_leaving}
-        staying = [offer for it, offer in self.offers.items() if not it.is_leaving]
+        staying = [it for it in self.offers if not it.is_leaving]
         self._slots.size = sum(it.running if it.is_leaving else offer.slots for it, offer in self.offers.items())
         if self._is_closed or not (staying and is_ready):
             self.stop_pulling()
             return
-        self._definition = staying[-1].definition
+        newest = self.offers[staying[-1]]
+        self._definition = newest.definition
         self._policy = msgspec.structs.replace(self._definition.policy(), takes=None)
-        self._host = dataclasses.replace(self._host, started_at=staying[-1].began_at)
+        self._host = dataclasses.replace(self._host, started_at=newest.began_at, worker=staying[-1].peer)
         self._takes_more = True
         self._renew_pull()
 

@@ -14,19 +14,26 @@ from fdn.errors import BadRequest, Conflict, Denied, Error, NotFound, NotLeader,
 from fdn.services.log.standing import STANDING_S
 from fdn.services.partitions.tenant import OutboxEntry, partition_of
 from fdn.services.tasks import messages
-from fdn.services.tasks.decisions.child_ends import may_be_retried, release_child
+from fdn.services.tasks.decisions.child_ends import may_be_retried, release_child, spare_child
 from fdn.services.tasks.decisions.ledger import SCHEDULE_TIMER
 from fdn.services.tasks.decisions.queue import TaskQueue
 from fdn.services.tasks.decisions.rows import PendingRows
 from fdn.services.tasks.decisions.shared_limits import SharedLimits, take_credits
 from fdn.services.tasks.decisions.views import counts_of, end_of_task, info_of, scan_tasks, schedule_info
 from fdn.services.tasks.messages import PULL_WAIT_S, PullAnswer
+from fdn.services.tasks.objections import objection, reused_id
 from fdn.services.tasks.records import HEADER, NEVER, SEPARATOR, end_of, record_key
 from fdn.services.tasks.requests import ENDED, PAGE_MAX, GroupPage, TaskEnd
 from fdn.services.tasks.rests import ChoreRests
 from fdn.services.tasks.settings import TaskSettings
 from fdn.services.tasks.values import too_large
 from fdn.services.tasks.worker.deadlocks import trace_waits
+from fdn.warnings import WarningKind
+from fdn.warnings.log import WarningLog
+from fdn.warnings.work import (
+    EXPIRED_TASK_RETRIED,
+    SIGNAL_ID_REUSED,
+)
 
 if TYPE_CHECKING:
     from fdn.services.partitions.tenant import Table
@@ -74,8 +81,10 @@ class TaskLeader:
         has_stopped: Callable[[str, int, float], bool] = lambda node, generation, since: False,
         node: str = "",
         rests: ChoreRests | None = None,
+        warnings: WarningLog | None = None,
     ) -> None:
         self._node = node
+        self._warnings = warnings or WarningLog()
         self._rests = rests or ChoreRests()
         self._is_upgraded = is_upgraded
         self._has_stopped = has_stopped
@@ -85,7 +94,7 @@ class TaskLeader:
         self._rows = PendingRows(table)
         names = [key.removeprefix("n/") for key in self._rows.scan("n/", end_of("n/"), 2**31)]
         self.queues = {name: self._open(name) for name in names}
-        self._limits = SharedLimits(self._rows)
+        self._limits = SharedLimits(self._rows, self._may_serve, self._warnings.warn)
         self._alive: frozenset[str] = frozenset()
         self._boots = self._known_boots()
         self._touched = dict.fromkeys(names)  # the names that the next turn steps
@@ -219,6 +228,7 @@ class TaskLeader:
                     is_promised=is_promised,
                     may_merge=True,
                     is_constrained=message.is_constrained,
+                    object_to=functools.partial(self._object, message.accepts, f"task {name}"),
                 )
                 return merged or None
             case messages.AddTasksOnce():
@@ -264,6 +274,9 @@ class TaskLeader:
                 is_early = message.action == "cancel" and self._loop.time() < self._greeted_at
                 if is_early and queue is not None and any(map(queue.may_skip_undos, message.ids)):
                     raise NotLeader(f"the new leader of {name} does not know yet whether a node runs it")
+                if message.action == "retry" and queue and any(queue.is_stale(it, now) for it in message.ids):
+                    detail = "a retry runs a task after its expires="
+                    self._object(message.accepts, f"task {name}", EXPIRED_TASK_RETRIED, detail)
                 steer = TaskQueue.cancel if message.action == "cancel" else TaskQueue.retry
                 return [task_id for task_id in message.ids if queue is not None and steer(queue, task_id, now)]
             case messages.DropQueue():
@@ -335,7 +348,9 @@ class TaskLeader:
             following = keys[-1][len(prefix) :] if len(keys) == PAGE_MAX else ""
         records = [it for it in map(queue.ledger.get, ids) if it is not None]
         size = max((it.group_size for it in records), default=0)
-        return GroupPage({it.id: it.state for it in records}, following, size)
+        return GroupPage(
+            {it.id: it.state for it in records}, following, size, {it.id: it.merges for it in records if it.merges}
+        )
 
     def _apply_to_flow(self, sender: str, queue: TaskQueue, message: messages.ToTaskLeader, now: float) -> Any:
         name, flows = message.name, queue.ledger.flows
@@ -372,14 +387,22 @@ class TaskLeader:
                 self._check(sender, "call", f"fdn.task.{name}")
                 if (refusal := self._table.refusal) is not None:
                     raise refusal
+                if is_other := flows.inbox.has_other(message):
+                    place, detail = reused_id(name, message.signal)
+                    self._object(message.accepts, place, SIGNAL_ID_REUSED, detail)
                 queue.signal(message, now)
-                return flows.inbox.has_other_update(message) or None
+                return is_other or None
             case messages.RewindFlow():
                 self._check(sender, "write", f"fdn.task/{name}")
                 return queue.retry(message.id, now, message)
             case messages.CancelChild():
                 self._check(sender, "call", f"fdn.task.{name}")
-                if (link := flows.head(message.id).parent) is not None and link.sequence == message.sequence:
+                link = flows.head(message.id).parent
+                if (
+                    link is not None
+                    and link.sequence == message.sequence
+                    and not spare_child(queue.ledger, message.id, link)
+                ):
                     queue.cancel(message.id, now, may_skip=False)
             case messages.ReleaseChild():
                 self._check(sender, "call", f"fdn.task.{name}")
@@ -394,6 +417,16 @@ class TaskLeader:
         if self._allows is not None and not self._allows(sender, act, subject):
             raise Denied(f"node {sender} may not {act} {subject}", hint="`fdn acl ls` shows the rules")
 
+    def _may_serve(self, peer: str, name: str) -> bool:
+        return self._allows is None or self._allows(peer, "serve", f"fdn.task.{name}")
+
+    def _object(self, accepts: list[str] | None, place: str, kind: WarningKind, detail: str) -> None:
+        """Raise an objection to a request that has had no effect yet, unless its sender accepts or cannot hear it."""
+        if accepts is None:
+            self._warnings.warn(kind, place, detail)
+        elif kind.id not in accepts:
+            raise objection(kind, place, detail)
+
     def _queue(self, name: str, is_promised: bool = False) -> TaskQueue:
         if name not in self.queues:
             if len(self.queues) >= self._settings.names_max and not is_promised:
@@ -406,9 +439,7 @@ class TaskLeader:
         return self.queues[name]
 
     def _open(self, name: str) -> TaskQueue:
-        def may_serve(node: str) -> bool:
-            return self._allows is None or self._allows(node, "serve", f"fdn.task.{name}")
-
+        may_serve = functools.partial(self._may_serve, name=name)
         return TaskQueue(name, self._rows, self._settings, self._checkpoint, self._is_upgraded, self._node, may_serve)
 
     def _is_alive(self, node: str, generation: int) -> bool:
@@ -536,6 +567,9 @@ class TaskLeader:
                 is_chore &= not has_news
                 self._answer_waits(name, queue)
                 self._warn_of_headers(name, queue)
+                while queue.ledger.warnings:
+                    kind, detail = queue.ledger.warnings.popitem()
+                    self._warnings.warn(kind, f"task {name}", detail)
                 self._step_at[name] = queue.next_step_at()
                 self._behind.pop(name, None)
                 if self._step_at[name] <= now and not has_news:

@@ -1,6 +1,7 @@
 """A node's requests to the leader of a task name's partition. A request may arrive twice, or late.
 
 A request with an `order` gets its first answer again, and acts once. See `fdn.services.log.orders`.
+`accepts` lists warnings. See `fdn.services.tasks.objections`.
 """
 
 from typing import Final, Literal, TypeAlias
@@ -71,6 +72,7 @@ class AddTasks(_Message, tag="add"):
     is_promised: bool = False
     order: str = ""
     is_constrained: bool = True
+    accepts: list[str] | None = None
 
 
 class AddTasksOnce(_Message, tag="once"):
@@ -127,6 +129,7 @@ class SteerTasks(_Message, tag="steer"):
     action: Literal["cancel", "retry"]
     ids: list[str]
     order: str = ""
+    accepts: list[str] | None = None
 
 
 class DropQueue(_Message, tag="drop"):
@@ -149,6 +152,7 @@ class PullTasks(_Message, tag="pull"):
         origin: Where the node's function is defined; empty on version 0.2.0.
         room: The number of further tasks that the node can begin now, or None if only `slots` limits them.
         stands: Whether the node is idle, and renews this pull together with its other standing requests.
+        worker: The client whose options `policy` holds, as the rules name it; empty for the node's own options.
     """
 
     node_name: str
@@ -163,6 +167,7 @@ class PullTasks(_Message, tag="pull"):
     build: str = ""
     origin: str = ""
     stands: bool = False
+    worker: str = ""
 
 
 class TaskGrant(msgspec.Struct, array_like=True, gc=False):
@@ -297,6 +302,7 @@ class AskCredits(_Message, tag="ask"):
     wanted: int
     policy: QueuePolicy
     policy_at: float
+    policy_by: str = ""
 
 
 class GiveCredits(_Message, tag="give"):
@@ -368,6 +374,7 @@ class DeliverSignal(_Message, tag="signal"):
     packed: bytes
     start: NewTask | None = None
     reopens: bool = False
+    accepts: list[str] | None = None
 
 
 class AwaitAnswer(_Message, tag="answer"):

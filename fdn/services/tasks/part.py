@@ -28,6 +28,7 @@ from fdn.services.tasks.face.definition import TaskDefinition, read_timing, vali
 from fdn.services.tasks.face.submission import new_task_id, valid_task_id
 from fdn.services.tasks.leader import TaskLeader
 from fdn.services.tasks.messages import TENANT
+from fdn.services.tasks.objections import KINDS, accept, objected
 from fdn.services.tasks.periods import Period
 from fdn.services.tasks.problems import deadlock_problem, queue_problems, refusal_problem
 from fdn.services.tasks.records import UPDATE
@@ -92,6 +93,7 @@ class TasksPart(Part):
             runner=kernel.runner,
             clock=kernel.boottime,
             is_upgraded=self._takes_new_options,
+            warnings=kernel.warnings,
         )
         self._definitions: dict[str, TaskDefinition] = {}
         self._runners: dict[str, TaskRunner] = {}
@@ -163,6 +165,7 @@ class TasksPart(Part):
             self._has_stopped,
             kernel.identity.node,
             self._rests,
+            kernel.warnings,
         )
 
     # -- self-tuning
@@ -240,7 +243,7 @@ class TasksPart(Part):
         name = valid_task_name(request.name)
         tasks = [await self._normalised(name, task) for task in request.tasks]
         merged = (
-            msgspec.msgpack.decode(await self._send(messages.AddTasks(name, tasks, order=self._order(request)))) or {}
+            await self._send_heeding(messages.AddTasks(name, tasks, order=self._order(request)), request.accepts) or {}
         )
         return [merged.get(task.id, task.id) for task in tasks]
 
@@ -363,6 +366,8 @@ class TasksPart(Part):
         order = messages.SteerTasks(
             name, "cancel" if is_cancel else "retry", _trimmed(request.ids), self._order(request)
         )
+        if isinstance(request, requests.RetryTasks) and await self._exists():
+            return list(await self._send_heeding(order, request.accepts))
         return await self._collect(order, list[str])
 
     @answers(requests.ListSteps)
@@ -381,7 +386,7 @@ class TasksPart(Part):
         name, signal = valid_task_name(request.name), valid_task_name(request.signal)
         task_id, signal_id = valid_task_id(request.id), valid_task_id(request.signal_id)
         message = messages.DeliverSignal(name, task_id, signal, signal_id, request.packed, reopens=request.reopen)
-        await self._deliver(message, request.start)
+        await self._deliver(message, request)
 
     @answers(requests.UpdateWorkflow)
     async def _update(self, request: requests.UpdateWorkflow) -> requests.FlowAnswer:
@@ -390,7 +395,7 @@ class TasksPart(Part):
         name, signal = valid_task_name(request.name), UPDATE + valid_task_name(request.update)
         task_id, update_id = valid_task_id(request.id), UPDATE + valid_task_id(request.update_id)
         packed = _encode((update_id, msgspec.Raw(request.packed)))
-        is_other = await self._deliver(messages.DeliverSignal(name, task_id, signal, update_id, packed), request.start)
+        is_other = await self._deliver(messages.DeliverSignal(name, task_id, signal, update_id, packed), request)
         answer = await self._answer(messages.AwaitAnswer(name, task_id, update_id), request.wait_s)
         return msgspec.structs.replace(answer, is_of_other_update=is_other)
 
@@ -433,12 +438,28 @@ class TasksPart(Part):
     def _order(self, request: requests.TaskOrder[Any]) -> str:
         return request.order or self._partitions.new_order()
 
-    async def _deliver(self, message: messages.DeliverSignal, start: NewTask | None) -> bool:
-        """Store a signal or an update. Return whether another update has its id."""
-        if start is not None:
+    async def _deliver(
+        self, message: messages.DeliverSignal, request: requests.SignalWorkflow | requests.UpdateWorkflow
+    ) -> bool:
+        """Store a signal or an update. Return whether another one has its id."""
+        if (start := request.start) is not None:
             start.id = message.id
             message.start = await self._normalised(message.name, start)
-        return msgspec.msgpack.decode(await self._send(message)) is True
+        return await self._send_heeding(message, request.accepts) is True
+
+    async def _send_heeding(
+        self, message: messages.AddTasks | messages.SteerTasks | messages.DeliverSignal, accepts: list[str] | None
+    ) -> Any:
+        """Return the leader's answer. An objection goes to a requester that hears it, unless this node refuses."""
+        warnings = self.kernel.warnings
+        message.accepts = [it for it in accepts or () if it not in KINDS or not warnings.refuses(KINDS[it])]
+        while True:
+            try:
+                return msgspec.msgpack.decode(await self._send(message))
+            except Conflict as error:
+                if (kind := objected(error)) is None or (accepts is not None and not warnings.refuses(kind)):
+                    raise
+                accept(error, message.accepts, warnings)
 
     async def _answer(self, message: messages.AwaitAnswer, wait_s: float) -> requests.FlowAnswer:
         """Ask again after each change of a workflow, until it has answered or the time is over."""

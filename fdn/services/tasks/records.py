@@ -189,6 +189,7 @@ class QueueRow(msgspec.Struct, omit_defaults=True):
 
     Attributes:
         policy_at: The start time of the node that declared `policy`. The youngest running node's policy holds.
+        policy_by: The node or the worker that declared `policy`, as the rules name it; empty from version 0.3.0.
         stamp: The last stamp given out. Stamps only grow, so each is also a fencing token.
         next_start_at: The earliest time at which the rate limit admits a start.
         schedule_at: When the schedule is due; 0 without a schedule.
@@ -214,6 +215,7 @@ class QueueRow(msgspec.Struct, omit_defaults=True):
     share: ShareRow | None = None
     is_lined_up: bool = False
     is_listed: bool = False
+    policy_by: str = ""
 
 
 class LapsedRun(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -262,6 +264,8 @@ class TaskRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
         own_priority: The priority that `ordered` has replaced, or None.
         lapsed: The runs whose nodes count as dead, and may yet report.
         patience_s: The time for which the task stays with a holder that counts as dead, after a refuted death.
+        options: The options of the submission, by their names in `submit`; None from version 0.3.0.
+        merges: The number of submissions from outside its named group that have merged into the task.
     """
 
     id: str
@@ -310,6 +314,8 @@ class TaskRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
     own_priority: int | None = None
     lapsed: tuple[LapsedRun, ...] = ()
     patience_s: float = 0.0
+    options: dict[str, float | str | bool] | None = None
+    merges: int = 0
 
     @property
     def listed_position(self) -> str:

@@ -74,6 +74,7 @@ _READ: Final = Permission("read", "fdn.task/{name}")
 _STEER: Final = Permission("write", "fdn.task/{name}")
 _Seconds: TypeAlias = Annotated[float, msgspec.Meta(ge=0, le=1e10)]
 _Ids: TypeAlias = Annotated[list[str], msgspec.Meta(max_length=PAGE_MAX)]
+_Warnings: TypeAlias = Annotated[list[str], msgspec.Meta(max_length=64)] | None  # see `objections`
 
 
 class StoredFile(msgspec.Struct, frozen=True):
@@ -150,11 +151,13 @@ class GroupPage(msgspec.Struct):
     Attributes:
         next: The `after` of the following page, or empty after the last page.
         size: The greatest `group_size` of these tasks.
+        merges: The number of submissions from outside its named group that have merged into a task, by id.
     """
 
     states: dict[str, str] = {}
     next: str = ""
     size: int = 0
+    merges: dict[str, int] = {}
 
 
 class FlowAnswer(msgspec.Struct, frozen=True):
@@ -205,6 +208,7 @@ class SubmitTasks(TaskOrder[list[str]]):
 
     name: str
     tasks: Annotated[list[NewTask], msgspec.Meta(max_length=PAGE_MAX)]
+    accepts: _Warnings = None
 
 
 @request("fdn.task.enqueue", _SUBMIT)
@@ -300,6 +304,7 @@ class RetryTasks(TaskOrder[list[str]]):
 
     name: str
     ids: _Ids
+    accepts: _Warnings = None
 
 
 @request("fdn.task.pause", _STEER, audited=True)
@@ -374,6 +379,7 @@ class SignalWorkflow(Request[None]):
     packed: Annotated[bytes, msgspec.Meta(max_length=STEP_BYTES_MAX)] = b"\xc0"
     start: NewTask | None = None
     reopen: bool = False
+    accepts: _Warnings = None
 
 
 @request("fdn.task.update", _SUBMIT)
@@ -387,6 +393,7 @@ class UpdateWorkflow(Request[FlowAnswer]):
     packed: Annotated[bytes, msgspec.Meta(max_length=STEP_BYTES_MAX)] = b"\xc0"
     start: NewTask | None = None
     wait_s: Annotated[float, msgspec.Meta(ge=0, le=60)] = 0.0
+    accepts: _Warnings = None
 
 
 @request("fdn.task.query", _READ)

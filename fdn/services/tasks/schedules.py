@@ -6,7 +6,7 @@ from typing import Final
 from fdn.runtime.clocks.schedule import Interval, Schedule
 from fdn.services.tasks.records import QueuePolicy
 
-__all__ = ("AHEAD_S", "bounded_due", "first_due", "next_due", "run_id")
+__all__ = ("AHEAD_S", "bounded_due", "first_due", "last_due", "next_due", "run_id")
 
 AHEAD_S: Final = 5.0  # from which a stored time counts as wrong; a smaller step back of the clock is waited out
 
@@ -23,6 +23,21 @@ def first_due(policy: QueuePolicy, now: float) -> float:
 def next_due(policy: QueuePolicy, due_at: float, now: float) -> float:
     """Return the first due time after both `due_at` and `now`."""
     return _schedule(policy).after(due_at, now)[0]
+
+
+def last_due(policy: QueuePolicy, due_at: float, now: float) -> float:
+    """Return the latest due time from `due_at` up to `now`."""
+    schedule = _schedule(policy)
+    if not policy.cron:
+        return due_at + schedule.after(due_at, now)[1] * policy.every_s
+    end = now  # a binary search, because an outage may span millions of due times
+    while (following := schedule.first(due_at)) <= end:
+        middle = (following + end) / 2
+        if (later := schedule.first(middle)) <= end:
+            due_at = later
+        else:
+            due_at, end = following, middle
+    return due_at
 
 
 def bounded_due(policy: QueuePolicy, due_at: float, now: float) -> float:

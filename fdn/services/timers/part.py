@@ -51,7 +51,7 @@ class TimersPart(Part):
         due = schedule.first(kernel.wall())
         if catch_up and schedule.first(schedule.first(due)) - due >= 2 * _PROGRESS_PERIOD_S_MIN:
             progress = TimerProgress(
-                name, str(schedule), lambda: kernel.node.kv, lambda: kernel.identity.may_write("0.2.0")
+                name, str(schedule), lambda: kernel.node.kv, lambda: kernel.identity.may_write("0.2.0"), kernel.warnings
             )
             options |= {"progress": progress, "may_wait": leader.is_held}
         timer = self._timers.add(name, **options)

@@ -11,6 +11,10 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import msgspec
 
 from fdn.errors import Conflict, DeadlineExceeded, Error, NoQuorum
+from fdn.warnings.log import WarningLog
+from fdn.warnings.work import (
+    DUE_RUN_DROPPED,
+)
 
 if TYPE_CHECKING:
     from fdn.coordination.key_value.kv import Guarding, Kv
@@ -44,22 +48,31 @@ class TimerProgress:
         schedule: The text of the timer's schedule.
         kv: Returns the key-value store.
         may_write: Whether all members write the row. A holder of version 0.1.0 would leave it stale.
+        warnings: The node's warnings.
     """
 
-    def __init__(self, name: str, schedule: str, kv: "Callable[[], Kv]", may_write: Callable[[], bool]) -> None:
+    def __init__(
+        self, name: str, schedule: str, kv: "Callable[[], Kv]", may_write: Callable[[], bool], warnings: WarningLog
+    ) -> None:
         self._name = name
         self._key = f"fdn.every/{name}"
         self._schedule = schedule
         self._kv = kv
+        self._warnings = warnings
         self._may_write = may_write
         self._hold: Guarding | None = None
         self._has_warned = False
 
-    async def read(self, hold: "Guarding") -> NextRun | None:
+    async def read(self, hold: "Guarding", now: float) -> NextRun | None:
         """Return the row as the holder of `hold`, which fences all later writes."""
         self._hold = hold
         row = await self._patiently(lambda: self._kv().get(self._key, returns=NextRun))
-        return row if row is not None and row.schedule == self._schedule else None
+        if row is None or row.schedule == self._schedule:
+            return row
+        if row.due < now:
+            detail = f"the new schedule drops an overdue run of the schedule {row.schedule}"
+            self._warnings.warn(DUE_RUN_DROPPED, f"timer {self._name}", detail)
+        return None
 
     async def write(self, due: float, tries: int = 0) -> None:
         """Store when the next run is due."""

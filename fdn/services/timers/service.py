@@ -213,7 +213,7 @@ class _Timer:
         assert self.progress is not None
         if self.task is not None:  # a run of this node's former term is still ending
             await asyncio.wait([self.task])
-        row = await self.progress.read(hold)
+        row = await self.progress.read(hold, self.wall())
         if self._stopped:
             return
         if row is None:

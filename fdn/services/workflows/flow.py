@@ -14,7 +14,7 @@ import msgspec
 from fdn.errors import BadRequest, Conflict, from_wire
 from fdn.messages.payloads import MISFITS, PLAIN, decoder_of
 from fdn.runner.values import own_copies
-from fdn.services.tasks.context import TaskContext
+from fdn.services.tasks.context import RetryAfter, TaskContext
 from fdn.services.tasks.face.definition import TaskDefinition, definition_of, valid_task_name
 from fdn.services.tasks.face.submission import new_task
 from fdn.services.tasks.records import BEFORE, MARKER, NEVER, UPDATE, StepRow
@@ -247,6 +247,7 @@ class Flow:
 
         The end of this workflow cancels an unfinished child, and the undos wait for the child's end. A function as
         `undo=` gets the result of a child that has succeeded, if this workflow fails or is cancelled.
+        A child into which another submission has merged goes on instead, and is not undone.
         """
         name, definition = definition_of(task)
         undo = _pop_function(kwargs, "undo")
@@ -475,7 +476,8 @@ class Flow:
                 elif undo is not None:
                     trouble = f"the result of the step {row.name} cannot leave its worker, so its undo cannot run"
             elif row.attempts <= step.retries and not isinstance(error, step.no_retry):
-                row.state, row.due_at = "waiting", max(step.pause_s(row.attempts - 1), 1e-6)
+                pause_s = error.pause_s if isinstance(error, RetryAfter) else step.pause_s(row.attempts - 1)
+                row.state, row.due_at = "waiting", max(pause_s, 1e-6)
         else:
             _store(row, step, result)
             if row.state == "failed" and undo is not None:

@@ -141,6 +141,11 @@ class Model:
             act(*subject)
         self.now = max(self.now, now)
 
+    def resume(self, now: float) -> None:
+        """End an outage of the whole cluster. All that fell due meanwhile happens now."""
+        self.now = now
+        self.advance(now)
+
     def _timers(self) -> Iterator[tuple[float, tuple[int, int], Any, tuple[Any, ...]]]:
         for title, name in self.names.items():
             for task in name.tasks.values():
@@ -160,10 +165,14 @@ class Model:
         last_runs = self.names[title].last_runs
         last = last_runs.get(id)
         if last is None or last.state in ENDED:
-            stored = self.submit(title, f"{id}@{int(schedule.due_at)}", schedule.call, may_merge=False)
+            options = self.names[title].options
+            life_s = (options.debounce or 0.0) + (options.expires or math.inf)
+            latest_at = self.now - (self.now - schedule.due_at) % schedule.period
+            named_at = schedule.due_at if self.now < schedule.due_at + life_s else latest_at
+            stored = self.submit(title, f"{id}@{int(named_at)}", schedule.call, scheduled_at=latest_at)
             task = last_runs[id] = self.names[title].tasks[stored]
             task.was_held_up = schedule.is_held_up
-        elif last.state != "waiting" or last.has_begun:
+        elif last.state != "waiting" or last.has_begun or last.expires_at <= self.now:
             schedule.is_held_up = True
             return
         schedule.is_held_up = False
@@ -183,9 +192,12 @@ class Model:
         unique: str | bool = False,
         debounce: float | None = None,
         expires: float | None = None,
-        may_merge: bool = True,
+        scheduled_at: float = 0.0,
     ) -> str:
-        """Return the id of the task that stands for the submission, or `Conflict`."""
+        """Return the id of the task that stands for the submission, or `Conflict`.
+
+        A schedule's task never merges, and its expiry counts from `scheduled_at`, the latest run that it stands for.
+        """
         name = self.names[title]
         options = name.options
         if known := name.tasks.get(id):
@@ -199,9 +211,10 @@ class Model:
         has_key = unique or options.unique is not None or debounce is not None
         key = unique if isinstance(unique, str) else has_key and call.identity(sorted(parts))
         due_at = max(start_at, self.now + (debounce or 0.0))
-        expires_at = math.inf if expires is None else due_at + expires
+        first_due_at = scheduled_at + (debounce or 0.0) if scheduled_at else due_at
+        expires_at = math.inf if expires is None else first_due_at + expires
         line = self._line(name, key)
-        if may_merge and line and (debounce is None or not line[-1].is_fixed):
+        if not scheduled_at and line and (debounce is None or not line[-1].is_fixed):
             twin = line[-1]
             twin.expires_at = max(twin.expires_at, expires_at)
             if debounce is not None:

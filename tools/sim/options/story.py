@@ -19,6 +19,7 @@ _STEPS: Final = 20
 _SETTLE_S: Final = 0.003
 _PHASE_S: Final = 0.0371  # each step begins this much later in its tick, so that its timers meet no other step's
 _LARGE_VERSION: Final = 3
+_BLACKOUT_EVERY: Final = 5
 _GROUP_SIZES: Final = (3, 3, 12)  # the ids of the largest group sort differently as texts
 _Step = Callable[[str], Awaitable[None]]  # takes a task's name
 
@@ -37,7 +38,9 @@ class Story:
         self._grants = grants
         self._tasks = world.tasks
         share = rng.choice((0.15, 0.3, 0.5))
-        self._features = [it for it in FEATURES if rng.random() < share]
+        self._features = [it for it in FEATURES if it != "blackout" and rng.random() < share]
+        if seed % _BLACKOUT_EVERY == 1:  # no draw, so that the seeds of the tests keep their stories
+            self._features.append("blackout")
         self._names = ["a", "b"] if "shared" in self._features else ["a"]
         self._kind = rng.choice(KINDS)
         self._options = {name: draw_options(rng, self._features) for name in self._names}
@@ -198,6 +201,15 @@ class Story:
     async def _failover(self, name: str) -> None:
         if self._world.fail_over():
             self._note("", name, "failover")
+
+    async def _blackout(self, name: str) -> None:
+        seconds = self._rng.choice((1, 2, 4, 7, 13)) * TICK_S
+        self._note(f"{seconds} s", name, "blackout")
+        await self._stop_worker()
+        self._model.resume(await self._world.black_out(seconds))
+        self._tasks = self._world.tasks
+        await self._compare(is_whole=True)
+        await self._start_worker()
 
     async def _forget(self, name: str) -> None:
         await self._stop_worker()

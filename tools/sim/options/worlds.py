@@ -48,6 +48,9 @@ class World(Protocol):
     def fail_over(self) -> bool:
         """Replace the leader, and return whether this world can do that without a delay."""
 
+    async def black_out(self, seconds: float) -> float:
+        """Stop the cluster, whose worker has stopped, and return the time at which it works again."""
+
 
 @contextlib.contextmanager
 def grant_numbers() -> Iterator[dict[tuple[str, str], int]]:
@@ -90,6 +93,14 @@ class _NodeWorld:
 
     def fail_over(self) -> bool:
         return False
+
+    async def black_out(self, seconds: float) -> float:
+        self._cluster.kill(0)
+        await asyncio.sleep(seconds)
+        await self._cluster.start(0)
+        self.tasks = self._cluster.client(0).tasks
+        await self.tasks.counts()
+        return self.wall()
 
 
 @contextlib.asynccontextmanager
@@ -145,6 +156,12 @@ class _DirectWorld(Port):
         self._leader.close()
         self._leader = self._lead()
         return True
+
+    async def black_out(self, seconds: float) -> float:
+        self._leader.close()
+        await asyncio.sleep(seconds)
+        self._leader = self._lead()
+        return self.wall()
 
     async def close(self) -> None:
         await asyncio.gather(*(it.close() for it in self._runners))

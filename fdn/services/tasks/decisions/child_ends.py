@@ -11,7 +11,7 @@ from fdn.services.tasks.records import FlowRow, ParentLink, TaskRecord, stamp_of
 from fdn.services.tasks.requests import ENDED, STEP_BYTES_MAX
 from fdn.services.tasks.schedules import AHEAD_S
 
-__all__ = ("may_be_retried", "release_child", "stays_for_parent", "tell_parent")
+__all__ = ("may_be_retried", "release_child", "spare_child", "stays_for_parent", "tell_parent")
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 
@@ -33,6 +33,19 @@ def tell_parent(ledger: TaskLedger, record: TaskRecord, head: FlowRow) -> None:
     elif record.state == "succeeded":
         end.state, end.packed = "succeeded", record.result if file is None else ledger.files.read(file, 0)
     ledger.flows.outbox.append(end)
+
+
+def spare_child(ledger: TaskLedger, task_id: str, link: ParentLink) -> bool:
+    """Let a child outlive its cancellation if another submission has merged into it, and return whether it does.
+
+    The workflow sees a cancelled child. So it neither waits for the other submitter's work, nor undoes that work.
+    """
+    record = ledger.get(task_id)
+    if record is None or record.state in ENDED or not record.merges:
+        return False
+    error = Cancelled(f"the child {ledger.name} {task_id} was cancelled, and goes on for another submitter")
+    ledger.flows.outbox.append(messages.EndChild(link.name, link, "failed", _encode(to_wire(error))))
+    return True
 
 
 def stays_for_parent(ledger: TaskLedger, record: TaskRecord, now: float) -> bool:

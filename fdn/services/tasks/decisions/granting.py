@@ -13,9 +13,16 @@ from fdn.services.tasks.decisions.misfits import Misfits
 from fdn.services.tasks.decisions.reindexing import Reindexer
 from fdn.services.tasks.decisions.shared_limits import settle_share
 from fdn.services.tasks.messages import PullAnswer, PullTasks
-from fdn.services.tasks.records import TaskRecord
+from fdn.services.tasks.records import QueuePolicy, TaskRecord
+from fdn.services.tasks.requests import ENDED, STATES
 from fdn.services.tasks.schedules import first_due
 from fdn.services.tasks.settings import TaskSettings
+from fdn.warnings.work import (
+    DUE_RUN_DROPPED,
+    SCHEDULE_STOPPED,
+    UNIQUE_KEY_CHANGED,
+    WORKFLOW_CONCURRENCY,
+)
 
 __all__ = ("STEP_MAX", "Granter", "Puller")
 
@@ -54,6 +61,7 @@ class Granter:
         pullers: The nodes that run the tasks, by node id.
         news: The nodes whose pull needs its answer, until the driver empties this set.
         step_at: When `step` has work although no request arrives.
+        suspended: The ids of workflows that have freed their share of `concurrency` for a wait, under this leader.
     """
 
     def __init__(
@@ -82,6 +90,7 @@ class Granter:
         self._reindexer = Reindexer(ledger, self.keys)
         self.pullers: dict[str, Puller] = {}
         self.news: dict[str, None] = {}
+        self.suspended: set[str] = set()
         self.step_at = math.inf
 
     def pulls(self) -> list[PullTasks]:
@@ -103,7 +112,7 @@ class Granter:
             self.news[node] = None
         self._ledger.note_runner(node, pull.generation if pull.slots else None)
         if pull.slots and pull.started_at >= row.policy_at:
-            self._adopt(pull, now)
+            self._adopt(node, now)
 
     def on_members(self, is_alive: Callable[[str, int], bool], now: float) -> None:
         """Forget the nodes that are gone."""
@@ -119,6 +128,12 @@ class Granter:
         """Count the end of a grant."""
         self.keys.on_stop(record)
         self._offer(record.holder)
+
+    def on_suspended(self, task_id: str) -> None:
+        """Note a workflow's wait. `concurrency` ids are enough to show that a start exceeds the limit."""
+        policy = self._ledger.row.policy
+        if not policy.per and len(self.suspended) < policy.concurrency:
+            self.suspended.add(task_id)
 
     def return_start(self, record: TaskRecord) -> None:
         """Give a grant back to `rate` and `key_rate`, because the function was not called.
@@ -150,7 +165,8 @@ class Granter:
         ledger, row = self._ledger, self._ledger.row
         if self._review_at <= now:
             self._review_at = math.inf
-            if youngest := max(self.pulls(), key=lambda it: it.started_at, default=None):
+            nodes = (node for node, it in self.pullers.items() if it.pull.slots)
+            if youngest := max(nodes, key=lambda node: self.pullers[node].pull.started_at, default=None):
                 self._adopt(youngest, now)
             self._has_youngest = youngest is not None
         self.step_at = self._review_at
@@ -180,12 +196,18 @@ class Granter:
         self._gathered_at = self._gathered_at or now + _GATHERING_S
         self._review_at = max(now, self._gathered_at)
 
-    def _adopt(self, pull: PullTasks, now: float) -> None:
+    def _adopt(self, node: str, now: float) -> None:
+        pull = self.pullers[node].pull
         row, old, new = self._ledger.row, self._ledger.row.policy, pull.policy
         if (pull.started_at, new) == (row.policy_at, old):
             return
         if (new.cron, new.timezone, new.every_s) != (old.cron, old.timezone, old.every_s):
+            self._warn_of_schedule(pull, now)
             row.schedule_at = first_due(new, now)
+        is_rekeyed = old.unique is not None and new.unique is not None and _has_other_key(old, new)
+        if is_rekeyed and any(self._ledger.count(it) for it in STATES if it not in ENDED):
+            detail = f"node {pull.node_name} changes the key of unique=, so new tasks miss the unfinished ones"
+            self._ledger.warnings[UNIQUE_KEY_CHANGED] = detail
         if new.rate != old.rate:
             row.next_start_at = 0.0
         if new.key_limits != old.key_limits:
@@ -193,7 +215,17 @@ class Granter:
             self._sorted_at = now + _SORTING_S
         row.policy = new
         row.policy_at = pull.started_at
+        row.policy_by = pull.worker or node
         self._ledger.is_changed = True
+
+    def _warn_of_schedule(self, pull: PullTasks, now: float) -> None:
+        """Note what a node's other schedule loses. A younger node that runs alone removes a schedule on purpose."""
+        row, warnings = self._ledger.row, self._ledger.warnings
+        if pull.policy.cron or pull.policy.every_s:
+            if 0 < row.schedule_at < now:
+                warnings[DUE_RUN_DROPPED] = f"node {pull.node_name} changes the schedule, and drops an overdue run"
+        elif pull.started_at < row.policy_at or any(it.policy.cron or it.policy.every_s for it in self.pulls()):
+            warnings[SCHEDULE_STOPPED] = f"the schedule stops, because node {pull.node_name} declares none"
 
     def _allowance(self, now: float) -> int:
         """Return the number of tasks that the limits of the whole name let start now."""
@@ -320,6 +352,11 @@ class Granter:
         record.turn = 0
         ledger.put_in(record)
         self.keys.on_start(record, now)
+        if self.suspended:
+            self.suspended.discard(record.id)
+            if not row.policy.per and 0 < row.policy.concurrency < len(ledger.held) + len(self.suspended):
+                detail = f"a workflow starts beyond concurrency={row.policy.concurrency}, while another one waits"
+                ledger.warnings[WORKFLOW_CONCURRENCY] = detail
         if row.policy.shared and row.share is not None:
             row.share.used += 1
         elif row.policy.rate_starts:
@@ -331,3 +368,13 @@ class Granter:
         puller.answer.grants.append(grant)
         self.news[node] = None
         self._offer(node)
+
+
+def _has_other_key(old: QueuePolicy, new: QueuePolicy) -> bool:
+    """Return whether equal submissions get another unique key. A worker tells only its positional parameters."""
+
+    def parts(policy: QueuePolicy) -> tuple[set[str], tuple[str, ...]]:
+        every = policy.takes if old.takes and new.takes else policy.parameters
+        return {it.strip("*=") for it in policy.unique or every or ()} - {""}, policy.unique_headers
+
+    return parts(old) != parts(new)

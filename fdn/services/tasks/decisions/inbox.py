@@ -5,7 +5,7 @@
 | `g/NAME ID SIGNAL SEQUENCE` | the arrival time and the value of an unread signal |
 | `o/NAME ID SIGNAL SEQUENCE` | the `NewTask` that follows if the workflow ends without reading that signal |
 | `d/NAME ID SIGNAL_ID` | the arrival time of a signal, so that a repeated signal is dropped |
-| `d/NAME ID SIGNAL_ID CHECKSUM` | the same for an update, with the checksum of its name and value |
+| `d/NAME ID SIGNAL_ID CHECKSUM` | the arrival time again, under the checksum of the signal's name and value |
 | `a/NAME ID SIGNAL_ID` | the `FlowAnswer` to an update |
 
 A space stands for `SEPARATOR`.
@@ -62,16 +62,15 @@ class FlowInbox:
         """Return whether a signal is a repetition."""
         return self._rows.get(self._key("d", message.id, message.signal_id)) is not None
 
-    def has_other_update(self, message: DeliverSignal) -> bool:
-        """Return whether an update with another name or value has the id of this one."""
-        known = self._under("d", message.id, message.signal_id, limit=1) if message.signal.startswith(UPDATE) else []
+    def has_other(self, message: DeliverSignal) -> bool:
+        """Return whether a signal or an update with another name or value has the id of this one."""
+        known = self._under("d", message.id, message.signal_id, limit=1) if self.has_signal(message) else []
         return bool(known) and known[0] != _checksum(message)
 
     def add(self, message: DeliverSignal, head: FlowRow, now: float) -> None:
         """Store a new signal, and its id."""
         self._rows.put(self._key("d", message.id, message.signal_id), _encode(now))
-        if message.signal.startswith(UPDATE):
-            self._rows.put(self._key("d", message.id, message.signal_id, _checksum(message)), _encode(now))
+        self._rows.put(self._key("d", message.id, message.signal_id, _checksum(message)), _encode(now))
         head.sequence += 1
         self.post(message.id, head, message.signal, StoredSignal(head.sequence, now, message.packed))
         if message.reopens:

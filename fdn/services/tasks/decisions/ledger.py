@@ -22,6 +22,7 @@ from fdn.services.tasks.records import (
 )
 from fdn.services.tasks.requests import ENDED, STATES, NewTask, TaskState
 from fdn.services.tasks.settings import TaskSettings
+from fdn.warnings import WarningKind
 
 __all__ = (
     "EXPIRY_TIMER",
@@ -55,6 +56,7 @@ class TaskLedger:
         timers: The expiries, the ends of the keys' pauses, and the stored schedules.
         held_up: The stored schedules that wait for their last task, by due time.
         runners: The boot generation of each node that takes the tasks, by id. A new leader knows them before they pull.
+        warnings: The detail of each warning about this name, until the driver empties this map.
     """
 
     def __init__(self, name: str, rows: PendingRows, settings: TaskSettings) -> None:
@@ -73,6 +75,7 @@ class TaskLedger:
         stored = rows.get(f"n/{name}")
         self.row = QueueRow() if stored is None else _decode_row(stored)
         self.is_changed = False
+        self.warnings: dict[WarningKind, str] = {}
         self.held: dict[int, TaskRecord] = {}
         self._open: dict[str, TaskRecord] = {}  # the records that were changed since `save`
         self.earliest: dict[TaskState, float] = dict.fromkeys(("scheduled", *ENDED), 0.0)

@@ -16,6 +16,7 @@ from fdn.services.tasks.decisions.child_ends import stays_for_parent, tell_paren
 from fdn.services.tasks.decisions.crashes import SUSPECT_FROM_STRIKES, acquit, count_death, grant_of
 from fdn.services.tasks.decisions.future_times import FutureTimes
 from fdn.services.tasks.decisions.granting import STEP_MAX, Granter, Puller
+from fdn.services.tasks.decisions.ignored_options import ignored_by_id, ignored_of_new, submitted_options
 from fdn.services.tasks.decisions.ledger import EXPIRY_TIMER, KEY_TIMER, TaskLedger
 from fdn.services.tasks.decisions.misfits import is_misfit, parking
 from fdn.services.tasks.decisions.pauses import PausedHolders, note_lapse, refute
@@ -28,6 +29,10 @@ from fdn.services.tasks.requests import ENDED, INLINE_BYTES_MAX, NewTask, TaskSt
 from fdn.services.tasks.schedules import AHEAD_S
 from fdn.services.tasks.settings import TaskSettings
 from fdn.services.tasks.values import outline_of
+from fdn.warnings import WarningKind
+from fdn.warnings.work import (
+    TASK_ID_REUSED,
+)
 
 __all__ = ("TaskQueue",)
 
@@ -110,8 +115,11 @@ class TaskQueue:
         is_promised: bool = False,
         may_merge: bool = False,
         is_constrained: bool = True,
+        object_to: Callable[[WarningKind, str], None] | None = None,
     ) -> dict[str, str]:
         """Store the tasks whose ids are new: all of them, or none.
+
+        `object_to` gets each warning before a task is stored. It may raise, unless the tasks are promised.
 
         Returns:
             With `may_merge`, the id of the unfinished task that stands for a unique submission, by submitted id.
@@ -134,6 +142,11 @@ class TaskQueue:
                 if ledger.get(own_id := conflicting_id(task)) is None:
                     error = Conflict(message, hint="this task has not run; a retry runs it")
                     self._store(msgspec.structs.replace(task, id=own_id), now, is_promised=True, error=error)
+            elif object_to and (detail := ignored_by_id(known, task, self.policy, now)):
+                object_to(TASK_ID_REUSED, detail)
+        if object_to:
+            for kind, detail in ignored_of_new(ledger, self.unique, new.values(), now):
+                object_to(kind, detail)
         if new and not is_promised:
             self._admit(new.values(), refusal)
         stored = {
@@ -165,6 +178,11 @@ class TaskQueue:
             return False
         return not record.holder and self.ledger.flows.head(task_id).is_cancelling
 
+    def is_stale(self, task_id: str, now: float) -> bool:
+        """Return whether a retry would run an ended task after its expiry."""
+        record = self.ledger.get(task_id)
+        return record is not None and record.state in ("failed", "cancelled") and 0 < record.expires_at <= now
+
     def pause(self, is_paused: bool, now: float) -> bool:
         """Stop or resume the grants, and return whether that has changed anything."""
         if is_paused == bool(self.ledger.row.paused_at):
@@ -183,6 +201,7 @@ class TaskQueue:
         record.errors = 0
         if record.state != "scheduled":
             record.finished_at, record.expires_at, record.progress = 0.0, 0.0, None
+            record.merges = 0
             acquit(record)
             self.unique.respell(record)
         self._enter(record, "waiting", now)
@@ -339,6 +358,7 @@ class TaskQueue:
             self._misfits.forget(record.id)
         if head.is_suspended:
             record.error = report.packed
+            self.granter.on_suspended(record.id)
         if report.outcome == "parked":
             record.error, due_at = report.packed, NEVER
             flows.mark("p", record.id, True)
@@ -440,6 +460,7 @@ class TaskQueue:
             record.error = _encode(to_wire(Error(f"cancelled without the undos of {names}", hint=hint)))
             flows.mark("x", record.id, True)
         flows.end(record.id, head)
+        self.granter.suspended.discard(record.id)
         if head.unread:
             self._reopening[record.id] = None
         flows.save(record.id, head)
@@ -567,6 +588,7 @@ class TaskQueue:
         record.schedule = schedule
         record.start_at = task.at
         record.group_size = task.group_size
+        record.options = submitted_options(task)
         task.at = ledger.untied(task.at, now)
         due_at, twin = max(now + task.after_s, task.at), None
         if policy.shapes_submissions or (task.needs_upgrade and (is_upgraded or not is_promised)):
@@ -610,6 +632,9 @@ class TaskQueue:
         ledger = self.ledger
         ledger.tally("merged")
         ledger.is_changed = True
+        if not (task.group_size and task.id.rpartition("/")[0] == twin.id.rpartition("/")[0]):
+            twin.merges += 1
+            ledger.touch(twin)
         if differing := (task.headers or {}).items() ^ (twin.headers or {}).items():
             self.mixed_headers = sorted({header for header, _ in differing})
         if task.debounce_s is None and expires_at == twin.expires_at:

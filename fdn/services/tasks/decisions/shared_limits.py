@@ -2,10 +2,14 @@
 
 The partition of the limit's name gives out credits, and a task starts only for a credit. Both sides send totals
 through the outbox, so a repeated or late message changes nothing.
+
+A declaration changes no limit of a name that its author may not serve. So where the names' values differ, only authors
+that may serve all names set the common limit. Any other declaration is a further limit over some of the names.
 """
 
 import math
-from typing import Final
+from collections.abc import Callable
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -13,6 +17,10 @@ from fdn.services.tasks.decisions.ledger import TaskLedger
 from fdn.services.tasks.decisions.rows import PendingRows
 from fdn.services.tasks.messages import AskCredits, GiveCredits, ToTaskLeader
 from fdn.services.tasks.records import QueuePolicy, ShareRow, end_of
+from fdn.warnings import WarningKind
+from fdn.warnings.work import (
+    SHARED_LIMIT_DIFFERS,
+)
 
 __all__ = ("SharedLimits", "settle_share", "take_credits")
 
@@ -22,14 +30,40 @@ _GATHERING_S: Final = 1.0  # in which all names of a new node pull
 _UNUSED_S: Final = 0.1  # of the rate that one name may hold as credits, which bounds a burst after an outage
 
 
-class _Sharer(msgspec.Struct, array_like=True):
+class _Sharer(msgspec.Struct, array_like=True, eq=False):
+    """One name of a limit.
+
+    Attributes:
+        foreign: The limit's names that the author of this name's options may not serve; empty while all values agree.
+        next_start_at: The earliest start under this name's rate, while that rate covers only some names.
+    """
+
     asked: AskCredits
     granted: int = 0
     turn: int = 0
+    foreign: list[str] = []
+    next_start_at: float = 0.0
 
     @property
     def unused(self) -> int:
         return self.granted - self.asked.share.used
+
+
+class _PartialLimit(NamedTuple):
+    """The values of one name, with the names that its rate covers, and those that its concurrency covers."""
+
+    owner: _Sharer
+    paced: list[_Sharer]
+    counted: list[_Sharer]
+
+    def opens_at(self, sharer: _Sharer) -> float:
+        """Return when a name may get a credit. Infinity waits for the next message of a name."""
+        policy = self.owner.asked.policy
+        if sharer in self.counted and sum(it.unused + it.asked.running for it in self.counted) >= policy.concurrency:
+            return math.inf
+        if sharer not in self.paced:
+            return 0.0
+        return self.owner.next_start_at if sharer.unused < _unused_max(policy) else math.inf
 
 
 class _LimitRow(msgspec.Struct):
@@ -39,8 +73,30 @@ class _LimitRow(msgspec.Struct):
     changed_at: float = 0.0  # when a name last came with a younger node's options
 
     @property
+    def members(self) -> dict[str, _Sharer]:
+        """The names that still share the limit."""
+        return {name: it for name, it in self.sharers.items() if it.asked.policy.shared == it.asked.name}
+
+    @property
     def _asks(self) -> list[AskCredits]:
-        return [it.asked for it in self.sharers.values() if it.asked.policy.shared == it.asked.name]
+        return [it.asked for it in self.members.values() if not it.foreign]
+
+    def partial_limits(self) -> list[_PartialLimit]:
+        """Return the limits of narrow authors, unless a younger author with at least their rights has replaced them.
+
+        Each covers the names that its author may serve. It also covers those whose narrow author has asked for no more.
+        """
+        members = self.members
+        narrow = [it for it in members.values() if it.foreign and not any(_replaces(by, it) for by in members.values())]
+        limits = []
+        for owner in narrow:
+            gap_s, most = _values_of(owner)
+            own = [it for name, it in members.items() if name not in owner.foreign]
+            others = [it for it in narrow if it not in own]
+            paced = own + [it for it in others if _values_of(it)[0] >= gap_s]
+            counted = own + [it for it in others if 0 < _values_of(it)[1] <= most]
+            limits.append(_PartialLimit(owner, paced if gap_s else [], counted if most else []))
+        return limits
 
     @property
     def is_mixed(self) -> bool:
@@ -67,6 +123,20 @@ class _LimitRow(msgspec.Struct):
         if not (limits := [it.concurrency for it in self._policies if it.concurrency and not it.per]):
             return _CREDITS_MAX
         return min(limits) - sum(it.unused + it.asked.running for it in self.sharers.values())
+
+
+def _values_of(sharer: _Sharer) -> tuple[float, int]:
+    """Return the time between two starts and the concurrency that a name brings to its limit; 0 for none."""
+    policy = sharer.asked.policy
+    return policy.gap_s, 0 if policy.per else policy.concurrency
+
+
+def _replaces(younger: _Sharer, older: _Sharer) -> bool:
+    return younger.asked.policy_at > older.asked.policy_at and {*younger.foreign} <= {*older.foreign}
+
+
+def _unused_max(policy: QueuePolicy) -> float:
+    return max(1.0, _UNUSED_S * policy.rate_starts / policy.rate_period_s) if policy.rate else math.inf
 
 
 def settle_share(ledger: TaskLedger, wanted: int, now: float) -> None:
@@ -101,6 +171,7 @@ def _ask(ledger: TaskLedger, share: ShareRow, running: int, wanted: int, now: fl
         wanted=wanted,
         policy=ledger.row.policy,
         policy_at=ledger.row.policy_at,
+        policy_by=ledger.row.policy_by,
     )
     ledger.flows.outbox.append(message)
     ledger.is_changed = True
@@ -109,12 +180,20 @@ def _ask(ledger: TaskLedger, share: ShareRow, running: int, wanted: int, now: fl
 class SharedLimits:
     """The shared limits of one partition.
 
+    Args:
+        may_serve: Returns whether the rules let a node or a worker run the tasks of a name.
+        warn: Takes the kind, the place and the detail of a warning.
+
     Attributes:
         outbox: The messages for the names. The driver commits them with the rows.
         step_at: When `step` has work.
     """
 
-    def __init__(self, rows: PendingRows) -> None:
+    def __init__(
+        self, rows: PendingRows, may_serve: Callable[[str, str], bool], warn: Callable[[WarningKind, str, str], None]
+    ) -> None:
+        self._may_serve = may_serve
+        self._warn = warn
         self._rows = rows
         self._limits = {
             key.removeprefix(_PREFIX): msgspec.msgpack.decode(rows.get(key) or b"", type=_LimitRow)
@@ -128,8 +207,7 @@ class SharedLimits:
         """Take the present state of one name."""
         limit = self._limits.setdefault(message.name, _LimitRow())
         gap_s = limit.policy.gap_s
-        if all(it.asked.policy_at < message.policy_at for it in limit.sharers.values()):
-            limit.changed_at = now
+        is_youngest = all(it.asked.policy_at < message.policy_at for it in limit.sharers.values() if not it.foreign)
         sharer = limit.sharers.setdefault(message.sharer, _Sharer(message))
         former, share = sharer.asked, message.share
         if message.sequence < former.sequence:
@@ -138,6 +216,9 @@ class SharedLimits:
         is_reset = has_left or share.epoch != former.share.epoch or share.granted < former.share.granted
         sharer.granted = share.granted if is_reset else max(sharer.granted, share.granted)
         sharer.asked = message
+        self._judge_authors(limit)
+        if is_youngest and not sharer.foreign:
+            limit.changed_at = now
         limit.next_start_at += limit.policy.gap_s - gap_s  # a changed rate counts from the last start
         if former.share.wasted < share.wasted == sharer.granted and sharer.turn == limit.turn:
             limit.next_start_at -= limit.policy.gap_s  # the last credit has started nothing
@@ -162,17 +243,35 @@ class SharedLimits:
             self._due_at[name] = self._give(name, now)
         self.step_at = min(self._due_at.values(), default=math.inf)
 
+    def _judge_authors(self, limit: _LimitRow) -> None:
+        """Set `foreign` by the present rules. Version 0.3.0 names no author, and keeps all rights."""
+        members = limit.members
+        differs = len({_values_of(it) for it in members.values()}) > 1
+        for name, sharer in members.items():
+            author = sharer.asked.policy_by
+            others = [it for it in members if it != name] if differs and author else []
+            sharer.foreign = [it for it in others if not self._may_serve(author, it)]
+            if sharer.foreign:
+                detail = f"its values for shared={sharer.asked.name} do not hold for task {sharer.foreign[0]}"
+                self._warn(SHARED_LIMIT_DIFFERS, f"task {name}", f"{detail}, which {author} may not serve")
+
     def _give(self, name: str, now: float) -> float:
         """Give credits to the names in turn, and return when to go on."""
         limit = self._limits[name]
         if 0 <= now - limit.changed_at < _GATHERING_S and limit.is_mixed:
             return limit.changed_at + _GATHERING_S
         policy, served = limit.policy, dict[str, _Sharer]()
-        unused_max = max(1.0, _UNUSED_S * policy.rate_starts / policy.rate_period_s) if policy.rate else math.inf
+        unused_max = _unused_max(policy)
+        partial = limit.partial_limits()
+        for owner, _, _ in partial:
+            owner.next_start_at = owner.asked.policy.bounded_start(owner.next_start_at, now)
         due_at = math.inf
         for _ in range(min(limit.room, _CREDITS_MAX)):
             asking = [it for it in limit.sharers.values() if it.unused < min(it.asked.wanted, unused_max)]
+            opens_at = [max((each.opens_at(it) for each in partial), default=0.0) for it in asking]
+            asking = [it for it, at in zip(asking, opens_at, strict=True) if at <= now]
             if not asking:
+                due_at = min(opens_at, default=math.inf)
                 break
             if policy.rate:
                 if now < limit.next_start_at:
@@ -184,6 +283,8 @@ class SharedLimits:
             sharer = min(asking, key=lambda it: it.turn)
             sharer.turn = limit.turn = limit.turn + 1
             sharer.granted += 1
+            for owner in (it.owner for it in partial if sharer in it.paced):
+                owner.next_start_at = owner.asked.policy.next_start_at(owner.next_start_at, now)
             served[sharer.asked.sharer] = sharer
         self.outbox += [GiveCredits(key, it.asked.share.epoch, it.granted) for key, it in served.items()]
         if served:

@@ -10,12 +10,14 @@ from typing import Final
 import msgspec
 
 from fdn.errors import Overloaded
-from fdn.services.tasks.arguments import NO_ARGUMENTS
 from fdn.services.tasks.decisions.ledger import SCHEDULE_TIMER, TaskLedger
 from fdn.services.tasks.records import QueuePolicy, TaskRecord, stamp_of
 from fdn.services.tasks.requests import ENDED, NewSchedule, NewTask
-from fdn.services.tasks.schedules import AHEAD_S, bounded_due, first_due, next_due, run_id
+from fdn.services.tasks.schedules import AHEAD_S, bounded_due, first_due, last_due, next_due, run_id
 from fdn.services.tasks.settings import TaskSettings
+from fdn.warnings.work import (
+    DUE_RUN_DROPPED,
+)
 
 __all__ = ("StoredSchedule", "Timetable", "timing_of")
 
@@ -64,11 +66,12 @@ class Timetable:
     def run_declared(self, now: float) -> None:
         """Add one task for all runs that are due. A task of the schedule that still waits stands for them."""
         ledger, row = self._ledger, self._ledger.row
-        if self._is_busy(row.scheduled_id, row.schedule_at):
+        if self._is_busy(row.scheduled_id, row.schedule_at) or self._is_expiring(row.scheduled_id, now):
             return
         if self._has_ended(row.scheduled_id):
-            row.scheduled_id = run_id(ledger.name, row.schedule_at)
-            self._submit(NewTask(row.scheduled_id, packed=NO_ARGUMENTS), now, "")
+            task = self._task_for(NewSchedule(ledger.name), row.policy, row.schedule_at, now)
+            row.scheduled_id = task.id
+            self._submit(task, now, "")
         row.schedule_at = next_due(row.policy, row.schedule_at, now)
         ledger.is_changed = True
 
@@ -113,6 +116,8 @@ class Timetable:
             raise Overloaded(f"task {self._ledger.name} has tasks.schedules_max={limit} schedules", hint=hint)
         is_unchanged = former is not None and timing_of(former.given) == timing_of(given)
         due_at = former.due_at if former and is_unchanged else first_due(timing_of(given), now)
+        if former is not None and not is_unchanged and former.due_at < now:
+            self._ledger.warnings[DUE_RUN_DROPPED] = "a stored schedule gets other times, and drops an overdue run"
         self.remove(given.id)
         last_id = former.last_id if former else (self._ledger.get_row(_LAST, given.id) or b"").decode()
         self._ledger.put_row(_LAST, given.id, None)
@@ -131,14 +136,13 @@ class Timetable:
         if (schedule := self.get(schedule_id)) is None:
             return
         self._index(schedule, False)
-        schedule.is_held_up = self._is_busy(schedule.last_id, schedule.due_at)
+        schedule.is_held_up = self._is_busy(schedule.last_id, schedule.due_at) or self._is_expiring(
+            schedule.last_id, now
+        )
         if not schedule.is_held_up:
             if self._has_ended(schedule.last_id):
-                schedule.last_id = run_id(schedule_id, schedule.due_at)
-                given = schedule.given
-                task = NewTask(
-                    schedule.last_id, packed=given.packed, is_checked=given.is_checked, headers=given.headers
-                )
+                task = self._task_for(schedule.given, timing_of(schedule.given), schedule.due_at, now)
+                schedule.last_id = task.id
                 self._submit(task, now, schedule_id)
             schedule.due_at = next_due(timing_of(schedule.given), schedule.due_at, now)
         self._index(schedule, True)
@@ -153,6 +157,22 @@ class Timetable:
             if schedule.due_at > now + AHEAD_S:  # it was due, whatever the clock said then
                 schedule.due_at = now
             self._index(schedule, True)
+
+    def _task_for(self, given: NewSchedule, timing: QueuePolicy, due_at: float, now: float) -> NewTask:
+        """Return the task for all runs from `due_at` up to `now`. It expires with the latest of them.
+
+        Its id names the first run, or the latest if the first has expired. A task that is too late is stored all the
+        same, so that lists and counts show its expiry.
+        """
+        policy = self._ledger.row.policy
+        task = NewTask(packed=given.packed, is_checked=given.is_checked, headers=given.headers)
+        if policy.expires_s:
+            life_s = policy.expires_s + (policy.debounce_s or 0.0)
+            latest_at = last_due(timing, due_at, now)
+            task.expires_at = latest_at + life_s
+            due_at = latest_at if due_at + life_s <= now else due_at
+        task.id = run_id(given.id, due_at)
+        return task
 
     def _index(self, schedule: StoredSchedule, is_set: bool) -> None:
         ledger, schedule_id = self._ledger, schedule.given.id
@@ -169,6 +189,12 @@ class Timetable:
         if (last := self._ledger.get(last_id)) is None or (last.state in ENDED and not last.holder):
             return False
         return last.state != "waiting" or last.started_at > 0 or last.stamp > stamp_of(due_at)
+
+    def _is_expiring(self, last_id: str, now: float) -> bool:
+        """Whether a task's expiry is overdue, as after an outage. Such a task can stand for no later run."""
+        return (
+            (last := self._ledger.get(last_id)) is not None and last.state == "waiting" and 0 < last.expires_at <= now
+        )
 
     def _has_ended(self, last_id: str) -> bool:
         return (last := self._ledger.get(last_id)) is None or (last.state in ENDED and not last.holder)

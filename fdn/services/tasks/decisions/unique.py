@@ -10,10 +10,10 @@ from fdn.services.tasks.decisions.spellings import KeySpellings
 from fdn.services.tasks.records import TaskRecord
 from fdn.services.tasks.requests import ENDED, NewTask
 
-__all__ = ("UniqueKeys", "debounced_until", "expiry_of")
+__all__ = ("DIGEST_CHARACTERS", "UniqueKeys", "debounced_until", "expiry_of")
 
 _POSTPONED_MAX: Final = 10  # times the debounce, so that steady submissions cannot keep a task from running
-_DIGEST_CHARACTERS: Final = 32
+DIGEST_CHARACTERS: Final = 32
 _decode = msgspec.msgpack.Decoder(list[str]).decode
 
 
@@ -50,7 +50,7 @@ class UniqueKeys:
         readings = [(policy, () if given is True else declared)]
         if isinstance(given, str) and given:  # a key of the submitter's own, or one that its function or stub derived
             stub = msgspec.structs.replace(policy, defaults=(), unique_headers=())
-            readings = [*readings, (policy, ()), (stub, ())] if len(given) == _DIGEST_CHARACTERS else []
+            readings = [*readings, (policy, ()), (stub, ())] if len(given) == DIGEST_CHARACTERS else []
         for known, parameters in readings:
             packed = self._ledger.arguments(task, parameters)
             own = unique_key(task, packed, known, parameters)
@@ -59,6 +59,13 @@ class UniqueKeys:
                 task.unique = self._spellings.key_for(canonical if policy.unique_headers else own, canonical)
                 return canonical if canonical != task.unique else ""
         return ""
+
+    def completed(self, task: NewTask) -> NewTask:
+        """Return a copy of a submission after `complete`, without taking its key into use."""
+        task = msgspec.structs.replace(task)
+        self.complete(task)
+        self._spellings.release(str(task.unique))
+        return task
 
     def respell(self, record: TaskRecord) -> None:
         """Give an ended task that returns the key under which its equals stand now."""
@@ -71,7 +78,7 @@ class UniqueKeys:
         """Return the task that stands for a submission. Under `debounce`, it must be able to take new arguments."""
         line = self._line(str(task.unique))
         last = self._ledger.get(line[-1]) if line else None
-        if last is None or last.state in ENDED:
+        if last is None or last.state in ENDED or self._ledger.flows.head(last.id).is_cancelling:
             return None
         is_fixed = not self._is_replaceable(last) or (last.schedule and not last.errors)
         return None if task.debounce_s is not None and is_fixed else last

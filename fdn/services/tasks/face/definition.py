@@ -32,6 +32,7 @@ __all__ = (
     "TaskDefinition",
     "define_task",
     "definition_of",
+    "is_limited_task",
     "note_if_date",
     "read_span",
     "read_timing",
@@ -332,6 +333,14 @@ def definition_of(task: Callable[..., Any] | str) -> tuple[str, TaskDefinition |
         hint = "decorate the function with @app.task, and pass it without calling it; or pass the task's name"
         raise BadRequest(f"{getattr(task, '__qualname__', None) or repr(task)[:80]} is not a task", hint=hint)
     return definition.name, definition
+
+
+def is_limited_task(function: Callable[..., Any]) -> bool:
+    """Return whether a function is a task with a limit that only a submission obeys."""
+    if not isinstance(definition := getattr(function, _ATTRIBUTE, None), TaskDefinition):
+        return False
+    limits = definition.limits
+    return bool(limits.concurrency or limits.rate or limits.key_rate) or limits.unique is not None
 
 
 def valid_task_name(name: object, error: type[Error] = BadRequest) -> str:

@@ -56,11 +56,11 @@ class TaskGroup(Handle, Generic[_R]):
         Raises:
             NotFound: No task of the group is stored.
         """
-        states, size = await self._read()
-        if len(states) < size and not self._has_warned:
+        whole = await self._read()
+        if len(states := whole.states) < whole.size and not self._has_warned:
             self._has_warned = True
             _log.warning("%s; %s", self._gap(states), _GAP_HINT)
-        return progress_of(list(states.values()), size)
+        return progress_of(list(states.values()), whole.size)
 
     async def results(self, timeout: Duration | None = None) -> list[_R]:
         """Wait until all tasks have ended, and return their results in the order of submission.
@@ -83,17 +83,25 @@ class TaskGroup(Handle, Generic[_R]):
         return [await self._run_of(it)._result_of(ends[it], ends_at) for it in ids]
 
     async def cancel(self) -> int:
-        """Cancel the unfinished tasks, and return their number."""
-        return await self._steer(CancelTasks, [key for key, it in (await self._states()).items() if it not in ENDED])
+        """Cancel the unfinished tasks, and return their number. A task with another submitter's merge goes on."""
+        whole = await self._read()
+        # A list of ids names a task once for each of the group's own submissions.
+        own = collections.Counter(list(whole.states) if isinstance(self._members, str) else self._members)
+        unfinished = [key for key, it in whole.states.items() if it not in ENDED]
+        ids = [it for it in unfinished if whole.merges.get(it, 0) < own[it]]
+        if spared := len(unfinished) - len(ids):
+            text = "a cancelled group of %s has spared %d of its tasks, which stand for other submissions too"
+            _log.warning(text, self.name, spared)
+        return await self._steer(CancelTasks, ids)
 
     async def retry(self) -> int:
         """Run the failed tasks again, and return their number."""
-        return await self._steer(RetryTasks, [key for key, it in (await self._states()).items() if it == "failed"])
+        return await self._steer(RetryTasks, [key for key, it in (await self._read()).states.items() if it == "failed"])
 
     async def _numbered(self) -> list[str]:
         """Return the ids of a named group, each at the place of its number."""
-        states, size = await self._read()
-        if len(states) < size:
+        whole = await self._read()
+        if len(states := whole.states) < whole.size:
             raise NotFound(self._gap(states), hint=_GAP_HINT)
         return list(states)
 
@@ -106,18 +114,17 @@ class TaskGroup(Handle, Generic[_R]):
         pages = (ids[start : start + PAGE_MAX] for start in range(0, len(ids), PAGE_MAX))
         return sum([len(await self._sender.ask(kind(self.name, page))) for page in pages])
 
-    async def _states(self) -> dict[str, str]:
-        return (await self._read())[0]
-
-    async def _read(self) -> tuple[dict[str, str], int]:
-        """Return the state of each stored task in the order of submission, and the number of members."""
+    async def _read(self) -> GroupPage:
+        """Return the whole group, in the order of submission. Its `size` is the number of members."""
         states: dict[str, str] = {}
+        merges: dict[str, int] = {}
         size = 0
         if isinstance(self._members, str):
             request = ListGroup(self.name, self._members)
             while True:
                 page = await self._sender.ask(request)
                 states |= page.states
+                merges |= page.merges
                 size = max(size, size_of(page))
                 if not page.next:
                     break
@@ -127,11 +134,13 @@ class TaskGroup(Handle, Generic[_R]):
             size = len(set(self._members))
             for start in range(0, len(self._members), PAGE_MAX):
                 ids = list(self._members[start : start + PAGE_MAX])
-                states |= (await self._sender.ask(ListGroup(self.name, ids=ids))).states
+                page = await self._sender.ask(ListGroup(self.name, ids=ids))
+                states |= page.states
+                merges |= page.merges
         if self._members and not states:
             group = f" {self._members!r}" if isinstance(self._members, str) else ""
             raise NotFound(f"no task {self.name} belongs to the group{group}", hint="a finished task is kept for keep=")
-        return states, size
+        return GroupPage(states, size=size, merges=merges)
 
 
 def size_of(page: GroupPage) -> int:

@@ -21,6 +21,7 @@ from fdn.errors import (
 )
 from fdn.port import Port, Request
 from fdn.services.tasks.face.submission import new_task_id
+from fdn.services.tasks.objections import accept
 from fdn.services.tasks.requests import (
     INLINE_BYTES_MAX,
     PAGE_MAX,
@@ -46,7 +47,8 @@ _WAIT_S: Final = 20.0
 _OUTAGE_S_MAX: Final = 60.0  # that a wait for a result outlasts
 _REPEAT_S_MIN: Final = 1.0
 _PAUSE_S: Final = 0.1
-_OLD_NODE_S: Final = 60.0  # for which orders go without an id, after a node of an earlier release has refused one
+_OLD_NODE_S: Final = 60.0  # for which requests go without a field, after a node of an earlier release has refused it
+_NEWER_FIELDS: Final = {"order": "", "accepts": None}  # each with the value that is not sent
 _POLLS_UNPACED: Final = 256
 _IDS_UNPACED: Final = 64
 _IDS_PER_END: Final = 4
@@ -64,7 +66,7 @@ class TaskSender:
         port.declare_repeated(AwaitTasks.NAME)
         self._submissions: dict[str, list[tuple[NewTask, asyncio.Future[str]]]] = {}
         self._waits: dict[str, _Waiters] = {}
-        self._has_old_node_until = -math.inf
+        self._omitted_until = dict.fromkeys(_NEWER_FIELDS, -math.inf)
         self._background: set[asyncio.Task[None]] = set()
 
     @classmethod
@@ -76,7 +78,10 @@ class TaskSender:
         """Send a request. Repeat it if a client's node is lost, or gives up before the face's timeout."""
         now = self._port.steady()
         if isinstance(request, TaskOrder):
-            request.order = new_task_id() if now >= self._has_old_node_until else ""
+            request.order = new_task_id() if now >= self._omitted_until["order"] else ""
+        accepts: list[str] = []
+        if hasattr(request, "accepts"):
+            request.accepts = accepts if now >= self._omitted_until["accepts"] else None
         ends_at = now + (timeout_s or self._port.timeout_s)
         self._port.declare_repeated(request.NAME)
         was_begun = False
@@ -91,7 +96,8 @@ class TaskSender:
                 was_begun |= isinstance(error, DeadlineExceeded | Unreachable) and not error.retryable
                 raise
 
-        for tries in itertools.count(1):
+        tries = 0
+        while True:
             try:
                 return await ask_once()
             except DeadlineExceeded:
@@ -99,10 +105,14 @@ class TaskSender:
                     raise
                 continue
             except BadRequest as error:
-                if not (isinstance(request, TaskOrder) and error.message.endswith("has the unknown field `order`")):
+                field = error.message.partition("has the unknown field ")[2].strip("`")
+                if field not in _NEWER_FIELDS:
                     raise
-                request.order = ""
-                self._has_old_node_until = self._port.steady() + _OLD_NODE_S
+                setattr(request, field, _NEWER_FIELDS[field])
+                self._omitted_until[field] = self._port.steady() + _OLD_NODE_S
+                continue
+            except Conflict as error:
+                accept(error, accepts, self._port.warnings)
                 continue
             except NotFound as error:
                 if isinstance(request, _NEED_UPGRADE) and error.message.startswith("this node does not answer"):
@@ -110,10 +120,10 @@ class TaskSender:
                     raise Conflict(error.message, hint=hint) from None
                 raise
             except Unreachable as error:
+                tries += 1
                 if not error.transient or tries > 3:
                     raise
             await self._port.sleep(_PAUSE_S * tries)
-        raise AssertionError
 
     async def submit(self, name: str, task: NewTask) -> str:
         """Store one task, and return the id of the task that stands for it."""

@@ -2,7 +2,6 @@
 
 import contextlib
 import copy
-import logging
 import math
 import uuid
 from collections.abc import Callable, Sequence
@@ -18,7 +17,8 @@ from fdn.services.tasks.face.definition import definition_of
 from fdn.services.tasks.face.sending import TaskSender
 from fdn.services.tasks.face.submission import new_task, new_task_id, valid_task_id
 from fdn.services.tasks.messages import StepPage
-from fdn.services.tasks.records import FlowExport
+from fdn.services.tasks.objections import reused_id
+from fdn.services.tasks.records import UPDATE, FlowExport
 from fdn.services.tasks.requests import (
     CancelTasks,
     GetTask,
@@ -37,13 +37,15 @@ from fdn.services.tasks.requests import (
 )
 from fdn.services.tasks.values import pack_value
 from fdn.values.durations import Duration, to_seconds
+from fdn.warnings.work import (
+    SIGNAL_ID_REUSED,
+)
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
 
 __all__ = ("TaskRun",)
 
-_log = logging.getLogger("fdn.services.tasks.task_run")
 _R = TypeVar("_R")
 _T = TypeVar("_T")
 _ANSWER_S_MAX: Final = 20.0  # of one request
@@ -155,6 +157,7 @@ class TaskRun(Handle, Generic[_R]):
     ) -> None:
         """Store a signal for the workflow's `flow.signal`. A signal with a known `id` changes nothing.
 
+        If its name or value differs from the first, fdn warns with `signal_id_reused`.
         `start` holds the arguments with which the workflow is submitted, in the same commit, if it does not exist.
         With `reopen`, these arguments also begin a new run if the last one has ended, or ends without the signal.
 
@@ -277,9 +280,9 @@ class TaskRun(Handle, Generic[_R]):
             if request.wait_s < _ANSWER_S_MAX:
                 text = f"workflow {self.name} {self.id} has not answered {what} within {timeout_s:g} s"
                 raise DeadlineExceeded(text, hint=hint)
-        if answer.is_of_other_update:
-            text = "workflow %s %s ignores %s, and gives the answer to another update with its id; give each its own id"
-            _log.warning(text, self.name, self.id, what)
+        if answer.is_of_other_update and isinstance(request, UpdateWorkflow) and not request.accepts:
+            # Version 0.3.0 raises no objection.
+            self._port.warnings.warn(SIGNAL_ID_REUSED, *reused_id(self.name, UPDATE + request.update))
         if answer.state == "failed":
             raise from_wire(_plain(answer.packed))
         try:

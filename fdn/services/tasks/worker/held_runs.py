@@ -19,6 +19,7 @@ from fdn.services.tasks.context import TaskContext
 from fdn.services.tasks.messages import RunReport, TaskGrant
 from fdn.services.tasks.requests import TaskProgress
 from fdn.services.tasks.settings import TaskSettings
+from fdn.warnings.log import WarningLog
 
 __all__ = ("HeldRun", "RunInterrupted", "RunnerHost", "unconfirmed")
 
@@ -43,6 +44,7 @@ class RunnerHost:
         quarantine: Admits one task at a time that is suspected of crashes, so that a crash names its cause.
         clock: Returns monotonic seconds that include a sleep of the machine.
         is_upgraded: Returns whether the upgrade to version 0.3.0 is confirmed.
+        worker: The client that has declared a runner's options, as the rules name it; or empty.
     """
 
     node: str
@@ -58,6 +60,8 @@ class RunnerHost:
     runner: Runner = dataclasses.field(default_factory=Runner)
     clock: Callable[[], float] = _loop_time
     is_upgraded: Callable[[], bool] = lambda: True
+    warnings: WarningLog = dataclasses.field(default_factory=WarningLog)
+    worker: str = ""
 
     @functools.cached_property
     def slots(self) -> Slots | None:

@@ -213,6 +213,7 @@ class TaskRunner:
             self._build,
             self._origin,
             self._stands,
+            host.worker,
         )
 
     def _capacity(self) -> int:

@@ -20,7 +20,7 @@ from fdn.services.tasks.face.definition import define_task
 from fdn.services.tasks.face.submission import new_task
 from fdn.services.tasks.messages import PullTasks
 from fdn.services.tasks.records import QueueRow
-from fdn.services.tasks.requests import ListTasks
+from fdn.services.tasks.requests import ListTasks, NewSchedule
 from fdn.services.tasks.settings import TaskSettings
 from fdn.testing import Cluster, virtual
 from tools.sim.options.command import play_seed
@@ -264,3 +264,17 @@ def test_a_repeated_pull_ends_if_its_lost_grant_was_cancelled(is_retried):
     queue.step(NOW)
     assert [it.id for it in queue.pullers["n1"].answer.grants] == ["b"]
     assert queue.ledger.get("a").state == ("waiting" if is_retried else "cancelled")
+
+
+@pytest.mark.parametrize("timing", [{"every": "1h"}, {"cron": "0 * * * *"}], ids=str)
+@pytest.mark.parametrize("is_stored", [False, True])
+@pytest.mark.parametrize(("hours", "late_s", "runs"), [(2, 30, 1), (2, 90, 0), (9000, 30, 1), (9000, 90, 0)])
+def test_a_run_after_an_outage_expires_with_the_latest_missed_run(timing, is_stored, hours, late_s, runs):
+    policy = define_task(lambda: None, name="work", expires="1m", **({} if is_stored else timing)).policy()
+    queue = Leader().queue
+    queue.pull("n1", PullTasks("work", "n1", 1, NOW, policy, 1, 9, [], [], room=0), NOW)
+    if is_stored:
+        queue.timetable.put(NewSchedule("ann", cron=timing.get("cron", ""), every_s=3600 * ("every" in timing)), NOW)
+    for now in [NOW + 3600] + [NOW + hours * 3600 + late_s] * 3:  # the first run still waits when the outage begins
+        queue.step(now)
+    assert (queue.ledger.count("waiting"), queue.ledger.row.totals["expired"]) == (runs, 2 - runs)

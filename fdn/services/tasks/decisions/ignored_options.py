@@ -1,0 +1,105 @@
+"""Finds the options of a submission that would have no effect, before anything is stored. Pure.
+
+An option that a submission omits, or that has its declared value, asks for nothing. So a repetition by name equals one
+through the function, also after a rollout has changed the declaration.
+"""
+
+from collections.abc import Collection, Iterator
+from typing import Any, Final
+
+from fdn.services.tasks.decisions.ledger import TaskLedger
+from fdn.services.tasks.decisions.unique import DIGEST_CHARACTERS, UniqueKeys
+from fdn.services.tasks.records import HEADER, NEVER, QueuePolicy, TaskRecord, stamp_of
+from fdn.services.tasks.requests import NewTask
+from fdn.warnings import WarningKind
+from fdn.warnings.work import MERGE_IGNORES_OPTION, PRIORITY_IGNORED
+
+__all__ = ("ignored_by_id", "ignored_of_new", "submitted_options")
+
+_SAME_START_S: Final = 1.0  # a submitter may compute a delay from a fixed time, or a time from a fixed delay
+
+
+def submitted_options(task: NewTask) -> dict[str, Any]:
+    """Return the options that a submission has given, by their names in `submit`."""
+    if not (task.after_s or task.at or task.priority is not None or task.needs_upgrade):
+        return {}
+    is_derived = task.unique is True or len(task.unique or "") == DIGEST_CHARACTERS  # from the arguments
+    options = {
+        "after": task.after_s or None,
+        "at": task.at or None,
+        "priority": task.priority,
+        "unique": is_derived or task.unique or None,
+        "debounce": task.debounce_s,
+        "expires": task.expires_at or task.expires_s or None,
+    }
+    return {name: value for name, value in options.items() if value is not None}
+
+
+def ignored_by_id(known: TaskRecord | NewTask, task: NewTask, policy: QueuePolicy, now: float) -> str:
+    """Say what a submission loses to the task with its id and arguments. Return an empty text for a repetition."""
+    given = submitted_options(task)
+    if isinstance(known, NewTask):
+        first, submitted_at = submitted_options(known), now
+    elif known.state == "cancelled" and not 0 < known.expires_at <= known.finished_at:
+        return "a submission has the id of a cancelled task, so nothing runs"
+    else:
+        first = _former_options(known, given) if known.options is None else known.options
+        submitted_at = known.submitted_at
+    declared = {
+        "priority": policy.priority,
+        "unique": policy.unique is not None or "debounce" in given,
+        "debounce": policy.debounce_s,
+        "expires": policy.expires_s,
+    }
+    ignored = [f"{name}=" for name, it in declared.items() if given.get(name) not in (None, it, first.get(name))]
+    after_s, at = first.get("after", 0.0), first.get("at", 0.0)
+    moved_s = abs(_start_of(task, now) - max(now, submitted_at + after_s, at))
+    if moved_s >= _SAME_START_S and max(abs(task.after_s - after_s), abs(task.at - at)) >= _SAME_START_S:
+        ignored.append("start")
+    for header, _ in sorted((task.headers or {}).items() - (known.headers or {}).items()):
+        if header in policy.unique_headers or HEADER + header == policy.per:
+            ignored.append(f"header {header}")
+    return f"a submission has a known id, so fdn ignores its new {' and '.join(ignored)}" if ignored else ""
+
+
+def ignored_of_new(
+    ledger: TaskLedger, unique: UniqueKeys, tasks: Collection[NewTask], now: float
+) -> Iterator[tuple[WarningKind, str]]:
+    """Yield the warnings of submissions with new ids."""
+    policy = ledger.row.policy
+    has_priority = any(it.priority not in (None, policy.priority) for it in tasks)
+    if has_priority and policy.is_ordered:
+        yield PRIORITY_IGNORED, "ordered=True ignores the priority= of a submission"
+    may_be_late = ledger.count("scheduled") or any(it.after_s or it.at for it in tasks)
+    waiting: dict[object, tuple[float, int]] = {}  # the start and the priority of the task that takes a key's merges
+    for given in tasks if may_be_late or has_priority else ():
+        is_debounced = given.debounce_s is not None or policy.debounce_s is not None  # such a merge moves the start
+        if not (has_priority if is_debounced else given.unique or policy.unique is not None):
+            continue
+        task = unique.completed(given)
+        own = _start_of(task, now), policy.priority if task.priority is None else task.priority
+        if (twin := unique.twin_of(task)) is not None and twin.started_at:
+            continue
+        start_at, priority = waiting.setdefault(task.unique, own if twin is None else (_due_at(twin), twin.priority))
+        if not is_debounced and own[0] + _SAME_START_S < start_at:
+            yield MERGE_IGNORES_OPTION, "a submission merges under unique= into a task that starts later"
+        elif own[1] > max(priority, policy.priority) and not policy.is_ordered:
+            yield MERGE_IGNORES_OPTION, "a submission merges into a task with a lower priority="
+
+
+def _former_options(record: TaskRecord, given: dict[str, Any]) -> dict[str, Any]:
+    """Return the options of a task of version 0.3.0. Those that its record does not show count as repeated."""
+    priority = record.priority if record.own_priority is None else record.own_priority
+    options = given | {"at": record.start_at, "priority": priority}
+    if record.state == "scheduled" and not (record.started_at or record.start_at or record.debounced_at):
+        options["after"] = _due_at(record) - record.submitted_at
+    return options
+
+
+def _start_of(task: NewTask, now: float) -> float:
+    return max(now + task.after_s, task.at)
+
+
+def _due_at(record: TaskRecord) -> float:
+    """Return the earliest start of a task that has not begun, also while it waits for its unique key."""
+    return record.due_at if record.stamp >= stamp_of(NEVER) else record.stamp / 1e6
