@@ -3,8 +3,10 @@
 import contextlib
 import inspect
 import math
+import sys
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
+from pathlib import PurePath
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from fdn.declarations import AppContents, Declared, DeclaredSubscription, DeclaredTimer, is_rerun, missing_name
@@ -206,6 +208,8 @@ class App(AppContents, AppDecorators):
         A node with this app creates or updates the stream when it starts. It stores each event of these subjects, or
         raises an error. `[streams.NAME]` in the node's settings overrides this declaration.
 
+        If apps with different names declare one stream, their subjects combine, and an omitted option keeps its value.
+
         Raises:
             ConfigError: A value is invalid, or the app declares the stream twice.
         """
@@ -216,12 +220,13 @@ class App(AppContents, AppDecorators):
             "bytes_max": bytes_max,
             "dedup_window": dedup_window,
         }
-        stream = checked_stream(
-            name, {"subjects": subjects} | {key: it for key, it in options.items() if it is not None}
-        )
+        stated = {"subjects": subjects} | {key: it for key, it in options.items() if it is not None}
+        stream = checked_stream(name, stated)
         self._check_unused(f"the stream {name}", "call node.streams.create")
         if self.streams.setdefault(name, stream) != stream:
             raise ConfigError(f"the app {self.name!r} declares the stream {name} twice", hint="keep one declaration")
+        file = PurePath(sys._getframe(1).f_globals.get("__file__") or "a session").name
+        self._stream_origins[name] = file, tuple(stated)
 
     def every(
         self,

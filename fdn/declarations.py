@@ -4,7 +4,7 @@ import dataclasses
 import inspect
 import os
 import sys
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any
 
@@ -32,6 +32,7 @@ __all__ = (
     "DeclaredTimer",
     "is_rerun",
     "missing_name",
+    "streams_of",
     "with_streams",
 )
 
@@ -92,6 +93,7 @@ class AppContents:
         self.services: list[Declared] = []
         self.subscriptions: list[DeclaredSubscription] = []
         self.streams: dict[str, StreamSettings] = {}
+        self._stream_origins: dict[str, tuple[str, Collection[str]]] = {}  # the declaring file, the stated options
         self.timers: list[DeclaredTimer] = []
         self.tasks: dict[str, TaskDefinition] = {}
         self.models: list[Any] = []  # the part `models` knows their classes
@@ -129,21 +131,51 @@ class AppContents:
         return [node for node, pid, loop in self._read_by if pid == os.getpid() and not loop.is_closed()]
 
 
-def with_streams(settings: Settings, apps: Sequence[AppContents]) -> Settings:
-    """Return `settings` with the streams that `apps` declare. A stream in `settings` overrides its namesake.
+def streams_of(apps: Sequence[AppContents], settings: Settings) -> dict[str, dict[str, dict[str, Any]]]:
+    """Return the subjects and the stated options, by stream and app. A stream in `settings` overrides its namesake.
 
     Raises:
-        ConfigError: Two apps declare one stream differently.
+        ConfigError: Two apps with one name declare a stream differently.
     """
-    streams: dict[str, StreamSettings] = {}
+    streams: dict[str, dict[str, dict[str, Any]]] = {}
     for app in apps:
         for name, stream in app.streams.items():
-            if streams.setdefault(name, stream) != stream and name not in settings.streams:
-                raise ConfigError(
-                    f"two apps declare the stream {name} differently: {streams[name]} and {stream}",
-                    hint="declare the stream in one app, or with equal arguments",
-                )
+            if name in settings.streams:
+                continue
+            values = dataclasses.asdict(stream)
+            file, stated = app._stream_origins.get(name, ("", values))
+            # Different programs share these two names.
+            declarer = f"{app.name} in {file}" if app.name in ("app", "__main__") else app.name
+            by_app = streams.setdefault(name, {})
+            if declarer in by_app and StreamSettings(**by_app[declarer]) != stream:
+                hint = "give each app a name of its own, or equal arguments"
+                raise ConfigError(f"two apps declare the stream {name} differently, and share a name", hint=hint)
+            by_app[declarer] = _combined(name, by_app.get(declarer, {}), {key: values[key] for key in stated})
+    return streams
+
+
+def with_streams(settings: Settings, apps: Sequence[AppContents]) -> Settings:
+    """Return `settings` with the streams that `apps` declare.
+
+    Raises:
+        ConfigError: Two apps state different values for one option.
+    """
+    declared = streams_of(apps, settings)
+    streams = {name: StreamSettings(**_combined(name, *by_app.values())) for name, by_app in declared.items()}
     return dataclasses.replace(settings, streams={**streams, **settings.streams}) if streams else settings
+
+
+def _combined(name: str, *declarations: Mapping[str, Any]) -> dict[str, Any]:
+    combined: dict[str, Any] = {"subjects": ()}
+    for key, value in (item for it in declarations for item in it.items()):
+        if key == "subjects":
+            combined[key] = tuple(dict.fromkeys((*combined[key], *value)))
+        elif combined.setdefault(key, value) != value:
+            raise ConfigError(
+                f"two apps declare the stream {name} differently: {key}={combined[key]} and {key}={value}",
+                hint="state the option in one app, or with equal values",
+            )
+    return combined
 
 
 def is_rerun(old: Any, new: Any) -> bool:

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, Unpack
 
 from fdn.assembly import TransportFactory
 from fdn.coordination.founding.joiners import joiners_of, shows_joiners
-from fdn.declarations import AppContents, DeclaredSubscription, with_streams
+from fdn.declarations import AppContents, DeclaredSubscription, streams_of, with_streams
 from fdn.errors import ConfigError, Error, Overloaded
 from fdn.faces import add_handles
 from fdn.handlers.draining import DrainReport, DrainStage, Stage, drain
@@ -119,8 +119,10 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         for app in apps:
             if not isinstance(app, AppContents):
                 raise ConfigError(f"Node({app!r}): expected apps, then settings", hint="a name is given as name=...")
+        settings = _override(settings or Settings(), overrides)
+        self._app_streams = streams_of(apps, settings)
         super().__init__(
-            with_streams(_override(settings or Settings(), overrides), apps),
+            with_streams(settings, apps),
             (*interceptors, *(one for app in apps for one in app.interceptors)),
             observer=combined((*observers, *(one for app in apps for one in app.observers))),
             inline=control == "inline",

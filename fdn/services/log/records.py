@@ -7,6 +7,7 @@ import msgspec
 
 __all__ = (
     "FOLDED",
+    "AppDeclaration",
     "EventBatch",
     "EventPage",
     "Incident",
@@ -17,6 +18,7 @@ __all__ = (
     "StreamRow",
     "apply_changes",
     "events_of",
+    "includes",
     "node_of",
     "overlap",
 )
@@ -110,6 +112,14 @@ class StreamPolicy(msgspec.Struct, frozen=True):
     dedup_window: float = 120.0
 
 
+class AppDeclaration(msgspec.Struct, frozen=True):
+    """What one app has declared of a stream. `options` holds the name and the value of each stated option."""
+
+    app: str
+    subjects: tuple[str, ...] = ()
+    options: tuple[tuple[str, int | float], ...] = ()
+
+
 class StreamRow(msgspec.Struct, frozen=True, omit_defaults=True):
     """All that consensus holds of a stream. A copy is named `NODE_ID/STORE_ID`, so an emptied disk is a new copy.
 
@@ -128,6 +138,7 @@ class StreamRow(msgspec.Struct, frozen=True, omit_defaults=True):
         heir: The copy that should lead next. Only partitions have one.
         restoring: Whether `fdn restore` is filling the log, which serves nobody meanwhile.
         gaps: The sequence numbers that restores have skipped, in rising order. A pair `(a, b)` covers `a + 1` to `b`.
+        apps: The last declaration of each app that declares the stream, the oldest first.
     """
 
     name: str
@@ -145,6 +156,7 @@ class StreamRow(msgspec.Struct, frozen=True, omit_defaults=True):
     heir: str = ""
     restoring: bool = False
     gaps: tuple[tuple[int, int], ...] = ()
+    apps: tuple[AppDeclaration, ...] = ()
 
     @property
     def holders(self) -> tuple[str, ...]:
@@ -214,3 +226,14 @@ def apply_changes(state: dict[str, bytes], changes: Mapping[str, bytes | None]) 
             state.pop(key, None)
         else:
             state[key] = value
+
+
+def includes(pattern: str, other: str) -> bool:
+    """Return whether `pattern` matches every subject that `other` matches."""
+    tokens, others = pattern.split("."), other.split(".")
+    for wide, narrow in zip(tokens, others, strict=False):
+        if wide == ">":
+            return True
+        if narrow == ">" or wide not in ("*", narrow):
+            return False
+    return len(tokens) == len(others)

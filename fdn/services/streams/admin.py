@@ -1,7 +1,7 @@
 """Creates, changes, deletes and describes streams, for operators and for the streams in a node's settings."""
 
 import asyncio
-import dataclasses
+import functools
 import logging
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final
@@ -11,7 +11,7 @@ import msgspec
 from fdn.errors import Conflict, Denied, Error, NoQuorum, NotFound, Overloaded
 from fdn.runtime.control.responding import answers
 from fdn.services.log.placement import COPIES_DEFAULT, ranked, recovered
-from fdn.services.log.records import StreamPolicy, StreamRow
+from fdn.services.log.records import AppDeclaration, StreamPolicy, StreamRow
 from fdn.services.streams.requests import (
     AwaitCatalog,
     CreateStream,
@@ -23,8 +23,10 @@ from fdn.services.streams.requests import (
     StreamInfo,
     UpdateStream,
 )
-from fdn.settings.streams import StreamSettings, checked_stream
+from fdn.services.streams.sharing import policy_of, replaced_values, with_declaration
+from fdn.settings.streams import checked_stream
 from fdn.values.entropy import random_bytes
+from fdn.warnings.state import STREAM_OPTION_REPLACED
 
 if TYPE_CHECKING:
     from fdn.services.streams.part import StreamsPart
@@ -78,7 +80,7 @@ class StreamDeclarations:
 
     @answers(CreateStream)
     async def _create_asked(self, request: CreateStream) -> StreamInfo:
-        await self._create(request.name, _policy(checked_stream(request.name, request.settings)), replaces=False)
+        await self._create(request.name, policy_of(checked_stream(request.name, request.settings)), replaces=False)
         await self._announce(request.name, "created")
         return await self._info(request.name)
 
@@ -124,7 +126,7 @@ class StreamDeclarations:
         while self.pending:
             for name in list(self.pending):
                 try:
-                    await self._create(name, _policy(part.kernel.settings.streams[name]), replaces=True)
+                    await self._create(name, policy_of(part.kernel.settings.streams[name]), replaces=True)
                 except Error as error:
                     self.pending[name] = error.message
                     if is_final := isinstance(error, Conflict | Denied):
@@ -141,23 +143,23 @@ class StreamDeclarations:
     async def _create(self, name: str, policy: StreamPolicy, *, replaces: bool) -> None:
         catalog, limit = self._catalog, self._part.settings.streams_max
         await self._part.settled()
-        if replaces and catalog.row(name).policy == policy:
+        apps = self._declared_by_apps(name) if replaces else ()
+        if replaces and _declared(catalog.row(name), policy, apps) == catalog.row(name):
             return
         asked, stores = self._part.disk_processes(), await self._tell_members()
         is_outdated = False
 
         def decide(row: StreamRow) -> StreamRow:
             nonlocal is_outdated
-            if row.policy == policy:
+            if (wanted := _declared(row, policy, apps)) == row:
                 return row
-            self._check_subjects(name, policy)
+            self._check_subjects(name, wanted.policy)
             if row.uid:
-                was, wanted = msgspec.structs.asdict(row.policy), msgspec.structs.asdict(policy)
-                differing = ", ".join(f"{key}={value!r}" for key, value in was.items() if value != wanted[key])
                 if not replaces:
-                    raise Conflict(f"stream {name} exists with {differing}", hint="use `update` to change it")
-                _log.warning("[streams.%s] of this node replaces %s", name, differing, extra={"stream": name})
-                return row.changed(policy=policy)
+                    text = f"stream {name} exists with {_differing(row.policy, policy)}"
+                    raise Conflict(text, hint="use `update` to change it")
+                self._report_replaced(row, wanted.policy, apps)
+                return wanted.changed()
             if name not in catalog and len(catalog) >= limit:
                 raise Overloaded(f"the cluster has streaming.streams_max={limit} streams", hint="delete a stream")
             count = policy.copies or COPIES_DEFAULT
@@ -172,12 +174,45 @@ class StreamDeclarations:
                     hint="start nodes with --data-dir, or lower `copies`",
                 )
             copies = tuple(ranked(name, stores)[:count])
-            return StreamRow(name, random_bytes(8).hex(), row.version + 1, policy, epoch=1, copies=copies)
+            if replaces and row.version:
+                _log.warning("[streams.%s] of this node creates the removed stream again", name, extra={"stream": name})
+            return StreamRow(name, random_bytes(8).hex(), row.version + 1, policy, epoch=1, copies=copies, apps=apps)
 
-        async with self._turn:
-            await catalog.declare(name, decide)
+        try:
+            async with self._turn:
+                await catalog.declare(name, decide)
+        except Denied:
+            # A node without the permission may declare what holds already. Only its record is missing then.
+            if not apps or _declared(catalog.row(name), policy, apps).policy != catalog.row(name).policy:
+                raise
         if is_outdated:
             await self._create(name, policy, replaces=replaces)
+
+    def _declared_by_apps(self, name: str) -> tuple[AppDeclaration, ...]:
+        """Return the declarations of this node's apps; none if the settings declare the stream."""
+        return tuple(
+            AppDeclaration(app, stated["subjects"], tuple(it for it in stated.items() if it[0] != "subjects"))
+            for app, stated in self._part.kernel.node._app_streams.get(name, {}).items()
+        )
+
+    def _report_replaced(self, row: StreamRow, policy: StreamPolicy, apps: tuple[AppDeclaration, ...]) -> None:
+        """Say what a declaration is about to replace. Under `strict`, raise `Conflict` if it contradicts an app."""
+        warnings = self._part.kernel.warnings
+        is_own_change = not apps
+        for new in apps:
+            neighbours = {it.app for it in apps} - {new.app}  # their records are about to change too
+            records = tuple(it for it in row.apps if it.app not in neighbours)
+            is_own_change |= any(it.app == new.app and it != new for it in records)
+            replaced = list(replaced_values(msgspec.structs.replace(row, apps=records), new))
+            place = f"stream {row.name} of the app {new.app}"
+            detail = "; ".join(it.detail for it in replaced)
+            if any(it.is_new_conflict for it in replaced):
+                warnings.warn_or_refuse(STREAM_OPTION_REPLACED, place, detail, Conflict)
+            elif replaced:
+                warnings.warn(STREAM_OPTION_REPLACED, place, detail)
+        if differing := _differing(row.policy, policy):
+            level = logging.WARNING if is_own_change else logging.INFO
+            _log.log(level, "[streams.%s] of this node replaces %s", row.name, differing, extra={"stream": row.name})
 
     async def _purge(self, name: str) -> None:
         uid = self._catalog.row(name).uid
@@ -203,7 +238,7 @@ class StreamDeclarations:
             raise no_such_stream(row.name)
         if options is None:
             return StreamRow(row.name, version=row.version + 1)
-        policy = _policy(checked_stream(row.name, {**msgspec.structs.asdict(row.policy), **options}))
+        policy = policy_of(checked_stream(row.name, {**msgspec.structs.asdict(row.policy), **options}))
         self._check_subjects(row.name, policy)
         return row if policy == row.policy else row.changed(policy=policy)
 
@@ -237,7 +272,7 @@ class StreamDeclarations:
             gap = f"events that are published through {', '.join(old)} are not stored, because fdn is too old there"
             counts["problem"] = ", ".join(filter(None, (counts["problem"], gap)))
         row = self._catalog.row(name)
-        policy = _policy(part.kernel.settings.streams[name]) if name in self.pending and not row.uid else row.policy
+        policy = policy_of(part.kernel.settings.streams[name]) if name in self.pending and not row.uid else row.policy
         fields = {
             "name": name,
             **msgspec.structs.asdict(policy),
@@ -250,5 +285,13 @@ class StreamDeclarations:
         return msgspec.convert(fields, StreamInfo)
 
 
-def _policy(settings: StreamSettings) -> StreamPolicy:
-    return StreamPolicy(**dataclasses.asdict(settings) | {"subjects": tuple(sorted(set(settings.subjects)))})
+def _declared(row: StreamRow, policy: StreamPolicy, apps: tuple[AppDeclaration, ...]) -> StreamRow:
+    """Return a row after a declaration. Apps add to an existing stream, and any other declaration sets its policy."""
+    if apps and row.uid:
+        return functools.reduce(with_declaration, apps, row)
+    return msgspec.structs.replace(row, policy=policy)
+
+
+def _differing(stored: StreamPolicy, wanted: StreamPolicy) -> str:
+    values = msgspec.structs.asdict(stored).items()
+    return ", ".join(f"{key}={value!r}" for key, value in values if value != getattr(wanted, key))

@@ -1,0 +1,76 @@
+"""Several apps, operators and settings declare one stream."""
+
+import asyncio
+import runpy
+
+import pytest
+
+import fdn
+from fdn.testing import Cluster, virtual
+
+WEEK = 7 * 86_400
+OWNER = ("billing", "a,b", 900)
+
+
+def app_of(name, subjects, keep=None):
+    app = fdn.App(name)
+    app.stream("s", subjects, keep=keep)
+    return app
+
+
+async def declared(steps, **settings):
+    """Return the stream's subjects and retention after each step has started a node or changed the stream."""
+    async with Cluster(1, **settings) as cluster:
+        streams = cluster[0].streams
+        for who, subjects, keep in steps:
+            if who in ("create", "update"):
+                await getattr(streams, who)("s", subjects=subjects, keep=keep)
+            elif who == "file":
+                await cluster.start("", app_of(*OWNER), streams={"s": {"subjects": subjects}})
+            else:
+                await cluster.start("", app_of(who, subjects, keep))
+            await asyncio.sleep(2)
+        info = await streams.info("s")
+        return ",".join(info.subjects), info.keep
+
+
+@pytest.mark.parametrize(
+    ("steps", "expected", "warns"),
+    [
+        ([OWNER, ("shop", "c", None)], ("a,b,c", 900), False),
+        ([("shop", "c", None), OWNER], ("a,b,c", 900), False),
+        ([OWNER, ("shop", "c", 60)], ("a,b,c", 60), True),
+        ([OWNER, ("billing", "a", None)], ("a", WEEK), False),
+        ([OWNER, ("billing", "a", 60)], ("a", 60), False),
+        ([OWNER, ("shop", "b", 900), ("billing", "c", None)], ("b,c", 900), False),
+        ([OWNER, ("file", "c", None)], ("c", WEEK), False),
+        ([("create", "a", 900), ("shop", "c", None)], ("a,c", 900), False),
+        ([OWNER, ("update", "a,b", 60), OWNER], ("a,b", 900), True),
+        ([OWNER, ("update", "a", 900), OWNER], ("a,b", 900), True),
+        ([("shop", "c", None), ("update", "c,d", 60), ("shop", "c", None)], ("c,d", 60), False),
+    ],
+)
+@virtual
+async def test_a_declaration_changes_only_what_its_app_states(steps, expected, warns, caplog):
+    assert await declared(steps) == expected
+    assert ("stream_option_replaced" in caplog.text) == warns
+
+
+@virtual
+async def test_strict_refuses_to_contradict_another_app(caplog):
+    assert await declared([OWNER, ("shop", "a", 60)], strict=True) == ("a,b", 900)
+    assert "strict refuses stream_option_replaced" in caplog.text
+
+
+def test_the_apps_of_one_node_combine_unless_they_contradict():
+    node = fdn.Node(app_of(*OWNER), app_of("shop", "c"))
+    assert node.settings.streams == {"s": fdn.StreamSettings(subjects=("a", "b", "c"), keep=900)}
+    with pytest.raises(fdn.ConfigError, match="differently: keep="):
+        fdn.Node(app_of(*OWNER), app_of("shop", "c", 60))
+
+
+def test_unnamed_apps_differ_by_their_file(tmp_path):
+    other = fdn.App()
+    (tmp_path / "shop.py").write_text("app.stream('s', 'c')")
+    runpy.run_path(str(tmp_path / "shop.py"), {"app": other})
+    assert fdn.Node(app_of("app", "a"), other).settings.streams["s"].subjects == ("a", "c")
